@@ -18,6 +18,9 @@ pub enum DiskError {
         #[source]
         source: io::Error,
     },
+    /// A standby runs on the directory that the agent did not start.
+    #[error("PostgreSQL (pid {0}) was started without Regent, and may still stream: stop it")]
+    ForeignStandby(i32),
     /// A program of the server is missing.
     #[error("{program} was not found in {}; install the server's package", places.join(", "))]
     NoProgram {

@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use super::managed::Managed;
 use super::options::Options;
 use super::programs::Programs;
-use super::{copy, durable, hba, history, marker};
+use super::{control, copy, durable, hba, history, marker};
 use crate::error::DiskError;
 use crate::orders::{StartAs, StartCommand, SyncNames};
 
@@ -22,11 +22,16 @@ pub(super) fn prepare(
     if marker::generation(dir)?.is_none() {
         return Err(DiskError::NotAdopted(dir.clone()));
     }
+    let signal = dir.join("standby.signal");
+    // D1: the agent takes a standby that is down and has no upstream on disk for detached. A server that runs
+    // reads none of these files, and would go on acknowledging.
+    if let Some(running) = control::running(dir)?.filter(|_| signal.exists()) {
+        return Err(DiskError::ForeignStandby(running.pid));
+    }
     history::unreserve(dir)?;
     copy::remove_unfinished(dir)?;
     let mut managed = Managed::load(dir, programs.owner)?;
     managed.base(options);
-    let signal = dir.join("standby.signal");
     match start {
         StartAs::Standby { upstream } => {
             // The signal first: at no moment may this directory come up as a primary.

@@ -192,6 +192,10 @@ impl World {
     fn close_on_disk(&mut self, at: At) {
         let wait = self.small();
         self.then(at, wait, move |world| {
+            let host = &world.hosts[at.i];
+            if host.dir.signal && host.server.as_ref().is_some_and(|server| !server.fenced) {
+                return world.failed(at, "a server runs that the agent did not start");
+            }
             let dir = &mut world.hosts[at.i].dir;
             if dir.broken {
                 return world.failed(at, "quarantined");

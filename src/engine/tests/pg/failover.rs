@@ -155,3 +155,16 @@ async fn a_query_on_the_standby_does_not_hold_a_role_change_up() {
     assert!(end.end >= at && began.elapsed() < Duration::from_secs(5));
     assert!(end.end > Lsn(0));
 }
+
+/// An agent pledges "detached" by the files alone if it has started no server.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_another_program_runs_keeps_its_upstream_on_disk() {
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    let mut standby = rig.standby("b", &primary).await;
+    let detached = StartAs::Standby { upstream: None };
+    let refused = standby.pg.prepare_start(&detached).await.unwrap_err().to_string();
+    assert!(refused.contains("may still stream"), "{refused}");
+    standby.crash();
+    standby.pg.prepare_start(&detached).await.unwrap();
+}
