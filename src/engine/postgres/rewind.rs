@@ -125,7 +125,7 @@ async fn checkpoint_source(
     programs: &Programs,
     source: &Source,
     timeline: u32,
-) -> Result<(), RebuildError> {
+) -> Result<Link, RebuildError> {
     let by = Instant::now() + CHECKPOINT_LIMIT;
     let link = Link::reach(options, source, Duration::from_secs(5), by).await?;
     refuse_new_tablespaces(options, &link, by).await?;
@@ -136,10 +136,21 @@ async fn checkpoint_source(
     loop {
         let row = link.row("read the source's timeline", sql, by).await?;
         if get::<i32>(&row, "timeline_id")?.unsigned_abs() >= timeline {
-            return Ok(());
+            return Ok(link);
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// The canary's table, as WAL records name it. A table that was rewritten can have another file on each
+/// timeline, so it gets no name.
+async fn canary_file(source: Link) -> Option<String> {
+    let sql = "SELECT concat_ws('/', d.dattablespace, d.oid, c.oid) AS file \
+               FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, pg_database d \
+               WHERE n.nspname = 'regent' AND c.relname = 'canary' AND c.relfilenode = c.oid \
+               AND d.datname = current_database()";
+    let by = Instant::now() + Duration::from_secs(5);
+    get(&source.row("find the canary's file", sql, by).await.ok()?, "file").ok()
 }
 
 async fn run(pg: &Postgres, source: &Source) -> Result<(), RebuildError> {
@@ -184,7 +195,7 @@ pub(super) async fn rewind(
         let why = "neither hint bits are logged nor do pages have checksums";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
-    checkpoint_source(options, programs, source, timeline).await?;
+    let canary = canary_file(checkpoint_source(options, programs, source, timeline).await?).await;
     let segment_bytes = parting.cluster.segment_bytes;
     let mut lost = wal::commits(
         &options.data_dir,
@@ -192,6 +203,7 @@ pub(super) async fn rewind(
         &parting.line,
         (from, parting.end),
         segment_bytes,
+        canary.as_deref(),
     )
     .await?;
     if from < parting.end {

@@ -1,5 +1,6 @@
 //! WAL on disk, read by `pg_waldump`: where a record ends, where all of it ends, which commits.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read as _;
@@ -239,19 +240,27 @@ pub(super) async fn end(
     Ok((end, line))
 }
 
-/// Counts the commits between `from` and `to` on `line`.
+/// Counts the commits between `from` and `to` on `line`, without those that wrote to the file `canary`.
+/// Before version 15 `pg_waldump` cannot select a file, and those count too.
 pub(super) async fn commits(
     dir: &Path,
     programs: &Programs,
     line: &Line,
     (from, to): (Lsn, Lsn),
     segment_bytes: u64,
+    canary: Option<&str>,
 ) -> Result<LostTransactions, DiskError> {
     let mut lost = LostTransactions { from, to, ..Default::default() };
     for (timeline, begin, end) in line.pieces(from, to) {
         let stretch = Stretch { timeline, from: begin, to: Some(end), segment_bytes };
+        let mut own = BTreeSet::new();
+        if let Some(file) = canary.filter(|_| programs.version >= 15) {
+            let only = ["-r", "Heap", "-R", file];
+            dump(dir, programs, &stretch, &only, |text| own.extend(record(text).map(|r| r.xid)))
+                .await?;
+        }
         let ended = dump(dir, programs, &stretch, &["-r", "Transaction"], |text| {
-            let Some(r) = record(text) else { return };
+            let Some(r) = record(text).filter(|r| !own.contains(&r.xid)) else { return };
             if r.xid == 0 || !r.what.starts_with("COMMIT") || r.at < begin || r.at >= end {
                 return;
             }

@@ -70,8 +70,13 @@ async fn a_failover_keeps_what_was_acknowledged_and_lists_what_was_not() {
     let (generation, lost) = old.pg.rewind(&new.source(), 2, &history).await.unwrap();
     println!("rewound in {:?}: {} lost", began.elapsed(), lost.count);
     assert_ne!(Some(generation), before.generation);
-    // Two rows and the canary.
-    assert_eq!((lost.count, lost.listed.len(), lost.from), (3, 3, switch.at), "{lost:?}");
+    // Two rows. Older versions count the canary too.
+    let count = if before.version >= 15 { 2 } else { 3 };
+    assert_eq!(
+        (lost.count, lost.listed.len() as u64, lost.from),
+        (count, count, switch.at),
+        "{lost:?}"
+    );
     assert!(lost.listed.iter().all(|l| l.time.contains("UTC")), "{lost:?}");
     assert!(!lost.cut_short);
     assert!(lost.kept_in.unwrap().read_dir().unwrap().count() > 0);
