@@ -79,16 +79,23 @@ fn base(pid: i32) -> Result<u64, String> {
 /// another one. The next look, a moment later, sees both. A caller that must not miss any process
 /// asks [`crate::Postmaster::children`] instead.
 pub(super) fn processes(postmaster: i32) -> Result<Vec<Process>, String> {
+    // One that has ended meanwhile has no session.
+    Ok(children(postmaster)?.into_iter().filter_map(process).collect())
+}
+
+/// The pids of those processes on this host.
+pub(super) fn children(postmaster: i32) -> Result<Vec<i32>, String> {
     let path = format!("/proc/{postmaster}/task/{postmaster}/children");
     let text =
         fs::read_to_string(path).map_err(|e| format!("cannot list the server's processes: {e}"))?;
-    let inside = |pid: i32| {
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-        Some(Process { outside: pid, inside: line.split_whitespace().last()?.parse().ok()? })
-    };
-    // One that has ended meanwhile has no session.
-    Ok(text.split_whitespace().filter_map(|pid| inside(pid.parse().ok()?)).collect())
+    Ok(text.split_whitespace().filter_map(|pid| pid.parse().ok()).collect())
+}
+
+/// The process with this pid on the host; `None`: it is gone.
+pub(super) fn process(pid: i32) -> Option<Process> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
+    Some(Process { outside: pid, inside: line.split_whitespace().last()?.parse().ok()? })
 }
 
 /// What the process has; `None`: it is gone.

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::link::{For, Link, get};
-use super::memory::{Known, level_of, processes};
+use super::memory::{Known, children, level_of, process, processes};
 use super::{AGENT, Postgres, clients};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, SqlError};
@@ -67,7 +67,7 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work).await.map_err(|e| e.to_string())?
 }
 
-/// What each process of the server has, by its own pid.
+/// The processes of the server with a level below `on`, by their own pids.
 async fn levels(pg: &Postgres, postmaster: i32) -> Result<Vec<(i32, i32)>, String> {
     let mut held = pg.eyes.lock().await;
     let known = match *held {
@@ -80,8 +80,11 @@ async fn levels(pg: &Postgres, postmaster: i32) -> Result<Vec<(i32, i32)>, Strin
     drop(held);
     blocking(move || {
         let mut levels = Vec::new();
-        for process in processes(postmaster)? {
-            if let Some(level) = level_of(&known, process.outside)? {
+        for pid in children(postmaster)? {
+            // The inner pid costs more to read than the level, and is seldom needed.
+            if let Some(level) = level_of(&known, pid)?.filter(|it| lowered_word(*it).is_some())
+                && let Some(process) = process(pid)
+            {
                 levels.push((process.inside, level));
             }
         }
