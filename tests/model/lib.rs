@@ -7,9 +7,11 @@
 //!
 //! Two models, each assuming what the other guarantees: [`lease`] is section C, with clocks and no
 //! PostgreSQL; [`role_change`] is section D with parts of B and E, with PostgreSQL and no clock, as quorum
-//! mode promises. [`certificate`] is section K, the one place of quorum mode where a clock matters.
+//! mode promises. [`certificate`] and [`hold`] are section K, the one place of quorum mode where a clock
+//! matters.
 
 pub mod certificate;
+pub mod hold;
 pub mod lease;
 pub mod role_change;
 #[cfg(test)]

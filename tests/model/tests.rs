@@ -7,6 +7,7 @@ use std::hash::Hash;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::certificate::{self, Certificate};
+use crate::hold::{self, Hold};
 use crate::lease::{self, Lease};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 
@@ -69,6 +70,19 @@ fn what_a_certificate_holds_open_closes_in_time() {
 fn each_rule_of_certificates_is_needed() {
     for (rule, property) in certificate::Rule::ALL {
         breaks(Certificate { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn a_primary_has_ended_when_its_hold_lapses() {
+    let model = Hold::default();
+    assert!(holds(model, &model) > 10_000);
+}
+
+#[test]
+fn each_rule_of_the_hold_is_needed() {
+    for rule in hold::Rule::ALL {
+        breaks(Hold { off: Some(rule) }, &rule, hold::OUT);
     }
 }
 
