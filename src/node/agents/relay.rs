@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use regent_core::decide::Facts;
 use regent_core::id::{InstanceName, NodeId, ServiceName};
 use regent_core::role::Lsn;
 use regent_core::role::observe::{Observation, Run};
+use regent_core::state::State;
 use regent_core::time::Reading;
 use regent_raft::api::ConsensusStatus;
 use regent_rpc::clock::Clock;
@@ -56,6 +58,8 @@ struct Row {
     heard: Reading,
     lost: bool,
     unsent: bool,
+    /// When it was last taken to be sent.
+    taken: Reading,
 }
 
 /// One agent's stream; its end is told to the leader when this is dropped.
@@ -79,7 +83,14 @@ impl Relay {
         let (stream, key) = (inner.streams, (service.clone(), instance.clone()));
         let heard = clock.now();
         // What an earlier stream of the same agent said is of no use any more.
-        let row = Row { stream, observation: None, heard, lost: false, unsent: false };
+        let row = Row {
+            stream,
+            observation: None,
+            heard,
+            lost: false,
+            unsent: false,
+            taken: Reading::default(),
+        };
         inner.rows.insert(key.clone(), row);
         Attached { relay: self.clone(), clock, key, stream }
     }
@@ -124,10 +135,15 @@ impl Relay {
     /// What is to be sent, up to a message full; it counts as sent.
     fn take(&self, now: Reading) -> Vec<Fact> {
         let mut inner = self.inner.lock();
-        let unsent = inner.rows.iter_mut().filter(|(_, row)| row.unsent).take(MAX_FACTS);
+        let mut unsent: Vec<_> = inner.rows.iter_mut().filter(|(_, row)| row.unsent).collect();
+        // The longest wait goes first. In the order of names, the last agents of a busy node would look
+        // silent.
+        unsent.sort_by_key(|(_, row)| row.taken.boottime_us);
         unsent
+            .into_iter()
+            .take(MAX_FACTS)
             .map(|((service, instance), row)| {
-                row.unsent = false;
+                (row.unsent, row.taken) = (false, now);
                 Fact {
                     service: service.clone(),
                     instance: instance.clone(),
@@ -202,6 +218,15 @@ async fn other_leader(status: &mut watch::Receiver<ConsensusStatus>, told: Led) 
     }
 }
 
+/// Where the WAL of a service's primary ended when its agent reported last.
+fn head_of(state: &State, facts: &Facts, service: &ServiceName) -> Option<Lsn> {
+    let holder = state.roles().get(service)?.holder.as_ref()?;
+    // The WAL that only a dead primary has cannot reach a standby, so its end does not count.
+    let fact = facts.of(service, holder).filter(|fact| fact.lost.is_none())?;
+    let runs = fact.observation.run == Run::Primary;
+    fact.observation.position.filter(|_| runs).map(|position| position.end)
+}
+
 /// A fact for the wire.
 fn fact_out(told: &Fact) -> AgentFact {
     AgentFact {
@@ -235,10 +260,15 @@ impl NodeContext {
                 }
                 let keys: Vec<Key> =
                     batch.iter().map(|one| (one.service.clone(), one.instance.clone())).collect();
+                let is_all = batch.len() < MAX_FACTS;
                 let taken = self.hand_facts_over(batch).await;
                 self.relay.settle(&keys, taken);
                 if !taken {
                     tokio::time::sleep(TOGETHER).await;
+                } else if is_all {
+                    // What came meanwhile waits for more, unless it is urgent. In a fleet something always
+                    // has.
+                    break;
                 }
             }
         }
@@ -252,31 +282,22 @@ impl NodeContext {
         if !self.observations.take(&state, from, batch, now) {
             return false;
         }
-        drop(state);
+        let facts = self.observations.facts();
+        // The store holds declared instances only.
+        let known = of.into_iter().filter_map(|(service, instance)| {
+            let fact = facts.of(&service, &instance)?.clone();
+            let head = head_of(&state, &facts, &service);
+            Some((service, instance, fact, head))
+        });
+        let known: Vec<_> = known.collect();
+        drop((facts, state));
         // A leader that is cut off hears nothing of other nodes' agents. So what it knows stays.
         let leads = self.consensus.quorum_ack_age_ms();
         let leads = leads.is_some_and(|age_ms| age_ms <= LEADS_WITHIN_MS);
-        for (service, instance) in of {
-            // The store holds declared instances only.
-            let fact = self.observations.facts().of(&service, &instance).cloned();
-            if fact.is_some() {
-                let fact = fact.as_ref().filter(|_| leads);
-                let head = self.head_of(&service);
-                self.routes.judge((&service, &instance), fact, head, now);
-            }
+        for (service, instance, fact, head) in &known {
+            self.routes.judge((service, instance), leads.then_some(fact), *head, now);
         }
         true
-    }
-
-    /// Where the WAL of a service's primary ended when its agent reported last.
-    fn head_of(&self, service: &ServiceName) -> Option<Lsn> {
-        // The state is locked before the facts, as everywhere.
-        let holder = self.state.read().roles().get(service)?.holder.clone()?;
-        let facts = self.observations.facts();
-        // The WAL that only a dead primary has cannot reach a standby, so its end does not count.
-        let fact = facts.of(service, &holder).filter(|fact| fact.lost.is_none())?;
-        let runs = fact.observation.run == Run::Primary;
-        fact.observation.position.filter(|_| runs).map(|position| position.end)
     }
 
     /// Hands facts to the leader. Returns whether the leader has taken them.
