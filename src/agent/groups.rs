@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use regent_core::agent::{LogView, Naming, Right, Step};
+use regent_core::agent::{Hold, LogView, Naming, Right, Step};
 use regent_core::id::{Nonce, RenewalNumber, Revision};
 use regent_core::role::WorkKind;
 use regent_core::time::Reading;
@@ -40,6 +40,7 @@ pub(crate) struct Cluster {
 pub(crate) struct Lease {
     pub right: Right,
     pub naming: Naming,
+    pub hold: Hold,
     /// No renewal is sent, because the disk stalls.
     pub rests: bool,
     /// The number of the last deadline that the agent gave to the fencer.
@@ -58,6 +59,7 @@ impl Lease {
             right: Right::default(),
             naming: Naming::Never,
             rests: false,
+            hold: Hold::new(RenewalNumber(arms)),
             arms,
             armed_until: None,
             disarmed: None,
@@ -105,6 +107,10 @@ pub(crate) struct Outbox {
     pub asked: BTreeMap<&'static str, (Ask, Instant)>,
     pub asks: u64,
     pub reported: Option<Instant>,
+    /// When something last happened that could not wait for the next report.
+    pub eventful: Instant,
+    /// Since when `status.json` has an old position.
+    pub unwritten: Option<Instant>,
     /// Why the agent was last detached; the log names each reason once.
     pub last_said: String,
 }
@@ -112,7 +118,15 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub fn new(report_every: Duration) -> Self {
         let (asked, last_said) = (BTreeMap::new(), String::new());
-        Self { report_every, asked, asks: 0, reported: None, last_said }
+        Self {
+            report_every,
+            asked,
+            asks: 0,
+            reported: None,
+            eventful: Instant::now(),
+            unwritten: None,
+            last_said,
+        }
     }
 }
 

@@ -22,9 +22,10 @@ const DISARM_AGAIN: Duration = Duration::from_secs(1);
 
 impl Agent {
     /// Renewals say this from now on.
-    pub(crate) fn carry(&self) {
+    pub(crate) fn carry(&mut self) {
+        let report = (self.cluster.lease_revision.0 > 0).then(|| self.holder_report());
         if let Some(session) = &self.cluster.session {
-            session.carry((self.cluster.lease_revision.0 > 0).then(|| self.holder_report()));
+            session.carry(report);
         }
     }
 
@@ -40,19 +41,22 @@ impl Agent {
         self.lease.rests = matches!(pace, Pace::Rest(_));
     }
 
-    fn holder_report(&self) -> HolderReport {
+    fn holder_report(&mut self) -> HolderReport {
+        let Status { boot_id, lease, .. } = self.guard.status();
+        let deadline = lease.until.map(|until| (lease.number, until));
         HolderReport {
             armed: match self.guard.is_armed() && !self.guard.fences().are_slow() {
                 true => Armed::Armed,
                 false => Armed::Weak,
             },
-            boot: machine_boot(&self.guard.status().boot_id),
+            boot: machine_boot(&boot_id),
             // Filled in when it is sent.
             sent: HolderInstant::default(),
             watermark: self.local.watermark(),
             pause: self.pausing().says(),
             policy: self.cluster.instruction.as_ref().map_or(Revision(0), |told| told.policy),
             set: self.local.in_force,
+            hold_limit_ms: self.lease.hold.names(deadline, regent_fencer::clock::now()),
         }
     }
 
@@ -90,7 +94,7 @@ impl Agent {
 
     /// K: whether what is shut to clients may run without a deadline.
     pub(crate) fn may_stay_shut(&self) -> bool {
-        let may_hold = self.notes.book.may_hold();
+        let may_hold = self.notes.book.may_hold() && !self.lease.hold.is_limited();
         self.policy().is_some_and(|policy| may_stay_shut(policy, may_hold))
     }
 

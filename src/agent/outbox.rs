@@ -16,6 +16,8 @@ use crate::status::Published;
 
 /// An ask without an answer is asked again after this long.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
+/// `status.json` follows the position of the WAL this slowly: that changes with each commit.
+const POSITION_WRITTEN: Duration = Duration::from_secs(1);
 
 impl Agent {
     /// What the coordinators must know before they accept this start.
@@ -136,7 +138,9 @@ impl Agent {
         if sender.observe(seen).is_err() {
             self.cluster.sender = None;
         }
-        self.outbox.reported = Some(Instant::now());
+        if self.outbox.reported.replace(Instant::now()).is_none() {
+            self.outbox.eventful = Instant::now();
+        }
     }
 
     pub(crate) fn publish(&mut self) {
@@ -161,6 +165,10 @@ impl Agent {
             epoch: self.notes.book.led.to_string(),
             streams,
             lag_bytes: self.local.lag_bytes(),
+            read_weight: self
+                .policy()
+                .and_then(|it| it.read_weights.0.get(&self.tools.me))
+                .copied(),
             position: position.as_ref().map(Position::to_string).unwrap_or_default(),
             doing: self.local.doing.clone(),
             problem: self.local.problem.clone(),
@@ -186,11 +194,21 @@ impl Agent {
         page.naming = naming;
         page.renewed_until = renewed.filter(|_| attached).map(|renewed| renewed.until);
         if page.published != now {
-            page.published = now;
-            let text = page.published.clone();
-            drop(page);
-            self.status.write(&text, &self.guard);
-            // What changed is told at once.
+            self.outbox.unwritten.get_or_insert_with(Instant::now);
+        }
+        let before = std::mem::replace(&mut page.published, now.clone());
+        drop(page);
+        let (position, end, lag_bytes) = (now.position.clone(), now.end, now.lag_bytes);
+        let is_news = now != Published { position, end, lag_bytes, ..before };
+        if self
+            .outbox
+            .unwritten
+            .take_if(|since| is_news || since.elapsed() >= POSITION_WRITTEN)
+            .is_some()
+        {
+            self.status.write(&now, &self.guard);
+        }
+        if is_news {
             self.outbox.reported = None;
         }
     }

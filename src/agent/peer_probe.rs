@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -38,7 +37,7 @@ pub struct Sights {
     tasks: BTreeMap<InstanceName, (String, JoinHandle<()>)>,
     hurry: Arc<Notify>,
     /// Some host began or ceased to answer, or to refuse connections.
-    news: Arc<AtomicBool>,
+    news: Arc<Notify>,
 }
 
 impl Sights {
@@ -73,10 +72,10 @@ impl Sights {
         self.hurry.notify_waiters();
     }
 
-    /// Whether a host began or ceased to answer, or to refuse, since the last call of this
-    /// function. The leader needs such news when it judges the silence of an instance.
-    pub fn has_news(&self) -> bool {
-        self.news.swap(false, Ordering::Relaxed)
+    /// Returns when a host has begun or ceased to answer, or to refuse.
+    /// The leader needs such news when it judges the silence of an instance.
+    pub async fn news(&self) {
+        self.news.notified().await;
     }
 
     /// What is seen now.
@@ -109,7 +108,7 @@ async fn look(
     address: String,
     every: Duration,
     hurry: Arc<Notify>,
-    news: Arc<AtomicBool>,
+    news: Arc<Notify>,
 ) {
     // Two agents begin to look at a new primary while it is being promoted, and each look costs it a process.
     let _ = tokio::time::timeout(every, hurry.notified()).await;
@@ -130,7 +129,7 @@ async fn look(
         };
         let found = Seen { answered, refused, tried };
         if last.is_some_and(|last| last.kind() != found.kind()) {
-            news.store(true, Ordering::Relaxed);
+            news.notify_one();
         }
         seen.lock().insert(name.clone(), found);
         let pause = every.saturating_sub(tried.elapsed());

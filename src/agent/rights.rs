@@ -25,6 +25,10 @@ impl Agent {
         let until = self
             .policy()
             .and_then(|policy| self.lease.right.until(policy, set, unprotected, budget, now));
+        if let Some(session) = self.cluster.session.as_ref().filter(|_| held) {
+            session.tell(&mut self.lease.hold);
+        }
+        let until = self.lease.hold.bound(&self.lease.right, until, budget);
         self.cluster.view.holds_lease = held;
         if self.cluster.view.holds_lease {
             self.unlatch();

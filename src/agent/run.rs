@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use regent_core::agent::notebook::Taken;
+use regent_core::agent::right::CLOSE_LEAD;
 use regent_core::agent::{Local, Step, next};
-use regent_core::id::{Epoch, InstanceName, Revision};
+use regent_core::id::{Epoch, InstanceName, RenewalNumber, Revision};
 use regent_core::role::Order;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::Run;
@@ -36,8 +37,12 @@ use crate::status::{Page, Status};
 use crate::steady::Steady;
 use crate::steps::{Change, StepError, TRY_AGAIN, Tools};
 
-/// The loop looks at clocks at least this often.
+/// The loop looks at clocks this often while something happens.
 const TICK: Duration = Duration::from_millis(20);
+/// After this long without news it wakes only for its next report, ...
+const CALM_AFTER: Duration = Duration::from_secs(2);
+/// ... and at least this often.
+const CALM_TICK_MS: u64 = 200;
 /// Steps of one turn: no order has more in a row that are over at once.
 const MAX_STEPS: usize = 4;
 
@@ -80,9 +85,8 @@ impl Agent {
         mut done: mpsc::UnboundedReceiver<Report>,
         stop: impl Future<Output = ()>,
     ) -> Result<(), StartError> {
-        let mut ticks = tokio::time::interval(TICK);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        tokio::pin!(stop);
+        let tick = tokio::time::sleep(Duration::ZERO);
+        tokio::pin!(stop, tick);
         loop {
             tokio::select! {
                 () = &mut stop => {
@@ -95,12 +99,35 @@ impl Agent {
                 Some(heard) = heard.recv() => self.hear(heard),
                 Some(news) = news.recv() => self.news(news),
                 Some(report) = done.recv() => self.report(report),
-                _ = ticks.tick() => {}
+                () = self.sights.news() => self.outbox.reported = None,
+                () = &mut tick => {}
             }
             if self.work.is_over {
                 return Err(StartError::FencerGone);
             }
             self.turn();
+            let next = self.next_turn().into();
+            if tick.is_elapsed() || next < tick.deadline() {
+                tick.as_mut().reset(next);
+            }
+        }
+    }
+
+    /// When the loop must turn, if nothing wakes it before.
+    fn next_turn(&mut self) -> Instant {
+        let later =
+            regent_fencer::clock::now().plus(CLOSE_LEAD).plus(Micros::from_ms(CALM_TICK_MS));
+        let is_calm = self.outbox.eventful.elapsed() >= CALM_AFTER
+            && self.cluster.sender.is_some()
+            && !self.lease.rests
+            && !self.notes.is_stalled()
+            && (!self.leads() || self.lease.naming.holds(later));
+        let now = Instant::now();
+        match self.outbox.reported.filter(|_| is_calm) {
+            Some(at) => {
+                (at + self.outbox.report_every).min(now + Duration::from_millis(CALM_TICK_MS))
+            }
+            None => now + TICK,
         }
     }
 
@@ -212,6 +239,7 @@ impl Agent {
             }
             Ok(Taken::New) => {
                 tracing::info!(%directive, "told");
+                self.outbox.eventful = Instant::now();
                 self.local.diverged = None;
                 self.local.replayed = None;
                 self.cluster.view.committed = None;
@@ -234,6 +262,7 @@ impl Agent {
         }
         self.page.lock().roster = Roster::of(&told, &self.tools.me);
         self.cluster.instruction = Some(told.clone());
+        self.lease.hold.told(&told.spec.policy, told.paused);
         self.take_mark(told.mark);
         self.cluster.view.timeline = told.timeline;
         self.cluster.view.expected = told.expected;
@@ -382,6 +411,7 @@ impl Agent {
                 }
                 if matches!(step, Step::Close) && self.may_stay_shut() {
                     self.lease.armed_until = None;
+                    self.lease.hold.disarmed(RenewalNumber(self.lease.arms));
                     self.guard.disarm();
                 }
             }
@@ -449,12 +479,9 @@ impl Agent {
         self.prepare();
         self.look_after();
         self.reload();
-        if self.sights.has_news() {
-            self.outbox.reported = None;
-        }
         self.say_end();
-        self.say();
         self.publish();
+        self.say();
     }
 
     fn take(&mut self, step: Step) {

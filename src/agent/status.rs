@@ -40,6 +40,9 @@ pub struct Published {
     pub streams: bool,
     /// Received and not replayed.
     pub lag_bytes: u64,
+    /// Its declared share of the reads; `None`: the full one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read_weight: Option<u32>,
     /// Flushed end.
     pub position: String,
     /// What it does now.

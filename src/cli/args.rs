@@ -57,6 +57,9 @@ pub enum Command {
     Evacuate(command::evacuate::Evacuate),
     /// Move home what an evacuation took away
     Failback(command::evacuate::Failback),
+    /// Show evacuations and failbacks, approve one, or give one up
+    #[command(subcommand)]
+    Moves(command::evacuate::moves::Verb),
     /// Show failovers and switchovers, or give one up
     #[command(subcommand)]
     Operations(command::operations::Verb),
@@ -72,7 +75,7 @@ pub enum Command {
     #[command(subcommand)]
     Approvals(command::approvals::Verb),
     /// Grant an approval
-    Approve(command::approvals::Answer),
+    Approve(command::approvals::Approve),
     /// Deny an approval
     Deny(command::approvals::Answer),
     /// Stop Regent from acting on a service, for maintenance

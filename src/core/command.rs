@@ -16,7 +16,9 @@ use crate::role::{
     AgentStart, FenceKind, HolderReport, Loss, Lsn, Phase, Receipt, StopInstant, Turn, WorkKind,
 };
 use crate::spec::{ServiceSpec, Settings};
-use crate::state::version::REPORTS_LEVEL;
+use crate::state::moves::{Steer, Wish};
+use crate::state::role::question::{Question, Say};
+use crate::state::version::{REGIONS_LEVEL, REPORTS_LEVEL};
 use crate::time::WallMs;
 use crate::timing::Timing;
 
@@ -25,7 +27,7 @@ use crate::timing::Timing;
 /// ones stay readable (N and N-1 run together); a higher one than the replicated feature level is
 /// refused by every binary alike, and a binary that is too old for the level stops before it
 /// misreads anything (see [`crate::state::version`]).
-pub const ENTRY_VERSION: u16 = 10;
+pub const ENTRY_VERSION: u16 = 11;
 
 /// One log entry's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,6 +235,34 @@ pub enum Command {
     /// Operators say that the host of an instance is lost for good, and that another one takes its
     /// place (B3).
     ReplaceInstance { service: ServiceName, instance: InstanceName, reason: String },
+
+    /// Announces a failover that may need people. Its fence comes with the proofs in reach, or with an
+    /// approval.
+    PlanFailover {
+        service: ServiceName,
+        to: InstanceName,
+        verdict: String,
+        seen: Epoch,
+        reason: String,
+    },
+    /// Asks people about an operation, before its fence or under it.
+    AskPeople { service: ServiceName, operation: Revision, question: Box<Question> },
+    /// One person's answer to a question.
+    CastVote { service: ServiceName, approval: Revision, say: Say, reason: String },
+    /// An approver allows the policy of this declaration, which is weaker than the one in force (H5).
+    AllowPolicy { spec: Box<ServiceSpec>, reason: String },
+    /// The leader waited for the hold limit after this renewal (K6).
+    LapseHold { service: ServiceName, fence: Revision, last: Lapsed, limit_ms: u64 },
+    /// The leader is about to run the hook that switches the old primary's host off (D14).
+    BeginHook { service: ServiceName, fence: Revision, timeout_ms: u64 },
+    /// That hook has ended, or its time is over.
+    EndHook { service: ServiceName, call: Revision, is_off: bool, detail: String },
+    /// Begins an evacuation or a failback, or another round of it.
+    BeginMove { wish: Box<Wish> },
+    /// The leader begins the role change of one service of a move.
+    StepMove { service: ServiceName, round: Revision, to: InstanceName, seen: Epoch, forced: bool },
+    /// Ends a round of a move, gives the move up, or leaves a service out.
+    SteerMove { id: Revision, steer: Steer, reason: String },
 }
 
 /// One session's renewal (C4).
@@ -355,7 +385,10 @@ impl Command {
     /// The entry for a batch of renewals in a cluster at this feature level: reports travel only where
     /// every member can read them.
     pub fn renew(batch: &[FullRenewal], feature_level: u32) -> Self {
-        let (renewals, reports) = FullRenewal::split(batch);
+        let (renewals, mut reports) = FullRenewal::split(batch);
+        if feature_level < REGIONS_LEVEL {
+            reports.iter_mut().for_each(|(_, report)| report.hold_limit_ms = 0);
+        }
         if feature_level < REPORTS_LEVEL || reports.is_empty() {
             return Self::RenewSessions { renewals };
         }
@@ -382,6 +415,11 @@ impl Command {
             | Self::OpenApproval { .. }
             | Self::AnswerApproval { .. }
             | Self::SetPause { .. } => 2,
+            Self::RenewHolders { reports, .. }
+                if reports.iter().any(|(_, it)| it.hold_limit_ms > 0) =>
+            {
+                11
+            }
             Self::RenewHolders { .. } | Self::RecordStop { .. } => 3,
             Self::PlanSwitchover { .. } => 4,
             Self::CloseRoutes { .. } => 7,
@@ -391,6 +429,16 @@ impl Command {
             | Self::EndWork { .. }
             | Self::ReplaceInstance { .. } => 9,
             Self::PutService { spec, .. } => spec.policy.level() as u16,
+            Self::PlanFailover { .. }
+            | Self::AskPeople { .. }
+            | Self::CastVote { .. }
+            | Self::AllowPolicy { .. }
+            | Self::LapseHold { .. }
+            | Self::BeginHook { .. }
+            | Self::EndHook { .. }
+            | Self::BeginMove { .. }
+            | Self::StepMove { .. }
+            | Self::SteerMove { .. } => 11,
             _ => 1,
         }
     }
@@ -398,9 +446,9 @@ impl Command {
     /// What this command may touch.
     pub fn scope(&self) -> Scope {
         match self {
-            Self::PutService { spec, .. } | Self::DeclareService { spec, .. } => {
-                Scope::Service(spec.name.clone())
-            }
+            Self::PutService { spec, .. }
+            | Self::DeclareService { spec, .. }
+            | Self::AllowPolicy { spec, .. } => Scope::Service(spec.name.clone()),
             Self::DeleteService { service, .. }
             | Self::ReleaseQuarantine { service, .. }
             | Self::AssignPartition { service, .. }
@@ -426,6 +474,13 @@ impl Command {
             | Self::BeginWork { service, .. }
             | Self::AdvanceWork { service, .. }
             | Self::EndWork { service, .. }
+            | Self::PlanFailover { service, .. }
+            | Self::AskPeople { service, .. }
+            | Self::CastVote { service, .. }
+            | Self::LapseHold { service, .. }
+            | Self::BeginHook { service, .. }
+            | Self::EndHook { service, .. }
+            | Self::StepMove { service, .. }
             | Self::ReplaceInstance { service, .. } => Scope::Service(service.clone()),
             Self::Campaign { election, .. }
             | Self::Resign { election, .. }
@@ -447,6 +502,8 @@ impl Command {
             | Self::RecordBoot { .. }
             | Self::AllocateNode { .. }
             | Self::RecordAct { .. }
+            | Self::BeginMove { .. }
+            | Self::SteerMove { .. }
             | Self::RecordRefusals { .. } => Scope::Cluster,
         }
     }
@@ -475,6 +532,7 @@ mod tests {
             pause: None,
             policy: Revision(9),
             set: None,
+            hold_limit_ms: 0,
         }
     }
 

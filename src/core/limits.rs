@@ -81,3 +81,11 @@ pub const MAX_REFUSAL_KINDS_PER_PRINCIPAL: usize = 32;
 /// A refused attempt repeated within so many entries is counted, not listed: some seconds of a busy
 /// cluster.
 pub const REFUSAL_REPEAT_ENTRIES: u64 = 10_000;
+/// People that a policy can name as approvers, and answers that one question keeps.
+pub const MAX_APPROVERS: usize = 32;
+/// Moves that are kept, with those that are over.
+pub const MAX_MOVES: usize = 64;
+/// Operations that one move can run at the same time.
+pub const MAX_PARALLEL: u32 = 64;
+/// How long the clock of a primary may stand still during its hold, in all (K6).
+pub const HOLD_PAUSES_MS: u64 = 1_000;

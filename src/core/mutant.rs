@@ -95,11 +95,41 @@ pub enum Mutant {
     RoutesFirst,
     /// B3a: a new host in the place of a lost one may bring data with it.
     SuccessorIsEmpty,
+    /// K5: certificates count beyond the hold limit.
+    CertificatesEnd,
+    /// K6: a hold lapses after half of its limit.
+    HoldWaited,
+    /// K5: a limit is dropped as soon as the policy drops it.
+    PromiseBinds,
+    /// K6: a hold lapses by what an earlier start of the agent promised.
+    HoldOfThisStart,
+    /// K6: a hold lapses though an earlier run of the fencer had no limit.
+    HoldOfEachRun,
+    /// H1: one yes grants an approval.
+    VotesCounted,
+    /// H1: the requester's own yes counts.
+    TwoPerson,
+    /// H2: an approval allows a candidate that holds less than was shown.
+    CeilingsBind,
+    /// H2: an approval counts after its time.
+    ApprovalExpires,
+    /// H3: a question before the fence stays open after a renewal.
+    RenewalWithdraws,
+    /// H3: the policy allows a loss that people have denied.
+    DenialStays,
+    /// H4: an approved loss goes before an old primary that is back.
+    HolderFirst,
+    /// H5: one person can weaken a policy that needs two.
+    PolicyGuarded,
+    /// D14: each end of a fence hook proves that the host is off.
+    HookVerified,
+    /// D14: an instance is granted while a hook may still switch its host off.
+    HookEnds,
 }
 
 impl Mutant {
     /// Every one, with its name on a command line.
-    pub const ALL: [(Self, &'static str); 39] = [
+    pub const ALL: [(Self, &'static str); 54] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -139,6 +169,39 @@ impl Mutant {
         (Self::RoutesBelieve, "routes-believe"),
         (Self::RoutesFirst, "routes-first"),
         (Self::SuccessorIsEmpty, "successor-is-empty"),
+        (Self::CertificatesEnd, "certificates-end"),
+        (Self::HoldWaited, "hold-waited"),
+        (Self::PromiseBinds, "promise-binds"),
+        (Self::HoldOfThisStart, "hold-of-this-start"),
+        (Self::HoldOfEachRun, "hold-of-each-run"),
+        (Self::VotesCounted, "votes-counted"),
+        (Self::TwoPerson, "two-person"),
+        (Self::CeilingsBind, "ceilings-bind"),
+        (Self::ApprovalExpires, "approval-expires"),
+        (Self::RenewalWithdraws, "renewal-withdraws"),
+        (Self::DenialStays, "denial-stays"),
+        (Self::HolderFirst, "holder-first"),
+        (Self::PolicyGuarded, "policy-guarded"),
+        (Self::HookVerified, "hook-verified"),
+        (Self::HookEnds, "hook-ends"),
+    ];
+
+    /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
+    /// others.
+    pub const OF_THE_CORE: [Self; 13] = [
+        Self::PromiseBinds,
+        Self::HoldOfThisStart,
+        Self::HoldOfEachRun,
+        Self::VotesCounted,
+        Self::TwoPerson,
+        Self::CeilingsBind,
+        Self::ApprovalExpires,
+        Self::RenewalWithdraws,
+        Self::DenialStays,
+        Self::HolderFirst,
+        Self::PolicyGuarded,
+        Self::HookVerified,
+        Self::HookEnds,
     ];
 
     /// The one with this name.
@@ -147,7 +210,7 @@ impl Mutant {
     }
 }
 
-#[cfg(feature = "mutants")]
+#[cfg(any(test, feature = "mutants"))]
 mod switch {
     use std::cell::Cell;
 
@@ -171,11 +234,11 @@ mod switch {
     }
 }
 
-#[cfg(feature = "mutants")]
+#[cfg(any(test, feature = "mutants"))]
 pub use switch::{leaves_out, with};
 
 /// Whether the rule is left out: never.
-#[cfg(not(feature = "mutants"))]
+#[cfg(not(any(test, feature = "mutants")))]
 pub const fn leaves_out(_rule: Mutant) -> bool {
     false
 }

@@ -4,16 +4,20 @@
 //! every problem at once) and again in `apply` (so that no path around it exists): the rules are in
 //! `spec/validate.rs` and `spec/survival.rs`, the words of each choice in `spec/words.rs`.
 
+mod approvals;
 mod placement;
 mod safer;
 mod settings;
 mod stored;
 mod survival;
 mod validate;
+mod weights;
 mod words;
 
+pub use approvals::Approvals;
 pub use placement::{OnRpo, Placement, SyncScope};
 pub use settings::{InstanceSettings, Parameters, Settings};
+pub use weights::ReadWeights;
 pub use words::WordError;
 
 use serde::{Deserialize, Serialize};
@@ -103,6 +107,10 @@ pub struct Policy {
     pub await_routers: AwaitRouters,
     /// Where copies are, and whose acknowledgement counts.
     pub placement: Placement,
+    /// Which people answer questions, and how many of them.
+    pub approvals: Approvals,
+    /// The shares of the reads.
+    pub read_weights: ReadWeights,
 }
 
 /// How long an operation waits for the routers that follow the service's routes. Before a planned
@@ -140,6 +148,8 @@ impl Policy {
             failover_cooldown_ms: 600_000,
             await_routers: AwaitRouters::NONE,
             placement: Placement::default(),
+            approvals: Approvals::default(),
+            read_weights: ReadWeights::default(),
         };
         match mode {
             Mode::Quorum => common,
@@ -228,7 +238,7 @@ pub enum OnViolation {
 }
 
 /// How far an automatic failover may move the primary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scope {
     /// Inside its zone.
     Zone,

@@ -77,6 +77,15 @@ impl Reading {
         if self.boottime_us >= other.boottime_us { self } else { other }
     }
 
+    /// The earlier of two readings, on each clock.
+    #[must_use]
+    pub fn earlier(self, other: Self) -> Self {
+        Self {
+            boottime_us: self.boottime_us.min(other.boottime_us),
+            raw_us: self.raw_us.min(other.raw_us),
+        }
+    }
+
     /// This reading moved `by` into the past, not below zero.
     #[must_use]
     pub fn minus(self, by: Micros) -> Self {

@@ -173,6 +173,7 @@ impl Life<'_> {
         let mut stream = AgentStream::connect(client, hello, Duration::from_secs(1)).await.ok()?;
         let mut changes = hold.subscribe();
         let mut tick = tokio::time::interval(TICK);
+        let mut said = None;
         loop {
             tokio::select! {
                 heard = stream.receiver.next() => match heard.ok()?? {
@@ -185,14 +186,19 @@ impl Life<'_> {
                     FromCoordinator::Instruction(told) => self.told = Some(*told),
                 },
                 changed = changes.changed() => changed.ok()?,
-                _ = tick.tick() => {}
+                _ = tick.tick() => said = None,
             }
             if hold.over().is_some() {
                 return None;
             }
-            if let Some(told) = self.told.clone() {
+            if let Some(told) = self.told.take() {
                 self.obey(&told, &hold, &stream.sender)?;
-                stream.sender.observe(self.sees(&told)).ok()?;
+                // As an agent does: at its interval, and when something has changed.
+                let seen = self.sees(&told);
+                if said.as_ref() != Some(&seen) {
+                    stream.sender.observe(said.insert(seen).clone()).ok()?;
+                }
+                self.told = Some(told);
             }
         }
     }
@@ -211,6 +217,7 @@ impl Life<'_> {
                     pause: None,
                     policy: told.policy,
                     set: Some(set.revision),
+                    hold_limit_ms: 0,
                 }));
                 leads = told.mark > Revision(0) && hold.is_held(told.mark);
                 let epoch = told.epoch;

@@ -8,6 +8,7 @@
 pub mod admission;
 pub mod agents;
 pub mod announced;
+mod areas;
 pub mod audit;
 pub mod clocks;
 pub mod come_up;
@@ -23,6 +24,7 @@ pub mod figures;
 pub mod files;
 pub mod forward;
 pub mod history;
+mod hooks;
 pub mod http;
 pub mod identity;
 pub mod leader;

@@ -50,6 +50,8 @@ const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub struct Additions {
     waiting: Mutex<BTreeMap<NodeId, Addition>>,
+    /// Held from the check of the survival goal until the change of the voters is over.
+    changing: tokio::sync::Mutex<()>,
 }
 
 struct Addition {
@@ -215,9 +217,39 @@ impl NodeContext {
     /// FAILED_PRECONDITION says what it lacks.
     pub async fn promote_member(&self, by: &Principal, node: NodeId) -> Result<(), Status> {
         self.must_lead()?;
-        let outcome = self.consensus.promote(node).await;
+        let outcome = self.change_voters(Some(node), None, self.consensus.promote(node)).await;
         self.record_act(by, "promote", &format!("node {node}"), &outcome).await;
         outcome.map_err(error_status::consensus)
+    }
+
+    /// Gives the caught-up learner `new` the vote of `old`, and removes `old`.
+    ///
+    /// # Errors
+    /// As for a promotion and a removal.
+    pub async fn replace_member(
+        &self,
+        by: &Principal,
+        new: NodeId,
+        old: NodeId,
+        until: Instant,
+    ) -> Result<(), Status> {
+        self.must_lead()?;
+        self.keep_audit_records_of(old, until).await?;
+        let outcome =
+            self.change_voters(Some(new), Some(old), self.consensus.replace(new, old)).await;
+        self.record_act(by, "replace", &format!("node {old} by node {new}"), &outcome).await;
+        outcome.map_err(error_status::consensus)
+    }
+
+    async fn change_voters(
+        &self,
+        comes: Option<NodeId>,
+        goes: Option<NodeId>,
+        change: impl Future<Output = Result<(), ConsensusError>>,
+    ) -> Result<(), ConsensusError> {
+        let _changing = self.additions.changing.lock().await;
+        self.keeps_goal(comes, goes).map_err(ConsensusError::Membership)?;
+        change.await
     }
 
     /// Removes a member.
@@ -236,7 +268,7 @@ impl NodeContext {
         }
         self.must_lead()?;
         self.keep_audit_records_of(node, until).await?;
-        let outcome = self.consensus.remove(node).await;
+        let outcome = self.change_voters(None, Some(node), self.consensus.remove(node)).await;
         self.record_act(by, "remove", &format!("node {node}"), &outcome).await;
         outcome.map_err(error_status::consensus)
     }

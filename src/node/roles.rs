@@ -55,7 +55,8 @@ impl UnderWay {
 impl NodeContext {
     /// Runs the duty until the node stops.
     pub async fn lead_roles_forever(self: Arc<Self>) {
-        let mut roles = Roles::default();
+        let hooks = &self.config.hooks;
+        let mut roles = Roles::with_hook((!hooks.fence.is_empty()).then_some(hooks.timeout_ms));
         loop {
             self.observations.close();
             self.reports.clear();
@@ -144,12 +145,15 @@ impl NodeContext {
 
     /// Proposes one after the other; stops at the first that does not take effect, because what
     /// follows was decided in the belief that it does.
-    async fn propose_role(&self, service: &ServiceName, commands: Vec<Command>) -> bool {
+    async fn propose_role(self: &Arc<Self>, service: &ServiceName, commands: Vec<Command>) -> bool {
         for command in commands {
             match self.propose_as_cluster(&command).await {
                 Some(Reply::Rejected(why)) => {
                     tracing::info!(%service, %why, "a proposal of the leader was rejected");
                     return false;
+                }
+                Some(Reply::Done { revision }) if matches!(command, Command::BeginHook { .. }) => {
+                    tokio::spawn(self.clone().switch_off(service.clone(), revision));
                 }
                 Some(_) => {}
                 None => return false,

@@ -15,6 +15,7 @@ use regent_rpc::pb::v1::audit_service_server::{self, AuditServiceServer};
 use regent_rpc::pb::v1::call_service_server::{self, CallServiceServer};
 use regent_rpc::pb::v1::cluster_service_server::{self, ClusterServiceServer};
 use regent_rpc::pb::v1::election_service_server::{self, ElectionServiceServer};
+use regent_rpc::pb::v1::move_service_server::{self, MoveServiceServer};
 use regent_rpc::pb::v1::operation_service_server::{self, OperationServiceServer};
 use regent_rpc::pb::v1::routing_service_server::{self, RoutingServiceServer};
 use regent_rpc::pb::v1::topology_service_server::{self, TopologyServiceServer};
@@ -35,6 +36,7 @@ use crate::rpc::cluster::ClusterHandler;
 use crate::rpc::details::DetailsLayer;
 use crate::rpc::election::ElectionHandler;
 use crate::rpc::gate::GateLayer;
+use crate::rpc::moves::MoveHandler;
 use crate::rpc::operation::OperationHandler;
 use crate::rpc::peer::PeerHandler;
 use crate::rpc::raft::RaftHandler;
@@ -51,7 +53,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 9] = [
+pub const SERVICES: [&str; 10] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -60,6 +62,7 @@ pub const SERVICES: [&str; 9] = [
     audit_service_server::SERVICE_NAME,
     agent_service_server::SERVICE_NAME,
     operation_service_server::SERVICE_NAME,
+    move_service_server::SERVICE_NAME,
     routing_service_server::SERVICE_NAME,
 ];
 
@@ -119,6 +122,9 @@ pub async fn serve(
     let agent = AgentServiceServer::new(AgentHandler(context.clone()))
         .max_decoding_message_size(MAX_AGENT_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let moves = MoveServiceServer::new(MoveHandler(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
     let operation = OperationServiceServer::new(OperationHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
@@ -156,6 +162,7 @@ pub async fn serve(
         .add_service(Calls::of(audit, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(agent, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(operation, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(routing, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(ads, Pace::Rare, context.metrics.clone()))
         .add_service(health)

@@ -90,6 +90,44 @@ impl Consensus {
     /// # Errors
     /// [`ConsensusError::Membership`] says what it lacks.
     pub async fn promote(&self, id: NodeId) -> Result<(), ConsensusError> {
+        self.may_vote(id).await?;
+        self.inner.change(ChangeMembers::AddVoterIds(BTreeSet::from([id.0])), true).await
+    }
+
+    /// Gives the learner `new` the vote of `old` in one change, and removes `old` (leader only). A leader
+    /// that is to be replaced hands over first, as in [`Self::remove`].
+    ///
+    /// # Errors
+    /// [`ConsensusError::Membership`] says why not.
+    pub async fn replace(&self, new: NodeId, old: NodeId) -> Result<(), ConsensusError> {
+        self.may_vote(new).await?;
+        let mut voters: BTreeSet<u64> = self.inner.voters().into_iter().collect();
+        if !voters.remove(&old.0) {
+            return refuse(format!("node {old} has no vote"));
+        }
+        voters.insert(new.0);
+        self.leave_to_another(old).await?;
+        self.inner.change(ChangeMembers::ReplaceAllVoters(voters), false).await
+    }
+
+    /// A leader does not take its own vote away: it hands over, and names the node to ask.
+    async fn leave_to_another(&self, id: NodeId) -> Result<(), ConsensusError> {
+        if id != self.inner.config.id {
+            return Ok(());
+        }
+        let leader = self.transfer_leader(None).await?;
+        let member = self.inner.member(leader).unwrap_or_default();
+        Err(ConsensusError::NotLeader { leader: Some((leader, member)) })
+    }
+
+    /// Whether another member answers this leader, and has nearly all of its log.
+    pub fn is_current(&self, id: NodeId) -> bool {
+        let last = self.inner.raft.metrics().borrow_watched().last_log_index.unwrap_or(0);
+        let (peer, most) = (self.inner.peer(id), self.inner.config.promote_lag_entries);
+        peer.live && peer.matched.is_some_and(|at| last.saturating_sub(at) <= most)
+    }
+
+    async fn may_vote(&self, id: NodeId) -> Result<(), ConsensusError> {
         self.inner.must_lead()?;
         if self.inner.voters().contains(&id.0) {
             return refuse(format!("node {id} has a vote already"));
@@ -111,7 +149,7 @@ impl Consensus {
                 self.inner.config.promote_lag_entries
             ));
         }
-        self.inner.change(ChangeMembers::AddVoterIds(BTreeSet::from([id.0])), true).await
+        Ok(())
     }
 
     /// Removes a member, voter or learner, if the rest has a live quorum (leader only). A leader
@@ -136,7 +174,6 @@ impl Consensus {
         if rest.is_empty() {
             return refuse("the last voter cannot be removed".into());
         }
-        let me = self.inner.config.id;
         let need = rest.len() / 2 + 1;
         let live = self.inner.live_of(&rest, need).await;
         if live < need {
@@ -145,11 +182,7 @@ impl Consensus {
                 rest.len()
             ));
         }
-        if id == me {
-            let leader = self.transfer_leader(None).await?;
-            let member = self.inner.member(leader).unwrap_or_default();
-            return Err(ConsensusError::NotLeader { leader: Some((leader, member)) });
-        }
+        self.leave_to_another(id).await?;
         let ids = BTreeSet::from([id.0]);
         self.inner.change(ChangeMembers::RemoveVoters(ids.clone()), false).await?;
         if self.inner.member_ids().contains(&id.0) {

@@ -17,6 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "regent/v1/audit.proto",
         "regent/v1/agent.proto",
         "regent/v1/operation.proto",
+        "regent/v1/moves.proto",
         "regent/v1/routing.proto",
         "regent/raft/v1/raft.proto",
     ];
@@ -26,6 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // `Bytes` instead of `Vec<u8>`: a Raft body is passed on without a copy.
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".")
         .codec_path("crate::codec::SmallCodec")
         .compile_fds(descriptors)?;
     Ok(())

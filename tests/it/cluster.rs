@@ -161,6 +161,17 @@ impl Cluster {
         regent_lab::restart(&mut self.lab, id).unwrap();
     }
 
+    /// Starts all nodes again with these lines at the top of their files.
+    pub async fn configure(&mut self, lines: &str) {
+        for node in self.lab.nodes.clone() {
+            let text = std::fs::read_to_string(&node.config).unwrap();
+            std::fs::write(&node.config, format!("{lines}\n{text}")).unwrap();
+            self.kill(node.id).await;
+            self.restart(node.id);
+        }
+        self.ready().await;
+    }
+
     /// Runs a verb as a user would, with the lab's admin identity.
     pub fn verb(&self, args: &[&str]) -> Output {
         self.verb_as("admin", args)

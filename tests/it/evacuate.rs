@@ -1,4 +1,4 @@
-//! Thirty services leave a zone while a node dies. Their instances are played.
+//! Thirty services leave a zone while the leading node and a target host die. Their instances are played.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -8,16 +8,20 @@ use regent_core::command::Expect;
 use regent_core::id::ServiceName;
 use regent_lab::played::{Instance, Shared, play};
 use regent_lab::process::Fault;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::cluster::{Cluster, until};
 use crate::routing::stage::{agent, spec};
 
 const SERVICES: u64 = 30;
 
-/// Declares a service with an instance in each of the zones a, b and c, and plays them.
-async fn declare(cluster: &Cluster, at: u64, tasks: &mut JoinSet<()>) -> Vec<Instance> {
-    let addresses = ["a", "b", "c"].map(|zone| format!("{zone}-{at}.example.org:5432"));
+/// Declares a service with an instance in each of the zones a to d, and plays them.
+async fn declare(
+    cluster: &Cluster,
+    at: u64,
+    tasks: &mut JoinSet<()>,
+) -> Vec<(Instance, AbortHandle)> {
+    let addresses = ["a", "b", "c", "d"].map(|zone| format!("{zone}-{at}.example.org:5432"));
     let mut spec = spec(&addresses);
     spec.name = ServiceName::parse(&format!("shop-{at}")).unwrap();
     for one in &mut spec.instances {
@@ -35,20 +39,20 @@ async fn declare(cluster: &Cluster, at: u64, tasks: &mut JoinSet<()>) -> Vec<Ins
             leads: Arc::new(AtomicBool::new(false)),
         };
         let client = agent(cluster, &spec.name, &one.name);
-        tasks.spawn(play(client, spec.name.clone(), one.clone(), shared.clone()));
-        instances.push(one);
+        let task = tasks.spawn(play(client, spec.name.clone(), one.clone(), shared.clone()));
+        instances.push((one, task));
     }
     instances
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thirty_services_leave_a_zone_though_the_leader_dies_on_the_way() {
+async fn thirty_services_leave_a_zone_though_the_leader_and_a_target_die_on_the_way() {
     let cluster = Cluster::up("evacuate", 3).await;
     let (mut tasks, mut services) = (JoinSet::new(), Vec::new());
     for at in 0..SERVICES {
         services.push(declare(&cluster, at, &mut tasks).await);
     }
-    let lead = |at: usize| services.iter().filter(|instances| instances[at].leads()).count();
+    let lead = |at: usize| services.iter().filter(|instances| instances[at].0.leads()).count();
     until("a primary of each service in zone a", async || lead(0) == services.len()).await;
 
     let words = ["evacuate", "--zone", "a", "--parallel", "8", "--reason", "storm"];
@@ -59,10 +63,41 @@ async fn thirty_services_leave_a_zone_though_the_leader_dies_on_the_way() {
             std::thread::sleep(Duration::from_millis(10));
         }
         cluster.signal(leader, Fault::Kill);
+        // The last one in the order of names but for the canary, so it is still in zone a.
+        services[8][1].1.abort();
         run.join().unwrap()
     });
-    // What was interrupted is just begun again.
+    // The next leader goes on by itself. A round ends at its first failure, and the same command begins
+    // another.
     until("the end of the evacuation", async || cluster.verb(&words).status.success()).await;
+    let moves = cluster.json(&["moves", "list"]);
+    assert!(moves["moves"][0]["closed"] == true && moves["moves"][1].is_null(), "{moves}");
     assert_eq!(lead(0), 0);
+    assert!(services[8][2].0.leads(), "it goes to the next zone");
     assert_eq!(lead(1) + lead(2), services.len());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn people_resume_a_move_leave_a_service_out_and_open_the_zone_again() {
+    let (cluster, mut tasks) = (Cluster::up("moves", 1).await, JoinSet::new());
+    let services = [declare(&cluster, 0, &mut tasks).await, declare(&cluster, 1, &mut tasks).await];
+    let at_home = || services.each_ref().map(|instances| instances[0].0.leads());
+    until("both primaries in zone a", async || at_home() == [true, true]).await;
+    let says = |line: &str, part: &str| {
+        let out = cluster.verb(&line.split(' ').collect::<Vec<_>>());
+        let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
+        assert!(said.contains(part), "{line}: {said}");
+    };
+    says("pause shop-0 --reason backup", "paused");
+    says("pause shop-1 --reason backup", "paused");
+    says("evacuate --zone a --reason storm", "it is paused by");
+    let id = cluster.json(&["moves", "list"])["moves"][0]["id"].clone();
+    says(&format!("moves skip {id} shop-9 --reason later"), "shop-9");
+    says(&format!("moves skip {id} shop-1 --reason later"), "skipped");
+    cluster.json(&["resume", "shop-0"]);
+    cluster.json(&["resume", "shop-1"]);
+    says(&format!("moves resume {id}"), "shop-0");
+    until("the move of shop-0 alone", async || at_home() == [false, true]).await;
+    says(&format!("moves abort {id} --reason over"), "gave it up");
+    assert_eq!(cluster.json(&["moves", "list"])["moves"][0]["closed"], false);
 }

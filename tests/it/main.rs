@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod approvals;
 mod clients;
 mod cluster;
 mod cut_off;

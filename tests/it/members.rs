@@ -140,3 +140,27 @@ async fn members_come_and_go_under_load_and_nothing_acknowledged_is_lost() {
     assert_all_there(&cluster, &acknowledged).await;
     assert_same_state(&cluster).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_that_loses_the_survival_goal_is_refused_and_a_replacement_keeps_it() {
+    let mut cluster = Cluster::up("goal", 3).await;
+    let first = &cluster.lab.nodes[0];
+    let fresh = std::fs::read_to_string(&first.config)
+        .unwrap()
+        .replace(first.data_dir.to_str().unwrap(), "/nowhere");
+    let one_region = regent_node::config::NodeConfig::parse(&format!(
+        "coordinators_survive = \"region\"\n{fresh}"
+    ));
+    assert!(one_region.unwrap_err().to_string().contains("region lab has 3 of 3 voters"));
+
+    cluster.configure("coordinators_survive = \"zone\"").await;
+    let old = cluster.leader().await.to_string();
+    let refused = text(&cluster.verb(&["members", "remove", &old]));
+    assert!(refused.contains("has 1 of 2 voters") && refused.contains("--replaces"), "{refused}");
+    let new = add(&mut cluster);
+    cluster.restart(new);
+    let words = ["members", "promote", &new.to_string(), "--replaces", &old];
+    until("the replacement", async || cluster.verb(&words).status.success()).await;
+    assert_eq!(member(&cluster, old.parse().unwrap()), None);
+    assert_eq!(member(&cluster, new).unwrap()["voter"], true);
+}

@@ -9,6 +9,7 @@
 //! - If the agent does not answer, HAProxy changes nothing. So `agent-check` also needs `check`.
 
 use regent_core::route::fitness::{Fitness, MAX_READ_LAG_BYTES};
+use regent_core::spec::ReadWeights;
 
 use crate::status::Published;
 
@@ -42,7 +43,8 @@ pub fn answer(side: Side, now: &Published) -> String {
         Side::Read if now.takes_reads && now.lag_bytes > MAX_READ_LAG_BYTES => "up 0%\n".to_owned(),
         Side::Read if now.takes_reads => {
             let fit = Fitness { lag_bytes: now.lag_bytes, ..Fitness::default() };
-            format!("up {}%\n", fit.weight())
+            let declared = now.read_weight.unwrap_or(ReadWeights::FULL);
+            format!("up {}%\n", ReadWeights::lowered(declared, fit.weight()))
         }
         Side::Read => format!("down #{role}, takes no reads\n"),
     }
@@ -63,6 +65,8 @@ mod tests {
         assert_eq!(answer(Side::Read, &standby), "up 100%\n");
         let lags = Published { lag_bytes: 4 << 20, ..standby.clone() };
         assert_eq!(answer(Side::Read, &lags), "up 50%\n");
+        let canary = Published { read_weight: Some(10), ..lags };
+        assert_eq!(answer(Side::Read, &canary), "up 5%\n");
         let behind = Published { lag_bytes: 309 << 20, ..standby.clone() };
         assert_eq!(answer(Side::Read, &behind), "up 0%\n");
         let alone = Published { takes_reads: false, ..standby };

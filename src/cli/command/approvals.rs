@@ -1,11 +1,15 @@
-//! `regent approvals list`, `approve` and `deny`: questions to people, and their answers.
+//! `regent approvals`, `approve` and `deny`: questions to people, and their answers.
 
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use regent_rpc::convert::topology::spec_out;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
 
 use super::election::Read;
-use super::explain;
+use super::{explain, services};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -31,6 +35,27 @@ pub enum Verb {
         /// The service
         service: String,
     },
+    /// Take your own yes back, as long as the new primary is not granted
+    Withdraw(Answer),
+    /// Allow a weaker policy for a service that approvers guard; an operator then applies the same file
+    Allow {
+        /// The declaration; - reads the standard input
+        #[arg(short, long, value_name = "FILE")]
+        file: PathBuf,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
+}
+
+/// Options of `approve`.
+#[derive(Debug, clap::Args)]
+pub struct Approve {
+    #[command(flatten)]
+    answer: Answer,
+    /// Wait for no proof that the old primary has ended. What it still acknowledges is lost
+    #[arg(long)]
+    unproven_fence: bool,
 }
 
 /// Options of `approve` and `deny`.
@@ -57,6 +82,8 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     let (service, all, read) = match verb {
         Verb::List { service, all, read } => (service, all, read),
         Verb::Show { service } => return show(context, &cluster, &service).await,
+        Verb::Withdraw(args) => return withdraw(context, &cluster, args).await,
+        Verb::Allow { file, reason } => return allow(context, &cluster, &file, reason).await,
     };
     let request = v1::ListApprovalsRequest { service, read: read.to_wire(), all };
     let answer = cluster
@@ -83,13 +110,33 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 
 async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
     let seen = explain::ask(cluster, service).await?;
-    let open = seen.operation.as_ref().filter(|row| !row.over);
+    let open = seen.operation.as_ref().filter(|row| !row.over && row.to.is_empty());
     let Some(asked) = open.and_then(|row| row.approval.clone()) else {
         return Err(CliError::refused(format!("nothing is asked about {service}"))
             .hint("`regent explain` shows what it waits for"));
     };
     context.out.value(|| explain::as_json(&seen), || question::screen(service, &seen, &asked));
     Ok(())
+}
+
+/// Shows the question of a failover that was just announced. The failover has begun, so nothing here is an
+/// error.
+pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, operation: u64) {
+    const LOOKS: u32 = 40;
+    for _ in 0..LOOKS {
+        let Ok(seen) = explain::ask(cluster, service).await else { return };
+        let Some(row) =
+            seen.operation.as_ref().filter(|row| row.id == operation && row.phase == "prepare")
+        else {
+            return;
+        };
+        if let Some(asked) = &row.approval {
+            return context
+                .out
+                .value(|| explain::as_json(&seen), || question::screen(service, &seen, asked));
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 fn table(rows: &[v1::Operation]) -> Table {
@@ -114,14 +161,24 @@ fn table(rows: &[v1::Operation]) -> Table {
     table
 }
 
-/// Runs `approve` (`granted`) or `deny`.
-pub async fn answer(context: &Context, args: Answer, granted: bool) -> Outcome {
+/// Runs `approve`.
+pub async fn approve(context: &Context, args: Approve) -> Outcome {
+    answer(context, args.answer, true, args.unproven_fence).await
+}
+
+/// Runs `deny`.
+pub async fn deny(context: &Context, args: Answer) -> Outcome {
+    answer(context, args, false, false).await
+}
+
+async fn answer(context: &Context, args: Answer, granted: bool, unproven_fence: bool) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let request = v1::AnswerApprovalRequest {
         request: cluster.request(),
         service: args.service,
         approval: args.approval,
         granted,
+        unproven_fence,
         reason: args.reason,
     };
     let approval = args.approval;
@@ -131,10 +188,68 @@ pub async fn answer(context: &Context, args: Answer, granted: bool) -> Outcome {
             async move { OperationServiceClient::new(channel).answer_approval(request).await }
         })
         .await?;
-    let said = if granted { "granted" } else { "denied" };
+    answered_so(context, approval, granted, &answered);
+    Ok(())
+}
+
+/// Says where the question stands. An older node does not tell: there each answer decides.
+fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::AnswerApprovalResponse) {
+    let asked = answered.approval.as_ref();
+    let decided = asked.map_or(Some(said_yes), |asked| asked.answer.as_ref().map(|it| it.granted));
+    let terms = asked.and_then(|asked| asked.terms.clone()).unwrap_or_default();
+    let value = || {
+        json!({
+            "approval": id,
+            "granted": decided == Some(true),
+            "question": asked.map(question::as_json),
+            "stamp": json::stamp(&answered.stamp),
+        })
+    };
+    context.out.value(value, || match decided {
+        Some(true) => format!("approval {id} is granted"),
+        Some(false) => format!("approval {id} is denied"),
+        None => format!("approval {id} needs {}", question::needs(&terms)),
+    });
+    if let Some(asked) = asked.filter(|_| decided == Some(true)) {
+        let then = match asked.without_out {
+            true => "no proof of the old primary's end is waited for",
+            false => "the promotion needs a proof of the old primary's end, or --unproven-fence",
+        };
+        context.out.note(&format!("{then}; {}", question::goes_on(&terms)));
+    }
+}
+
+async fn withdraw(context: &Context, cluster: &Cluster, args: Answer) -> Outcome {
+    let Answer { service, approval, reason } = args;
+    let request =
+        v1::WithdrawApprovalRequest { request: cluster.request(), service, approval, reason };
+    let answered = cluster.ask("withdraw the yes", |channel| {
+        let request = request.clone();
+        async move { OperationServiceClient::new(channel).withdraw_approval(request).await }
+    });
+    answered_so(context, approval, false, &answered.await?);
+    Ok(())
+}
+
+async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String) -> Outcome {
+    let spec = services::declaration(file)?.spec;
+    let request =
+        v1::AllowPolicyRequest { request: cluster.request(), spec: Some(spec_out(&spec)), reason };
+    let answer = cluster
+        .ask("allow the policy", |channel| {
+            let request = request.clone();
+            async move { OperationServiceClient::new(channel).allow_policy(request).await }
+        })
+        .await?;
     context.out.value(
-        || json!({ "approval": approval, "granted": granted, "stamp": json::stamp(&answered.stamp) }),
-        || format!("approval {approval} is {said}"),
+        || json!({ "weaker": answer.weaker, "stamp": json::stamp(&answer.stamp) }),
+        || {
+            format!(
+                "{}: you allow this change of {} for a day",
+                spec.name,
+                answer.weaker.join(", ")
+            )
+        },
     );
     Ok(())
 }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use regent_core::route::haproxy;
+use regent_core::spec::ReadWeights;
 use regent_rpc::pb::v1;
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -66,6 +67,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         router: Some(args.name.unwrap_or_else(|| own_name("haproxy-sync"))),
     };
     let mut follower = Follower::new(&cluster, wanted);
+    // Weights are set only while some differ, and once after that: a site may have set its own.
+    let mut weighed = false;
     // The newest table, while HAProxy was not told of it.
     let mut waits: Option<v1::Routes> = None;
     loop {
@@ -96,6 +99,14 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         }
         follower.applied(&routes).await;
         told(context, &routes);
+        if let Some(weights) =
+            weights(&routes).filter(|now| std::mem::replace(&mut weighed, now.1) || now.1)
+        {
+            // The configuration need not have a section for reads, so the answer does not matter.
+            if say(&args.socket, &weights.0).await.is_err() {
+                (weighed, waits) = (true, Some(routes));
+            }
+        }
     }
 }
 
@@ -158,6 +169,16 @@ fn commands(backend: &str, routes: &v1::Routes) -> Option<Commands> {
     let down = others.filter(|one| Some(*one) != primary).map(|one| set(one, "down"));
     let up = primary.map(|one| set(one, "up"));
     Some(Commands { down: down.collect::<Vec<_>>().join(";"), up })
+}
+
+/// The commands that set the weights of the read section, and whether any weight is below the full one.
+fn weights(routes: &v1::Routes) -> Option<(String, bool)> {
+    let section = haproxy::section(&routes.service.parse().ok()?);
+    let set = |one: &v1::RouteEndpoint| {
+        format!("set server {section}-read/{} weight {}", one.instance, one.weight)
+    };
+    let commands: Vec<_> = routes.instances.iter().map(set).collect();
+    Some((commands.join(";"), routes.instances.iter().any(|one| one.weight < ReadWeights::FULL)))
 }
 
 /// Sends these commands to HAProxy. It answers only what went wrong, a line for each.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use regent_core::state::version::REGIONS_LEVEL;
 use regent_core::timing::Timing;
 use regent_rpc::convert::cluster::timing_out;
 use regent_rpc::pb::v1;
@@ -43,6 +44,9 @@ the new one.
     Promote {
         /// Its id, as `members list` shows it
         node: u64,
+        /// Remove this voter in the same change, so that `coordinators_survive` holds throughout
+        #[arg(long, value_name = "NODE", default_value_t = 0, hide_default_value = true)]
+        replaces: u64,
     },
     /// Remove a member; refused when what is left could not elect a leader
     Remove {
@@ -134,11 +138,14 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     match verb {
         Verb::List => list(context, &cluster).await,
         Verb::Add(add) => self::add(context, &cluster, add).await,
-        Verb::Promote { node } => {
+        Verb::Promote { node, replaces } => {
+            if replaces > 0 {
+                super::operations::needs_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
+            }
             let what = format!("promote node {node}");
             let answer = cluster
                 .act(&what, |channel| async move {
-                    let request = v1::PromoteMemberRequest { node };
+                    let request = v1::PromoteMemberRequest { node, replaces };
                     ClusterServiceClient::new(channel).promote_member(request).await
                 })
                 .await?;

@@ -52,6 +52,7 @@ Examples:
   regent failover orders --to orders-b --reason fire --yes
 
 The one named by --to is waited for and taken before the others, if nothing is lost by that.
+In quorum mode, a failover to another region that could lose commits asks first, and fences after that.
 Takes over a switchover that is open. For a primary that is well, use `regent switchover`.
 ")]
 pub struct Failover {
@@ -131,16 +132,32 @@ async fn knows_regions(cluster: &Cluster, region: &str) -> Outcome {
     if region.is_empty() {
         return Ok(());
     }
+    needs_level(cluster, "--to-region", PLACEMENT_LEVEL).await
+}
+
+/// The feature level of the cluster.
+pub async fn feature_level(cluster: &Cluster) -> Outcome<u32> {
     let answer = cluster.ask("ask for the feature level", |channel| async move {
         ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
     });
-    let level = answer.await?.feature_level;
-    if level >= PLACEMENT_LEVEL {
-        return Ok(());
+    Ok(answer.await?.feature_level)
+}
+
+/// Refuses `what` below a feature level: an older node would overlook the field, and do something else. A new
+/// cluster raises its level in its first seconds, so that is waited for.
+pub async fn needs_level(cluster: &Cluster, what: &str, need: u32) -> Outcome {
+    const TRIES: u32 = 30;
+    let mut level = 0;
+    for _ in 0..TRIES {
+        level = feature_level(cluster).await?;
+        if level >= need {
+            return Ok(());
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    Err(CliError::refused("--to-region cannot be used yet")
-        .because(format!("it needs feature level {PLACEMENT_LEVEL}, the cluster is at {level}"))
-        .hint("upgrade all nodes first, or name an instance with --to"))
+    Err(CliError::refused(format!("{what} cannot be used yet"))
+        .because(format!("it needs feature level {need}, the cluster is at {level}"))
+        .hint("upgrade all nodes first"))
 }
 
 /// Runs `switchover`.
@@ -174,6 +191,7 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
     }
     let cluster = Cluster::open(&context.globals)?;
     knows_regions(&cluster, &args.to_region).await?;
+    let may_ask = !(args.to.is_empty() && args.to_region.is_empty() || context.out.is_json());
     let request = v1::FailoverRequest {
         request: cluster.request(),
         service: args.service.clone(),
@@ -189,6 +207,9 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
         })
         .await?;
     begun(context, &args.service, answer.operation, &answer.stamp);
+    if may_ask {
+        super::approvals::show_if_asked(context, &cluster, &args.service, answer.operation).await;
+    }
     Ok(())
 }
 
@@ -396,7 +417,7 @@ fn print(context: &Context, service: &str, seen: &v1::WatchOperationsResponse) {
             let Some(found) = &seen.role else {
                 return format!("r{revision} {service}: no agent has started");
             };
-            let primary = if found.holder.is_empty() { "nobody" } else { &found.holder };
+            let primary = if found.holder.is_empty() { "no instance" } else { &found.holder };
             let operation = seen.operation.as_ref().filter(|row| !row.over);
             let operation =
                 operation.map(|row| format!(", {} {}: {}", row.kind, row.id, row.phase));

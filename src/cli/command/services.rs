@@ -4,6 +4,7 @@ use std::io::Read as _;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use regent_core::state::version::REGIONS_LEVEL;
 use regent_rpc::convert::page::gets_on;
 use regent_rpc::convert::topology;
 use regent_rpc::convert::upkeep::settings_out;
@@ -123,21 +124,34 @@ fn expect(revision: Option<u64>) -> Option<v1::Expect> {
     Some(v1::Expect { condition: Some(condition) })
 }
 
-async fn apply(context: &Context, args: Apply) -> Outcome {
-    let name = args.file.display().to_string();
-    let text = if args.file.as_os_str() == "-" {
+/// Reads a declaration from a file, or with `-` from the standard input.
+pub fn declaration(file: &std::path::Path) -> Outcome<Declaration> {
+    let name = file.display().to_string();
+    let text = if file.as_os_str() == "-" {
         let mut bytes = Vec::new();
         let read = std::io::stdin().read_to_end(&mut bytes);
         read.and_then(|_| regent_rpc::text::decode(bytes))
             .or_usage(|| "cannot read stdin".to_owned())?
     } else {
-        regent_rpc::text::read(&args.file).or_usage(|| format!("cannot read {name}"))?
+        regent_rpc::text::read(file).or_usage(|| format!("cannot read {name}"))?
     };
-    let Declaration { spec, settings } = declare::parse(&name, &text)?;
+    declare::parse(&name, &text)
+}
+
+async fn apply(context: &Context, args: Apply) -> Outcome {
+    let Declaration { spec, settings } = declaration(&args.file)?;
     for warning in spec.warnings() {
         context.out.note(&format!("warning: {warning}"));
     }
     let cluster = Cluster::open(&context.globals)?;
+    if spec.policy.level_to_obey() >= REGIONS_LEVEL {
+        super::operations::needs_level(
+            &cluster,
+            "approvals, read_weights and hold_limit_ms",
+            REGIONS_LEVEL,
+        )
+        .await?;
+    }
     let request = v1::ApplyServiceRequest {
         request: cluster.request(),
         spec: Some(topology::spec_out(&spec)),

@@ -2,9 +2,9 @@
 
 use regent_core::id::{InstanceName, Locality, NameError, PartitionName, ServiceName};
 use regent_core::spec::{
-    AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode, OnRpo,
-    OnViolation, Placement, Policy, Scope, ServiceSpec, Settings, Survive, SyncScope, TooFewSync,
-    TopologyKind,
+    Approvals, AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode,
+    OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec, Settings, Survive,
+    SyncScope, TooFewSync, TopologyKind,
 };
 use regent_core::timing::Timing;
 use toml::de::{DeTable, DeValue};
@@ -29,7 +29,7 @@ const TOP: [&str; 8] = [
 const INSTANCE: [&str; 7] =
     ["name", "locality", "address", "priority", "never_sync", "clone_source", "parameters"];
 const LOCALITY: [&str; 3] = ["region", "zone", "host"];
-const POLICY: [&str; 20] = [
+const POLICY: [&str; 22] = [
     "mode",
     "ttl_ms",
     "sync_standbys",
@@ -50,7 +50,10 @@ const POLICY: [&str; 20] = [
     "primary_regions",
     "data_regions",
     "tier",
+    "approvals",
+    "read_weights",
 ];
+const APPROVALS: [&str; 4] = ["needed", "approvers", "two_person", "expire_ms"];
 const AWAIT_ROUTERS: [&str; 2] = ["percent", "within_ms"];
 const LOSS_BOUND: [&str; 3] = ["max_bytes", "max_ms", "on_violation"];
 
@@ -250,6 +253,8 @@ fn policy<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Option<Policy> {
             .unwrap_or(defaults.failover_cooldown_ms),
         await_routers,
         placement: placement(reader, &part, defaults.placement),
+        approvals: approvals(reader, &part, defaults.approvals),
+        read_weights: read_weights(reader, &part),
     };
     mode.map(|_| policy)
 }
@@ -265,6 +270,36 @@ fn placement<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>, usual: Placement)
         data_regions: reader.texts(part, "data_regions", region).unwrap_or_default(),
         tier: reader.small(part, "tier").unwrap_or(usual.tier),
     }
+}
+
+fn approvals<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>, usual: Approvals) -> Approvals {
+    let Some(table) = reader.table(policy, "approvals") else { return usual };
+    let part = reader.enter("policy.approvals", table, &APPROVALS);
+    Approvals {
+        needed: reader.small(&part, "needed").unwrap_or(usual.needed),
+        approvers: reader
+            .texts(&part, "approvers", "the name of a person in quotes")
+            .unwrap_or_default(),
+        two_person: reader.flag(&part, "two_person").unwrap_or(usual.two_person),
+        expire_ms: reader.number(&part, "expire_ms").unwrap_or(usual.expire_ms),
+    }
+}
+
+fn read_weights<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> ReadWeights {
+    let mut weights = ReadWeights::default();
+    let Some(table) = reader.table(policy, "read_weights") else { return weights };
+    let part = Part { path: "policy.read_weights".to_owned(), table };
+    for key in table.keys() {
+        let name: &str = key.get_ref();
+        reader.place(part.field(name), key.span().start);
+        match InstanceName::parse(name) {
+            Ok(instance) => {
+                weights.0.extend(reader.small(&part, name).map(|weight| (instance, weight)))
+            }
+            Err(error) => reader.problem(part.field(name), error.to_string(), "name an instance"),
+        }
+    }
+    weights
 }
 
 const MODE_FIX: &str =

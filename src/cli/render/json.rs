@@ -209,6 +209,8 @@ pub fn service(service: &v1::Service) -> Value {
             "primary_regions": placement.primary_regions,
             "data_regions": placement.data_regions,
             "tier": placement.tier.unwrap_or(Placement::USUAL_TIER),
+            "approvals": super::question::rules_json(policy.approvals.as_ref()),
+            "read_weights": policy.read_weights,
         },
         "postgresql": service.settings.as_ref().map(settings),
         "work": service.work.as_ref().map(work),

@@ -1,6 +1,9 @@
 //! One open approval on one screen: what happened, what is missing, what is lost, and what each answer does.
 
+use regent_core::decide::roles::verdict::SILENT_AFTER;
+use regent_core::role::Lsn;
 use regent_rpc::pb::v1;
+use serde_json::{Value, json};
 
 use super::role;
 use super::table::Table;
@@ -10,19 +13,31 @@ use crate::duration;
 /// The question of an operation, for the person that is to answer it.
 pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
     let row = seen.operation.clone().unwrap_or_default();
-    let (id, candidate) = (asked.id, &asked.candidate);
+    let candidate = &asked.candidate;
     let (missing, likely) = parts(&asked.question);
     let mut head = Table::pairs();
     head.pair("question", format!("promote {candidate} in the place of {}?", row.from));
-    head.pair("since", text::instant(row.history.last().map_or(0, |phase| phase.at_ms)));
+    let terms = asked.terms.clone().unwrap_or_default();
+    let since = asked
+        .terms
+        .as_ref()
+        .map(|terms| terms.asked_at_ms)
+        .or(row.history.last().map(|phase| phase.at_ms));
+    let is_fenced = row.phase != "prepare";
+    let fence = if is_fenced { "the fence is open" } else { "nothing is fenced yet" };
+    head.pair("since", format!("{}; {fence}", text::instant(since.unwrap_or(0))));
+    if terms.replaces > 0 {
+        head.pair("replaces", format!("{}: {}", terms.replaces, terms.replaced_because));
+    }
     let cause =
         if row.verdict == "operator" { format!("{} asked for it", row.by) } else { row.verdict };
-    head.pair("cause", format!("{cause}: {}", row.reason));
-    let heard = seen.instances.iter().find(|one| one.instance == row.from);
-    if let Some(fact) = heard.and_then(|one| one.fact.as_ref()) {
-        let age = duration::human(fact.lost_ms.unwrap_or(fact.age_ms));
-        head.pair("old primary", format!("{} was last heard {age} ago", row.from));
+    let cause = format!("{cause}: {}", row.reason);
+    let (cause, evidence) = cause.split_once("; ").unwrap_or((&cause, ""));
+    head.pair("cause", cause);
+    if !evidence.is_empty() {
+        head.pair("evidence", evidence);
     }
+    head.pair("old primary", old_primary(seen, &row.from, &terms));
     for (at, what) in missing.iter().enumerate() {
         head.pair(if at == 0 { "missing proof" } else { " " }, what);
     }
@@ -30,26 +45,164 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
     if !likely.is_empty() {
         head.pair("lost likely", likely);
     }
-    let mut answers = Table::pairs();
-    let mut answer = |what: &str, then: String| answers.pair(what, then);
+    if asked.terms.is_some() {
+        head.pair("a yes overrides", terms.overrides.join(", "));
+        head.pair("needs", needs(&terms));
+    }
+    format!(
+        "{head}\n{}\n{}",
+        candidates(seen, &row.from, candidate),
+        answers(service, asked, is_fenced)
+    )
+}
+
+fn old_primary(seen: &v1::ExplainResponse, name: &str, terms: &v1::ApprovalTerms) -> String {
+    let fact =
+        seen.instances.iter().find(|one| one.instance == name).and_then(|one| one.fact.as_ref());
+    let heard = fact.map_or("is not heard".to_owned(), |fact| {
+        format!("was last heard {} ago", duration::human(fact.lost_ms.unwrap_or(fact.age_ms)))
+    });
+    format!("{name} {heard}; {}", goes_on(terms))
+}
+
+/// For how long an old primary that is only cut off can acknowledge.
+pub fn goes_on(terms: &v1::ApprovalTerms) -> String {
+    match terms.ends_after_ms {
+        Some(ms) => {
+            format!("it can acknowledge until {} after its last renewal", duration::human(ms))
+        }
+        None => "no limit of time ends it".to_owned(),
+    }
+}
+
+/// Whose yes is there, and whose is needed.
+pub fn needs(terms: &v1::ApprovalTerms) -> String {
+    let rules = terms.rules.clone().unwrap_or_default();
+    let of = if rules.approvers.is_empty() {
+        "any approvers".to_owned()
+    } else {
+        rules.approvers.join(", ")
+    };
+    let but = if rules.two_person { ", not the requester" } else { "" };
+    let given: Vec<_> = terms.votes.iter().map(|vote| vote.by.as_str()).collect();
+    format!("{} of {of}{but}; yes so far: [{}]", rules.needed.unwrap_or(1), given.join(", "))
+}
+
+/// Each instance beside the old primary, and why it is the candidate or is not.
+fn candidates(seen: &v1::ExplainResponse, old: &str, chosen: &str) -> Table {
+    let end = |one: &v1::InstanceView| {
+        Some(one.fact.as_ref()?.observation.as_ref()?.position.as_ref()?.end)
+    };
+    let held = seen.instances.iter().find(|one| one.instance == chosen).and_then(end);
+    let mut table = Table::new(["instance", "where", "wal", "as candidate"]);
+    for one in seen.instances.iter().filter(|one| one.instance != old) {
+        let is_heard = one
+            .fact
+            .as_ref()
+            .is_some_and(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
+        let why = match one.row.as_ref() {
+            _ if one.instance == chosen && is_heard => "chosen",
+            _ if one.instance == chosen => "chosen, but not heard now",
+            _ if !is_heard => "not heard",
+            Some(row) if !row.quarantined.is_empty() => "quarantined",
+            _ if end(one) > held => "holds more, which the chosen one fetches first",
+            _ if one.priority == 0 => "priority 0",
+            _ if end(one) < held => "holds less",
+            _ => "holds the same, and comes later by region, priority or name",
+        };
+        let wal = end(one).map(|end| Lsn(end).to_string()).unwrap_or_default();
+        table.row([one.instance.clone(), text::locality(&one.locality), wal, why.to_owned()]);
+    }
+    table
+}
+
+/// What can be said now, and what follows.
+fn answers(service: &str, asked: &v1::Approval, is_fenced: bool) -> Table {
+    let (id, candidate, mut table) = (asked.id, &asked.candidate, Table::pairs());
+    let say = |verb: &str, flag: &str| format!("regent {verb} {service} {id} --reason ...{flag}");
+    let at_once = format!("{candidate} becomes primary at once, without that proof");
     match &asked.answer {
         Some(said) => {
             let what = if said.granted { "granted" } else { "denied" };
-            answer("answered", format!("{what} by {}: {}", said.by, said.reason));
+            table.pair("answered", format!("{what} by {}: {}", said.by, said.reason));
+        }
+        None if asked.without_out => {
+            table.pair(
+                &say("approve", ""),
+                format!("{candidate} becomes primary, though the old one may run"),
+            );
         }
         None => {
-            answer(
-                &format!("regent approve {service} {id} --reason ..."),
-                format!("{candidate} becomes primary"),
+            table.pair(
+                &say("approve", ""),
+                format!("{candidate} becomes primary once the old one is proved out"),
             );
-            answer(
-                &format!("regent deny {service} {id} --reason ..."),
-                "the service waits for the proofs".into(),
-            );
-            answer("no answer", "the same: when the proofs come, Regent goes on by itself".into());
         }
     }
-    format!("{head}\n{}\n{answers}", role::instances(&seen.instances))
+    if !asked.without_out && asked.answer.as_ref().is_none_or(|said| said.granted) {
+        table.pair(&say("approve", " --unproven-fence"), at_once);
+    }
+    if asked.answer.is_none() {
+        let waits = if is_fenced {
+            "the service waits for the proofs"
+        } else {
+            "the service waits for its old primary"
+        };
+        table.pair(&say("deny", ""), waits);
+        let expires = asked.terms.as_ref().map(|terms| terms.expires_at_ms).filter(|at| *at > 0);
+        let again =
+            expires.map(|at| format!("; asked anew at {}", text::instant(at))).unwrap_or_default();
+        table.pair(
+            "no answer",
+            match asked.terms.as_ref().is_some_and(|terms| terms.goes_on_alone) {
+                true => format!("{candidate} becomes primary when the hold ends"),
+                false => format!("the same{again}"),
+            },
+        );
+    }
+    table
+}
+
+/// The rules for answers, for programs.
+pub fn rules_json(rules: Option<&v1::Approvals>) -> Value {
+    let rules = rules.cloned().unwrap_or_default();
+    json!({
+        "needed": rules.needed.unwrap_or(1),
+        "approvers": rules.approvers,
+        "two_person": rules.two_person,
+        "expire_ms": rules.expire_ms,
+    })
+}
+
+/// A question, for programs.
+pub fn as_json(asked: &v1::Approval) -> Value {
+    let (loss, terms) = (asked.loss.unwrap_or_default(), asked.terms.clone().unwrap_or_default());
+    let answer = asked
+        .answer
+        .as_ref()
+        .map(|it| json!({ "granted": it.granted, "by": it.by, "reason": it.reason }));
+    let vote = |it: &v1::ApprovalVote| {
+        let v1::ApprovalVote { by, reason, unproven_fence } = it;
+        json!({ "by": by, "reason": reason, "unproven_fence": unproven_fence })
+    };
+    let replaces = json!({ "id": terms.replaces, "because": terms.replaced_because });
+    json!({
+        "id": asked.id,
+        "candidate": asked.candidate,
+        "loss": { "ms": loss.ms, "bytes": loss.bytes },
+        "without_out": asked.without_out,
+        "question": asked.question,
+        "answer": answer,
+        "likely_ms": terms.likely_ms,
+        "ends_after_ms": terms.ends_after_ms,
+        "goes_on_alone": terms.goes_on_alone,
+        "overrides": terms.overrides,
+        "rules": rules_json(terms.rules.as_ref()),
+        "expires_at_ms": (terms.expires_at_ms > 0).then_some(terms.expires_at_ms),
+        "votes": terms.votes.iter().map(vote).collect::<Vec<_>>(),
+        "replaces": (terms.replaces > 0).then_some(replaces),
+        "withdrawn": terms.withdrawn,
+    })
 }
 
 /// What a question says is missing, and what is likely lost.

@@ -117,19 +117,7 @@ pub fn operation(row: &v1::Operation) -> Value {
         let loss = loss.unwrap_or_default();
         json!({ "ms": loss.ms, "bytes": loss.bytes })
     };
-    let approval = row.approval.as_ref().map(|approval| {
-        let answer = approval.answer.as_ref().map(
-            |answer| json!({ "granted": answer.granted, "by": answer.by, "reason": answer.reason }),
-        );
-        json!({
-            "id": approval.id,
-            "candidate": approval.candidate,
-            "loss": loss(&approval.loss),
-            "without_out": approval.without_out,
-            "question": approval.question,
-            "answer": answer,
-        })
-    });
+    let approval = row.approval.as_ref().map(super::question::as_json);
     let history = row.history.iter().map(
         |began| json!({ "phase": began.phase, "revision": began.revision, "at_ms": began.at_ms }),
     );
@@ -219,6 +207,9 @@ pub fn note(role: &v1::Role) -> String {
     if let Some(fence) = &role.fence {
         notes.push(format!("{} {} is open", fence.kind, fence.operation));
     }
+    if role.phase == "approval" || role.phase == "prepare" && !role.holder_live {
+        notes.push(format!("operation {} waits: see `regent approvals list`", role.operation));
+    }
     notes.join("; ")
 }
 
@@ -283,6 +274,9 @@ pub fn operation_text(row: &v1::Operation) -> String {
     head.pair("loss at most", loss_text(row.loss.as_ref()));
     if let Some(approval) = &row.approval {
         head.pair("asked", format!("approval {}: {}", approval.id, approval.question));
+        if let Some(terms) = approval.terms.as_ref().filter(|terms| !terms.withdrawn.is_empty()) {
+            head.pair("withdrawn", &terms.withdrawn);
+        }
         if let Some(answer) = &approval.answer {
             let said = if answer.granted { "granted" } else { "denied" };
             head.pair("answered", format!("{said} by {}: {}", answer.by, answer.reason));

@@ -19,6 +19,7 @@
 
 pub mod conditions;
 pub mod deeds;
+pub mod hold;
 pub mod local;
 pub mod lowered;
 pub mod notebook;
@@ -34,6 +35,7 @@ pub(crate) mod tests;
 pub mod world;
 
 pub use conditions::{Cause, Conditions, Feeling};
+pub use hold::Hold;
 pub use local::{Found, Local, LogView, SILENT_MS, Seen, SeenReceiver};
 pub use lowered::{Lowered, LoweredSession, Override, Wanted};
 pub use notebook::{Notebook, Pledge};

@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use super::hold::Limit;
 use crate::id::RenewalNumber;
 use crate::role::{HolderInstant, HolderReport};
 use crate::time::Reading;
@@ -44,6 +45,14 @@ impl Reports {
         }
     }
 
+    /// The shortest hold limit among the renewals that can still be the last one in the log. `None`: that is
+    /// not known, because none was answered, or unanswered ones were forgotten.
+    pub fn promised(&self) -> Option<Limit> {
+        let committed = self.committed.as_ref().filter(|_| self.sent.len() < MAX_SENT)?;
+        let open = self.sent.iter().map(|(_, report)| report).chain(&self.carries);
+        open.chain([committed]).map(|report| Limit::of_ms(report.hold_limit_ms)).min()
+    }
+
     /// What the newest renewal said that is known to be in the log.
     pub fn last_committed(&self) -> Option<HolderReport> {
         self.committed
@@ -66,6 +75,7 @@ mod tests {
             pause: pause.map(Revision),
             policy: Revision(1),
             set: None,
+            hold_limit_ms: 0,
         }
     }
 

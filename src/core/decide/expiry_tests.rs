@@ -409,6 +409,7 @@ fn role_renews(leader: &mut Leader, now_ms: u64, session: SessionId) {
         pause: None,
         policy: Revision(1),
         set: None,
+        hold_limit_ms: 0,
     };
     let reports = vec![(0, report)];
     let reply = leader.run(now_ms, &Command::RenewHolders { renewals: vec![renewal], reports });

@@ -8,7 +8,9 @@
 
 pub mod expiry;
 pub mod facts;
+pub mod moves;
 pub mod roles;
+pub mod voters;
 
 use std::fmt;
 

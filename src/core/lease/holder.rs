@@ -277,6 +277,11 @@ impl HolderClock {
         }
     }
 
+    /// When the renewal was sent from which [`Self::valid_until`] counts.
+    pub fn renewed_at(&self) -> Option<Reading> {
+        self.base.map(|base| base.at)
+    }
+
     /// Whether this session may act under `epoch` at `now`. The epoch must have been granted to
     /// this session; whether it was, only the cluster's answer can tell.
     ///

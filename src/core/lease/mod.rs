@@ -72,7 +72,7 @@ fn part(us: u64, ppm: u64) -> u64 {
 /// A component that believes a lease uses the longer time ([`Reading::since`]). A component that
 /// takes a lease away must use the shorter one: if one of its clocks runs away, it only waits
 /// longer.
-fn since_shorter(now: Reading, earlier: Reading) -> Micros {
+pub(crate) fn since_shorter(now: Reading, earlier: Reading) -> Micros {
     let boot = now.boottime_us.saturating_sub(earlier.boottime_us);
     let raw = now.raw_us.saturating_sub(earlier.raw_us);
     Micros(boot.min(raw))

@@ -64,6 +64,10 @@ pub enum OutProof {
     Approved,
     /// (f) it resigned.
     Resigned,
+    /// (g) its hold limit has passed (K6).
+    HoldLapsed,
+    /// (d) a hook verified that its host is off (D14).
+    SwitchedOff,
 }
 
 impl OutProof {
@@ -77,6 +81,8 @@ impl OutProof {
             Self::QuorumRevoked => "its replication quorum was revoked",
             Self::Approved => "an approval named the unproven fence",
             Self::Resigned => "it resigned (receipt)",
+            Self::HoldLapsed => "its hold limit has passed",
+            Self::SwitchedOff => "a hook verified that its host is off",
         }
     }
 }
@@ -174,7 +180,8 @@ pub enum Phase {
     /// Given up before the grant, the old primary is primary again.
     GivenUp,
     /// A switchover before its fence: the primary serves, and writes out what a stop would have to
-    /// write. Here, because a phase's place is its number in the log.
+    /// write. Also a failover that asks before its fence.
+    /// Here, because a phase's place is its number in the log.
     Prepare,
     /// A switchover before its fence: the primary has prepared, and is in no route any more. It
     /// serves the sessions that are open, and the switchover waits for routers.

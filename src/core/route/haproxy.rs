@@ -12,6 +12,8 @@
 //!   follows the distance.
 //! - A lost packet delays a connection by a second, and then a check fails. So a server is down only
 //!   after several checks in a row, and the later ones follow at once.
+//! - An agent's weight is a percentage of the server's, rounded down. Of the default weight of 1, all
+//!   below 100 % would be 0. And `leastconn` ignores weights for short sessions.
 //! - Without `maxconn` it makes room for as many sessions as the process may have files, which in
 //!   some containers is a thousand million.
 
@@ -20,6 +22,7 @@ use std::fmt::Write as _;
 use super::distance::{self, RoundTrip};
 use super::fitness::MAX_READ_LAG_BYTES;
 use crate::id::{InstanceName, ServiceName};
+use crate::spec::ReadWeights;
 
 /// Failed checks in a row that mark a server as down, which cuts every session. With one packet of 200
 /// lost, four of them fail by chance once in some months.
@@ -128,11 +131,11 @@ pub fn render(plan: &Plan) -> String {
     line(String::new());
     line(format!("listen {service}-read"));
     line(format!("    bind {}", plan.read));
-    line("    balance leastconn".to_owned());
+    line("    balance roundrobin".to_owned());
     let replica = format!("/replica?lag={MAX_READ_LAG_BYTES}");
     line(format!("    http-check send meth GET uri {}", asked(plan.ask, &replica)));
     let slower = every.saturating_mul(READ_SLOWER);
-    line(default_server(plan, slower));
+    line(format!("{} weight {}", default_server(plan, slower), ReadWeights::FULL));
     plan.servers.iter().for_each(|one| line(server(one, plan, "read", slower)));
     text
 }

@@ -13,7 +13,7 @@ use std::fmt;
 use super::fitness::Fitness;
 use crate::id::{Epoch, Incarnation, InstanceName, Locality, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
-use crate::spec::{CoordinatorLoss, InstanceSpec, Mode, TopologyKind};
+use crate::spec::{CoordinatorLoss, InstanceSpec, Mode, ReadWeights, TopologyKind};
 use crate::state::role::plan;
 use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
@@ -117,7 +117,7 @@ pub struct Endpoint {
     pub locality: Locality,
     /// Received and not replayed there, when last heard; 0 for a primary.
     pub lag_bytes: u64,
-    /// Share of the reads of its tier, in percent of a standby that is up to date.
+    /// Share of the reads of its tier: its declared weight, lowered for its lag.
     pub weight: u32,
 }
 
@@ -160,11 +160,15 @@ impl Routes {
         believes: impl FnOnce(SessionId) -> Belief,
     ) -> Self {
         let fit = heard.rows;
-        let all: Vec<Endpoint> =
-            service.spec.instances.iter().map(|one| endpoint(one, fit)).collect();
+        let all: Vec<Endpoint> = service
+            .spec
+            .instances
+            .iter()
+            .map(|one| endpoint(one, fit, &service.spec.policy.read_weights))
+            .collect();
         let write = write(service, role, newest, &all, believes);
         let holder = role.and_then(|role| role.holder.as_ref());
-        let standbys = || all.iter().filter(|one| Some(&one.instance) != holder);
+        let standbys = || all.iter().filter(|one| Some(&one.instance) != holder && one.weight > 0);
         let takes_reads = |one: &&Endpoint| fit.get(&one.instance).is_some_and(|fit| fit.reads);
         let reads: Vec<_> = standbys().filter(takes_reads).cloned().collect();
         let reads_unknown = reads.is_empty()
@@ -184,7 +188,7 @@ impl Routes {
     }
 }
 
-fn endpoint(spec: &InstanceSpec, fit: &Fitnesses) -> Endpoint {
+fn endpoint(spec: &InstanceSpec, fit: &Fitnesses, weights: &ReadWeights) -> Endpoint {
     let fit = fit.get(&spec.name);
     Endpoint {
         instance: spec.name.clone(),
@@ -192,7 +196,7 @@ fn endpoint(spec: &InstanceSpec, fit: &Fitnesses) -> Endpoint {
         check: fit.map_or_else(String::new, |fit| fit.check_of(&spec.address)),
         locality: spec.locality.clone(),
         lag_bytes: fit.map_or(0, |fit| fit.lag_bytes),
-        weight: fit.map_or(100, Fitness::weight),
+        weight: ReadWeights::lowered(weights.of(&spec.name), fit.map_or(100, Fitness::weight)),
     }
 }
 

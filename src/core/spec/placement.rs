@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::validate::Problems;
 use super::{InstanceSpec, Mode, Policy, ServiceSpec};
 use crate::id::InstanceName;
-use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES};
+use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TTL_MS};
+use crate::state::version::REGIONS_LEVEL;
 
 /// A service over regions. The default is that of releases without these keys: one region, or no difference
 /// between regions.
@@ -181,7 +182,7 @@ impl ServiceSpec {
         self.instances.iter().map(|one| one.locality.region.as_str()).collect()
     }
 
-    pub(super) fn check_placement(&self, problems: &mut Problems) {
+    pub(super) fn check_placement(&self, level: u32, problems: &mut Problems) {
         let Placement { sync_scope, hold_limit_ms, on_rpo, tier, .. } = self.policy.placement;
         if sync_scope != SyncScope::Everywhere {
             if self.policy.mode == Mode::Lease {
@@ -204,9 +205,18 @@ impl ServiceSpec {
                 );
             }
         }
-        if hold_limit_ms > 0 {
+        let ttl_ms = self.policy.ttl_ms;
+        if hold_limit_ms > 0 && level < REGIONS_LEVEL {
+            // Members of the release before refuse it in these words, and replies are part of the state.
             let problem = "this release knows no limit yet";
             problems.add("policy.hold_limit_ms", problem, "leave it out, or use 0");
+        } else if hold_limit_ms > 0 && self.policy.mode == Mode::Lease {
+            let problem = "in lease mode the primary ends with its lease";
+            problems.add("policy.hold_limit_ms", problem, "leave it out");
+        } else if hold_limit_ms > 0 && !(ttl_ms..=MAX_TTL_MS).contains(&hold_limit_ms) {
+            let problem = "a hold lasts at least as long as the lease, and at most a day";
+            let fix = format!("use {ttl_ms} to {MAX_TTL_MS}, or 0 for no limit");
+            problems.add("policy.hold_limit_ms", problem, fix);
         }
         if on_rpo == OnRpo::Block {
             let problem = "this release reports an old region, and does not block writes for it";
@@ -273,6 +283,13 @@ impl ServiceSpec {
             ),
             SyncScope::Regions => {}
             SyncScope::Region => {
+                if self.policy.placement.hold_limit_ms == 0 {
+                    warnings.add(
+                        "policy.hold_limit_ms",
+                        "a region that is cut off writes on without an end, so its loss has no bound",
+                        "use 90000, if writes may stop after 90 s without the nodes",
+                    );
+                }
                 for one in self.instances.iter().filter(|one| self.may_lead(one)) {
                     if self.peers(&one.name).next().is_none() {
                         warnings.add(

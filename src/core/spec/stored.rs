@@ -5,20 +5,37 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    AwaitRouters, CoordinatorLoss, LossBound, LoweredSync, Mode, Placement, Policy, Scope, Survive,
-    TooFewSync,
+    Approvals, AwaitRouters, CoordinatorLoss, LossBound, LoweredSync, Mode, Placement, Policy,
+    ReadWeights, Scope, Survive, TooFewSync,
 };
-use crate::state::version::{DRAIN_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL, STRICT_LEVEL};
+use crate::state::version::{
+    DRAIN_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL, REGIONS_LEVEL, STRICT_LEVEL,
+};
 
 /// The mode, and with the third word a strict one: only commits that wait can wait for less. The fourth
 /// is one of the first three, with how far operations wait for routers. The fifth adds where copies are.
+/// The sixth adds approvers and weights.
 #[derive(Clone, Serialize, Deserialize)]
 enum StoredMode {
     Lease,
     Quorum,
     QuorumStrict,
-    Awaits { mode: Word, routers: AwaitRouters },
-    Placed { mode: Word, routers: AwaitRouters, placement: Placement },
+    Awaits {
+        mode: Word,
+        routers: AwaitRouters,
+    },
+    Placed {
+        mode: Word,
+        routers: AwaitRouters,
+        placement: Placement,
+    },
+    Approved {
+        mode: Word,
+        routers: AwaitRouters,
+        placement: Placement,
+        approvals: Approvals,
+        read_weights: ReadWeights,
+    },
 }
 
 /// The first three again: a word of its own, so that the fourth cannot hold itself.
@@ -30,9 +47,20 @@ enum Word {
 }
 
 impl Policy {
+    fn has_sixth_word(&self) -> bool {
+        self.approvals != Approvals::default() || !self.read_weights.0.is_empty()
+    }
+
+    /// The feature level at which a cluster does all that this policy says.
+    pub fn level_to_obey(&self) -> u32 {
+        if self.placement.hold_limit_ms > 0 { REGIONS_LEVEL } else { self.level() }
+    }
+
     /// The feature level that every member must have before this policy may be in the log.
     pub fn level(&self) -> u32 {
-        if self.placement != Placement::default() {
+        if self.has_sixth_word() {
+            REGIONS_LEVEL
+        } else if self.placement != Placement::default() {
             PLACEMENT_LEVEL
         } else if self.await_routers != AwaitRouters::NONE {
             DRAIN_LEVEL
@@ -69,6 +97,13 @@ impl From<Policy> for Stored {
         };
         Self {
             mode: match (mode, policy.await_routers) {
+                (mode, routers) if policy.has_sixth_word() => StoredMode::Approved {
+                    mode,
+                    routers,
+                    placement: policy.placement,
+                    approvals: policy.approvals,
+                    read_weights: policy.read_weights,
+                },
                 (mode, routers) if policy.placement != Placement::default() => {
                     StoredMode::Placed { mode, routers, placement: policy.placement }
                 }
@@ -93,7 +128,12 @@ impl From<Policy> for Stored {
 
 impl From<Stored> for Policy {
     fn from(stored: Stored) -> Self {
+        let mut sixth = Default::default();
         let (mode, await_routers, placement) = match stored.mode {
+            StoredMode::Approved { mode, routers, placement, approvals, read_weights } => {
+                sixth = (approvals, read_weights);
+                (mode, routers, placement)
+            }
             StoredMode::Lease => (Word::Lease, AwaitRouters::NONE, Placement::default()),
             StoredMode::Quorum => (Word::Quorum, AwaitRouters::NONE, Placement::default()),
             StoredMode::QuorumStrict => {
@@ -102,6 +142,7 @@ impl From<Stored> for Policy {
             StoredMode::Awaits { mode, routers } => (mode, routers, Placement::default()),
             StoredMode::Placed { mode, routers, placement } => (mode, routers, placement),
         };
+        let (approvals, read_weights) = sixth;
         let (mode, on_lowered_sync) = match mode {
             Word::Lease => (Mode::Lease, LoweredSync::Report),
             Word::Quorum => (Mode::Quorum, LoweredSync::Report),
@@ -122,6 +163,8 @@ impl From<Stored> for Policy {
             failover_cooldown_ms: stored.failover_cooldown_ms,
             await_routers,
             placement,
+            approvals,
+            read_weights,
         }
     }
 }

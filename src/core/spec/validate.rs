@@ -12,6 +12,7 @@ use super::{
     Policy, Problem, ServiceSpec, SyncScope, TooFewSync, TopologyKind,
 };
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_PARTITIONS, MAX_TEXT_BYTES, MAX_TTL_MS};
+use crate::state::version::FEATURE_LEVEL;
 use crate::timing::{Timing, TtlAsk};
 
 /// What an agent needs to stop PostgreSQL, until its own measurements say more (C6).
@@ -55,6 +56,11 @@ impl Problems {
 impl ServiceSpec {
     /// Everything that forbids this declaration in a cluster with this timing; empty: it is fine.
     pub fn validate(&self, timing: &Timing) -> Vec<Problem> {
+        self.validate_at(timing, FEATURE_LEVEL)
+    }
+
+    /// The same in a cluster at this feature level.
+    pub fn validate_at(&self, timing: &Timing, level: u32) -> Vec<Problem> {
         let mut problems = Problems::default();
         problems.text("description", &self.description, MAX_TEXT_BYTES);
         self.check_instances(&mut problems);
@@ -62,7 +68,9 @@ impl ServiceSpec {
         self.check_engine(&mut problems);
         self.check_sync(&mut problems);
         self.check_times(timing, &mut problems);
-        self.check_placement(&mut problems);
+        self.check_placement(level, &mut problems);
+        self.check_approvals(&mut problems);
+        self.check_weights(&mut problems);
         // With too many or doubled instances the arithmetic would only add noise.
         if problems.0.iter().all(|problem| !problem.field.starts_with("instances")) {
             self.check_survival(&mut problems);
@@ -75,6 +83,7 @@ impl ServiceSpec {
         let mut warnings = Problems::default();
         let bound = &self.policy.loss_bound;
         match self.policy.mode {
+            Mode::Quorum if self.policy.placement.hold_limit_ms > 0 => {}
             Mode::Quorum if bound.max_ms > 0 || bound.max_bytes > 0 => warnings.add(
                 "policy.loss_bound",
                 "a service in quorum mode loses nothing unless it may",

@@ -22,7 +22,9 @@ use super::hash::Kind;
 use super::invariants;
 use super::journal::{Draft, Journal};
 use super::version;
-use super::{State, describe, partition, refusals, role, service, session, upkeep};
+use super::{
+    State, allowance, describe, moves, partition, refusals, role, service, session, upkeep,
+};
 use crate::authz::Principal;
 use crate::command::{Command, Entry, Refusal, Scope};
 use crate::effect::Applied;
@@ -357,7 +359,19 @@ fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
             election::put(draft, &election, preferred, expect)
         }
         Command::DeleteElection { election, expect } => election::delete(draft, &election, expect),
+        Command::AllowPolicy { spec, reason } => allowance::allow(draft, *spec, &reason),
+        Command::BeginMove { wish } => moves::begin(draft, *wish),
+        Command::StepMove { service, round, to, seen, forced } => {
+            moves::step(draft, &service, round, (to, seen), forced)
+        }
+        Command::SteerMove { id, steer, reason } => moves::steer(draft, id, steer, reason),
         Command::AcceptStart { .. }
+        | Command::PlanFailover { .. }
+        | Command::AskPeople { .. }
+        | Command::CastVote { .. }
+        | Command::LapseHold { .. }
+        | Command::BeginHook { .. }
+        | Command::EndHook { .. }
         | Command::GrantFirst { .. }
         | Command::OpenFence { .. }
         | Command::CutStandbys { .. }

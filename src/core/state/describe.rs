@@ -61,6 +61,16 @@ pub(super) fn attempt(command: &Command) -> &'static str {
         Command::AdvanceWork { .. } => "work.advance",
         Command::EndWork { .. } => "work.end",
         Command::ReplaceInstance { .. } => "instance.replace",
+        Command::PlanFailover { .. } => "role.plan",
+        Command::AskPeople { .. } => "approval.open",
+        Command::CastVote { .. } => "approval.answer",
+        Command::AllowPolicy { .. } => "policy.allow",
+        Command::LapseHold { .. } => "role.hold",
+        Command::BeginHook { .. } => "hook.begin",
+        Command::EndHook { .. } => "hook.end",
+        Command::BeginMove { .. } => "move.begin",
+        Command::StepMove { .. } => "move.step",
+        Command::SteerMove { .. } => "move.steer",
     }
 }
 

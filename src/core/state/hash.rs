@@ -78,6 +78,15 @@ impl Mixer {
         for name in journal.upkeep.keys() {
             self.put(&(11u8, name, tables.upkeep().get(name).map(|row| &**row)));
         }
+        for key in journal.outs.keys() {
+            self.put(&(12u8, key, tables.outs().get(key).map(|row| &**row)));
+        }
+        for key in journal.allowances.keys() {
+            self.put(&(13u8, key, tables.allowances().get(key).map(|row| &**row)));
+        }
+        for key in journal.moves.keys() {
+            self.put(&(14u8, key, tables.moves().get(key).map(|row| &**row)));
+        }
         for name in journal.elections.keys() {
             self.put(&(3u8, name, tables.elections().get(name).map(|row| &**row)));
         }

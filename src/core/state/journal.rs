@@ -8,11 +8,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::allowance::Allowance;
 use super::audit::Note;
 use super::cluster::ClusterRow;
 use super::election::Election;
+use super::moves::Move;
 use super::partition::Partition;
 use super::role::holder::HolderRow;
+use super::role::out::OutRow;
 use super::role::owed::Owed;
 use super::role::row::{Operation, ServiceRole};
 use super::service::Service;
@@ -38,6 +41,9 @@ pub(super) struct Journal {
     pub holders: BTreeMap<ServiceName, Option<Arc<HolderRow>>>,
     pub owed: BTreeMap<ServiceName, Option<Arc<Owed>>>,
     pub upkeep: BTreeMap<ServiceName, Option<Arc<Upkeep>>>,
+    pub outs: BTreeMap<ServiceName, Option<Arc<OutRow>>>,
+    pub allowances: BTreeMap<ServiceName, Option<Arc<Allowance>>>,
+    pub moves: BTreeMap<Revision, Option<Arc<Move>>>,
     /// In the order of the writes; a session may stand here several times.
     pub sessions: Vec<SessionWas>,
     /// All sessions of before, when they were made void together.
@@ -77,6 +83,9 @@ impl Journal {
             && self.holders.is_empty()
             && self.owed.is_empty()
             && self.upkeep.is_empty()
+            && self.outs.is_empty()
+            && self.allowances.is_empty()
+            && self.moves.is_empty()
             && self.sessions.is_empty()
             && self.voided.is_none()
     }
@@ -106,6 +115,15 @@ impl Journal {
         }
         for (name, row) in self.upkeep {
             tables.set_upkeep(&name, row);
+        }
+        for (key, row) in self.outs {
+            tables.set_out(&key, row);
+        }
+        for (key, row) in self.allowances {
+            tables.set_allowance(&key, row);
+        }
+        for (key, row) in self.moves {
+            tables.set_move(&key, row);
         }
         for (name, row) in self.elections {
             tables.set_election(&name, row);
@@ -258,6 +276,21 @@ impl<'a> Draft<'a> {
         if !self.journal.upkeep.contains_key(name) {
             self.journal.upkeep.insert(name.clone(), old);
         }
+    }
+
+    pub fn set_out(&mut self, key: &ServiceName, row: Option<OutRow>) {
+        let old = self.tables.set_out(key, row.map(Arc::new));
+        self.journal.outs.entry(key.clone()).or_insert(old);
+    }
+
+    pub fn set_allowance(&mut self, key: &ServiceName, row: Option<Allowance>) {
+        let old = self.tables.set_allowance(key, row.map(Arc::new));
+        self.journal.allowances.entry(key.clone()).or_insert(old);
+    }
+
+    pub fn set_move(&mut self, key: &Revision, row: Option<Move>) {
+        let old = self.tables.set_move(key, row.map(Arc::new));
+        self.journal.moves.entry(*key).or_insert(old);
     }
 
     /// Writes an election and counts the places of the sessions that joined or left it.

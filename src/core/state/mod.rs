@@ -22,6 +22,7 @@
 //! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.
 //! - [`snapshot`] the state as bytes; [`version`] which entries and snapshots may be read.
 
+pub mod allowance;
 mod apply;
 pub mod audit;
 pub mod cluster;
@@ -31,6 +32,7 @@ pub mod election;
 mod hash;
 pub mod invariants;
 mod journal;
+pub mod moves;
 pub mod partition;
 mod refusals;
 pub mod role;
@@ -112,6 +114,16 @@ impl State {
     /// Settings and work of services.
     pub fn upkeep(&self) -> &BTreeMap<ServiceName, Arc<Upkeep>> {
         self.tables.upkeep()
+    }
+
+    /// What can prove the end of each primary, beside receipts.
+    pub fn outs(&self) -> &BTreeMap<ServiceName, Arc<role::out::OutRow>> {
+        self.tables.outs()
+    }
+
+    /// Evacuations and failbacks, by the revision that began them.
+    pub fn moves(&self) -> &BTreeMap<Revision, Arc<moves::Move>> {
+        self.tables.moves()
     }
 
     /// Open sessions.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::describe::{check_expect, check_text};
 use super::journal::Draft;
 use super::partition::Partition;
-use super::{role, upkeep};
+use super::{allowance, role, upkeep};
 use crate::authz::Role;
 use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
@@ -93,10 +93,12 @@ pub(super) fn put(
     check_spec(&spec, draft)?;
     check_regions(draft, old.as_deref(), &spec)?;
     check_owners(draft, &spec)?;
+    allowance::check(draft.rows(), draft.by, draft.at, &spec)?;
     role::life::may_change(draft, &spec)?;
 
     align_partitions(draft, &name, spec.partitions.iter().collect());
     role::life::change(draft, &spec);
+    allowance::forget(draft, &name);
     if let Some(old) = old.as_ref().filter(|old| old.spec.policy != spec.policy) {
         role::holder::replaced(draft, &name, old.spec.policy.clone());
     }
@@ -128,6 +130,8 @@ pub(super) fn delete(
         return Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by });
     }
     role::life::may_delete(draft, name)?;
+    allowance::may_delete(&row.spec)?;
+    allowance::forget(draft, name);
     align_partitions(draft, name, BTreeSet::new());
     role::life::forget(draft, name);
     upkeep::forget(draft, name);
@@ -187,7 +191,7 @@ pub(super) fn first_problem(problems: Vec<Problem>, place: &str) -> Result<(), R
 }
 
 fn check_spec(spec: &ServiceSpec, draft: &Draft<'_>) -> Result<(), Rejection> {
-    first_problem(spec.validate(&draft.rows().cluster().timing), "")
+    first_problem(spec.validate_at(&draft.rows().cluster().timing, draft.level()), "")
 }
 
 /// Where data may be is decided by an admin: people who declare services may only narrow it.

@@ -22,14 +22,16 @@ use super::audit::AuditLog;
 use super::dedup::Lanes;
 use super::hash::Mixer;
 use super::refusals::Refusals;
-use super::tables::{AllOwed, AllUpkeep, Holders, Roles, Tables};
-use super::version::{FEATURE_LEVEL, LOSS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL};
+use super::tables::{AllOwed, AllUpkeep, Holders, Roles, Sixth, Tables};
+use super::version::{
+    FEATURE_LEVEL, LOSS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
+};
 use crate::id::Revision;
 use crate::time::WallMs;
 
 const MAGIC: &[u8; 8] = b"RGNTSNAP";
 /// Layout of the body that this release writes.
-pub const SNAPSHOT_VERSION: u16 = 5;
+pub const SNAPSHOT_VERSION: u16 = 6;
 /// The layout without roles. It is written as long as the cluster is below [`ROLES_LEVEL`], because
 /// a member of the release before must be able to install it, and read always.
 const FIRST_VERSION: u16 = 1;
@@ -39,6 +41,8 @@ const ROLES_VERSION: u16 = 2;
 const REPORTS_VERSION: u16 = 3;
 /// The layout without settings and work, as long as the cluster is below [`UPKEEP_LEVEL`].
 const LOSS_VERSION: u16 = 4;
+/// The layout without moves and further proofs, as long as the cluster is below [`REGIONS_LEVEL`].
+const UPKEEP_VERSION: u16 = 5;
 const HEADER: usize = 8 + 2 + 4 + 8;
 const CHECKSUM: usize = 16;
 
@@ -117,12 +121,12 @@ impl State {
             }
             version => {
                 let (roles, holders) = (tables.roles_ref(), tables.holders_ref());
-                let owed = tables.all_owed_ref();
+                let (owed, upkeep) = (tables.all_owed_ref(), tables.all_upkeep_ref());
                 match version {
                     LOSS_VERSION => postcard::to_stdvec(&(image, roles, holders, owed)),
+                    UPKEEP_VERSION => postcard::to_stdvec(&(image, roles, holders, owed, upkeep)),
                     _ => {
-                        let upkeep = tables.all_upkeep_ref();
-                        postcard::to_stdvec(&(image, roles, holders, owed, upkeep))
+                        postcard::to_stdvec(&(image, roles, holders, owed, upkeep, tables.sixth()))
                     }
                 }
             }
@@ -141,6 +145,7 @@ impl State {
         let (holders, rest) = part::<Holders>(rest, version > ROLES_VERSION)?;
         let (owed, rest) = part::<AllOwed>(rest, version > REPORTS_VERSION)?;
         let (upkeep, rest) = part::<AllUpkeep>(rest, version > LOSS_VERSION)?;
+        let (sixth, rest) = part::<Sixth>(rest, version > UPKEEP_VERSION)?;
         if !rest.is_empty() {
             return Err(SnapshotError::Body(format!("{} bytes are left over", rest.len())));
         }
@@ -157,6 +162,7 @@ impl State {
         if let Some(upkeep) = upkeep {
             tables.set_all_upkeep(upkeep);
         }
+        tables.set_sixth(sixth.unwrap_or_default());
         tables.rebuild();
         lanes.rebuild();
         let mixer = Mixer::default();
@@ -190,6 +196,8 @@ const fn layout_of(level: u32) -> u16 {
         REPORTS_VERSION
     } else if level < UPKEEP_LEVEL {
         LOSS_VERSION
+    } else if level < REGIONS_LEVEL {
+        UPKEEP_VERSION
     } else {
         SNAPSHOT_VERSION
     }

@@ -9,10 +9,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::allowance::Allowance;
 use super::cluster::ClusterRow;
 use super::election::Election;
+use super::moves::Move;
 use super::partition::Partition;
 use super::role::holder::HolderRow;
+use super::role::out::OutRow;
 use super::role::owed::Owed;
 use super::role::row::{Operation, ServiceRole};
 use super::service::Service;
@@ -44,6 +47,8 @@ pub(super) struct Tables {
     owed: BTreeMap<ServiceName, Arc<Owed>>,
     #[serde(skip)]
     upkeep: BTreeMap<ServiceName, Arc<Upkeep>>,
+    #[serde(skip)]
+    sixth: Sixth,
     #[serde(skip)]
     index: Index,
 }
@@ -108,6 +113,17 @@ pub(super) struct AllUpkeepRef<'a> {
     upkeep: &'a BTreeMap<ServiceName, Arc<Upkeep>>,
 }
 
+/// The tables of the sixth layout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Sixth {
+    #[serde(with = "shared_map")]
+    outs: BTreeMap<ServiceName, Arc<OutRow>>,
+    #[serde(with = "shared_map")]
+    allowances: BTreeMap<ServiceName, Arc<Allowance>>,
+    #[serde(with = "shared_map")]
+    moves: BTreeMap<Revision, Arc<Move>>,
+}
+
 /// What can be derived from the rows, kept because searching for it would be too slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Index {
@@ -157,6 +173,18 @@ impl Tables {
 
     pub fn upkeep(&self) -> &BTreeMap<ServiceName, Arc<Upkeep>> {
         &self.upkeep
+    }
+
+    pub fn outs(&self) -> &BTreeMap<ServiceName, Arc<OutRow>> {
+        &self.sixth.outs
+    }
+
+    pub fn allowances(&self) -> &BTreeMap<ServiceName, Arc<Allowance>> {
+        &self.sixth.allowances
+    }
+
+    pub fn moves(&self) -> &BTreeMap<Revision, Arc<Move>> {
+        &self.sixth.moves
     }
 
     pub fn operations(&self) -> &BTreeMap<OperationKey, Arc<Operation>> {
@@ -277,6 +305,34 @@ impl Tables {
         row: Option<Arc<Upkeep>>,
     ) -> Option<Arc<Upkeep>> {
         put(&mut self.upkeep, name, row)
+    }
+
+    pub(super) fn set_out(
+        &mut self,
+        key: &ServiceName,
+        row: Option<Arc<OutRow>>,
+    ) -> Option<Arc<OutRow>> {
+        put(&mut self.sixth.outs, key, row)
+    }
+
+    pub(super) fn set_allowance(
+        &mut self,
+        key: &ServiceName,
+        row: Option<Arc<Allowance>>,
+    ) -> Option<Arc<Allowance>> {
+        put(&mut self.sixth.allowances, key, row)
+    }
+
+    pub(super) fn set_move(&mut self, key: &Revision, row: Option<Arc<Move>>) -> Option<Arc<Move>> {
+        put(&mut self.sixth.moves, key, row)
+    }
+
+    pub(super) fn set_sixth(&mut self, sixth: Sixth) {
+        self.sixth = sixth;
+    }
+
+    pub(super) fn sixth(&self) -> &Sixth {
+        &self.sixth
     }
 
     pub(super) fn set_all_upkeep(&mut self, upkeep: AllUpkeep) {

@@ -68,6 +68,7 @@ impl NodeConfig {
         self.check_timing(&mut bad);
         self.check_members(&mut bad);
         self.check_limits(&mut bad);
+        self.check_areas(&mut bad);
         let otlp = &self.otlp.endpoint;
         if !otlp.is_empty() && !otlp.starts_with("http://") {
             bad("otlp.endpoint", format!("{otlp:?} is no endpoint"), "use http://host:port");

@@ -23,6 +23,9 @@ const KEYS: &[(&str, &[&str])] = &[
             "log",
             "otlp",
             "dns",
+            "coordinators_survive",
+            "leader_regions",
+            "hooks",
         ],
     ),
     ("listen", &["grpc", "http", "http_plaintext"]),
@@ -53,6 +56,7 @@ const KEYS: &[(&str, &[&str])] = &[
         ],
     ),
     ("log", &["format", "level"]),
+    ("hooks", &["question", "fence", "timeout_ms"]),
     ("otlp", &["endpoint"]),
     ("dns", &["listen", "zone", "ttl", "ns"]),
 ];

@@ -3,10 +3,12 @@
 //! Every problem is reported at once, with the field and the fix; an unknown key is an error with a
 //! suggestion, because a misspelt limit that silently keeps its default is found at 3 a.m.
 
+mod areas;
 mod check;
 mod dns;
 mod keys;
 
+pub use areas::{Goal, Hooks};
 pub use dns::Dns;
 
 use std::path::{Path, PathBuf};
@@ -58,6 +60,15 @@ pub struct NodeConfig {
     /// The nodes that begin the cluster; the same list on each of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub initial_members: Vec<InitialMember>,
+    /// What the voters must survive; each change of them is checked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coordinators_survive: Option<Goal>,
+    /// The regions in which the leader should be, the best first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leader_regions: Vec<String>,
+    /// The site's programs.
+    #[serde(default, skip_serializing_if = "Hooks::are_none")]
+    pub hooks: Hooks,
     /// Bounds.
     #[serde(default)]
     pub limits: Limits,

@@ -182,8 +182,12 @@ impl ClusterService for ClusterHandler {
     ) -> Result<Response<PromoteMemberResponse>, Status> {
         let resource = format!("node {}", request.get_ref().node);
         let caller = self.0.admit(&request, Verb::MembersWrite, &resource)?;
-        let node = node_id("node", request.into_inner().node)?;
-        self.0.promote_member(&caller.principal, node).await?;
+        let PromoteMemberRequest { node, replaces } = request.into_inner();
+        let (by, node) = (&caller.principal, node_id("node", node)?);
+        match replaces {
+            0 => self.0.promote_member(by, node).await?,
+            old => self.0.replace_member(by, node, NodeId(old), caller.until).await?,
+        }
         Ok(Response::new(PromoteMemberResponse { stamp: Some(self.0.stamp_at(None)) }))
     }
 

@@ -3,6 +3,7 @@
 
 pub mod ads;
 pub mod agent;
+mod answers;
 pub mod audit;
 pub mod calls;
 pub mod carried;
@@ -12,6 +13,7 @@ pub mod election;
 pub mod forwarded;
 pub mod gate;
 pub mod guard;
+pub mod moves;
 pub mod mux;
 pub mod operation;
 pub mod page;

@@ -14,9 +14,7 @@ use regent_core::state::State;
 use regent_core::state::role::plan;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::version::PREPARE_LEVEL;
-use regent_rpc::convert::common::{
-    epoch_in, freshness, instance_name, positive, service_name, text,
-};
+use regent_rpc::convert::common::{epoch_in, freshness, instance_name, service_name, text};
 use regent_rpc::convert::operation::{instance_view, operation_out, role_out, said_out};
 use regent_rpc::convert::topology::life_text;
 use regent_rpc::convert::upkeep::kind_in;
@@ -38,7 +36,7 @@ const OPERATOR: &str = "operator";
 pub struct OperationHandler(pub Arc<NodeContext>);
 
 /// Why a person wants it; an audit record without a reason is worth little.
-fn reason(given: &str) -> Result<String, Status> {
+pub(super) fn reason(given: &str) -> Result<String, Status> {
     let given = text("reason", given)?;
     if given.trim().is_empty() {
         let fix = "say why; it is kept in the audit chain";
@@ -236,9 +234,9 @@ impl OperationService for OperationHandler {
                 (command, Some(open.operation))
             }
             None => {
-                let kind = FenceKind::Failover { verdict, to };
                 let seen = Self::seen(&role, request.seen);
-                (Command::OpenFence { service, kind, seen, reason }, None)
+                let state = self.0.state.read();
+                (plan::failover(&state, service, (verdict, to), seen, reason), None)
             }
         };
         let reply = self.0.write(caller, request.request, &command).await?;
@@ -299,7 +297,7 @@ impl OperationService for OperationHandler {
         // One that is announced has no fence yet: its own number stands for it.
         let open = open.or_else(|| {
             let state = self.0.state.read();
-            plan::of(&state, &service, &role).map(|(id, _)| (id, id))
+            plan::unfenced(&state, &service, &role).map(|id| (id, id))
         });
         let Some((_, fence)) = open.filter(|(operation, _)| wanted(*operation)) else {
             let why = format!("no such role change of {:?} is open", service.as_str());
@@ -471,7 +469,9 @@ impl OperationService for OperationHandler {
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
         let wanted = |row: &v1::Operation| {
-            let open = |approval: &v1::Approval| approval.answer.is_none() && !row.over;
+            let open = |approval: &v1::Approval| {
+                approval.answer.is_none() && !row.over && row.to.is_empty()
+            };
             row.approval.as_ref().is_some_and(|approval| request.all || open(approval))
         };
         let (operations, more) = Self::operations(&state, service.as_ref(), None, wanted);
@@ -483,16 +483,20 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::AnswerApprovalRequest>,
     ) -> Result<Response<v1::AnswerApprovalResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::ApprovalsAnswer, &request.get_ref().service)?;
-        let request = request.into_inner();
-        let command = Command::AnswerApproval {
-            service: service_name("service", &request.service)?,
-            approval: Revision(positive("approval", request.approval)?),
-            granted: request.granted,
-            reason: reason(&request.reason)?,
-        };
-        let reply = self.0.write(caller, request.request, &command).await?;
-        let stamp = Some(self.0.stamp_at(reply.revision()));
-        Ok(Response::new(v1::AnswerApprovalResponse { stamp }))
+        self.answer(request).await.map(Response::new)
+    }
+
+    async fn withdraw_approval(
+        &self,
+        request: Request<v1::WithdrawApprovalRequest>,
+    ) -> Result<Response<v1::AnswerApprovalResponse>, Status> {
+        self.withdraw(request).await.map(Response::new)
+    }
+
+    async fn allow_policy(
+        &self,
+        request: Request<v1::AllowPolicyRequest>,
+    ) -> Result<Response<v1::AllowPolicyResponse>, Status> {
+        self.allow(request).await.map(Response::new)
     }
 }

@@ -28,8 +28,13 @@ pub fn verb_of(path: &str) -> Option<Verb> {
         "regent.v1.OperationService" => match method {
             "Switchover" | "Failover" | "AbortOperation" | "Pause" | "Resume" | "BeginWork"
             | "EndWork" => Verb::OperationsRun,
-            "AnswerApproval" => Verb::ApprovalsAnswer,
+            "AnswerApproval" | "WithdrawApproval" | "AllowPolicy" => Verb::ApprovalsAnswer,
             _ => Verb::OperationsRead,
+        },
+        "regent.v1.MoveService" => match method {
+            "PlanMove" | "ShowMove" | "ListMoves" => Verb::OperationsRead,
+            "ApproveMove" => Verb::ApprovalsAnswer,
+            _ => Verb::OperationsRun,
         },
         "regent.v1.TopologyService" => match method {
             "GetService" | "ListServices" | "WatchServices" => Verb::ServicesRead,

@@ -13,6 +13,7 @@ use regent_core::reply::{Rejection, Reply};
 use regent_core::spec::{Problem, ServiceSpec, Settings};
 use regent_core::state::State;
 use regent_core::state::service::{Life, Service};
+use regent_core::state::version::REGIONS_LEVEL;
 use regent_core::state::version::UPKEEP_LEVEL;
 use regent_rpc::convert::common::{
     epoch, epoch_out, expect, freshness, instance_name, partition_name, service_name, text,
@@ -193,8 +194,14 @@ impl TopologyService for TopologyHandler {
         let expect = expect("expect", request.expect)?;
         check_spec(&spec, &self.0.state.read())?;
         let settings = self.settings(&spec, request.settings, caller.until).await?;
-        self.level_for(spec.policy.level(), caller.until).await;
+        self.level_for(spec.policy.level_to_obey(), caller.until).await;
+        if spec.policy.level_to_obey() >= REGIONS_LEVEL {
+            self.0.knows_regions()?;
+        }
         if request.dry_run {
+            let allowed =
+                self.0.state.read().allows_policy(&caller.principal, self.0.clock.wall(), &spec);
+            allowed.map_err(|why| status::rejected(&why))?;
             return self.dry_run(caller, spec, settings, expect).await.map(Response::new);
         }
         let (name, until) = (spec.name.clone(), caller.until);

@@ -93,6 +93,9 @@ impl Rig {
             log: Log::default(),
             otlp: Otlp::default(),
             dns: None,
+            coordinators_survive: None,
+            leader_regions: Vec::new(),
+            hooks: crate::config::Hooks::default(),
         }
     }
 

@@ -76,7 +76,7 @@ impl Client {
     /// [`CallError`].
     pub async fn promote_member(&self, node: NodeId) -> Result<(), CallError> {
         self.call(Safety::Once, |calls, left| async move {
-            let message = v1::PromoteMemberRequest { node: node.0 };
+            let message = v1::PromoteMemberRequest { node: node.0, replaces: 0 };
             api(&calls).promote_member(request(message, left)).await
         })
         .await

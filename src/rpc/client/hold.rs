@@ -7,6 +7,7 @@
 
 use std::sync::atomic::Ordering;
 
+use regent_core::agent::Hold;
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::holder::{Pace, Standing, VoidReason};
 use regent_core::role::HolderReport;
@@ -129,6 +130,16 @@ impl SessionLease {
     /// What the newest renewal said that is known to be in the log: nothing older comes after it.
     pub fn last_committed(&self) -> Option<HolderReport> {
         self.session.kept().reports().last_committed()
+    }
+
+    /// Tells `hold` of the renewal by which the lease is held, and what the renewals since have promised
+    /// (K5).
+    pub fn tell(&self, hold: &mut Hold) {
+        let kept = self.session.kept();
+        let clock = kept.clock();
+        if let Some(sent) = clock.renewed_at() {
+            hold.renewed(sent, kept.reports().promised());
+        }
     }
 
     /// The highest grant that an acknowledgement has named; 0: none.

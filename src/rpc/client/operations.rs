@@ -330,6 +330,7 @@ impl Client {
                 service: service.to_string(),
                 approval: approval.0,
                 granted,
+                unproven_fence: false,
                 reason: reason.to_owned(),
             };
             async move { api(&calls).answer_approval(request(message, left)).await }

@@ -241,6 +241,7 @@ pub(super) fn report_out(report: &HolderReport) -> v1::HolderReport {
         pause: report.pause.map_or(0, |pause| pause.0),
         policy: report.policy.0,
         set: report.set.map_or(0, |set| set.0),
+        hold_limit_ms: report.hold_limit_ms,
     }
 }
 
@@ -258,6 +259,7 @@ fn report_in(report: v1::HolderReport) -> HolderReport {
         pause: revision(report.pause),
         policy: Revision(report.policy),
         set: revision(report.set),
+        hold_limit_ms: report.hold_limit_ms,
     }
 }
 

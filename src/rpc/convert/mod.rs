@@ -9,6 +9,7 @@ pub mod audit;
 pub mod cluster;
 pub mod common;
 pub mod election;
+pub mod moves;
 pub mod observe;
 pub mod operation;
 pub mod page;

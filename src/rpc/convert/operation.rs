@@ -5,13 +5,15 @@ use regent_core::id::{InstanceName, Revision, ServiceName, SessionId};
 use regent_core::role::{Armed, FenceKind, Loss};
 use regent_core::spec::InstanceSpec;
 use regent_core::state::role::holder::HolderRow;
+use regent_core::state::role::question::{Terms, Vote};
 use regent_core::state::role::row::{Approval, Fence, InstanceRow, Operation, ServiceRole};
 use regent_core::time::Reading;
 
 use super::common::{epoch_out, locality_out};
 use super::election::report_out;
 use super::observe::observation_out;
-use super::role::{data_out, directive_out, receipt_out, set_out};
+use super::role::{data_out, directive_out, position_out, receipt_out, set_out};
+use super::topology::approvals_out;
 use crate::pb::v1;
 
 fn name(name: Option<&InstanceName>) -> String {
@@ -159,13 +161,38 @@ const fn loss_out(loss: Loss) -> v1::Loss {
     v1::Loss { ms: loss.ms, bytes: loss.bytes }
 }
 
-fn approval_out(approval: &Approval) -> v1::Approval {
+fn terms_out(terms: &Terms) -> v1::ApprovalTerms {
+    let (replaces, replaced_because) = terms.replaces.clone().unwrap_or_default();
+    let vote = |vote: &Vote| v1::ApprovalVote {
+        by: vote.by.to_string(),
+        reason: vote.reason.clone(),
+        unproven_fence: vote.unproven_fence,
+    };
+    v1::ApprovalTerms {
+        least: terms.least.as_ref().map(position_out),
+        likely_ms: terms.likely_ms,
+        ends_after_ms: terms.ends_after_ms,
+        goes_on_alone: terms.goes_on_alone,
+        overrides: terms.overrides.iter().map(ToString::to_string).collect(),
+        rules: Some(approvals_out(&terms.rules)),
+        asked_at_ms: terms.asked_at.0,
+        expires_at_ms: terms.expires_at.map_or(0, |at| at.0),
+        votes: terms.votes.iter().map(vote).collect(),
+        replaces: replaces.0,
+        replaced_because,
+        withdrawn: terms.withdrawn.clone(),
+    }
+}
+
+/// One question, with its answers.
+pub fn approval_out(approval: &Approval) -> v1::Approval {
     v1::Approval {
         id: approval.id.0,
         candidate: approval.candidate.to_string(),
         loss: Some(loss_out(approval.loss)),
         without_out: approval.without_out,
         question: approval.question.clone(),
+        terms: approval.terms.as_deref().map(terms_out),
         answer: approval.answer.as_ref().map(|answer| v1::ApprovalAnswer {
             granted: answer.granted,
             by: answer.by.clone(),

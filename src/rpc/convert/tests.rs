@@ -69,6 +69,13 @@ fn policy() -> impl Strategy<Value = Policy> {
     );
     let numbers = (any::<[u64; 6]>(), any::<[u32; 3]>());
     (choices, numbers, placement()).prop_map(|(c, (n, k), placement)| Policy {
+        approvals: Approvals {
+            needed: k[2],
+            approvers: placement.data_regions.clone(),
+            two_person: k[1] % 2 == 0,
+            expire_ms: n[5],
+        },
+        read_weights: ReadWeights([("pg1".parse().expect("a name"), k[0])].into()),
         placement,
         mode: c.0,
         ttl_ms: n[0],
@@ -185,7 +192,7 @@ proptest! {
             watermark: (kind != 1).then_some(Watermark { at, sampled: HolderInstant(n[2]) }),
             pause: (kind == 2).then_some(Revision(n[3])),
             policy: Revision(n[6]),
-            set: (kind == 3).then_some(Revision(n[7])),
+            set: (kind == 3).then_some(Revision(n[7])), hold_limit_ms: n[7],
         };
         let renewal = Renewal {
             session: SessionId(n[0]),

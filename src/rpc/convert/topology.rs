@@ -3,12 +3,14 @@
 //! Only what a type cannot hold is refused here; whether a declaration makes sense is judged by
 //! the core's validation, which names every problem at once.
 
+use std::collections::BTreeMap;
+
 use regent_core::id::{Revision, ServiceName};
 use regent_core::limits::{MAX_INSTANCES, MAX_PARTITIONS, MAX_TEXT_BYTES};
 use regent_core::spec::{
-    AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode, OnRpo,
-    OnViolation, Placement, Policy, Scope, ServiceSpec, Survive, SyncScope, TooFewSync,
-    TopologyKind,
+    Approvals, AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode,
+    OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec, Survive, SyncScope,
+    TooFewSync, TopologyKind,
 };
 use regent_core::state::partition::Partition;
 use regent_core::state::service::{Life, Quarantine, Service};
@@ -167,7 +169,26 @@ pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
             Some(placement) => placement_in(placement).map_err(|e| e.within("placement"))?,
             None => usual.placement,
         },
+        approvals: policy.approvals.as_ref().map(approvals_in).unwrap_or_default(),
+        read_weights: weights_in(&policy.read_weights)?,
     })
+}
+
+fn weights_in(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, Invalid> {
+    bounded("read_weights", weights.len(), MAX_INSTANCES)?;
+    let weights =
+        weights.iter().map(|(name, weight)| Ok((instance_name("read_weights", name)?, *weight)));
+    weights.collect::<Result<_, _>>().map(ReadWeights)
+}
+
+fn approvals_in(rules: &v1::Approvals) -> Approvals {
+    let v1::Approvals { needed, approvers, two_person, expire_ms } = rules.clone();
+    Approvals { needed: needed.unwrap_or(1), approvers, two_person, expire_ms }
+}
+
+pub(super) fn approvals_out(rules: &Approvals) -> v1::Approvals {
+    let Approvals { needed, approvers, two_person, expire_ms } = rules.clone();
+    v1::Approvals { needed: Some(needed), approvers, two_person, expire_ms }
 }
 
 fn placement_in(placement: &v1::Placement) -> Result<Placement, Invalid> {
@@ -292,6 +313,13 @@ pub fn policy_out(policy: &Policy) -> v1::Policy {
             within_ms: Some(policy.await_routers.within_ms),
         }),
         placement: Some(placement_out(&policy.placement)),
+        approvals: Some(approvals_out(&policy.approvals)),
+        read_weights: policy
+            .read_weights
+            .0
+            .iter()
+            .map(|(name, it)| (name.to_string(), *it))
+            .collect(),
     }
 }
 

@@ -43,13 +43,13 @@ pub fn cut(rig: &Rig, who: &str, kept: &[&str]) -> Instant {
 }
 
 /// Clients on the primary's own machine, which no cut reaches.
-struct Side {
+pub struct Side {
     locals: Locals,
     table: Table,
 }
 
 impl Side {
-    async fn start(rig: &Rig, primary: usize) -> Self {
+    pub async fn start(rig: &Rig, primary: usize) -> Self {
         let table = Table::fresh("side");
         table.create(&rig.access, PATIENCE).await.unwrap();
         let space = network(rig).space(&rig.instances()[primary].id);
@@ -59,7 +59,7 @@ impl Side {
         Self { locals, table }
     }
 
-    async fn end(self, rig: &Rig) -> (Ledger, Verdict) {
+    pub async fn end(self, rig: &Rig) -> (Ledger, Verdict) {
         let ledger = self.locals.stop().await;
         let verdict = verify(&rig.access, &self.table, &ledger, PATIENCE).await.unwrap();
         assert!(verdict.twice.is_empty() && verdict.refused_but_there.is_empty(), "{verdict:?}");
@@ -68,18 +68,18 @@ impl Side {
 }
 
 /// When the operation's grant was proposed, on this machine's one clock.
-fn granted(operation: &v1::Operation) -> Instant {
+pub fn granted(operation: &v1::Operation) -> Instant {
     let grant = operation.history.iter().find(|one| one.phase == "promote").expect("granted");
     let at = UNIX_EPOCH + Duration::from_millis(grant.at_ms);
     Instant::now() - SystemTime::now().duration_since(at).unwrap()
 }
 
-fn last_ack(ledger: &Ledger) -> Instant {
+pub fn last_ack(ledger: &Ledger) -> Instant {
     ledger.last_ack().expect("rows before the cut").done
 }
 
 /// How many writes the agent of a rewound instance says that only it had.
-fn counted(rig: &Rig, at: usize) -> Option<u64> {
+pub fn counted(rig: &Rig, at: usize) -> Option<u64> {
     let log = rig.log(at);
     let line = log.lines().rev().find(|line| line.contains("rewound"))?;
     let (_, rest) = line.split_once("lost")?;

@@ -34,6 +34,7 @@ mod fetch;
 mod freeze;
 mod hand;
 mod handover;
+mod hold;
 mod holes;
 mod kernel;
 mod lists;

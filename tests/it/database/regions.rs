@@ -13,7 +13,18 @@ use crate::cluster::until;
 /// From a fault to the first row of another primary, on a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 /// The only instance in `us`.
-const FAR: usize = 3;
+pub const FAR: usize = 3;
+
+/// Waits for an open question.
+pub async fn question(rig: &Rig) -> regent_rpc::pb::v1::Approval {
+    let mut asked = None;
+    until("the question", async || {
+        asked = rig.questions().await.pop().and_then(|operation| operation.approval);
+        asked.is_some()
+    })
+    .await;
+    asked.unwrap()
+}
 
 /// Switches all of `us` off from the others, and leaves it running.
 fn cut_the_ocean(rig: &Rig) {
@@ -70,31 +81,23 @@ async fn a_region_that_is_gone_is_left_when_people_say_so_and_comes_back_as_stan
     let fault = Instant::now();
     rig.kill_host(old);
 
-    // No primary leaves its region by itself. What people can do is said.
-    let hint = format!("regent failover {SERVICE} --to pg4");
-    until("the way out", async || {
-        let out = rig.cluster.verb(&["explain", SERVICE]);
-        String::from_utf8_lossy(&out.stdout).contains(&hint)
-    })
-    .await;
-    assert!(rig.operations().await.is_empty());
+    // No primary leaves its region by itself: people are asked, and nothing is fenced.
+    assert!(!question(&rig).await.without_out);
+    println!("the question came after {:?}", fault.elapsed());
+    assert_eq!(rig.role().await.fence, None);
 
     let begun =
         rig.cluster.verb(&["failover", SERVICE, "--to-region", "us", "--reason", "fire", "--yes"]);
-    assert!(begun.status.success(), "{begun:?}");
-    let mut asked = None;
-    until("the question", async || {
-        asked = rig.questions().await.pop().and_then(|operation| operation.approval);
-        asked.is_some()
-    })
-    .await;
-    let asked = asked.unwrap();
+    let screen = String::from_utf8_lossy(&begun.stdout);
+    assert!(screen.contains("nothing is fenced yet") && screen.lines().count() <= 24, "{begun:?}");
+    let asked = question(&rig).await;
     assert_eq!(asked.candidate, "pg4");
     assert!(asked.question.contains("ms of commits are lost"), "{}", asked.question);
     let answered = Instant::now();
     rig.cluster.verb(&["approve", SERVICE, &asked.id.to_string(), "--reason", "burnt"]);
     let first = load.resumed(fault, Some(old)).await;
     assert_eq!(first.host, FAR);
+    println!("writes {:?} after the approval", first.done - answered);
     assert!(first.done - answered < SOON, "{:?}", first.done - answered);
 
     // The old region is rewound and follows.

@@ -1,4 +1,4 @@
-//! The commands of docs/tutorial.md do what the page says, in its order.
+//! The commands of docs/tutorial.md and docs/regions.md do what the pages say, in their order.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -8,6 +8,7 @@ use super::rig::turn;
 use crate::cluster::{PATIENCE, REGENT, Scratch};
 
 const PAGE: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/tutorial.md"));
+const REGIONS: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/regions.md"));
 
 /// A shell with the program on its path, as the page asks for.
 fn shell(line: &str, scratch: &Path) -> Output {
@@ -31,9 +32,9 @@ impl Drop for Labs {
 }
 
 /// The commands of the blocks that are marked so.
-fn commands(mark: &str) -> Vec<&'static str> {
+fn commands(page: &'static str, mark: &str) -> Vec<&'static str> {
     let begin = format!("```{mark}\n");
-    let blocks = PAGE.split(&begin).skip(1).filter_map(|rest| rest.split("```").next());
+    let blocks = page.split(&begin).skip(1).filter_map(|rest| rest.split("```").next());
     blocks.flat_map(str::lines).collect()
 }
 
@@ -58,7 +59,7 @@ fn run(commands: &[&str]) {
 #[tokio::test]
 async fn the_commands_of_the_tutorial_work_in_its_order() {
     let _turn = turn().await;
-    let commands = commands("sh");
+    let commands = commands(PAGE, "sh");
     assert!(commands.len() > 10, "the page marks its commands in another way now");
     run(&commands);
 }
@@ -70,7 +71,27 @@ async fn the_tutorial_cuts_a_network_as_root() {
         return;
     }
     let _turn = turn().await;
-    let commands = commands("sh root");
+    let commands = commands(PAGE, "sh root");
     assert!(commands.len() > 3, "the page marks its commands in another way now");
     run(&commands);
+}
+
+#[tokio::test]
+async fn the_guide_to_two_regions_works_as_one_script() {
+    if !super::cut::can_cut() {
+        return;
+    }
+    let _turn = turn().await;
+    let (labs, script) = (Labs(Scratch::new("guide")), commands(REGIONS, "sh root").join("\n"));
+    // The loops of the page wait without an end.
+    let bounded = "set -ex; sleep() { [ $SECONDS -lt 240 ] && command sleep 0.3; }";
+    let out = shell(&format!("{bounded}\n{script}"), labs.0.path());
+    let (said, errors) =
+        (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
+    println!("{said}{errors}");
+    assert!(
+        out.status.success()
+            && said.contains("nothing is fenced yet")
+            && said.contains("an approval named the unproven fence")
+    );
 }

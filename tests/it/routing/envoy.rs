@@ -92,13 +92,18 @@ pub async fn reaches(port: u16, name: &str) {
 
 /// This many nodes, and two instances that tell each client their name.
 pub async fn staged(what: &str, nodes: u64) -> Stage {
+    staged_with(what, nodes, &["a", "b"]).await
+}
+
+/// The same with these instances.
+pub async fn staged_with(what: &str, nodes: u64, names: &[&str]) -> Stage {
     let mut listeners = Vec::new();
-    for _ in 0..2 {
+    for _ in names {
         listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
     }
     let addresses: Vec<String> = listeners.iter().map(|it| address(it).to_string()).collect();
     let mut stage = Stage::up(what, nodes, &addresses).await;
-    for (listener, name) in listeners.into_iter().zip(["a", "b"]) {
+    for (listener, name) in listeners.into_iter().zip(names) {
         stage.spawn(serve_sessions(listener, name.parse().unwrap()));
     }
     stage

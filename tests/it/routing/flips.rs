@@ -116,7 +116,7 @@ async fn a_session_through_envoy_is_at_the_new_primary_within_milliseconds() {
 }
 
 /// Ended with the test.
-struct Ended(Child);
+pub struct Ended(pub Child);
 
 impl Drop for Ended {
     fn drop(&mut self) {

@@ -8,3 +8,4 @@ pub mod hostile;
 mod instances;
 mod raw;
 pub mod stage;
+mod weights;

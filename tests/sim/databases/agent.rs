@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use regent_core::agent::{
-    Data, Local, LogView, Naming, Notebook, OnDisk, Reports, Right, Step, may_stay_shut, next,
+    Data, Hold, Local, LogView, Naming, Notebook, OnDisk, Reports, Right, Step, may_stay_shut, next,
 };
 use regent_core::authz::{Principal, Role};
 use regent_core::command::Command;
@@ -82,6 +82,7 @@ pub struct Agent {
     pub(super) mark: Revision,
     pub instruction: Option<Rc<Instruction>>,
     pub right: Right,
+    pub(super) hold: Hold,
     /// For how long the last turn allows it to be named the primary.
     pub(super) naming: Naming,
     /// What its page answers from, as of the end of that turn (S8): that time, and the epoch.
@@ -115,6 +116,19 @@ impl Agent {
         self.right = Right::default();
         let known = self.session.as_ref().filter(|it| it.clock.valid_until().is_some());
         self.crashed_at = known.map(|open| RenewalNumber(open.extended));
+    }
+
+    /// K5: `until`, cut to the end of the hold.
+    fn within_hold(&mut self, until: Option<Reading>, held: bool) -> Option<Reading> {
+        if let Some(told) = &self.instruction {
+            self.hold.told(&told.spec.policy, told.paused);
+        }
+        if let Some(open) = self.session.as_ref().filter(|_| held)
+            && let Some(sent) = open.clock.renewed_at()
+        {
+            self.hold.renewed(sent, open.reports.promised());
+        }
+        self.hold.bound(&self.right, until, FENCE_BUDGET_MS)
     }
 
     /// Shows people what the agent waits for.
@@ -191,6 +205,7 @@ impl World {
             mark: Revision(0),
             instruction: None,
             right: Right::default(),
+            hold: Hold::new(host.fencer.lease.view().number),
             naming: Naming::Never,
             page: (Naming::Never, Epoch::NONE),
             fencer: host.status(),
@@ -298,11 +313,12 @@ impl World {
                 if step.ends() && !leaves_out(Mutant::RenewalAfterStop) {
                     agent.renounce();
                 }
-                let may_hold = agent.book.may_hold();
+                let may_hold = agent.book.may_hold() && !agent.hold.is_limited();
                 let policy = agent.instruction.as_ref().map(|told| told.spec.policy.clone());
                 let stays = policy.is_some_and(|policy| may_stay_shut(&policy, may_hold));
                 if matches!(step, Step::Close) && stays {
                     agent.armed_until = None;
+                    agent.hold.disarmed(RenewalNumber(agent.arms));
                     self.post_disarm(i, None);
                 }
             }
@@ -351,6 +367,7 @@ impl World {
         let until = policy
             .clone()
             .and_then(|policy| agent.right.until(&policy, set, unprotected, FENCE_BUDGET_MS, now));
+        let until = agent.within_hold(until, held);
         agent.told.holds_lease = held;
         if held {
             self.unlatch(i);
@@ -367,7 +384,7 @@ impl World {
         }
         // A primary that is shut to clients, and may stay so, has lost its deadline. It gets the
         // next one together with the right to serve.
-        let may_hold = agent.book.may_hold();
+        let may_hold = agent.book.may_hold() && !agent.hold.is_limited();
         let stays = policy.is_some_and(|policy| may_stay_shut(&policy, may_hold));
         let shut = stays && agent.armed_until.is_none() && !agent.told.may_serve;
         let Some(until) = until.filter(|_| leads && !shut) else { return };

@@ -281,10 +281,14 @@ impl World {
         let ids: BTreeSet<u64> = lost.iter().map(|it| it.id).collect();
         let by_people = grant.complete == Some(CompleteProof::Approved)
             || grant.out == Some(OutProof::Approved);
-        if by_people || self.check.copied || lost.iter().all(|it| it.struck) {
+        if grant.out == Some(OutProof::HoldLapsed) && grant.loss.ms.is_some() {
+            // People have allowed the figure that they were shown, and no more.
+            self.judge_loss(&grant, &lost, u64::MAX);
+        } else if by_people || self.check.copied || lost.iter().all(|it| it.struck) {
             self.check.stats.excused += lost.len() as u64;
         } else if grant.complete == Some(CompleteProof::WithinBound) {
-            self.judge_loss(&grant, &lost);
+            let most = self.plan.spec().policy.loss_bound.max_ms.max(LossBound::usual_ms(4_500));
+            self.judge_loss(&grant, &lost, most);
         } else {
             let first = *lost.iter().find(|it| !it.struck).unwrap_or(&lost[0]);
             let text = format!(
@@ -306,9 +310,8 @@ impl World {
     }
 
     /// S7: what is lost was acknowledged within the bound that the grant carried.
-    fn judge_loss(&mut self, grant: &Grant, lost: &[Acked]) {
+    fn judge_loss(&mut self, grant: &Grant, lost: &[Acked], most: u64) {
         self.check.stats.lost += lost.len() as u64;
-        let most = self.plan.spec().policy.loss_bound.max_ms.max(LossBound::usual_ms(4_500));
         let (Some(ms), Some(from)) = (grant.loss.ms.filter(|ms| *ms <= most), grant.from) else {
             let text = format!("S7: {:?} is lost without an approval, above {most} ms", grant.loss);
             return self.check.broken(text);
@@ -396,6 +399,9 @@ impl World {
                 self.check.struck = true;
             }
             self.check.stats.grants += 1;
+            self.check.stats.holds_lapsed += u64::from(grant.out == Some(OutProof::HoldLapsed));
+            self.check.stats.moved +=
+                u64::from(of.is_some_and(|row| row.reason.starts_with("evacuation")));
             let resigned = grant.complete == Some(CompleteProof::HoldsResign);
             self.check.stats.resigned += u64::from(resigned);
             self.check.grants.insert(epoch, grant);
@@ -424,7 +430,9 @@ impl World {
             .operation
             .and_then(|id| self.coord.state.operations().get(&(service_name(), id)).cloned());
         let asks = operation.as_ref().is_some_and(|row| row.approval.is_some());
-        if asks && role.fence.is_some() || self.needs_people() {
+        let is_open = role.fence.is_some()
+            || !self.serves() && operation.as_ref().is_some_and(|row| row.is_announced_failover());
+        if asks && is_open || self.needs_people() {
             self.check.stats.asked += 1;
             return;
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use regent_core::authz::{Principal, Role};
 use regent_core::command::{Command, Entry as Encoded, Expect, FullRenewal};
 use regent_core::decide::expiry::View as ExpiryView;
+use regent_core::decide::moves::Moves;
 use regent_core::decide::roles::View;
 use regent_core::decide::{Expiry, Facts, Roles};
 use regent_core::effect::Change;
@@ -81,6 +82,7 @@ pub struct Coordinators {
     flying: VecDeque<Entry>,
     pub facts: Facts,
     roles: Roles,
+    moves: Moves,
     expiry: Expiry,
     /// The leader's proposal about the service that is under way, and since when.
     busy: Option<(u64, Time)>,
@@ -111,6 +113,7 @@ impl Coordinators {
             flying: VecDeque::new(),
             facts: Facts::default(),
             roles: Roles::default(),
+            moves: Moves::default(),
             expiry: Expiry::new(),
             busy: None,
             rest: 0,
@@ -335,6 +338,7 @@ impl World {
             let (state, facts) = (&coord.state, &coord.facts);
             let view = View { state, facts, term, skew, now, wall: WallMs(self.now / MS) };
             let decision = coord.roles.decide(&view);
+            commands.extend(coord.moves.decide(&view).commands);
             for line in decision.report {
                 self.say(|| format!("leader: {line}"));
             }

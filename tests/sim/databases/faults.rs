@@ -60,6 +60,10 @@ pub enum Fault {
     Rogue,
     /// The host of a standby is lost for good, and replaced.
     HostIsLost,
+    /// The primary's region is cut off whole, and its clients write on.
+    RegionIsCut,
+    /// People evacuate a region, or return to it.
+    Move,
 }
 
 /// How often what happens.
@@ -188,6 +192,17 @@ impl Profile {
                 (Failover, 1),
                 (Switchover, 1),
                 (Elect, 1),
+            ],
+            Self::Regions => &[
+                (RegionIsCut, 10),
+                (Move, 3),
+                (Policy, 2),
+                (Pause, 1),
+                (AgentDies, 2),
+                (AgentHangs, 1),
+                (FencerDies, 1),
+                (Elect, 2),
+                (Meddle, 1),
             ],
             Self::Rogue => &[
                 (Rogue, 20),
@@ -392,6 +407,8 @@ impl World {
             Fault::HostIsCloned => self.host_is_cloned(i),
             Fault::PauseAndCut => self.pause_and_cut(),
             Fault::Rogue => self.rogue(i),
+            Fault::RegionIsCut => self.cut_region(),
+            Fault::Move => self.begin_move(),
             Fault::HostIsLost => self.host_is_lost(i),
             Fault::Pause => self.pause_for(i, lasts),
             Fault::DiskGoesBack => self.disk_goes_back(i, lasts),

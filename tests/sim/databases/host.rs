@@ -51,6 +51,8 @@ pub struct Status {
     pub unbounded: bool,
     /// The newest pause that it obeyed.
     pub pause: Revision,
+    /// Its deadline, with the number of that.
+    pub deadline: Option<(regent_core::id::RenewalNumber, regent_core::time::Reading)>,
 }
 
 /// What the agent hears of it.
@@ -98,7 +100,11 @@ impl Host {
     pub fn status(&self) -> Status {
         let view = self.fencer.lease.view();
         let unbounded = self.runs_fenced() && view.until.is_none();
-        Status { unbounded, pause: view.pause }
+        Status {
+            unbounded,
+            pause: view.pause,
+            deadline: view.until.map(|until| (view.number, until)),
+        }
     }
 
     /// Whether the end of what ran last is proven, to an agent that comes up.

@@ -31,6 +31,7 @@ mod plan;
 mod postgres;
 mod prepare;
 mod readers;
+mod regions;
 mod replaced;
 mod routes;
 mod says;
@@ -94,11 +95,13 @@ pub enum Profile {
     Rogue,
     /// Hosts that are lost for good, and replaced.
     Lost,
+    /// Two regions with a hold limit: one is cut off whole, or evacuated.
+    Regions,
 }
 
 impl Profile {
     /// Every one, with its name on the command line.
-    pub const ALL: [(Self, &'static str); 18] = [
+    pub const ALL: [(Self, &'static str); 19] = [
         (Self::Mixed, "mixed"),
         (Self::Quiet, "quiet"),
         (Self::Cuts, "cuts"),
@@ -117,6 +120,7 @@ impl Profile {
         (Self::Weak, "weak"),
         (Self::Rogue, "rogue"),
         (Self::Lost, "lost"),
+        (Self::Regions, "regions"),
     ];
 }
 
@@ -226,6 +230,10 @@ pub struct Stats {
     pub outlived: u64,
     /// Runs in which a cloned host was taken for its instance.
     pub twins: u64,
+    /// Grants after a hold had lapsed.
+    pub holds_lapsed: u64,
+    /// Grants that a move brought about.
+    pub moved: u64,
     /// Reads of standbys.
     pub reads: u64,
     /// Times that readers did not go, so that all was ended before a promotion.
@@ -274,6 +282,8 @@ impl Stats {
         self.fetched += other.fetched;
         self.outlived += other.outlived;
         self.twins += other.twins;
+        self.holds_lapsed += other.holds_lapsed;
+        self.moved += other.moved;
         self.reads += other.reads;
         self.stubborn += other.stubborn;
         self.named += other.named;

@@ -146,7 +146,7 @@ impl World {
     /// Whether a role change is under way that has granted the role to no instance yet.
     pub(super) fn is_changing(&self) -> bool {
         let announced =
-            |role: &ServiceRole| plan::of(&self.coord.state, &service_name(), role).is_some();
+            |role: &ServiceRole| plan::unfenced(&self.coord.state, &service_name(), role).is_some();
         self.coord.role().is_some_and(|role| role.fence.is_some() || announced(role))
     }
 }

@@ -42,10 +42,7 @@ impl World {
                 }
                 Command::TakeOverFence { service, fence: open.fence, verdict, reason }
             }
-            None => {
-                let (kind, seen) = (FenceKind::Failover { verdict, to }, role.epoch);
-                Command::OpenFence { service, kind, seen, reason }
-            }
+            None => plan::failover(&self.coord.state, service, (verdict, to), role.epoch, reason),
         };
         self.person(&command);
     }
@@ -55,7 +52,7 @@ impl World {
         let service = service_name();
         let Some(role) = self.coord.role() else { return };
         let open = role.fence.as_ref().map(|open| open.fence);
-        let announced = || plan::of(&self.coord.state, &service, role).map(|(id, _)| id);
+        let announced = || plan::unfenced(&self.coord.state, &service, role);
         let Some(fence) = open.or_else(announced) else { return };
         let reason = "because".into();
         self.person(&Command::CloseFence { service, fence, reason });
@@ -89,6 +86,9 @@ impl World {
         self.plan.ttl_ms = [2_500, 3_000, 4_500][self.random.index(3)];
         if self.plan.mode == Mode::Quorum && self.plan.instances > 3 {
             self.plan.two_needed = self.random.chance(400);
+        }
+        if self.plan.mode == Mode::Quorum && self.options.profile == super::Profile::Regions {
+            self.plan.hold_limit_ms = [0, 5_000, 9_000, 14_000][self.random.index(4)];
         }
         let spec = Box::new(self.plan.spec());
         self.person(&Command::PutService { spec, expect: Expect::Any });

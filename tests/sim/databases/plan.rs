@@ -45,6 +45,8 @@ pub struct Plan {
     pub far: usize,
     /// Whose acknowledgement counts then.
     pub scope: SyncScope,
+    /// 0: the hold has no end.
+    pub hold_limit_ms: u64,
 }
 
 impl Plan {
@@ -57,7 +59,7 @@ impl Plan {
         let levels = options.duration_ms * MS;
         let (level, raised) = match random.below(10) {
             // Below the newest level a grant has the figures of its proposer, and strangers are believed.
-            _ if [Profile::Rogue, Profile::Twins].contains(&options.profile) => {
+            _ if [Profile::Rogue, Profile::Twins, Profile::Regions].contains(&options.profile) => {
                 (FEATURE_LEVEL, None)
             }
             0..8 if options.profile == Profile::Upgrades => {
@@ -78,7 +80,7 @@ impl Plan {
             degrade: quorum && random.chance(80),
             two_needed: quorum && instances > 3 && random.chance(400),
             answers: match options.profile {
-                Profile::Upgrades | Profile::Approvals => 900,
+                Profile::Upgrades | Profile::Approvals | Profile::Regions => 900,
                 Profile::Rogue | Profile::Splits | Profile::Weak => 300,
                 _ if random.chance(150) => 300,
                 _ => 0,
@@ -88,7 +90,7 @@ impl Plan {
             missing: instances > 2 && random.chance(150),
             between: match options.profile {
                 Profile::Flaps | Profile::Splits | Profile::Heirs => 9 * SECOND,
-                Profile::Upgrades | Profile::Approvals => 12 * SECOND,
+                Profile::Upgrades | Profile::Approvals | Profile::Regions => 12 * SECOND,
                 Profile::Rates => 50 * SECOND,
                 _ => [SECOND, 3 * SECOND, 6 * SECOND, 12 * SECOND][random.index(4)],
             },
@@ -104,6 +106,7 @@ impl Plan {
             raised,
             awaits: level >= DRAIN_LEVEL && random.chance(400),
             far: 0,
+            hold_limit_ms: 0,
             scope: SyncScope::Everywhere,
         }
         .over_regions(options, random)
@@ -112,6 +115,20 @@ impl Plan {
     /// Some services are in two regions. A region that is short of one host for good has too few standbys.
     /// Rules that are left out are sought in one region: there the sets are larger.
     fn over_regions(self, options: &Options, random: &mut Random) -> Self {
+        if options.profile == Profile::Regions {
+            let (scope, hold_limit_ms) = match self.mode {
+                Mode::Quorum => (SyncScope::Region, 9_000),
+                Mode::Lease => (SyncScope::Everywhere, 0),
+            };
+            return Self {
+                instances: self.instances.max(4),
+                far: 2,
+                scope,
+                hold_limit_ms,
+                missing: false,
+                ..self
+            };
+        }
         if options.mutant.is_some() {
             return self;
         }
@@ -134,7 +151,7 @@ impl Plan {
         if self.weak { Armed::Weak } else { Armed::Armed }
     }
 
-    fn region(&self, i: usize) -> &'static str {
+    pub(super) fn region(&self, i: usize) -> &'static str {
         if i + self.far < self.instances { "r" } else { "far" }
     }
 
@@ -163,7 +180,11 @@ impl Plan {
                 },
                 ..usual.loss_bound
             }),
-            placement: Placement { sync_scope: self.scope, ..Placement::default() },
+            placement: Placement {
+                sync_scope: self.scope,
+                hold_limit_ms: self.hold_limit_ms,
+                ..Placement::default()
+            },
             ..usual
         };
         let instances = (0..self.instances).map(|i| InstanceSpec {

@@ -22,7 +22,7 @@ impl World {
 
     fn holder_report(&mut self, i: usize) -> HolderReport {
         let (pausing, boot) = (self.pausing(i), MachineBoot(self.hosts[i].boot));
-        let armed = self.plan.armed();
+        let (armed, now) = (self.plan.armed(), self.hosts[i].machine.read(self.now));
         let agent = self.agent(i);
         HolderReport {
             armed,
@@ -32,6 +32,7 @@ impl World {
             pause: pausing.says(),
             policy: agent.instruction.as_ref().map_or(Revision(0), |told| told.policy),
             set: agent.local.in_force,
+            hold_limit_ms: agent.hold.names(agent.fencer.deadline, now),
         }
     }
 

@@ -79,7 +79,9 @@ const ORDER: [Hunt; 12] = [
 ];
 
 /// Leases, clocks and pauses.
-const LEASES: [Hunt; 11] = [
+const LEASES: [Hunt; 13] = [
+    (Mutant::CertificatesEnd, Profile::Regions, Mode::Quorum, "S7"),
+    (Mutant::HoldWaited, Profile::Regions, Mode::Quorum, "S1"),
     (Mutant::GrantRenewed, Profile::Crashes, Mode::Quorum, "C8"),
     (Mutant::ShutKeepsDeadline, Profile::Pauses, Mode::Lease, "S1"),
     (Mutant::PauseCommitted, Profile::Pauses, Mode::Lease, "S1"),
@@ -155,7 +157,12 @@ fn every_rule_is_hunted_or_said_to_have_a_second_one_behind_it() {
     let timeline = Mutant::TimelineSetAside;
     for (mutant, name) in Mutant::ALL {
         let times = hunted.iter().filter(|(it, ..)| *it == mutant).count()
-            + SECOND.iter().chain([&timeline]).filter(|it| **it == mutant).count();
+            + SECOND
+                .iter()
+                .chain([&timeline])
+                .chain(&Mutant::OF_THE_CORE)
+                .filter(|it| **it == mutant)
+                .count();
         assert_eq!(times, 1, "{name}");
     }
 }
@@ -203,7 +210,7 @@ fn somebody_serves_in_the_end_whatever_broke() {
 #[test]
 fn the_primary_is_changed_in_every_way_that_there_is() {
     let of = |profile, seeds| sum(&Options { profile, ..Options::default() }, seeds);
-    let stats = of(Profile::Switchovers, 60);
+    let stats = of(Profile::Switchovers, 120);
     assert!(stats.announced > 50 && stats.resigned > 20 && stats.taken_over > 10, "{stats:?}");
     assert!(stats.fetches > 3 && stats.fetched > 0, "{stats:?}");
     assert!(stats.left > 10 && stats.drained > stats.left, "{stats:?}");
@@ -213,6 +220,14 @@ fn the_primary_is_changed_in_every_way_that_there_is() {
     assert!(stats.replaced > 20 && stats.grants > 50, "{stats:?}");
     let stats = of(Profile::Weak, 30);
     assert!(stats.outlived > 20 && stats.grants > 50, "{stats:?}");
+}
+
+#[test]
+fn regions_that_are_cut_off_are_left_within_the_loss_that_was_shown() {
+    let options =
+        Options { profile: Profile::Regions, mode: Some(Mode::Quorum), ..Options::default() };
+    let stats = sum(&options, 40);
+    assert!(stats.holds_lapsed > 10 && stats.lost > 100 && stats.moved > 3, "{stats:?}");
 }
 
 #[test]

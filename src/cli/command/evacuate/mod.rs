@@ -1,28 +1,29 @@
-//! `regent evacuate` and `regent failback`: planned switchovers of all services of a region or a zone.
+//! `regent evacuate` and `regent failback`: all primaries leave a region or a zone, or return to it.
 //!
-//! Nothing is kept between two runs: each looks at where the primaries are now. So a run that was interrupted
-//! is just begun again.
+//! The leading node carries a move out, and this command follows it. In a cluster below the feature level
+//! of moves the command runs the switchovers itself (`by_client.rs`).
 
-mod plan;
+mod by_client;
+pub mod moves;
 mod run;
 
-use futures::future::join_all;
-use regent_rpc::convert::topology::service_in;
-use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
-use self::plan::{Area, Known, Step};
-use super::election::Read;
-use super::{operations, services};
+use regent_core::state::moves::{Area, MoveKind, Wish};
+use regent_core::state::version::REGIONS_LEVEL;
+use regent_rpc::pb::v1;
+use serde_json::json;
+
+use super::operations;
 use crate::connect::Cluster;
 use crate::context::Context;
-use crate::error::{CliError, Context as _, Outcome};
-use crate::render::table::Table;
+use crate::error::{CliError, Outcome};
 
-/// Operations that are asked for at the same time: the nodes may be far away.
-const AT_ONCE: usize = 32;
+/// How often a move is looked at.
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
+/// After the last service the leader leaves the area, and sync sets settle, within this time.
+const SETTLES_WITHIN: Duration = Duration::from_secs(6);
 
 /// Options of `evacuate`.
 #[derive(Debug, clap::Args)]
@@ -31,10 +32,11 @@ Examples:
   regent evacuate --region eu --dry-run
   regent evacuate --region eu --reason storm
   regent evacuate --region eu --zone a --reason 'new power supply'
+  regent evacuate --region eu --forced --reason fire
 
 Each primary there moves by a switchover that loses nothing: one of the last tier first, then tier 0 and
 the others. If one fails, no other is begun. Run it again to go on. The end says whether the area may be
-switched off.
+switched off. The nodes go on if this command is interrupted; `regent moves abort` stops them.
 ")]
 pub struct Evacuate {
     #[command(flatten)]
@@ -42,6 +44,9 @@ pub struct Evacuate {
     /// Region to move to; default: the nearest instance outside
     #[arg(long, value_name = "REGION", default_value = "", hide_default_value = true)]
     to: String,
+    /// Fail over where the primary is silent. Approvers are asked before anything is lost
+    #[arg(long)]
+    forced: bool,
     #[command(flatten)]
     how: How,
 }
@@ -91,170 +96,125 @@ struct How {
     reason: String,
 }
 
-impl From<AreaArgs> for Area {
-    fn from(args: AreaArgs) -> Self {
-        Self { region: args.region, zone: args.zone }
+impl How {
+    fn wish(&self, kind: MoveKind, AreaArgs { region, zone }: AreaArgs, to_region: String) -> Wish {
+        Wish {
+            kind,
+            area: Area { region, zone },
+            to_region,
+            parallel: self.parallel.into(),
+            reason: self.reason.clone(),
+        }
     }
 }
 
 /// Runs `evacuate`.
 pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
-    let (cluster, area) = (Cluster::open(&context.globals)?, Area::from(args.area));
-    let known = look(&cluster).await?;
-    check(&area, &known)?;
-    let steps = plan::evacuation(&area, &args.to, &known);
-    let failed = go(context, &cluster, &steps, &args.how, &plan::mark(&area)).await?;
-    if args.how.dry_run {
-        return Ok(());
-    }
-    if let Some(next) = plan::next_leader(&area, &members(&cluster).await?) {
-        lead(context, &cluster, next).await;
-    }
-    let members = members(&cluster).await?;
-    let left = plan::left(&area, &look(&cluster).await?, &members);
-    context.out.value(
-        || json!({ "area": area.to_string(), "may_be_switched_off": left.is_empty(), "left": left }),
-        || ending(&area, &left, &members),
-    );
-    match failed {
-        Some(error) => Err(error),
-        None if left.is_empty() => Ok(()),
-        None => Err(CliError::refused(format!("{area} may not be switched off yet"))),
-    }
-}
-
-fn ending(area: &Area, left: &[String], members: &[v1::Member]) -> String {
-    if !left.is_empty() {
-        return format!("{area} is still needed:\n  {}", left.join("\n  "));
-    }
-    let (outside, all) = plan::voters(area, members);
-    let free = "no primary, no needed standby, no leader";
-    format!("{area} may be switched off: {free}; {outside} of {all} voters are outside")
-}
-
-/// Hands the leadership to a node outside. Without the right to do that, the last lines name the leader.
-async fn lead(context: &Context, cluster: &Cluster, to: u64) {
-    let moved = cluster.act("transfer the leadership", |channel| async move {
-        let request = v1::TransferLeaderRequest { to };
-        ClusterServiceClient::new(channel).transfer_leader(request).await
-    });
-    match moved.await {
-        Ok(answer) => context.out.note(&format!("node {} leads now", answer.leader)),
-        Err(error) => context.out.note(&error.to_string()),
-    }
+    let kind = if args.forced { MoveKind::Forced } else { MoveKind::Planned };
+    go(context, &args.how.wish(kind, args.area, args.to), args.how.dry_run).await
 }
 
 /// Runs `failback`.
 pub async fn failback(context: &Context, args: Failback) -> Outcome {
-    let (cluster, area) = (Cluster::open(&context.globals)?, Area::from(args.area));
-    let known = look(&cluster).await?;
-    check(&area, &known)?;
-    let steps = plan::failback(&area, &known);
-    let mark = format!("failback to {area}: ");
-    go(context, &cluster, &steps, &args.how, &mark).await?.map_or(Ok(()), Err)
+    go(context, &args.how.wish(MoveKind::Failback, args.area, String::new()), args.how.dry_run)
+        .await
 }
 
-/// Shows the plan and, unless it is a dry run, carries it out. Returns what failed.
-async fn go(
-    context: &Context,
-    cluster: &Cluster,
-    steps: &[Step],
-    how: &How,
-    mark: &str,
-) -> Outcome<Option<CliError>> {
-    if steps.is_empty() {
-        context.out.note("no service is to move");
-    } else if how.dry_run || !context.out.is_json() {
-        context.out.table(
-            || json!({ "steps": steps.iter().map(as_json).collect::<Vec<_>>() }),
-            || table(steps),
-        );
+/// Shows the plan and, unless it is a dry run, has it carried out.
+async fn go(context: &Context, wish: &Wish, dry_run: bool) -> Outcome {
+    let cluster = Cluster::open(&context.globals)?;
+    if wish.kind == MoveKind::Forced {
+        operations::needs_level(&cluster, "--forced", REGIONS_LEVEL).await?;
+    } else if operations::feature_level(&cluster).await? < REGIONS_LEVEL {
+        return by_client::go(context, &cluster, wish, dry_run).await;
     }
-    if how.dry_run {
-        return Ok(None);
-    }
-    let reason = format!("{mark}{}", how.reason);
-    Ok(run::all(context, cluster, steps, usize::from(how.parallel), &reason).await.err())
-}
-
-fn as_json(step: &Step) -> Value {
-    json!({
-        "service": step.service,
-        "tier": step.tier,
-        "from": step.from,
-        "to": step.to.as_ref().ok().map(|(to, _)| to),
-        "obstacle": step.to.as_ref().err(),
-    })
-}
-
-fn table(steps: &[Step]) -> Table {
-    let mut table = Table::new(["service", "tier", "from", "to", "loss", "obstacle"]);
-    for step in steps {
-        let (to, loss, why) = match &step.to {
-            Ok((to, _)) => (to.clone(), "none", String::new()),
-            Err(why) => (String::new(), "", why.clone()),
-        };
-        let (service, tier) = (step.service.clone(), step.tier.to_string());
-        table.row([service, tier, step.from.clone(), to, loss.to_owned(), why]);
-    }
-    table
-}
-
-/// An area in which nothing is, is a typing error.
-fn check(area: &Area, known: &[Known]) -> Outcome {
-    let places = || known.iter().flat_map(|known| &known.spec.instances).map(|one| &one.locality);
-    if places().any(|at| area.holds(at)) {
+    show_plan(context, &moves::plan(&cluster, wish).await?.steps, dry_run);
+    if dry_run {
         return Ok(());
     }
-    let all: std::collections::BTreeSet<_> =
-        places().map(|at| format!("{}/{}", at.region, at.zone)).collect();
-    let all: Vec<_> = all.into_iter().collect();
-    Err(CliError::usage(format!("no instance is in {area}"))
-        .hint(format!("there are {}", all.join(", "))))
+    let id = moves::begin(&cluster, wish).await?.id;
+    context.out.note(&format!(
+        "move {id} runs, also without this command; `regent moves abort {id}` stops it"
+    ));
+    let ended = follow(context, &cluster, id).await?;
+    let moved = match has_moved_all(&ended) {
+        true => Ok(()),
+        false => Err(CliError::refused(ended.end.clone())
+            .hint(format!("see `regent moves show {id}`, and run it again"))),
+    };
+    end(context, &cluster, wish, &ended.left, moved).await
 }
 
-/// All services with their roles and their newest operations.
-async fn look(cluster: &Cluster) -> Outcome<Vec<Known>> {
-    let read = Read { max_age: None };
-    // Without the roles every region would look free.
-    let roles = operations::roles(cluster, "", &read).await;
-    let mut roles = roles.ok_or_else(|| {
-        CliError::unreachable("cannot read which instances are primary")
-            .hint("try again, and check that your certificate may read operations")
-    })?;
-    let mut known = Vec::new();
-    for service in services::all(cluster, &read).await?.services {
-        let service = service_in(service).or_internal(|| "an answer cannot be read".to_owned())?;
-        let at = roles.iter().position(|role| role.service == service.spec.name.as_str());
-        let role = at.map(|at| roles.swap_remove(at));
-        known.push(Known { spec: service.spec, role, last: None });
+fn has_moved_all(seen: &v1::Move) -> bool {
+    seen.steps.iter().all(|step| matches!(&*step.progress, "moved" | "skipped"))
+}
+
+fn show_plan(context: &Context, steps: &[v1::MoveStep], dry_run: bool) {
+    if steps.is_empty() {
+        context.out.note("no service is to move");
+    } else if dry_run || !context.out.is_json() {
+        context.out.table(|| json!({ "steps": moves::steps_json(steps) }), || moves::table(steps));
     }
-    for some in known.chunks_mut(AT_ONCE) {
-        let asked: Vec<_> = some
-            .iter()
-            .map(|known| known.role.as_ref().map(|role| (role.service.clone(), role.operation)))
-            .map(|role| async move {
-                match role {
-                    Some((service, id)) if id > 0 => run::operation(cluster, &service, id).await,
-                    _ => Ok(None),
+}
+
+/// Tells what happens to each service, until the round is over.
+async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Move> {
+    let (mut told, mut over, begun) = (BTreeMap::new(), None, Instant::now());
+    loop {
+        let seen = moves::show(cluster, id).await?;
+        for step in &seen.steps {
+            let what = match &*step.progress {
+                "moved" => {
+                    format!("{} is primary after {:.1} s", step.to, begun.elapsed().as_secs_f64())
                 }
-            })
-            .collect();
-        for (known, last) in some.iter_mut().zip(join_all(asked).await) {
-            known.last = last?;
+                "asking" => {
+                    format!("it may lose {}; see `regent moves approve --help`", moves::loss(step))
+                }
+                "failed" => "it did not move; see `regent operations show`".to_owned(),
+                _ => continue,
+            };
+            if told.insert(step.service.clone(), step.progress.clone()).as_ref()
+                != Some(&step.progress)
+            {
+                context.out.note(&format!("{}: {what}", step.service));
+            }
         }
+        if !seen.end.is_empty() {
+            let waited = over.get_or_insert_with(Instant::now).elapsed();
+            if seen.left.is_empty() || !has_moved_all(&seen) || waited >= SETTLES_WITHIN {
+                return Ok(seen);
+            }
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
     }
-    Ok(known)
 }
 
-async fn members(cluster: &Cluster) -> Outcome<Vec<v1::Member>> {
-    let answer = cluster.ask("list the nodes", |channel| async move {
-        ClusterServiceClient::new(channel).list_members(v1::ListMembersRequest {}).await
-    });
-    Ok(answer.await?.members)
-}
-
-/// A client of the service that runs operations.
-fn api(channel: tonic::transport::Channel) -> OperationServiceClient<tonic::transport::Channel> {
-    OperationServiceClient::new(channel)
+/// Says whether the area of an evacuation may be switched off.
+async fn end(
+    context: &Context,
+    cluster: &Cluster,
+    wish: &Wish,
+    left: &[String],
+    moved: Outcome,
+) -> Outcome {
+    if wish.kind == MoveKind::Failback {
+        return moved;
+    }
+    let (area, voters) = (&wish.area, by_client::voters(cluster).await?);
+    let (outside, all) =
+        (voters.iter().filter(|one| !area.holds(&one.place)).count(), voters.len());
+    let free = "no primary, no needed standby, no leader";
+    context.out.value(
+        || json!({ "area": area.to_string(), "may_be_switched_off": left.is_empty(), "left": left }),
+        || match left {
+            [] => format!("{area} may be switched off: {free}; {outside} of {all} voters are outside"),
+            left => format!("{area} is still needed:\n  {}", left.join("\n  ")),
+        },
+    );
+    moved?;
+    if left.is_empty() {
+        Ok(())
+    } else {
+        Err(CliError::refused(format!("{area} may not be switched off yet")))
+    }
 }

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use regent_core::decide::moves::plan::Step;
 use regent_rpc::pb::v1;
 use tokio::time::sleep;
 
-use super::api;
-use super::plan::Step;
+use super::by_client::api;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -32,7 +32,7 @@ pub async fn all(
 ) -> Outcome {
     let mut waiting: Vec<(&Step, &str, &str)> = steps
         .iter()
-        .filter_map(|step| step.to.as_ref().ok().map(|(to, host)| (step, &**to, &**host)))
+        .filter_map(|step| step.to.as_ref().ok().map(|(to, host)| (step, to.as_str(), &**host)))
         .collect();
     let stay = steps.len() - waiting.len();
     let (mut hosts, mut running) = (BTreeSet::new(), FuturesUnordered::new());
@@ -76,7 +76,7 @@ pub async fn all(
 async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<Duration> {
     let request = v1::SwitchoverRequest {
         request: cluster.request(),
-        service: step.service.clone(),
+        service: step.service.to_string(),
         to: to.to_owned(),
         reason: reason.to_owned(),
         seen: None,
@@ -90,7 +90,9 @@ async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<
     });
     let id = answer.await?.operation;
     while begun.elapsed() < OVER_WITHIN {
-        if let Some(row) = operation(cluster, &step.service, id).await?.filter(|row| row.over) {
+        if let Some(row) =
+            operation(cluster, step.service.as_str(), id).await?.filter(|row| row.over)
+        {
             return match row.to == to {
                 true => Ok(begun.elapsed()),
                 false => Err(CliError::refused(format!("operation {id} ended as {}", row.phase))),

@@ -31,10 +31,28 @@ impl<'l> Look<'l> {
     /// long a failover has been called for and could not be begun.
     ///
     /// If no other instance can take over, the old primary itself can, once it has stopped: its own disk
-    /// holds everything. If no proof will ever come, people decide. They are asked
-    /// only under a fence, because a service must not wait for an answer to a question that was not put.
+    /// holds everything. If no proof will ever come, people decide. Inside a region they are asked
+    /// under the fence, where the figures stand still.
     pub(super) fn could_succeed(&self, waited: Micros) -> Result<(), String> {
         if self.could_come_back(waited) {
+            return Ok(());
+        }
+        let holder = self.role.holder.as_ref();
+        let electable =
+            |one: &&InstanceSpec| Some(&one.name) != holder && self.could_take_over(one);
+        let mut electable = self.spec.instances.iter().filter(electable).peekable();
+        if electable.peek().is_none() {
+            return Err(self.beyond_scope());
+        }
+        if !electable.any(|one| self.can_write(&one.name)) {
+            return Err("no instance that may be primary has a disk that takes writes".to_owned());
+        }
+        if self.is_for_people(waited) { Ok(()) } else { self.proofs_in_reach() }
+    }
+
+    /// Whether enough instances are heard to prove that nothing is lost, where that can be proved.
+    pub(super) fn proofs_in_reach(&self) -> Result<(), String> {
+        if self.spec.policy.mode == Mode::Lease {
             return Ok(());
         }
         let reachable: Vec<&InstanceName> = self
@@ -46,19 +64,6 @@ impl<'l> Look<'l> {
             })
             .map(|one| &one.name)
             .collect();
-        let holder = self.role.holder.as_ref();
-        let electable =
-            |one: &&InstanceSpec| Some(&one.name) != holder && self.could_take_over(one);
-        let mut electable = self.spec.instances.iter().filter(electable).peekable();
-        if electable.peek().is_none() {
-            return Err(self.beyond_scope());
-        }
-        if !electable.any(|one| self.can_write(&one.name)) {
-            return Err("no instance that may be primary has a disk that takes writes".to_owned());
-        }
-        if self.spec.policy.mode == Mode::Lease || self.is_for_people(waited) {
-            return Ok(());
-        }
         let Some(case) = Case::of(self.view.state, self.name, None) else { return Ok(()) };
         if case.whole().is_some_and(|whole| reachable.contains(&&whole.instance)) {
             return Ok(());
@@ -126,7 +131,7 @@ impl<'l> Look<'l> {
         self.spec.may_lead(one) && self.in_scope(one) && self.is_reachable(&one.name)
     }
 
-    fn is_reachable(&self, name: &InstanceName) -> bool {
+    pub(super) fn is_reachable(&self, name: &InstanceName) -> bool {
         let row = self.role.instances.get(name);
         let fact = self.view.facts.of(self.name, name);
         row.is_some_and(|row| row.quarantined.is_none())
@@ -145,8 +150,8 @@ impl<'l> Look<'l> {
     }
 
     /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one that
-    /// people asked for (at whatever distance), the one that holds most, then by the holder's zone, by
-    /// priority and by name.
+    /// people asked for (at whatever distance), one outside of an evacuated area, the one that holds most,
+    /// then by the holder's zone, by priority and by name.
     pub(super) fn candidates(&self, asked: Option<&InstanceName>) -> Vec<Candidate<'l>> {
         let Some(fence) = &self.role.fence else { return Vec::new() };
         let home = home(self.spec, self.role);
@@ -162,6 +167,7 @@ impl<'l> Look<'l> {
             Reverse((
                 !self.is_barred(&it.spec.name),
                 asked_for,
+                !self.view.state.is_closed(&it.spec.locality),
                 it.position,
                 preference(self.spec, home, it.spec),
             ))
@@ -211,10 +217,18 @@ fn may_be_next<'s>(
     asked: Option<&InstanceName>,
 ) -> impl Iterator<Item = &'s InstanceSpec> {
     let home = home(spec, role);
+    // A failover to another region can go on there without the instance that was named.
+    let is_forced = role.fence.as_ref().is_some_and(|fence| !fence.kind.is_planned());
+    let abroad =
+        asked.filter(|it| is_forced && home.is_some_and(|home| !spec.is_near(&home.name, it)));
     spec.instances
         .iter()
         .filter(|one| spec.may_lead(one) && Some(&one.name) != role.holder.as_ref())
-        .filter(move |one| asked == Some(&one.name) || is_in_scope(spec, home, one))
+        .filter(move |one| {
+            asked == Some(&one.name)
+                || is_in_scope(spec, home, one)
+                || abroad.is_some_and(|there| spec.is_near(there, &one.name))
+        })
 }
 
 /// Among equals: the holder's zone, then its region where only that acknowledges, then the order of

@@ -7,7 +7,6 @@ use crate::command::Command;
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{CompleteProof, Loss, OutProof, Proof};
-use crate::spec::{Mode, OnViolation};
 use crate::state::role::judge::Case;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
@@ -22,7 +21,7 @@ const STRAGGLERS: Micros = Micros::from_ms(150);
 const WISH: Micros = Micros::from_ms(3_000);
 /// A fence under which nothing can be granted for this long goes back to the old primary, if that
 /// has stopped and can come back: a service without a primary is of no use (S13).
-const BACK_AFTER: Micros = Micros::from_ms(5_000);
+pub(super) const BACK_AFTER: Micros = Micros::from_ms(5_000);
 
 impl Look<'_> {
     pub(super) fn fence(&mut self) -> Action {
@@ -98,8 +97,12 @@ impl Look<'_> {
                 Err(why) => why_not.push(format!("{}: {why}", candidate.spec.name)),
             }
         }
+        let subject = self.subject(fence, &candidates);
+        if let Some(step) = self.prove_out(fence, subject.map(|at| &candidates[at]), since) {
+            return step;
+        }
         // People are asked only when no grant is possible without them.
-        if let Some(subject) = self.subject(fence, &candidates) {
+        if let Some(subject) = subject {
             match self.ask(fence, &candidates[subject].spec.name) {
                 Ok(verdict) => return verdict,
                 Err(Some(why)) => {
@@ -140,7 +143,7 @@ impl Look<'_> {
         !all_here && since < patience
     }
 
-    fn is_fresh(&self, name: &InstanceName) -> bool {
+    pub(super) fn is_fresh(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.of(self.name, name);
         fact.is_some_and(|fact| verdict::is_fresh(fact, self.view.now))
     }
@@ -170,12 +173,12 @@ impl Look<'_> {
         asked.or((!candidates.is_empty()).then_some(0))
     }
 
-    fn approval(&self, fence: &Fence) -> Option<&Approval> {
+    pub(super) fn approval(&self, fence: &Fence) -> Option<&Approval> {
         let operation = self.view.state.operations().get(&(self.name.clone(), fence.operation));
         operation.and_then(|operation| operation.approval.as_ref())
     }
 
-    fn grant(
+    pub(super) fn grant(
         &self,
         fence: &Fence,
         candidate: &InstanceName,
@@ -193,89 +196,9 @@ impl Look<'_> {
         Action::Do(command, text)
     }
 
-    /// What the proofs lack, people may allow, where the policy lets them be asked.
-    ///
-    /// # Errors
-    /// What keeps it from being granted, where that is more than the proofs lack.
-    fn ask(&self, fence: &Fence, candidate: &InstanceName) -> Result<Action, Option<String>> {
-        let case = self.case(None).ok_or(None)?;
-        case.free(candidate).map_err(|_| None)?;
-        let loss = case.loss(candidate);
-        let Err(why) = proofs(&case, candidate, loss) else { return Err(None) };
-        let policy = self.view.state.policy_in_force(self.name).ok_or(None)?;
-        if policy.loss_bound.on_violation != OnViolation::Ask {
-            return Err(None);
-        }
-        let without_out = case.out(candidate).is_err();
-        let mut why = why;
-        if let (Some(owed), Some(holder)) = (case.owed, &self.role.holder)
-            && owed.loss != Loss::NOTHING
-            && holder != candidate
-        {
-            let loss = owed.loss;
-            why = format!("{why}; {holder} was granted with a loss of {loss} and covered nothing");
-        }
-        if let Some(approval) = self.approval(fence).filter(|it| it.candidate == *candidate) {
-            match &approval.answer {
-                None => return Err(Some(format!("approval {} is asked for: {why}", approval.id))),
-                Some(answer) if !answer.granted => {
-                    let (id, by) = (approval.id, &answer.by);
-                    return Err(Some(format!("approval {id} was denied by {by}: {why}")));
-                }
-                Some(answer) if self.allows(approval, loss) => {
-                    let text = format!("{candidate} is granted as {} approved: {why}", answer.by);
-                    return Ok(self.grant(fence, candidate, loss, Some(approval.id), text));
-                }
-                // H: void, and reopened.
-                Some(_) => why = format!("{why}; approval {} allowed less", approval.id),
-            }
-        }
-        // Asked too early, people would be asked about what a moment later needs no answer.
-        let since = self.memory.fence.map_or(Micros(0), |(_, at)| self.view.now.since(at));
-        if since < self.ask_after() {
-            return Err(Some(why));
-        }
-        let likely = case.likely_ms(candidate).filter(|_| without_out);
-        let likely = likely.map_or(String::new(), |ms| {
-            format!(
-                " If the old primary ended when it was heard last, {ms} ms of commits are lost."
-            )
-        });
-        let question = format!("promote {candidate}, though {why}?{likely}");
-        let command = Command::OpenApproval {
-            service: self.name.clone(),
-            fence: fence.fence,
-            candidate: candidate.clone(),
-            loss,
-            without_out,
-            question: question.clone(),
-        };
-        Ok(Action::Do(command, format!("people are asked: {question}")))
-    }
-
-    /// Whether `apply` would take a grant by this approval.
-    fn allows(&self, approval: &Approval, loss: Loss) -> bool {
-        let name = &approval.candidate;
-        self.case(Some(approval.id)).is_some_and(|case| {
-            let out = case.out(name);
-            out.is_ok()
-                && case.complete(name, loss).is_ok()
-                && (out != Ok(OutProof::Approved) || case.is_loss_approved(name, loss))
-        })
-    }
-
-    /// Proofs that time brings are waited for first: a lapse, a receipt.
-    fn ask_after(&self) -> Micros {
-        let lapse = match self.spec.policy.mode {
-            Mode::Lease => Micros::from_ms(self.spec.policy.ttl_ms.saturating_mul(2)),
-            Mode::Quorum => Micros(0),
-        };
-        lapse.saturating_add(Micros::from_ms(2_000))
-    }
-
     /// Back to the old primary: it has stopped, and holds everything. `alone`: people can be asked about
     /// no other instance.
-    fn way_back(&self, fence: &Fence, since: Micros, alone: bool) -> Option<Action> {
+    pub(super) fn way_back(&self, fence: &Fence, since: Micros, alone: bool) -> Option<Action> {
         let holder = self.role.holder.as_ref()?;
         if since < BACK_AFTER || !self.is_fresh(holder) {
             return None;
@@ -295,7 +218,7 @@ impl Look<'_> {
         Some(self.grant(fence, holder, loss, None, text))
     }
 
-    fn case(&self, approval: Option<Revision>) -> Option<Case<'_>> {
+    pub(super) fn case(&self, approval: Option<Revision>) -> Option<Case<'_>> {
         Case::of(self.view.state, self.name, approval)
     }
 
@@ -312,7 +235,7 @@ impl Look<'_> {
 }
 
 /// Both proofs, or what they lack.
-fn proofs(
+pub(super) fn proofs(
     case: &Case<'_>,
     candidate: &InstanceName,
     loss: Loss,

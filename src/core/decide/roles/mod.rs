@@ -3,19 +3,23 @@
 //!
 //! Every command it proposes is judged again by `apply` from the log alone: what is decided here by
 //! facts is only *when* to try (S6 and S7 do not rest on it). What it keeps between looks is manners:
-//! not to propose the same thing at each tick, and how long something has lasted.
+//! not to propose the same thing at each tick, and how long something has lasted. The one exception is the
+//! time of a hold (K6), which `apply` cannot judge: see `out.rs`.
 //!
 //! ```text
 //! no holder ── all reported ──> GrantFirst
 //! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
 //!                  └─ streams ───────> ChangeSet
+//!                  └─ only another region is left ──> PlanFailover ──> AskPeople
 //! announced ── the primary has checkpointed ──> OpenFence(switchover); or CloseFence
 //!           └─ the policy awaits routers ──> CloseRoutes ── they have left, or time is up ──> the same
-//! fence open ── receipts ──> Cut, Fetch, OpenApproval, GrantRole; or CloseFence, TakeOver
+//! fence open ── receipts ──> Cut, Fetch, AskPeople, LapseHold, BeginHook, GrantRole; or CloseFence, TakeOver
 //! granted ── promoted, standbys back ──> AdvanceOperation
 //! work is open ── instances report it done ──> AdvanceWork; the primary is left ──> PlanSwitchover
 //! ```
 
+mod abroad;
+mod ask;
 mod calm;
 mod candidates;
 mod close;
@@ -24,6 +28,7 @@ mod fetch;
 mod first;
 mod flaps;
 mod impaired;
+mod out;
 mod plan;
 mod routers;
 mod rpo;
@@ -79,7 +84,7 @@ pub struct View<'a> {
     pub wall: WallMs,
 }
 
-/// The leader's memory between looks; nothing of it matters for safety.
+/// The leader's memory between looks. A new leader begins without it, and only waits longer.
 #[derive(Clone, Debug, Default)]
 pub struct Roles {
     term: Option<u64>,
@@ -87,6 +92,8 @@ pub struct Roles {
     services: BTreeMap<ServiceName, Memory>,
     /// When memories of services that are gone were dropped last.
     tidied: Reading,
+    /// The timeout of this node's fence hook in milliseconds; `None`: it has none.
+    hook_ms: Option<u64>,
 }
 
 /// What is remembered of one service.
@@ -136,6 +143,12 @@ struct Memory {
     drain: Option<(Revision, Reading)>,
     /// When this leader first saw the work that is open.
     work: Option<(Revision, Reading)>,
+    /// When this leader first saw the last renewal of the primary.
+    renewal: Option<(crate::command::Lapsed, Reading)>,
+    /// When it first saw the newest call of the fence hook running, or ended.
+    call: Option<((Revision, bool), Reading)>,
+    /// Since when the candidate of a question before the fence is not heard.
+    candidate_away: Option<Reading>,
 }
 
 /// One service at one look.
@@ -149,6 +162,7 @@ struct Look<'a> {
     /// What is silent anywhere, counted when it is asked for.
     dark: &'a OnceCell<zone::Dark>,
     memory: &'a mut Memory,
+    hook_ms: Option<u64>,
 }
 
 /// What a look comes to.
@@ -162,6 +176,11 @@ enum Action {
 }
 
 impl Roles {
+    /// The decider of a node whose fence hook has this timeout; `None`: it has no such hook.
+    pub fn with_hook(timeout_ms: Option<u64>) -> Self {
+        Self { hook_ms: timeout_ms, ..Self::default() }
+    }
+
     /// What to propose now, at most one command per service.
     pub fn decide(&mut self, view: &View<'_>) -> Decision {
         let mut decision = Decision::default();
@@ -183,8 +202,10 @@ impl Roles {
             self.tidied = view.now;
             self.services.retain(|name, _| roles.contains_key(name));
         }
+        // Each role has a service, and both are in the order of their names.
+        let mut services = view.state.services().iter();
         for (name, role) in roles {
-            let Some(service) = view.state.services().get(name) else { continue };
+            let Some((_, service)) = services.find(|(of, _)| *of == name) else { continue };
             if service.quarantine.is_some() || service.spec.topology != TopologyKind::ActivePassive
             {
                 continue;
@@ -195,8 +216,16 @@ impl Roles {
                 Some(memory) => memory,
                 None => self.services.entry(name.clone()).or_default(),
             };
-            let look =
-                Look { view, name, spec: &service.spec, role, has_facts, dark: &dark, memory };
+            let look = Look {
+                view,
+                name,
+                spec: &service.spec,
+                role,
+                has_facts,
+                dark: &dark,
+                memory,
+                hook_ms: self.hook_ms,
+            };
             look.take(seen, &mut decision);
         }
         decision
@@ -270,6 +299,10 @@ impl Look<'_> {
     fn verdict(&mut self) -> Action {
         self.note();
         self.memory.found = None;
+        self.note_renewal();
+        if let Some(over) = self.hook_is_overdue() {
+            return over;
+        }
         if self.role.fence.is_some() {
             self.memory.stuck = None;
             self.memory.absent.clear();
@@ -282,22 +315,17 @@ impl Look<'_> {
         if self.role.holder.is_none() || self.is_of_another_life() {
             return self.first();
         }
-        match self.watch() {
-            Action::Fine => match self.sets() {
-                Action::Fine => match self.tampered() {
-                    Action::Fine => match self.standbys() {
-                        Action::Fine => match self.routers_to_come() {
-                            Some(text) => Action::Wait(text),
-                            None => self.upkeep(),
-                        },
-                        verdict => verdict,
-                    },
-                    verdict => verdict,
-                },
-                verdict => verdict,
-            },
-            verdict => verdict,
-        }
+        let steps: [fn(&mut Self) -> Action; 7] = [
+            |look| look.watch(),
+            |look| look.sets(),
+            |look| look.tampered(),
+            |look| look.standbys(),
+            |look| look.routers_to_come().map_or(Action::Fine, Action::Wait),
+            |look| look.upkeep(),
+            |look| look.unprovable_hold(),
+        ];
+        let mut actions = steps.into_iter().map(|step| step(self));
+        actions.find(|action| !matches!(action, Action::Fine)).unwrap_or(Action::Fine)
     }
 
     /// After a restore or a recovery the epoch is of a life that is over (G).

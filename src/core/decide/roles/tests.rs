@@ -1,6 +1,8 @@
 //! The verdicts, and what the leader proposes in each case, against a real state.
 #![allow(clippy::unwrap_used)]
 
+mod abroad;
+mod answers;
 mod barred;
 mod bench;
 mod calm;
@@ -8,6 +10,9 @@ mod fences;
 mod impaired;
 mod lives;
 mod losses;
+mod moves;
+mod mutants;
+mod outs;
 mod plans;
 mod regions;
 mod routers;

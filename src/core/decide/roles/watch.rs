@@ -36,6 +36,9 @@ impl Look<'_> {
             finding = self.full(finding);
         }
         self.memory.found = Some(finding.verdict);
+        if let Some(action) = self.before_fence(&finding) {
+            return action;
+        }
         if finding.verdict.calls_for_failover() {
             return self.failover(finding);
         }
@@ -132,6 +135,9 @@ impl Look<'_> {
         let what = format!("{}: {}", finding.verdict, finding.why);
         if self.role.paused.is_some() {
             return Action::Wait(format!("{what}; no failover: the service is paused"));
+        }
+        if let Some(action) = self.announce_abroad(&finding) {
+            return action;
         }
         // A primary that never promoted is no service that flaps: the failover before goes on.
         if let Some(why) = self.flaps().filter(|_| self.role.promoted.is_some()) {

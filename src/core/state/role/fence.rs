@@ -4,7 +4,7 @@
 //! From `OpenFence` on the holder's lease is not extended (see `session::renew`) and its sets do not
 //! change, until a grant or `CloseFence`.
 
-use super::judge::electable;
+use super::judge::{Case, electable};
 use super::row::{Fence, Operation, ServiceRole};
 use super::{at, enter, load, load_held, operation_in, plan, rule, save, this_fence};
 use crate::authz::Role;
@@ -16,6 +16,7 @@ use crate::role::{FenceKind, Loss, Order, Phase, Position, Proof};
 use crate::spec::ServiceSpec;
 use crate::state::describe::check_text;
 use crate::state::journal::Draft;
+use crate::state::version::REGIONS_LEVEL;
 
 pub(super) fn open(
     draft: &mut Draft<'_>,
@@ -95,7 +96,7 @@ pub(super) fn new_operation(
 }
 
 /// E5: what the cluster begins by itself waits for the end of a pause; people may.
-fn not_paused(draft: &Draft<'_>, role: &ServiceRole) -> Result<(), Rejection> {
+pub(super) fn not_paused(draft: &Draft<'_>, role: &ServiceRole) -> Result<(), Rejection> {
     match &role.paused {
         Some(pause) if draft.by.role == Role::Node => {
             let why =
@@ -228,6 +229,10 @@ pub(super) fn take_over(
     // A question about the switchover is none about the failover.
     let mut row = operation_in(draft, &key, Phase::Fence)?;
     row.approval = None;
+    // H1: the person who turns it into a failover is its requester from now on.
+    if draft.level() >= REGIONS_LEVEL && draft.by.role != Role::Node {
+        row.by = draft.by.to_string();
+    }
     let fence = draft.revision;
     let outcome = format!("a failover ({verdict}) with fence {fence} takes over the switchover");
     let Some(holder) = role.holder.clone() else {
@@ -303,6 +308,10 @@ pub(super) fn close(
     if role.lapse_counts(service.spec.policy.mode) && role.lapsed.is_some() {
         let why = "the primary's lease has lapsed: grant it again, or another".to_owned();
         return Err(rule(RoleRule::TooLate, why));
+    }
+    if let Some(holder) = &role.holder {
+        let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
+        case.is_spared(holder).map_err(|why| rule(RoleRule::TooLate, why))?;
     }
     let key = (name.clone(), open.operation);
     let row = operation_in(draft, &key, Phase::GivenUp)?;

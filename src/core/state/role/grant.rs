@@ -78,6 +78,7 @@ fn judge(
     bid: &Bid,
 ) -> Result<Judged, Rejection> {
     let asked = row.approval.as_ref();
+    let asked = asked.filter(|asked| asked.why_stale(&spec.policy.approvals, draft.at).is_none());
     let approval =
         asked.filter(|asked| Some(asked.id) == bid.approval && asked.candidate == bid.candidate);
     let case = Case::in_rows(draft.rows(), &spec.name, spec, role, approval);

@@ -9,15 +9,21 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::owed;
 use super::row::ServiceRole;
+use super::{owed, question};
 use crate::id::{Epoch, InstanceName, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::limits::{MAX_FORMER_POLICIES, MAX_WATERMARKS};
 use crate::role::{HolderInstant, HolderReport, StopInstant, Watermark};
 use crate::spec::Policy;
 use crate::state::journal::Draft;
 use crate::state::session::Session;
-use crate::state::version::REPORTS_LEVEL;
+use crate::state::version::{REGIONS_LEVEL, REPORTS_LEVEL};
+use crate::time::Micros;
+
+/// So many of the newest watermarks are never thinned: the usual loss bound needs each of them.
+pub(super) const DENSE_MARKS: usize = MAX_WATERMARKS / 2;
+/// Watermarks reach this far back. The loss of a standby that is further behind is unknown.
+const MARKS_REACH: Micros = Micros::from_ms(3_600_000);
 
 /// What is known of a service's holder beside the role's row.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +89,7 @@ pub(in crate::state) fn renewed(
     id: SessionId,
     report: Option<&HolderReport>,
 ) {
+    question::withdraw_for_renewal(draft, service);
     let rows = draft.rows();
     let (Some(role), Some(session)) = (rows.roles().get(service), rows.sessions().get(&id)) else {
         return;
@@ -101,7 +108,11 @@ pub(in crate::state) fn renewed(
     };
     let before = old.and_then(|old| old.renewal.as_ref());
     let replaced = before.filter(|last| last.epoch != role.epoch).cloned();
-    let renewal = Some(next(role, holder, id, session, before, *report));
+    let mut renewal = next(role, holder, id, session, before, *report);
+    if draft.level() >= REGIONS_LEVEL {
+        thin(&mut renewal.marks);
+    }
+    let renewal = Some(renewal);
     let taken_up = |former: &&FormerPolicy| former.until > report.policy;
     let former = old.map(|old| old.former.iter().filter(taken_up).cloned().collect());
     draft.set_holder(service, Some(HolderRow { renewal, former: former.unwrap_or_default() }));
@@ -153,6 +164,20 @@ fn note(marks: &mut Vec<Watermark>, mark: Watermark) {
         marks.remove(0);
     }
     marks.push(mark);
+}
+
+/// Makes room for the next mark. It takes out the one whose absence makes a bound least wider, relative to
+/// that bound. So the gaps grow with their age, and a standby that is minutes behind still holds a mark.
+fn thin(marks: &mut Vec<Watermark>) {
+    let Some(now) = marks.last().filter(|_| marks.len() >= MAX_WATERMARKS).map(|it| it.sampled)
+    else {
+        return;
+    };
+    let age = |at: usize| now.since(marks[at].sampled);
+    let widens = |at: &usize| age(at - 1).0.saturating_mul(1_000) / age(at + 1).0.max(1);
+    let least = (1..marks.len() - DENSE_MARKS).min_by_key(widens);
+    let at = least.filter(|_| age(1) < MARKS_REACH).unwrap_or(0);
+    marks.remove(at);
 }
 
 /// The holder's receipt said when its last process had ended.
@@ -230,6 +255,19 @@ mod tests {
         }
         assert_eq!(marks.len(), MAX_WATERMARKS);
         assert_eq!(marks.last(), Some(&mark(999, 1_999)));
+    }
+
+    #[test]
+    fn a_standby_up_to_an_hour_behind_holds_a_mark_of_at_most_three_times_its_lag() {
+        let (mut marks, now_ms) = (Vec::new(), 20_000_000);
+        for ms in (0..=now_ms).step_by(500) {
+            note(&mut marks, mark(ms, ms));
+            thin(&mut marks);
+        }
+        for lag_ms in (1_000..3_600_000).step_by(1_000) {
+            let held = marks.iter().rev().find(|it| it.at.end.0 <= now_ms - lag_ms).unwrap();
+            assert!(now_ms - held.at.end.0 <= 3 * lag_ms, "{lag_ms} ms behind: {held:?}");
+        }
     }
 
     #[test]

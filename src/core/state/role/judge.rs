@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::holder::{HolderRow, LastRenewal};
+use super::out::OutRow;
 use super::owed::{Owed, Whole};
 use super::row::{Approval, Fence, ServiceRole};
 use crate::id::{InstanceName, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reply::RoleRule;
 use crate::role::{Armed, CompleteProof, Loss, OutProof, Position, Proof, Receipt, SyncSet};
-use crate::spec::{LossBound, OnViolation, Policy, ServiceSpec};
+use crate::spec::{LossBound, OnViolation, Policy, Scope, ServiceSpec};
 use crate::state::State;
 use crate::state::describe::worded;
 use crate::state::session::Session;
@@ -40,9 +41,15 @@ pub struct Case<'a> {
     pub said: Option<&'a HolderRow>,
     /// What earlier grants have left open; `None`: nothing, or the cluster is below the level of that.
     pub owed: Option<&'a Owed>,
+    /// What time or a hook has proved.
+    pub outs: Option<&'a OutRow>,
     /// The approval that the grant names, as the operation holds it; it counts only if it was
     /// granted.
     pub approval: Option<&'a Approval>,
+    /// The instance that people are asked about, whatever they have said.
+    pub subject: Option<&'a InstanceName>,
+    /// People have denied a failover from this holder, and no renewal has withdrawn their question since.
+    pub is_denied: bool,
     /// The feature level of the cluster.
     pub level: u32,
 }
@@ -84,11 +91,24 @@ impl<'a> Case<'a> {
             said.map_or_else(|| spec.policy.clone(), |said| said.policy_in_force(&spec.policy));
         let owed = rows.owed().get(service).map(|row| &**row);
         let level = rows.cluster().feature_level;
-        Self { spec, policy, role, sessions: rows.sessions(), said, owed, approval, level }
+        let outs = rows.outs().get(service).map(|row| &**row);
+        let open = rows
+            .operations_of(service)
+            .rev()
+            .map(|(_, row)| row)
+            .take_while(|row| row.to.is_none());
+        let newest = role.operation.and_then(|id| rows.operations().get(&(service.clone(), id)));
+        let subject = newest.and_then(|row| row.approval.as_ref()).map(|it| &it.candidate);
+        let is_denied = open
+            .filter_map(|row| row.approval.as_ref())
+            .take_while(|asked| asked.terms.as_ref().is_none_or(|it| it.withdrawn.is_empty()))
+            .any(Approval::is_denied);
+        let sessions = rows.sessions();
+        Self { spec, policy, role, sessions, said, owed, outs, approval, subject, is_denied, level }
     }
 
     /// The last renewal of a holder that acted.
-    pub(super) fn last(&self) -> Option<&'a LastRenewal> {
+    pub(crate) fn last(&self) -> Option<&'a LastRenewal> {
         self.said.and_then(|said| said.renewal.as_ref())
     }
 
@@ -123,7 +143,7 @@ impl<'a> Case<'a> {
     }
 
     /// What proves the end of the old holder, without an approval.
-    pub(super) fn proven_out(&self) -> Result<OutProof, String> {
+    pub(crate) fn proven_out(&self) -> Result<OutProof, String> {
         let Some(fence) = &self.role.fence else { return Err("no role change is open".into()) };
         let Some(holder) = &self.role.holder else { return Ok(OutProof::NoHolder) };
         match fence.receipts.get(holder) {
@@ -149,7 +169,7 @@ impl<'a> Case<'a> {
         if self.has_lapsed_armed() {
             return Ok(OutProof::Lapsed);
         }
-        Err(self.why_not_out(fence, holder))
+        self.out_from_afar().ok_or_else(|| self.why_not_out(fence, holder))
     }
 
     /// OUT (b): whether an armed lease has lapsed. This counts in lease mode, and while commits may
@@ -193,6 +213,7 @@ impl<'a> Case<'a> {
                 _ => "its lease lapsed, but its last renewal still went by a pause".to_owned(),
             });
         }
+        why.extend(self.why_not_from_afar());
         why.join("; ")
     }
 
@@ -229,7 +250,9 @@ impl<'a> Case<'a> {
         if !sets.is_empty() && (unmet.is_none() || any) {
             return Ok(CompleteProof::Recruits);
         }
-        if self.is_within_bound(fence, candidate, own, loss) {
+        if self.is_within_bound(fence, candidate, own, loss)
+            || self.leaves_region(fence, candidate, loss)
+        {
             return Ok(CompleteProof::WithinBound);
         }
         if self.is_loss_approved(candidate, loss) {
@@ -287,6 +310,27 @@ impl<'a> Case<'a> {
             && others.all(|set| lacks(set, fence, candidate, own.position, self.level).is_none())
     }
 
+    /// The policy excuses only WAL that is out of reach, and does not go past a question about another
+    /// instance.
+    fn leaves_region(&self, fence: &Fence, candidate: &InstanceName, loss: Loss) -> bool {
+        let mut known = fence.receipts.values().filter_map(|receipt| receipt.position);
+        self.out_from_afar().is_some()
+            && self.may_leave_region(candidate, loss)
+            && self.subject.is_none_or(|subject| subject == candidate)
+            && self.holds(candidate).is_some_and(|own| known.all(|other| own.covers(&other)))
+    }
+
+    /// Whether the policy itself allows this loss for a failover to another region, after the end of a hold.
+    pub(crate) fn may_leave_region(&self, candidate: &InstanceName, loss: Loss) -> bool {
+        let LossBound { max_ms, max_bytes, .. } = self.policy.loss_bound;
+        self.policy.max_failover_scope == Scope::Any
+            && (!self.is_denied || leaves_out(Mutant::DenialStays))
+            && self.hold_end().is_some()
+            && self.role.holder.as_ref().is_some_and(|holder| !self.spec.is_near(holder, candidate))
+            && loss.ms.is_some_and(|ms| ms <= max_ms)
+            && (max_bytes == LossBound::ANY_BYTES || loss.bytes.is_some_and(|it| it <= max_bytes))
+    }
+
     /// The approval that the grant names, if people said yes.
     fn consent(&self) -> Option<&'a Approval> {
         let granted = |asked: &&Approval| asked.answer.as_ref().is_some_and(|said| said.granted);
@@ -296,14 +340,13 @@ impl<'a> Case<'a> {
 
     /// H: no value may be above what people saw. What was unknown to them may be anything.
     pub(crate) fn is_loss_approved(&self, candidate: &InstanceName, loss: Loss) -> bool {
-        let below = |value: Option<u64>, ceiling: Option<u64>| {
-            ceiling.is_none_or(|most| value.is_some_and(|value| value <= most))
-        };
-        self.consent().is_some_and(|approval| {
-            approval.candidate == *candidate
-                && below(loss.ms, approval.loss.ms)
-                && below(loss.bytes, approval.loss.bytes)
-        })
+        let holds = self.holds(candidate);
+        self.consent().is_some_and(|approval| approval.broken_by(candidate, holds, loss).is_none())
+    }
+
+    /// How far the WAL of an instance reaches, by its receipt.
+    pub(crate) fn holds(&self, instance: &InstanceName) -> Option<Position> {
+        self.role.fence.as_ref()?.receipts.get(instance)?.position
     }
 
     fn why_above(&self, loss: Loss) -> String {
@@ -324,6 +367,7 @@ impl<'a> Case<'a> {
     /// What is in the way.
     pub fn free(&self, candidate: &InstanceName) -> Result<(), String> {
         electable(self.spec, self.role, candidate)?;
+        self.is_spared(candidate)?;
         if leaves_out(Mutant::FreeReceipt) {
             return Ok(());
         }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::row::{Operation, ServiceRole};
-use super::{enter, holder, owed};
+use super::{enter, holder, out, owed};
 use crate::id::{InstanceName, ServiceName, SessionId};
 use crate::reply::Rejection;
 use crate::role::{Armed, Phase};
@@ -67,12 +67,14 @@ pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>) {
         enter(draft, &mut row, end);
         draft.set_operation(&key, Some(row));
     }
+    crate::state::moves::begin_anew(draft);
     let said: Vec<_> = draft.rows().holders().keys().cloned().collect();
     for name in said {
         draft.set_holder(&name, None);
     }
     for name in roles.iter().map(|(name, _)| name) {
         owed::settle(draft, name);
+        out::forget(draft, name);
     }
     for (name, was) in roles {
         let row = ServiceRole {
@@ -178,5 +180,6 @@ pub(in crate::state) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
         draft.set_holder(name, None);
     }
     owed::settle(draft, name);
+    out::forget(draft, name);
     draft.set_role(name, None);
 }

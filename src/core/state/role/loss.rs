@@ -1,4 +1,4 @@
-//! What a promotion in lease mode could lose (protocol.md H), from the log alone.
+//! What a promotion could lose (protocol.md H), from the log alone.
 //!
 //! ```text
 //! holder's clock  ──sampled w──────sampled w'──sent n──────────────── out ──>
@@ -14,13 +14,14 @@ use super::judge::Case;
 use crate::id::InstanceName;
 use crate::lease::Rules;
 use crate::role::{CompleteProof, HolderInstant, Loss, OutProof, Position, Proof, Watermark};
-use crate::state::role::holder::LastRenewal;
+use crate::state::role::holder::{DENSE_MARKS, LastRenewal};
+use crate::state::version::REGIONS_LEVEL;
 use crate::time::Micros;
 use crate::timing::TtlAsk;
 
 impl Case<'_> {
-    /// What promoting `candidate` could lose at most; nothing in it is known while the old primary is
-    /// not out, because each moment adds to it.
+    /// What promoting `candidate` could lose at most; nothing is known while the old primary is
+    /// neither out nor under a hold limit, because each moment adds to it.
     pub fn loss(&self, candidate: &InstanceName) -> Loss {
         match self.complete(candidate, Loss::default()) {
             // A policy that accepts any loss has none proved away.
@@ -61,21 +62,56 @@ impl Case<'_> {
     /// What it could lose, in milliseconds, if the holder ended when it was heard last. No proof rests on
     /// this figure: a holder that is only cut off goes on.
     pub fn likely_ms(&self, candidate: &InstanceName) -> Option<u64> {
+        self.likely_ms_of(&self.holds(candidate)?)
+    }
+
+    /// The same for a candidate whose WAL reaches to `held`.
+    pub(crate) fn likely_ms_of(&self, held: &Position) -> Option<u64> {
         let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
-        let held = self.role.fence.as_ref()?.receipts.get(candidate)?.position?;
         let next = Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms));
         let end = last.report.sent.plus(next);
-        self.lacks_of(last, Some(end), &held).ms
+        self.lacks_of(last, Some(end), held).ms
+    }
+
+    /// The ceiling that people are shown. Before the fence it is the loss by the time that the holder has
+    /// ended by itself, for a candidate whose WAL reaches to `holds`.
+    pub(crate) fn loss_to_show(&self, candidate: &InstanceName, holds: Option<Position>) -> Loss {
+        if self.role.fence.is_some() {
+            return self.loss(candidate);
+        }
+        let known = || {
+            let end = self.last()?.report.sent.plus(Rules::LAW.short(self.ends_after_ms()?));
+            self.lacks_by(Some(end), &holds?)
+        };
+        known().unwrap_or_default()
     }
 
     fn bounded(&self, candidate: &InstanceName) -> Option<Loss> {
-        if !self.bound_counts() {
+        // The fence refuses renewals, so the end of a hold is known before it has come.
+        let hold_end = self.hold_end();
+        if !self.bound_counts() && hold_end.is_none() {
             return None;
         }
+        let end = match self.out(candidate) {
+            Ok(out) => self.out_by(out),
+            Err(_) => Some(hold_end?),
+        };
+        self.lacks_by(end, &self.holds(candidate)?)
+    }
+
+    fn lacks_by(&self, end: Option<HolderInstant>, held: &Position) -> Option<Loss> {
         let last = self.last()?;
-        let end = self.out_by(self.out(candidate).ok()?);
-        let held = self.role.fence.as_ref()?.receipts.get(candidate)?.position?;
-        Some(self.lacks_of(last, end, &held).plus(self.lacks_of_before(last, &held)))
+        Some(self.lacks_of(last, end, held).plus(self.lacks_of_before(last, held)))
+    }
+
+    /// The watermarks by which the rate of writing is measured: those that were not thinned.
+    fn recent<'m>(&self, last: &'m LastRenewal) -> &'m [Watermark] {
+        let thinned = if self.level < REGIONS_LEVEL {
+            0
+        } else {
+            last.marks.len().saturating_sub(DENSE_MARKS)
+        };
+        &last.marks[thinned..]
     }
 
     /// What `held` may lack of the writes of one holder. `last` is its last renewal, and it was out
@@ -91,7 +127,7 @@ impl Case<'_> {
             ms: newest.zip(end).map(|(mark, end)| millis(end.since(mark.sampled))),
             bytes: stood
                 .and_then(|stood| lacking(&stood, held))
-                .or_else(|| estimate(last, end?, held)),
+                .or_else(|| estimate(self.recent(last), end?, held)),
         }
     }
 
@@ -120,7 +156,7 @@ impl Case<'_> {
         let lapsed = self.has_lapsed_armed().then(|| last.report.sent.plus(lasts));
         let seen = matches!(out, OutProof::Stopped | OutProof::Resigned);
         let stopped = last.stopped.filter(|_| seen).map(|stopped| stopped.at);
-        [lapsed, stopped].into_iter().flatten().min()
+        [lapsed, stopped, self.hold_end()].into_iter().flatten().min()
     }
 }
 
@@ -135,8 +171,8 @@ fn lacking(end: &Position, held: &Position) -> Option<u64> {
 }
 
 /// What is known to be missing, and what was written at the measured rate until `end`.
-fn estimate(last: &LastRenewal, end: HolderInstant, held: &Position) -> Option<u64> {
-    let (first, newest) = (last.marks.first()?, last.marks.last()?);
+fn estimate(marks: &[Watermark], end: HolderInstant, held: &Position) -> Option<u64> {
+    let (first, newest) = (marks.first()?, marks.last()?);
     let known = lacking(&newest.at, held)?;
     let (wrote, took) = (lacking(&newest.at, &first.at)?, newest.sampled.since(first.sampled));
     if took == Micros(0) {

@@ -12,6 +12,7 @@
 //!   fence; `fence` opening, cutting, taking over, fetching, closing; `receipt` what instances prove;
 //!   `grant` the next epoch; `set` sync sets and `Covered`; `operation` promotion, phases, approvals,
 //!   pause; `replace` a host that is lost.
+//! - [`question`] what people are asked, `vote` their answers; [`out`] the proofs by time and by a hook.
 //! - [`owed`] what a grant leaves open until its holder has covered its set.
 //! - [`holder`] what the holder's last renewal said, and the policies it has not taken up.
 //! - `life` what the rest of the state does to roles: sessions end, services change, a new life of
@@ -26,16 +27,20 @@ pub mod judge;
 pub(super) mod life;
 mod loss;
 mod operation;
+pub mod out;
 pub mod owed;
 pub mod plan;
+pub mod question;
 mod receipt;
 mod replace;
 pub mod row;
 mod set;
 mod start;
+mod vote;
 
 use std::sync::Arc;
 
+use self::question::Say;
 use self::row::{Fence, Operation, ServiceRole};
 use super::journal::Draft;
 use super::service::{self, Service};
@@ -44,10 +49,11 @@ use crate::command::Command;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_PHASES;
 use crate::reply::{Rejection, Reply, RoleRule};
-use crate::role::{Phase, Proof};
+use crate::role::{FenceKind, Phase, Proof};
 use crate::spec::TopologyKind;
 use crate::state::OperationKey;
 use crate::state::describe::worded;
+use crate::state::version::REGIONS_LEVEL;
 
 /// Runs a command of a role.
 pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
@@ -57,7 +63,7 @@ pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Reje
         }
         Command::GrantFirst { service, candidate } => first::grant(draft, &service, candidate),
         Command::PlanSwitchover { service, to, seen, reason } => {
-            plan::open(draft, &service, to, seen, reason)
+            plan::open(draft, &service, FenceKind::Switchover { to }, seen, reason)
         }
         Command::CloseRoutes { service, operation } => plan::drain(draft, &service, operation),
         Command::OpenFence { service, kind, seen, reason } => {
@@ -97,6 +103,11 @@ pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Reje
         Command::AdvanceOperation { service, operation, phase } => {
             operation::advance(draft, &service, operation, phase)
         }
+        Command::AnswerApproval { service, approval, granted, reason }
+            if draft.level() >= REGIONS_LEVEL =>
+        {
+            vote::cast(draft, &service, approval, if granted { Say::Yes } else { Say::No }, reason)
+        }
         Command::OpenApproval { service, fence, candidate, loss, without_out, question } => {
             let ask = operation::Ask { candidate, loss, without_out, question };
             operation::ask(draft, &service, fence, ask)
@@ -109,6 +120,31 @@ pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Reje
         }
         Command::ReplaceInstance { service, instance, reason } => {
             replace::replace(draft, &service, &instance, &reason)
+        }
+        other => run_for_regions(draft, other),
+    }
+}
+
+/// The commands that came with [`REGIONS_LEVEL`].
+fn run_for_regions(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
+    match command {
+        Command::PlanFailover { service, to, verdict, seen, reason } => {
+            plan::open(draft, &service, FenceKind::Failover { verdict, to: Some(to) }, seen, reason)
+        }
+        Command::AskPeople { service, operation, question } => {
+            question::ask(draft, &service, operation, *question)
+        }
+        Command::CastVote { service, approval, say, reason } => {
+            vote::cast(draft, &service, approval, say, reason)
+        }
+        Command::LapseHold { service, fence, last, limit_ms } => {
+            out::lapse(draft, &service, fence, last, limit_ms)
+        }
+        Command::BeginHook { service, fence, timeout_ms } => {
+            out::begin_hook(draft, &service, fence, timeout_ms)
+        }
+        Command::EndHook { service, call, is_off, detail } => {
+            out::end_hook(draft, &service, call, is_off, detail)
         }
         other => unreachable!("{} is no command of a role", super::describe::attempt(&other)),
     }
@@ -205,6 +241,14 @@ fn speaks_for(
         problem: format!("{by} does not speak for {service}/{instance}"),
         fix: "use the certificate of that instance's agent".to_owned(),
     })
+}
+
+/// Refuses all but the cluster itself.
+pub(in crate::state) fn by_cluster(draft: &Draft<'_>) -> Result<(), Rejection> {
+    if draft.by.role == Role::Node {
+        return Ok(());
+    }
+    Err(rule(RoleRule::WrongPhase, format!("{} does not run operations", draft.by)))
 }
 
 /// Refuses all but the holder's agent and the cluster itself.

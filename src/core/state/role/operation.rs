@@ -146,7 +146,8 @@ pub(super) fn ask(
     }
     let id = draft.revision;
     let outcome = format!("{id}: {candidate} as primary? {question}");
-    row.approval = Some(Approval { id, candidate, loss, without_out, question, answer: None });
+    row.approval =
+        Some(Approval { id, candidate, loss, without_out, question, answer: None, terms: None });
     draft.set_operation(&key, Some(row));
     draft.note("approval.opened", name.as_str(), &format!("fence {fence}"), &outcome);
     Ok(Reply::Done { revision: id })

@@ -11,19 +11,22 @@
 //! What is announced is a row of the log, so the next leader finds it. It can be given up at no
 //! cost, because no order was given. A failover that comes before its fence ends it.
 //!
+//! A failover to another region is announced in the same way, and waits for people (H3).
+//!
 //! Where the policy says so, the routes are closed before the fence too, and routers get the time
 //! to leave ([`Phase::Drain`]). A pool that holds its clients' queries meanwhile turns a planned
 //! change into a delay. No new client is let in during that time, so this is not the default.
 
 use super::row::{Operation, ServiceRole};
-use super::{enter, fence, load, load_held, operation_in, rule, save};
-use crate::authz::Role;
+use super::{by_cluster, enter, fence, load, load_held, operation_in, rule, save};
+use crate::command::Command;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Phase};
 use crate::state::describe::check_text;
 use crate::state::journal::Draft;
+use crate::state::version::REGIONS_LEVEL;
 use crate::state::{OperationKey, State};
 
 /// The switchover of this service that is announced and has no fence yet.
@@ -37,9 +40,49 @@ pub fn of<'s>(
     is_prepared(row, role).then_some((id, row))
 }
 
-/// Whether `row`, the newest operation of `role`, is announced and has no fence yet.
+/// Whether `row`, the newest operation of `role`, is a switchover that has no fence yet.
 pub fn is_prepared(row: &Operation, role: &ServiceRole) -> bool {
-    role.fence.is_none() && row.phase.is_before_fence()
+    role.fence.is_none() && row.phase.is_before_fence() && row.kind.is_planned()
+}
+
+/// The number of the operation that has no fence yet, of either kind.
+pub fn unfenced(state: &State, name: &ServiceName, role: &ServiceRole) -> Option<Revision> {
+    of(state, name, role).or_else(|| failover_of(state, name, role)).map(|(id, _)| id)
+}
+
+/// The command for a failover that a person asks for. One to another region is only announced (H3).
+pub fn failover(
+    state: &State,
+    service: ServiceName,
+    (verdict, to): (String, Option<InstanceName>),
+    seen: Epoch,
+    reason: String,
+) -> Command {
+    let is_abroad = |to: &InstanceName| {
+        let holder = state.roles().get(&service)?.holder.as_ref()?;
+        Some(!state.services().get(&service)?.spec.is_near(holder, to))
+    };
+    match to {
+        Some(to)
+            if state.cluster().feature_level >= REGIONS_LEVEL && is_abroad(&to) == Some(true) =>
+        {
+            Command::PlanFailover { service, to, verdict, seen, reason }
+        }
+        to => {
+            Command::OpenFence { service, kind: FenceKind::Failover { verdict, to }, seen, reason }
+        }
+    }
+}
+
+/// The failover of this service that is announced and has no fence yet (H3).
+pub fn failover_of<'s>(
+    state: &'s State,
+    name: &ServiceName,
+    role: &ServiceRole,
+) -> Option<(Revision, &'s Operation)> {
+    let id = role.operation?;
+    let row = state.operations().get(&(name.clone(), id))?;
+    row.is_announced_failover().then_some((id, row))
 }
 
 /// Whether the routes of `role` are closed until its fence, `row` being its newest operation.
@@ -47,6 +90,7 @@ pub fn is_drained(row: &Operation, role: &ServiceRole) -> bool {
     is_prepared(row, role) && row.phase == Phase::Drain
 }
 
+/// The operation that has no fence yet, of either kind.
 fn prepared(
     draft: &Draft<'_>,
     name: &ServiceName,
@@ -54,22 +98,29 @@ fn prepared(
 ) -> Option<(OperationKey, Operation)> {
     let key = (name.clone(), role.operation?);
     let row = draft.rows().operations().get(&key)?;
-    is_prepared(row, role).then(|| (key, Operation::clone(row)))
+    (role.fence.is_none() && row.phase.is_before_fence()).then(|| (key, Operation::clone(row)))
 }
 
-pub(super) fn open(
+pub(in crate::state) fn open(
     draft: &mut Draft<'_>,
     name: &ServiceName,
-    to: Option<InstanceName>,
+    kind: FenceKind,
     seen: Epoch,
     reason: String,
 ) -> Result<Reply, Rejection> {
     check_text("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, mut role, holder) = load_held(draft, name, seen)?;
-    if let Some(((_, since), _)) = prepared(draft, name, &role) {
-        return Err(under_way(since));
-    }
-    let kind = FenceKind::Switchover { to };
+    let outcome = match (kind.is_planned(), prepared(draft, name, &role)) {
+        (true, Some(((_, since), row))) => return Err(under_way(since, &row)),
+        (true, None) => {
+            format!("a switchover from {holder} is announced; it serves and checkpoints")
+        }
+        // A failover ends whatever else was only announced.
+        (false, _) => {
+            fence::not_paused(draft, &role)?;
+            format!("a failover from {holder} is announced; no instance is fenced yet")
+        }
+    };
     fence::check_kind(&service.spec, &role, &kind)?;
     let key = (name.clone(), draft.revision);
     let end_of_last = fence::end_of_last(draft, name, &role);
@@ -82,7 +133,6 @@ pub(super) fn open(
     }
     draft.set_operation(&key, Some(row));
     fence::forget_oldest(draft, name);
-    let outcome = format!("a switchover from {holder} is announced; it serves and checkpoints");
     draft.note("role.planned", name.as_str(), &reason, &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
@@ -95,11 +145,9 @@ pub(super) fn drain(
     operation: Revision,
 ) -> Result<Reply, Rejection> {
     let (_, mut role) = load(draft, name)?;
-    if draft.by.role != Role::Node {
-        let why = format!("{} does not run operations", draft.by);
-        return Err(rule(RoleRule::WrongPhase, why));
-    }
-    let found = prepared(draft, name, &role).filter(|((_, id), _)| *id == operation);
+    by_cluster(draft)?;
+    let found = prepared(draft, name, &role)
+        .filter(|((_, id), row)| *id == operation && row.kind.is_planned());
     let Some((key, mut row)) = found else {
         let why = format!("no switchover {operation} is announced");
         return Err(rule(RoleRule::FenceNotOpen, why));
@@ -120,21 +168,22 @@ pub(super) fn drain(
     Ok(Reply::Done { revision: draft.revision })
 }
 
-fn under_way(since: Revision) -> Rejection {
-    rule(RoleRule::FenceOpen, format!("a switchover is under way since revision {since}"))
+fn under_way(since: Revision, row: &Operation) -> Rejection {
+    rule(RoleRule::FenceOpen, format!("a {} is under way since revision {since}", row.kind.name()))
 }
 
-/// The announced switchover that this fence is for. One of a failover is for none.
+/// The announced operation that this fence is for. Any other failover begins an operation of its own.
 pub(super) fn to_go_on(
     draft: &Draft<'_>,
     name: &ServiceName,
     role: &ServiceRole,
     kind: &FenceKind,
 ) -> Result<Option<(OperationKey, Operation)>, Rejection> {
-    let found = prepared(draft, name, role).filter(|_| kind.is_planned());
+    let found =
+        prepared(draft, name, role).filter(|(_, row)| kind.is_planned() || row.kind == *kind);
     match found {
         Some(((_, since), row)) if row.kind != *kind || row.from != role.holder => {
-            Err(under_way(since))
+            Err(under_way(since, &row))
         }
         found => Ok(found),
     }
@@ -162,7 +211,10 @@ pub(super) fn give_up(
     };
     let key = (name.clone(), operation);
     let was = draft.rows().operations().get(&key).map(|row| row.phase);
-    let row = operation_in(draft, &key, Phase::GivenUp)?;
+    let mut row = operation_in(draft, &key, Phase::GivenUp)?;
+    if let Some(terms) = row.approval.as_mut().and_then(|asked| asked.terms.as_mut()) {
+        reason.clone_into(&mut terms.withdrawn);
+    }
     if was == Some(Phase::Drain) {
         role.routes_open = role.promoted.is_some();
     }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::question::{StoredApproval, Terms};
 use crate::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{
@@ -168,14 +169,20 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// Whether it is a failover that has no fence yet (H3).
+    pub fn is_announced_failover(&self) -> bool {
+        self.phase == Phase::Prepare && !self.kind.is_planned()
+    }
+
     /// Whether the cluster began it by itself.
     pub fn is_automatic(&self) -> bool {
         self.by.starts_with("node/")
     }
 }
 
-/// A question to people (protocol.md H; its full form is yet to come).
+/// A question to people (protocol.md H).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredApproval", into = "StoredApproval")]
 pub struct Approval {
     /// Revision that asked: its id.
     pub id: Revision,
@@ -183,12 +190,14 @@ pub struct Approval {
     pub candidate: InstanceName,
     /// Ceilings: at the grant, no value may be above.
     pub loss: Loss,
-    /// Whether the old primary's end is unproven.
+    /// Whether a granted approval stands in for the proof of the old primary's end.
     pub without_out: bool,
     /// What people are asked.
     pub question: String,
-    /// What they said.
+    /// What they said, once it is decided.
     pub answer: Option<Answer>,
+    /// Further ceilings, and each person's yes; `None`: it was asked below the level of those.
+    pub terms: Option<Box<Terms>>,
 }
 
 /// What people said.

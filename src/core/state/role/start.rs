@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 
 use super::judge::Case;
 use super::row::{InstanceRow, RoleLease, ServiceRole};
-use super::{active, at, not_found, replace, rule, save, speaks_for};
+use super::{active, at, not_found, out, replace, rule, save, speaks_for};
 use crate::id::{InstanceName, Nonce, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -100,6 +100,9 @@ pub(super) fn accept(
     // A lease that is not this session stays: the old one must end first (E2), or proves by its end
     // that the holder is out.
     let keep = role.lease.as_ref().map(|lease| lease.session);
+    if let Some(old) = &old {
+        out::started(draft, &service.spec, old, instance, start);
+    }
     save(draft, name, role);
     raise_grant(draft, start.session, mark);
     if let Some(former) = former.filter(|former| Some(*former) != keep)

@@ -99,6 +99,14 @@ impl<'de, const VERSION: u16> Deserialize<'de> for Kept<VERSION> {
                 let (base, roles, holders, owed) = Deserialize::deserialize(from)?;
                 Base::state(base, 8, Some(roles), Some(holders), Some(owed))
             }
+            6 => {
+                let (Kept::<5>(mut state), sixth) = Deserialize::deserialize(from)?;
+                let mut cluster = state.cluster().clone();
+                cluster.feature_level = 11;
+                state.tables.set_cluster(cluster);
+                state.tables.set_sixth(sixth);
+                state
+            }
             _ => {
                 let (base, roles, holders, owed, upkeep) = Deserialize::deserialize(from)?;
                 let upkeep: AllUpkeep = upkeep;
@@ -144,4 +152,9 @@ fn snapshots_of_layout_4_are_read_and_written_as_each_release_did() {
 #[test]
 fn snapshots_of_layout_5_are_read_and_written_as_each_release_did() {
     check::<5>();
+}
+
+#[test]
+fn snapshots_of_layout_6_are_read_and_written_as_each_release_did() {
+    check::<6>();
 }

@@ -109,6 +109,8 @@ fn service(name: &str, instances: &[&str], partitions: &[&str]) -> ServiceSpec {
         instances: instances.iter().enumerate().map(instance).collect(),
         partitions: partitions.iter().map(|name| PartitionName::parse(name).unwrap()).collect(),
         policy: Policy {
+            approvals: Default::default(),
+            read_weights: Default::default(),
             mode: Mode::Lease,
             ttl_ms: 10_000,
             sync_standbys: 0,

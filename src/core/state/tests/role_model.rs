@@ -285,6 +285,7 @@ fn report(state: &State, says: u8) -> HolderReport {
         pause: (says == 3).then_some(Revision(1)),
         policy: if says == 1 { Revision(1) } else { state.revision() },
         set: None,
+        hold_limit_ms: 0,
     }
 }
 

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use super::script::{Words, epoch, list};
 use crate::authz::{Principal, Role};
-use crate::command::Command;
-use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName, SessionId};
+use crate::command::{Command, Lapsed};
+use crate::id::{Epoch, InstanceName, Nonce, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::role::{
     AgentStart, Armed, DataIdentity, DirectiveNumber, FenceKind, HolderInstant, HolderReport, Loss,
     Lsn, MachineBoot, Phase, Position, Proof, Receipt, StopInstant, Watermark,
@@ -107,6 +107,7 @@ pub(super) fn report(words: &Words<'_>) -> HolderReport {
         pause: words.option("pause").parse().ok().map(Revision),
         policy: Revision(words.option_number("policy", u64::MAX)),
         set: words.option("set").parse().ok().map(Revision),
+        hold_limit_ms: words.option_number("hold", 0),
     }
 }
 
@@ -225,7 +226,7 @@ pub(super) fn on_newest(state: &State, by: &Principal, command: &mut Command) {
 
 /// The command of a verb about roles.
 pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
-    const VERBS: [&str; 18] = [
+    const VERBS: [&str; 19] = [
         "start",
         "first",
         "fence",
@@ -244,6 +245,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
         "ask",
         "answer",
         "pause",
+        "lapse-hold",
     ];
     if !VERBS.contains(&verb) {
         return None;
@@ -329,6 +331,15 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
             loss: loss(words),
             without_out: words.option("without-out") == "yes",
             question: "may it?".into(),
+        },
+        "lapse-hold" => Command::LapseHold {
+            service,
+            fence: revision(words.next()),
+            last: Lapsed {
+                session: SessionId(words.option_number("session", 0)),
+                seen: RenewalNumber(words.option_number("seen", 0)),
+            },
+            limit_ms: words.option_number("hold", 0),
         },
         "answer" => Command::AnswerApproval {
             service,

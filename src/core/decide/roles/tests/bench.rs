@@ -13,6 +13,7 @@ use crate::authz::{Principal, Role};
 use crate::command::{Command, Entry, Expect, FullRenewal, Renewal};
 use crate::decide::Decision;
 use crate::decide::facts::Facts;
+use crate::decide::moves::Moves;
 use crate::decide::roles::{Roles, View, expected};
 use crate::id::{
     Epoch, Incarnation, InstanceName, Locality, Nonce, RenewalNumber, Revision, ServiceName,
@@ -86,6 +87,7 @@ pub struct Bench {
     pub proposed: Vec<String>,
     pub lines: Vec<String>,
     pub roles: Roles,
+    pub moves: Moves,
     acked: u64,
     forked_at: u64,
     highest: Epoch,
@@ -106,6 +108,7 @@ impl Bench {
             proposed: Vec::new(),
             lines: Vec::new(),
             roles: Roles::default(),
+            moves: Moves::default(),
             acked: 0,
             forked_at: 0,
             highest: Epoch::NONE,
@@ -255,7 +258,8 @@ impl Bench {
             now: at(self.now),
             wall: WallMs(self.now),
         };
-        let decision = self.roles.decide(&view);
+        let mut decision = self.roles.decide(&view);
+        decision.commands.extend(self.moves.decide(&view).commands);
         for command in &decision.commands {
             let text = format!("{command:?}");
             self.proposed.push(text.split([' ', '{']).next().unwrap().to_owned());
@@ -397,6 +401,7 @@ impl Bench {
             pause: None,
             policy: self.state.services()[&service()].changed,
             set: sim.world.in_force,
+            hold_limit_ms: self.state.services()[&service()].spec.policy.placement.hold_limit_ms,
         }
     }
 

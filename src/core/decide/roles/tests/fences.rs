@@ -152,7 +152,7 @@ fn people_are_asked_once_about_the_best_after_proofs_had_time_if_the_policy_says
         bench.decide_for(&OTHERS, 8_000);
         assert!(bench.proposals().is_empty(), "a lapse may come yet");
         bench.decide_for(&OTHERS, 60_000);
-        let want = if asks { vec!["OpenApproval".to_owned()] } else { Vec::new() };
+        let want = if asks { vec!["AskPeople".to_owned()] } else { Vec::new() };
         assert_eq!(bench.proposals(), want);
         assert!(bench.lines.len() < 8, "{:#?}", bench.lines);
         if !asks {
@@ -188,7 +188,7 @@ fn a_loss_stands_still_once_the_old_primary_is_out_so_that_people_have_time_to_a
     bench.receipt("b", Proof::Recruited, Some(90_000), true);
     bench.receipt("c", Proof::Recruited, Some(90_001), true);
     bench.decide_for(&OTHERS, 9_000);
-    assert_eq!(bench.proposals(), ["OpenApproval"]);
+    assert_eq!(bench.proposals(), ["AskPeople"]);
     let asked = bench.operation().approval.as_ref().unwrap().loss;
     assert_eq!(asked.ms, Some(400), "from the last watermark to the stop, on its own clock");
     bench.decide_for(&OTHERS, 60_000);

@@ -7,7 +7,7 @@ use crate::id::InstanceName;
 use crate::role::{CompleteProof, FenceKind, Phase};
 use crate::spec::{Mode, Scope, ServiceSpec, SyncScope};
 
-fn over_regions(scope: SyncScope) -> ServiceSpec {
+pub fn over_regions(scope: SyncScope) -> ServiceSpec {
     let mut spec = spec(Mode::Quorum);
     for one in &mut spec.instances {
         one.locality.region = if one.name.as_str() == "c" { "us" } else { "eu" }.to_owned();
@@ -114,7 +114,7 @@ fn the_primary_stays_in_its_regions() {
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.run(60_000);
     assert_eq!(bench.holder(), "a");
-    assert!(bench.proposed.iter().all(|it| it != "GrantRole" && it != "OpenApproval"));
+    assert!(bench.proposed.iter().all(|it| it != "GrantRole" && it != "AskPeople"));
 }
 
 #[test]
@@ -163,8 +163,9 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
 }
 
 #[test]
-fn people_are_told_how_to_leave_a_region_that_is_gone_and_what_that_likely_loses() {
-    let mut bench = Bench::established(over_regions(SyncScope::Region));
+fn below_the_level_of_early_questions_people_are_told_how_to_leave_a_region() {
+    let level = crate::state::version::PLACEMENT_LEVEL;
+    let mut bench = Bench::established_at(over_regions(SyncScope::Region), level);
     for gone in ["a", "b"] {
         bench.agents.get_mut(gone).unwrap().cut = true;
     }

@@ -85,7 +85,7 @@ fn a_dead_primary_that_nobody_can_follow_is_granted_again_if_it_does_not_help_it
     unseen.decide_for(&["a"], 4_900);
     assert!(unseen.proposals().is_empty());
     unseen.decide_for(&["a"], 5_000);
-    assert_eq!(unseen.proposals(), ["OpenApproval"]);
+    assert_eq!(unseen.proposals(), ["AskPeople"]);
     let asked = unseen.operation().approval.clone().unwrap();
     assert!(asked.without_out && asked.candidate == name("a"), "{asked:?}");
     let (service, reason) = (service(), "yes".to_owned());
@@ -125,7 +125,7 @@ fn people_are_asked_when_who_could_prove_something_is_away_for_long() {
         bench.run(29_000);
         assert!(bench.proposals().is_empty(), "they may come back");
         bench.run(7_000);
-        let want: &[&str] = if asks { &["OpenFence", "OpenApproval"] } else { &[] };
+        let want: &[&str] = if asks { &["OpenFence", "AskPeople"] } else { &[] };
         assert_eq!(bench.proposals(), want, "{:#?}", bench.lines);
     }
 }

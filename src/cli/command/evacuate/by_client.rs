@@ -1,0 +1,151 @@
+//! A move in a cluster that keeps none yet: this command plans it from answers, and runs its switchovers.
+
+use futures::future::join_all;
+use regent_core::decide::moves::plan::{self, Known, Last};
+use regent_core::decide::voters::Voter;
+use regent_core::id::{Locality, NodeId};
+use regent_core::spec::ServiceSpec;
+use regent_core::state::moves::{MoveKind, Wish};
+use regent_rpc::convert::moves::step_out;
+use regent_rpc::convert::topology::service_in;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+
+use super::run;
+use crate::command::election::Read;
+use crate::command::{operations, services};
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Context as _, Outcome};
+
+/// Operations that are asked for at the same time: the nodes may be far away.
+const AT_ONCE: usize = 32;
+
+/// A declared service, its role, and its newest operation.
+struct Answers {
+    spec: ServiceSpec,
+    role: Option<v1::Role>,
+    last: Option<v1::Operation>,
+}
+
+fn known(all: &[Answers]) -> Vec<Known<'_>> {
+    let known = all.iter().filter_map(|Answers { spec, role, last }| {
+        let role = role.as_ref()?;
+        let live = role.instances.iter().filter(|row| row.live && row.quarantined.is_empty());
+        Some(Known {
+            spec,
+            holder: &role.holder,
+            live: live.map(|row| row.instance.as_str()).collect(),
+            closed: Vec::new(),
+            is_quarantined: false,
+            paused: role.paused.as_ref().map(|pause| (&*pause.by, &*pause.reason)),
+            last: last.as_ref().map(|row| Last {
+                under_way: (!row.over).then_some((&*row.kind, row.id)),
+                is_fenced: role.fence.is_some(),
+                reason: &row.reason,
+                from: &row.from,
+                to: &row.to,
+            }),
+            set: role
+                .set
+                .as_ref()
+                .map(|set| (set.members.iter().map(String::as_str).collect(), set.k)),
+        })
+    });
+    known.collect()
+}
+
+/// Shows the plan and, unless it is a dry run, carries it out.
+pub async fn go(context: &Context, cluster: &Cluster, wish: &Wish, dry_run: bool) -> Outcome {
+    let all = look(cluster).await?;
+    let places = all.iter().flat_map(|one| &one.spec.instances).map(|one| &one.locality);
+    wish.check(places).map_err(|why| CliError::usage(why.to_string()))?;
+    let steps = plan::canary_first(wish, plan::steps(wish, &known(&all)));
+    super::show_plan(context, &steps.iter().map(step_out).collect::<Vec<_>>(), dry_run);
+    if dry_run {
+        return Ok(());
+    }
+    let moved =
+        run::all(context, cluster, &steps, wish.parallel as usize, &wish.marked_reason()).await;
+    let (there, outside): (Vec<_>, Vec<_>) =
+        voters(cluster).await?.into_iter().partition(|one| wish.area.holds(&one.place));
+    let must_leave = wish.kind != MoveKind::Failback && there.iter().any(|one| one.leads);
+    if let Some(next) = outside.first().filter(|_| must_leave) {
+        lead(context, cluster, next.node.0).await;
+    }
+    let (all, voters) = (look(cluster).await?, voters(cluster).await?);
+    super::end(context, cluster, wish, &plan::left(&wish.area, &known(&all), &voters), moved).await
+}
+
+/// Hands the leadership to a node outside. Without the right to do that, the last lines name the leader.
+async fn lead(context: &Context, cluster: &Cluster, to: u64) {
+    let moved = cluster.act("transfer the leadership", |channel| async move {
+        let request = v1::TransferLeaderRequest { to };
+        ClusterServiceClient::new(channel).transfer_leader(request).await
+    });
+    match moved.await {
+        Ok(answer) => context.out.note(&format!("node {} leads now", answer.leader)),
+        Err(error) => context.out.note(&error.to_string()),
+    }
+}
+
+/// All services with their roles and their newest operations.
+async fn look(cluster: &Cluster) -> Outcome<Vec<Answers>> {
+    let read = Read { max_age: None };
+    // Without the roles every region would look free.
+    let roles = operations::roles(cluster, "", &read).await;
+    let mut roles = roles.ok_or_else(|| {
+        CliError::unreachable("cannot read which instances are primary")
+            .hint("try again, and check that your certificate may read operations")
+    })?;
+    let mut known = Vec::new();
+    for service in services::all(cluster, &read).await?.services {
+        let service = service_in(service).or_internal(|| "an answer cannot be read".to_owned())?;
+        let at = roles.iter().position(|role| role.service == service.spec.name.as_str());
+        let role = at.map(|at| roles.swap_remove(at));
+        known.push(Answers { spec: service.spec, role, last: None });
+    }
+    for some in known.chunks_mut(AT_ONCE) {
+        let asked: Vec<_> = some
+            .iter()
+            .map(|known| known.role.as_ref().map(|role| (role.service.clone(), role.operation)))
+            .map(|role| async move {
+                match role {
+                    Some((service, id)) if id > 0 => run::operation(cluster, &service, id).await,
+                    _ => Ok(None),
+                }
+            })
+            .collect();
+        for (known, last) in some.iter_mut().zip(join_all(asked).await) {
+            known.last = last?;
+        }
+    }
+    Ok(known)
+}
+
+/// The voters, the most current one first.
+pub async fn voters(cluster: &Cluster) -> Outcome<Vec<Voter>> {
+    let answer = cluster.ask("list the nodes", |channel| async move {
+        ClusterServiceClient::new(channel).list_members(v1::ListMembersRequest {}).await
+    });
+    let mut members = answer.await?.members;
+    members.sort_by_key(|member| member.behind.unwrap_or(u64::MAX));
+    let voters = members.into_iter().filter(|member| member.voter).map(|member| {
+        let v1::Locality { region, zone, host } = member.locality.unwrap_or_default();
+        Voter {
+            node: NodeId(member.id),
+            place: Locality { region, zone, host },
+            leads: member.leader,
+            is_current: member.behind == Some(0),
+        }
+    });
+    Ok(voters.collect())
+}
+
+/// A client of the service that runs operations.
+pub fn api(
+    channel: tonic::transport::Channel,
+) -> OperationServiceClient<tonic::transport::Channel> {
+    OperationServiceClient::new(channel)
+}

@@ -1,0 +1,258 @@
+//! `regent moves`: evacuations and failbacks as the nodes keep them.
+
+use std::collections::BTreeMap;
+
+use regent_core::state::moves::{Area, Wish};
+use regent_rpc::convert::moves::{wish_in, wish_out};
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::move_service_client::MoveServiceClient;
+use serde_json::{Value, json};
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::duration;
+use crate::error::{CliError, Context as _, Outcome};
+use crate::render::table::Table;
+use crate::render::{question, text};
+
+/// The verbs of `moves`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// List evacuations and failbacks, and which areas are closed
+    List,
+    /// Show each service of a move, and what still depends on its area
+    Show {
+        /// Number of the move
+        id: u64,
+    },
+    /// Try again what has not moved
+    Resume {
+        /// Number of the move
+        id: u64,
+    },
+    /// Leave one service where it is
+    Skip {
+        #[command(flatten)]
+        which: Which,
+        /// The service
+        service: String,
+    },
+    /// Move no further service, and open the area again. Nothing moves back
+    Abort(Which),
+    /// Say yes to all questions of a forced evacuation whose loss is within a ceiling
+    Approve {
+        #[command(flatten)]
+        which: Which,
+        /// The most that a service of each tier may lose, such as 0=95s,1=5m,2=any
+        #[arg(long, value_name = "TIER=TIME,...", required = true)]
+        #[arg(value_delimiter = ',', value_parser = ceiling)]
+        max_loss: Vec<(u32, u64)>,
+        /// Wait for no proof that the old primaries have ended
+        #[arg(long)]
+        unproven_fence: bool,
+    },
+}
+
+/// A move that is acted on.
+#[derive(Debug, clap::Args)]
+pub struct Which {
+    /// Number of the move
+    id: u64,
+    /// Reason, for the audit chain
+    #[arg(long)]
+    reason: String,
+}
+
+fn ceiling(text: &str) -> Result<(u32, u64), String> {
+    let (tier, time) = text.split_once('=').ok_or("write a tier and a time, such as 1=95s")?;
+    let tier = tier.parse().map_err(|_| format!("{tier:?} is no tier"))?;
+    match time {
+        "any" => Ok((tier, u64::MAX)),
+        time => Ok((tier, u64::try_from(duration::parse(time)?.as_millis()).unwrap_or(u64::MAX))),
+    }
+}
+
+/// Runs a verb of `moves`.
+pub async fn run(context: &Context, verb: Verb) -> Outcome {
+    let cluster = &Cluster::open(&context.globals)?;
+    let seen = match verb {
+        Verb::List => return list(context, cluster).await,
+        Verb::Show { id } => show(cluster, id).await?,
+        Verb::Resume { id } => {
+            let wish = wish_in(show(cluster, id).await?.wish)
+                .or_internal(|| "an answer cannot be read".to_owned())?;
+            return super::go(context, &wish, false).await;
+        }
+        Verb::Skip { which: Which { id, reason }, service } => {
+            let request =
+                v1::SkipServiceRequest { request: cluster.request(), id, service, reason };
+            let answer = cluster.ask("leave the service out", |channel| {
+                let request = request.clone();
+                async move { MoveServiceClient::new(channel).skip_service(request).await }
+            });
+            answer.await?.state.unwrap_or_default()
+        }
+        Verb::Abort(Which { id, reason }) => {
+            let request = v1::AbortMoveRequest { request: cluster.request(), id, reason };
+            let answer = cluster.ask("give the move up", |channel| {
+                let request = request.clone();
+                async move { MoveServiceClient::new(channel).abort_move(request).await }
+            });
+            answer.await?.state.unwrap_or_default()
+        }
+        Verb::Approve { which: Which { id, reason }, max_loss, unproven_fence } => {
+            let max_loss_ms = BTreeMap::from_iter(max_loss);
+            return approve(
+                context,
+                cluster,
+                v1::ApproveMoveRequest { id, max_loss_ms, unproven_fence, reason },
+            )
+            .await;
+        }
+    };
+    let left: String = seen.left.iter().flat_map(|what| ["\nstill needed: ", what]).collect();
+    context.out.value(
+        || as_json(&seen),
+        || format!("{}\n{}{left}", heads(std::slice::from_ref(&seen)), table(&seen.steps)),
+    );
+    Ok(())
+}
+
+pub(super) async fn plan(cluster: &Cluster, wish: &Wish) -> Outcome<v1::Move> {
+    let request = v1::PlanMoveRequest { wish: Some(wish_out(wish)) };
+    let answer = cluster.ask("plan the move", |channel| {
+        let request = request.clone();
+        async move { MoveServiceClient::new(channel).plan_move(request).await }
+    });
+    Ok(answer.await?.state.unwrap_or_default())
+}
+
+pub(super) async fn begin(cluster: &Cluster, wish: &Wish) -> Outcome<v1::Move> {
+    let request = v1::BeginMoveRequest { request: cluster.request(), wish: Some(wish_out(wish)) };
+    let answer = cluster.ask("begin the move", |channel| {
+        let request = request.clone();
+        async move { MoveServiceClient::new(channel).begin_move(request).await }
+    });
+    Ok(answer.await?.state.unwrap_or_default())
+}
+
+pub(super) async fn show(cluster: &Cluster, id: u64) -> Outcome<v1::Move> {
+    let answer = cluster.ask("show the move", |channel| async move {
+        MoveServiceClient::new(channel).show_move(v1::ShowMoveRequest { id }).await
+    });
+    Ok(answer.await?.state.unwrap_or_default())
+}
+
+async fn list(context: &Context, cluster: &Cluster) -> Outcome {
+    let answer = cluster.ask("list the moves", |channel| async move {
+        MoveServiceClient::new(channel).list_moves(v1::ListMovesRequest {}).await
+    });
+    let moves = answer.await?.moves;
+    context.out.table(
+        || json!({ "moves": moves.iter().map(as_json).collect::<Vec<_>>() }),
+        || heads(&moves),
+    );
+    Ok(())
+}
+
+async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveRequest) -> Outcome {
+    let answer = cluster.ask("approve the move", |channel| {
+        let request = request.clone();
+        async move { MoveServiceClient::new(channel).approve_move(request).await }
+    });
+    let v1::ApproveMoveResponse { approved, refused, .. } = answer.await?;
+    if approved.is_empty() && refused.is_empty() {
+        return Err(CliError::refused(format!("move {} has no open question", request.id))
+            .hint("`regent moves show` says how far each service is"));
+    }
+    context.out.value(
+        || json!({ "approved": approved, "refused": refused }),
+        || format!("{} services have your yes: [{}]", approved.len(), approved.join(", ")),
+    );
+    if refused.is_empty() {
+        return Ok(());
+    }
+    let error = CliError::refused(format!("{} services did not get it", refused.len()));
+    let error = refused
+        .iter()
+        .fold(error, |error, (service, why)| error.because(format!("{service}: {why}")));
+    Err(error.hint("answer each of them alone: `regent approvals show SERVICE`"))
+}
+
+fn kind_and_area(seen: &v1::Move) -> (String, String) {
+    let wish = seen.wish.clone().unwrap_or_default();
+    (
+        text::word(wish.kind().as_str_name()),
+        Area { region: wish.region, zone: wish.zone }.to_string(),
+    )
+}
+
+fn as_json(seen: &v1::Move) -> Value {
+    let (kind, area) = kind_and_area(seen);
+    json!({
+        "id": seen.id,
+        "kind": kind,
+        "area": area,
+        "closed": seen.closed,
+        "by": seen.by,
+        "reason": seen.wish.as_ref().map(|wish| &wish.reason),
+        "at_ms": seen.at_ms,
+        "end": (!seen.end.is_empty()).then_some(&seen.end),
+        "steps": steps_json(&seen.steps),
+        "left": seen.left,
+    })
+}
+
+fn heads(moves: &[v1::Move]) -> Table {
+    let mut table = Table::new(["move", "kind", "area", "by", "since", "state"]);
+    for seen in moves {
+        let (kind, area) = kind_and_area(seen);
+        let area = if seen.closed { format!("{area} (closed)") } else { area };
+        let state = if seen.end.is_empty() { "it runs" } else { &seen.end };
+        table.row([
+            seen.id.to_string(),
+            kind,
+            area,
+            seen.by.clone(),
+            text::instant(seen.at_ms),
+            state.to_owned(),
+        ]);
+    }
+    table
+}
+
+pub(super) fn steps_json(steps: &[v1::MoveStep]) -> Vec<Value> {
+    let step = |step: &v1::MoveStep| {
+        json!({
+            "service": step.service,
+            "tier": step.tier,
+            "from": step.from,
+            "to": (!step.to.is_empty()).then_some(&step.to),
+            "obstacle": (!step.obstacle.is_empty()).then_some(&step.obstacle),
+            "forced": step.forced,
+            "progress": step.progress,
+            "approval": step.approval.as_ref().map(question::as_json),
+        })
+    };
+    steps.iter().map(step).collect()
+}
+
+/// What a step may lose, for people.
+pub(super) fn loss(step: &v1::MoveStep) -> String {
+    let Some(asked) = &step.approval else {
+        return if step.forced { "within loss_bound, or asked" } else { "none" }.to_owned();
+    };
+    let time = |ms: Option<u64>| ms.map_or("an unknown time".to_owned(), duration::human);
+    let likely = asked.terms.as_ref().and_then(|terms| terms.likely_ms);
+    format!("{}, likely {}", time(asked.loss.and_then(|loss| loss.ms)), time(likely))
+}
+
+pub(super) fn table(steps: &[v1::MoveStep]) -> Table {
+    let mut table = Table::new(["service", "tier", "from", "to", "loss", "state", "obstacle"]);
+    for step in steps {
+        let loss = if step.to.is_empty() { String::new() } else { loss(step) };
+        let v1::MoveStep { service, tier, from, to, progress, obstacle, .. } = step.clone();
+        table.row([service, tier.to_string(), from, to, loss, progress, obstacle]);
+    }
+    table
+}

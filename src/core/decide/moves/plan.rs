@@ -1,0 +1,232 @@
+//! Which services leave an area, where each goes, and what is in the way of the others.
+
+use std::cmp::Reverse;
+
+use crate::decide::voters::Voter;
+use crate::id::{InstanceName, ServiceName};
+use crate::spec::{InstanceSpec, ServiceSpec};
+use crate::state::State;
+use crate::state::moves::{Area, MoveKind, Wish, mark};
+use crate::state::role::row::InstanceRow;
+
+/// What a plan needs to know of one service. Nodes read it from their state. The command line reads it from
+/// answers, for a cluster that keeps no moves yet.
+#[derive(Clone, Debug)]
+pub struct Known<'a> {
+    /// As declared.
+    pub spec: &'a ServiceSpec,
+    /// The primary; empty: there is none.
+    pub holder: &'a str,
+    /// The instances that are heard, and not quarantined.
+    pub live: Vec<&'a str>,
+    /// The instances in areas that an evacuation has closed.
+    pub closed: Vec<&'a str>,
+    /// The whole service is quarantined.
+    pub is_quarantined: bool,
+    /// The principal that paused it, and why.
+    pub paused: Option<(&'a str, &'a str)>,
+    /// Its newest operation, without those that were given up.
+    pub last: Option<Last<'a>>,
+    /// The members of its sync set, and for how many of them a commit waits.
+    pub set: Option<(Vec<&'a str>, u32)>,
+}
+
+/// The newest operation of a service.
+#[derive(Clone, Debug, Default)]
+pub struct Last<'a> {
+    /// Its kind and number, while it is not over.
+    pub under_way: Option<(&'a str, u64)>,
+    /// Its fence is open.
+    pub is_fenced: bool,
+    /// Its reason.
+    pub reason: &'a str,
+    /// The primary before it.
+    pub from: &'a str,
+    /// The primary after it; empty: none was granted.
+    pub to: &'a str,
+}
+
+/// One service that is to move.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    /// Its name.
+    pub service: ServiceName,
+    /// How important it is; 0 is the most important.
+    pub tier: u32,
+    /// The primary now.
+    pub from: InstanceName,
+    /// The next primary, and its host; or what is in the way.
+    pub to: Result<(InstanceName, String), String>,
+    /// It takes a failover, which may lose commits and then asks people.
+    pub forced: bool,
+}
+
+/// The host of an instance, as far as its declaration says.
+pub(super) fn host_of(one: &InstanceSpec) -> &String {
+    if one.locality.host.is_empty() { &one.address } else { &one.locality.host }
+}
+
+impl<'a> Known<'a> {
+    /// All services of a state that have a role.
+    pub fn all(
+        state: &'a State,
+        is_heard: impl Fn(&ServiceName, &InstanceName, &InstanceRow) -> bool,
+    ) -> Vec<Self> {
+        let text = |name: &'a Option<InstanceName>| name.as_ref().map_or("", InstanceName::as_str);
+        let known = state.roles().iter().filter_map(|(name, role)| {
+            let spec = &state.services().get(name)?.spec;
+            let live = role
+                .instances
+                .iter()
+                .filter(|(one, row)| row.quarantined.is_none() && is_heard(name, one, row));
+            let closed = spec.instances.iter().filter(|one| state.is_closed(&one.locality));
+            let last = state
+                .operations_of(name)
+                .filter(|(_, row)| row.to.is_some() || !row.phase.is_over())
+                .max_by_key(|(id, _)| *id);
+            Some(Self {
+                spec,
+                holder: text(&role.holder),
+                live: live.map(|(one, _)| one.as_str()).collect(),
+                closed: closed.map(|one| one.name.as_str()).collect(),
+                is_quarantined: state.services().get(name)?.quarantine.is_some(),
+                paused: role.paused.as_ref().map(|pause| (&*pause.by, &*pause.reason)),
+                last: last.map(|(id, row)| Last {
+                    under_way: (!row.phase.is_over()).then_some((row.kind.name(), id.0)),
+                    is_fenced: role.fence.is_some(),
+                    reason: &row.reason,
+                    from: text(&row.from),
+                    to: text(&row.to),
+                }),
+                set: role
+                    .set
+                    .as_ref()
+                    .map(|set| (set.members.iter().map(InstanceName::as_str).collect(), set.k)),
+            })
+        });
+        known.collect()
+    }
+
+    fn instance(&self, name: &str) -> Option<&'a InstanceSpec> {
+        self.spec.instances.iter().find(|one| one.name.as_str() == name)
+    }
+
+    fn could_lead(&self, one: &InstanceSpec) -> bool {
+        self.spec.may_lead(one) && self.live.contains(&one.name.as_str())
+    }
+
+    /// Why its primary cannot change now. A failover needs no primary, and ends an operation without a fence.
+    fn obstacle(&self, forced: bool) -> Option<String> {
+        if self.is_quarantined {
+            return Some("it is quarantined: see `regent services show`".to_owned());
+        }
+        if let Some((by, reason)) = self.paused {
+            return Some(format!("it is paused by {by}: {reason}"));
+        }
+        if !forced && !self.live.contains(&self.holder) {
+            return Some(format!("its primary {} is silent: see `regent explain`", self.holder));
+        }
+        let (kind, id) = self.last.as_ref().filter(|last| !forced || last.is_fenced)?.under_way?;
+        let is_granted = self.last.as_ref().is_some_and(|last| !last.to.is_empty());
+        let waits_for_absent = is_granted && self.live.len() < self.spec.instances.len();
+        (!waits_for_absent).then(|| format!("{kind} {id} is under way"))
+    }
+
+    /// Where an evacuation takes it; `None`: its primary is outside.
+    fn way_out(
+        &self,
+        from: &InstanceSpec,
+        wish: &Wish,
+    ) -> Option<Result<&'a InstanceSpec, String>> {
+        let (area, to) = (&wish.area, wish.to_region.as_str());
+        let outside = |one: &&InstanceSpec| {
+            !area.holds(&one.locality) && (to.is_empty() || one.locality.region == to)
+        };
+        let free = self.spec.instances.iter().filter(outside).filter(|one| self.could_lead(one));
+        let closed = free.clone().next().map(|one| &one.name);
+        // Its own region first: a zone that fails is no reason to cross an ocean.
+        let best = free.filter(|one| !self.closed.contains(&one.name.as_str())).max_by_key(|one| {
+            let region = &one.locality.region;
+            let rank = self.spec.policy.placement.rank(region);
+            (*region == from.locality.region, Reverse(rank), one.priority, Reverse(&one.name))
+        });
+        let nowhere = || match (closed, to) {
+            (Some(one), _) => {
+                format!("{one} is in a closed area: `regent failback` or `moves abort` opens it")
+            }
+            (None, "") => format!("no instance outside {area} could be primary"),
+            (None, to) => format!("no instance in region {to} could be primary"),
+        };
+        area.holds(&from.locality).then(|| best.ok_or_else(nowhere))
+    }
+
+    /// Where a failback takes it; `None`: no evacuation of `area` was the last to move it.
+    fn way_home(&self, area: &Area) -> Option<Result<&'a InstanceSpec, String>> {
+        let last = self
+            .last
+            .as_ref()
+            .filter(|last| last.reason.starts_with(&mark(area)) && last.to == self.holder)?;
+        let home = self.instance(last.from).filter(|_| last.from != self.holder)?;
+        let ready = || format!("{} could not be primary yet", home.name);
+        Some(self.could_lead(home).then_some(home).ok_or_else(ready))
+    }
+}
+
+/// The services that are still to move, the most important first.
+pub fn steps(wish: &Wish, all: &[Known<'_>]) -> Vec<Step> {
+    let steps = all.iter().filter_map(|known| {
+        let from = known.instance(known.holder)?;
+        let to = match wish.kind {
+            MoveKind::Failback => known.way_home(&wish.area)?,
+            MoveKind::Planned | MoveKind::Forced => known.way_out(from, wish)?,
+        };
+        let forced = wish.kind == MoveKind::Forced && !known.live.contains(&known.holder);
+        let to =
+            known.obstacle(forced).map_or(to, Err).map(|to| (to.name.clone(), host_of(to).clone()));
+        let (service, tier) = (known.spec.name.clone(), known.spec.policy.placement.tier);
+        Some(Step { service, tier, from: from.name.clone(), to, forced })
+    });
+    let mut steps: Vec<_> = steps.collect();
+    steps.sort_by(|one, other| (one.tier, &one.service).cmp(&(other.tier, &other.service)));
+    steps
+}
+
+/// Puts one of the least important services first: it shows whether the move works. A forced move has no
+/// time for that.
+pub fn canary_first(wish: &Wish, mut steps: Vec<Step>) -> Vec<Step> {
+    if let Some(at) =
+        steps.iter().rposition(|step| step.to.is_ok() && wish.kind != MoveKind::Forced)
+    {
+        steps[..=at].rotate_right(1);
+    }
+    steps
+}
+
+/// What still depends on an area; empty: it may be switched off.
+pub fn left(area: &Area, all: &[Known<'_>], voters: &[Voter]) -> Vec<String> {
+    let mut left = Vec::new();
+    for known in all {
+        let name = &known.spec.name;
+        let is_there =
+            |name: &str| known.instance(name).is_some_and(|one| area.holds(&one.locality));
+        if is_there(known.holder) {
+            left.push(format!("service {name}: its primary {} is there", known.holder));
+        } else if let Some((members, k)) = &known.set
+            && members.iter().filter(|member| !is_there(member)).count() < *k as usize
+        {
+            left.push(format!(
+                "service {name}: its commits wait for {k} of {}",
+                members.join(", ")
+            ));
+        }
+    }
+    let (outside, all) =
+        (voters.iter().filter(|one| !area.holds(&one.place)).count(), voters.len());
+    if outside < all && outside * 2 <= all {
+        left.push(format!("the nodes: only {outside} of {all} voters are outside"));
+    }
+    if let Some(leader) = voters.iter().find(|one| one.leads && area.holds(&one.place)) {
+        left.push(format!("node {} leads the others", leader.node));
+    }
+    left
+}

@@ -1,0 +1,135 @@
+//! The plans of moves.
+
+#![allow(clippy::unwrap_used)]
+
+use super::is_covered;
+use super::plan::*;
+use crate::decide::voters::tests::voters;
+use crate::id::Locality;
+use crate::role::Loss;
+use crate::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
+use crate::state::moves::{Area, MoveKind, Wish, mark};
+
+fn known(name: &str, tier: u32, holder: &'static str) -> Known<'static> {
+    let instances =
+        [("a1", "eu", "a"), ("b1", "eu", "b"), ("c1", "us", "a")].map(|(name, region, zone)| {
+            InstanceSpec {
+                name: name.parse().unwrap(),
+                locality: Locality { region: region.into(), zone: zone.into(), host: name.into() },
+                address: format!("{name}:5432"),
+                priority: 100,
+            }
+        });
+    let spec = Box::leak(Box::new(ServiceSpec {
+        name: name.parse().unwrap(),
+        description: String::new(),
+        engine: Engine::Postgres,
+        topology: TopologyKind::ActivePassive,
+        instances: instances.into(),
+        partitions: Vec::new(),
+        policy: Policy::default_for(Mode::Quorum),
+    }));
+    spec.policy.placement.tier = tier;
+    Known {
+        spec,
+        holder,
+        live: vec!["a1", "b1", "c1"],
+        closed: Vec::new(),
+        paused: None,
+        is_quarantined: false,
+        last: None,
+        set: None,
+    }
+}
+
+fn wish(region: &str, zone: &str) -> Wish {
+    let area = Area { region: region.into(), zone: zone.into() };
+    Wish {
+        kind: MoveKind::Planned,
+        area,
+        to_region: String::new(),
+        parallel: 4,
+        reason: String::new(),
+    }
+}
+
+fn moves(wish: &Wish, all: &[Known<'_>]) -> Vec<String> {
+    let text = |step: &Step| match &step.to {
+        Ok((to, _)) => format!("{} {}>{to}", step.service, step.from),
+        Err(why) => format!("{} stays: {why}", step.service),
+    };
+    canary_first(wish, steps(wish, all)).iter().map(text).collect()
+}
+
+#[test]
+fn a_canary_of_the_last_tier_goes_first_and_then_the_most_important() {
+    let all = [
+        known("shop", 0, "a1"),
+        known("logs", 5, "a1"),
+        known("mail", 1, "b1"),
+        known("wiki", 5, "b1"),
+        known("far", 0, "c1"),
+    ];
+    assert_eq!(
+        moves(&wish("eu", ""), &all),
+        ["wiki b1>c1", "shop a1>c1", "mail b1>c1", "logs a1>c1"]
+    );
+    assert_eq!(
+        moves(&wish("eu", "a"), &all),
+        ["logs a1>b1", "shop a1>b1"],
+        "they stay in their region"
+    );
+    let forced = Wish { kind: MoveKind::Forced, to_region: "us".into(), ..wish("eu", "a") };
+    assert_eq!(moves(&forced, &all), ["shop a1>c1", "logs a1>c1"]);
+}
+
+#[test]
+fn a_service_that_cannot_move_says_why() {
+    let mut bound = known("bound", 1, "a1").spec.clone();
+    bound.policy.placement.primary_regions = vec!["eu".into()];
+    let all = [
+        Known { spec: &bound, ..known("bound", 1, "a1") },
+        Known { closed: vec!["c1"], ..known("shut", 1, "a1") },
+        Known { live: vec!["a1", "b1"], ..known("dark", 1, "a1") },
+        Known { paused: Some(("ann", "upgrade")), ..known("paused", 1, "a1") },
+        Known { is_quarantined: true, ..known("sick", 1, "a1") },
+    ];
+    let said = moves(&wish("eu", ""), &all);
+    assert!(
+        said[..2].iter().all(|it| it.ends_with("no instance outside region eu could be primary"))
+    );
+    assert_eq!(said[2], "paused stays: it is paused by ann: upgrade");
+    assert!(said[3].contains("c1 is in a closed area") && said[4].contains("is quarantined"));
+}
+
+#[test]
+fn the_way_back_takes_home_what_the_evacuation_moved_and_nothing_else() {
+    let back = |region| Wish { kind: MoveKind::Failback, ..wish(region, "") };
+    let storm = mark(&back("eu").area) + "storm";
+    let all = [("shop", &*storm, "c1"), ("mail", "by hand", "c1"), ("wiki", &storm, "a1")].map(
+        |(name, reason, to)| Known {
+            last: Some(Last { reason, from: "b1", to, ..Last::default() }),
+            ..known(name, 1, "c1")
+        },
+    );
+    assert_eq!(moves(&back("eu"), &all), ["shop c1>b1"]);
+    assert!(moves(&back("us"), &all).is_empty());
+}
+
+#[test]
+fn an_area_is_free_when_no_primary_no_needed_member_no_leader_and_no_majority_is_there() {
+    let all = [
+        known("shop", 1, "a1"),
+        Known { set: Some((vec!["a1", "b1"], 1)), ..known("waits", 1, "c1") },
+    ];
+    assert_eq!(left(&wish("eu", "").area, &all, &voters("eu eu us")).len(), 4);
+    assert!(left(&wish("us", "").area, &all[..1], &voters("eu eu us")).is_empty());
+}
+
+#[test]
+fn one_yes_covers_only_losses_within_the_ceiling_of_their_tier() {
+    let ceilings = [(0, 5_000), (2, u64::MAX)].into();
+    let covers = |tier, ms| is_covered(&ceilings, tier, Loss { ms, bytes: None }).is_ok();
+    assert!(covers(0, Some(5_000)) && covers(2, None));
+    assert!(!covers(0, Some(5_001)) && !covers(0, None) && !covers(1, Some(0)));
+}

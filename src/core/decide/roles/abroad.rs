@@ -1,0 +1,198 @@
+//! A failover to another region: the question comes before the fence (protocol.md H3).
+//!
+//! A region that is silent may only be cut off, and serve its own clients well. A fence would stop its
+//! primary when the line heals. So nothing is fenced until people have approved, or the policy allows the
+//! loss.
+
+use std::cmp::Reverse;
+
+use super::verdict::{Finding, Verdict};
+use super::{Action, Look};
+use crate::command::Command;
+use crate::id::{InstanceName, Revision};
+use crate::role::{Lsn, Position};
+use crate::spec::{InstanceSpec, OnViolation};
+use crate::state::role::plan;
+use crate::state::role::row::{Approval, Operation};
+use crate::time::Micros;
+
+/// People are asked only after three renewals in a row are missing: the next one would withdraw the question.
+const UNRENEWED_FOR: Micros = Micros::from_ms(1_500);
+/// A question stays with its candidate through a silence of this length, because a new one needs new answers.
+const CANDIDATE_AWAY: Micros = Micros::from_ms(5_000);
+
+impl<'l> Look<'l> {
+    /// Announces a failover, if only people can let the role go where instances are left.
+    pub(super) fn announce_abroad(&self, finding: &Finding) -> Option<Action> {
+        let is_announced = plan::failover_of(self.view.state, self.name, self.role).is_some();
+        if is_announced || !self.is_for_another_region() || self.is_renewing() {
+            return None;
+        }
+        let to = self.best_abroad(|_| true)?.name.clone();
+        let text = format!("{}: {}; only a failover to {to} is left", finding.verdict, finding.why);
+        let (verdict, reason) = (finding.verdict.as_str().to_owned(), finding.why.clone());
+        let (service, seen) = (self.name.clone(), self.role.epoch);
+        Some(Action::Do(Command::PlanFailover { service, to, verdict, seen, reason }, text))
+    }
+
+    /// The next step of a failover that has no fence yet. `None`: there is none, or an ordinary failover is
+    /// to take its place.
+    pub(super) fn before_fence(&mut self, finding: &Finding) -> Option<Action> {
+        let Some((id, row)) = plan::failover_of(self.view.state, self.name, self.role) else {
+            self.memory.candidate_away = None;
+            return None;
+        };
+        let is_gone = finding.verdict.calls_for_failover();
+        // Only a renewal ends a denial: a verdict can change for one look.
+        let is_needless = row.is_automatic()
+            && !is_gone
+            && finding.verdict != Verdict::NotEnoughObservers
+            && !row.approval.as_ref().is_some_and(Approval::is_denied);
+        if !row.is_automatic() && row.approval.is_none() {
+            let is_heard =
+                self.role.holder.as_ref().is_some_and(|holder| self.is_reachable(holder))
+                    || self.is_renewing() && self.lasted() > UNRENEWED_FOR;
+            if is_heard || self.proofs_in_reach().is_ok() || !self.may_ask() {
+                return Some(
+                    self.open(row, format!("the failover of {} needs no question yet", row.by)),
+                );
+            }
+            if self.is_renewing() {
+                return Some(Action::Wait("the primary has renewed a moment ago".to_owned()));
+            }
+        } else if !self.may_ask() || is_needless {
+            return Some(
+                self.close(id, format!("no question is needed any more ({})", finding.verdict)),
+            );
+        } else if is_gone && self.could_succeed(Micros(0)).is_ok()
+            || row.is_automatic() && is_gone && !self.is_for_another_region()
+        {
+            return None;
+        }
+        Some(self.ask_first(id, row, finding))
+    }
+
+    fn ask_first(&mut self, id: Revision, row: &Operation, finding: &Finding) -> Action {
+        let what = format!("{}: {}", finding.verdict, finding.why);
+        let asked = row.approval.as_ref();
+        if let Some(denied) = asked.and_then(|asked| asked.answer.as_ref()) {
+            let again = format!("`regent failover {} --to-region` asks again", self.name);
+            return Action::Wait(format!("{what}; {} has denied the failover; {again}", denied.by));
+        }
+        let (Some(next), Some(case)) = (self.subject_abroad(row), self.case(None)) else {
+            let why = format!("{what}; no instance that may be primary is reachable");
+            // No renewal withdraws what was never asked, so it would fence a primary that returns much later.
+            let away = self.memory.candidate_away.map(|since| self.view.now.since(since));
+            let is_over = asked.is_none() && away >= Some(CANDIDATE_AWAY);
+            return if is_over {
+                self.close(id, "its candidate is silent".to_owned())
+            } else {
+                Action::Wait(why)
+            };
+        };
+        let holds = self.replayed(&next);
+        let loss = case.loss_to_show(&next, holds);
+        let is_allowed = case.may_leave_region(&next, loss)
+            && self.role.paused.is_none()
+            && self.flaps().is_none();
+        if is_allowed && self.passed_limit_ms(&case).is_some() {
+            return self
+                .open(row, format!("the hold has ended, and the policy allows a loss of {loss}"));
+        }
+        if let Some(asked) = asked.filter(|asked| self.why_void(asked, &next).is_none()) {
+            let (id, name) = (asked.id, self.name);
+            return Action::Wait(format!(
+                "{what}; approval {id} is asked for: `regent approvals show {name}`"
+            ));
+        }
+        let holder = self.role.holder.as_ref().map_or("", InstanceName::as_str);
+        let why = match self.proofs_in_reach() {
+            Ok(()) => "it is outside max_failover_scope".to_owned(),
+            Err(_) => format!(
+                "{holder} may still serve; the standbys that hold its commits are not heard"
+            ),
+        };
+        self.question(id, &case, (&next, holds), &why, None)
+    }
+
+    fn open(&self, row: &Operation, text: String) -> Action {
+        let (kind, reason) = (row.kind.clone(), row.reason.clone());
+        Action::Do(
+            Command::OpenFence { service: self.name.clone(), kind, seen: self.role.epoch, reason },
+            text,
+        )
+    }
+
+    fn close(&self, fence: Revision, reason: String) -> Action {
+        Action::Do(
+            Command::CloseFence { service: self.name.clone(), fence, reason: reason.clone() },
+            reason,
+        )
+    }
+
+    fn may_ask(&self) -> bool {
+        let policy = self.view.state.policy_in_force(self.name);
+        self.asks_with_terms()
+            && policy.is_some_and(|it| it.loss_bound.on_violation == OnViolation::Ask)
+    }
+
+    fn is_renewing(&self) -> bool {
+        self.unrenewed_for().is_some_and(|time| time < UNRENEWED_FOR)
+    }
+
+    /// Whether the primary is not heard, and no instance can follow it without people or inside its region.
+    fn is_for_another_region(&self) -> bool {
+        let Some(holder) = self.role.holder.as_ref().filter(|it| !self.is_reachable(it)) else {
+            return false;
+        };
+        let provable = self.proofs_in_reach().is_ok();
+        let follows = |one: &InstanceSpec| {
+            self.could_take_over(one) && (provable || self.spec.is_near(holder, &one.name))
+        };
+        self.may_ask() && !self.spec.instances.iter().any(follows)
+    }
+
+    /// The instance that people are asked about. It changes only when it is gone, and stays in the region
+    /// that a person has chosen.
+    fn subject_abroad(&mut self, row: &Operation) -> Option<InstanceName> {
+        let was = row.approval.as_ref().map(|asked| &asked.candidate).or(row.kind.wanted())?;
+        if self.best_abroad(|one| one.name == *was).is_some() {
+            self.memory.candidate_away = None;
+            return Some(was.clone());
+        }
+        let since = *self.memory.candidate_away.get_or_insert(self.view.now);
+        if self.view.now.since(since) < CANDIDATE_AWAY {
+            return None;
+        }
+        let best = self.best_abroad(|one| row.is_automatic() || self.spec.is_near(was, &one.name));
+        best.map(|one| one.name.clone())
+    }
+
+    fn best_abroad(&self, wanted: impl Fn(&InstanceSpec) -> bool) -> Option<&'l InstanceSpec> {
+        let could = |one: &&InstanceSpec| {
+            Some(&one.name) != self.role.holder.as_ref()
+                && wanted(one)
+                && self.spec.may_lead(one)
+                && self.is_reachable(&one.name)
+                && self.can_write(&one.name)
+        };
+        self.spec.instances.iter().filter(could).max_by_key(|one| {
+            let rank = self.spec.policy.placement.rank(&one.locality.region);
+            (
+                !self.view.state.is_closed(&one.locality),
+                Reverse(rank),
+                self.replayed(&one.name),
+                one.priority,
+                Reverse(&one.name),
+            )
+        })
+    }
+
+    /// How far a standby has replayed. What it has only received can end inside a record, so its receipt
+    /// could name less than that.
+    fn replayed(&self, name: &InstanceName) -> Option<Position> {
+        let seen = &self.view.facts.of(self.name, name)?.observation;
+        seen.position
+            .map(|at| Position { end: Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes)), ..at })
+    }
+}

@@ -1,0 +1,205 @@
+//! Questions to people, and what follows from their answers (protocol.md H).
+
+use super::fence::{BACK_AFTER, proofs};
+use super::{Action, Look};
+use crate::command::Command;
+use crate::id::{InstanceName, Revision};
+use crate::mutant::{Mutant, leaves_out};
+use crate::role::{Loss, OutProof, Position};
+use crate::spec::{Approvals, Mode, OnViolation};
+use crate::state::role::judge::Case;
+use crate::state::role::question::{Override, Question};
+use crate::state::role::row::{Approval, Fence, Operation};
+use crate::state::version::REGIONS_LEVEL;
+use crate::time::Micros;
+
+/// An approved loss waits this long for the receipt of an instance that has come back, and may make it
+/// needless.
+const RETURNS_WITHIN: Micros = Micros::from_ms(3_000);
+
+impl Look<'_> {
+    /// Whether the cluster has the level for questions with terms.
+    pub(super) fn asks_with_terms(&self) -> bool {
+        self.view.state.cluster().feature_level >= REGIONS_LEVEL
+    }
+
+    /// People may allow what the proofs lack, where the policy lets them be asked.
+    ///
+    /// # Errors
+    /// What keeps the candidate from being granted, where that is more than the proofs lack.
+    pub(super) fn ask(
+        &self,
+        fence: &Fence,
+        candidate: &InstanceName,
+    ) -> Result<Action, Option<String>> {
+        let case = self.case(None).ok_or(None)?;
+        case.free(candidate).map_err(|_| None)?;
+        let (loss, holds) = (case.loss(candidate), case.holds(candidate));
+        let Err(mut why) = proofs(&case, candidate, loss) else { return Err(None) };
+        if case.policy.loss_bound.on_violation != OnViolation::Ask {
+            return Err(None);
+        }
+        if let (Some(owed), Some(holder)) = (case.owed, &self.role.holder)
+            && owed.loss != Loss::NOTHING
+            && holder != candidate
+        {
+            let loss = owed.loss;
+            why = format!("{why}; {holder} was granted with a loss of {loss} and covered nothing");
+        }
+        let mut broken = None;
+        if let Some(asked) = self.approval(fence).filter(|it| it.candidate == *candidate) {
+            let id = asked.id;
+            match &asked.answer {
+                Some(answer) if !answer.granted => {
+                    return Err(Some(format!("approval {id} was denied by {}: {why}", answer.by)));
+                }
+                _ if self.why_void(asked, candidate).is_some() => {}
+                None => return Err(Some(format!("approval {id} is asked for: {why}"))),
+                Some(answer) if self.allows(asked, loss) => {
+                    let text = format!("{candidate} is granted as {} approved: {why}", answer.by);
+                    let grant = || self.grant(fence, candidate, loss, Some(id), text);
+                    return Ok(self.without_loss(fence, candidate).unwrap_or_else(grant));
+                }
+                Some(_) if self.waits_for_proof(&case, asked) => {
+                    return Err(Some(format!(
+                        "approval {id} is granted, and waits for a proof of the old primary's end: {why}"
+                    )));
+                }
+                Some(_) => {
+                    broken = asked.broken_by(candidate, holds, loss);
+                    why = format!("{why}; approval {id} allowed less");
+                }
+            }
+        }
+        // Asked too early, people would be asked about what a moment later needs no answer.
+        let since = self.memory.fence.map_or(Micros(0), |(_, at)| self.view.now.since(at));
+        if since < self.ask_after() {
+            return Err(Some(why));
+        }
+        Ok(self.question(fence.operation, &case, (candidate, holds), &why, broken))
+    }
+
+    /// Why a question has to be asked anew, whatever its candidate holds.
+    pub(super) fn why_void(&self, asked: &Approval, candidate: &InstanceName) -> Option<String> {
+        if asked.candidate != *candidate {
+            return asked.broken_by(candidate, None, asked.loss);
+        }
+        asked.why_stale(&self.spec.policy.approvals, self.view.wall).map(str::to_owned)
+    }
+
+    /// The proposal of a question. `broken` is the ceiling that makes the one before it void.
+    pub(super) fn question(
+        &self,
+        operation: Revision,
+        case: &Case<'_>,
+        (candidate, holds): (&InstanceName, Option<Position>),
+        why: &str,
+        broken: Option<String>,
+    ) -> Action {
+        let (service, without_out) = (self.name.clone(), case.out(candidate).is_err());
+        let likely = holds.and_then(|holds| case.likely_ms_of(&holds)).filter(|_| without_out);
+        let likely = likely.map_or(String::new(), |ms| {
+            format!(
+                " If the old primary ended when it was heard last, {ms} ms of commits are lost."
+            )
+        });
+        let text = format!("promote {candidate}, though {why}?{likely}");
+        let said = format!("people are asked: {text}");
+        let (loss, candidate) = (case.loss(candidate), candidate.clone());
+        if let Some(fence) = self.role.fence.as_ref().filter(|_| !self.asks_with_terms()) {
+            let (fence, question) = (fence.fence, text);
+            return Action::Do(
+                Command::OpenApproval { service, fence, candidate, loss, without_out, question },
+                said,
+            );
+        }
+        let is_far = self.spec.instance(&candidate).is_some_and(|one| !self.in_scope(one));
+        let overrides = [
+            (Override::LossBound, case.complete(&candidate, loss).is_err()),
+            (Override::Scope, is_far),
+            (Override::UnprovenFence, without_out && self.yes_skips_proof()),
+        ];
+        let overrides = overrides.into_iter().filter(|(_, is)| *is).map(|(rule, _)| rule).collect();
+        let replaces = self.newest().and_then(|row| row.approval.as_ref()).map(|asked| {
+            let why = self.why_void(asked, &candidate).or(broken);
+            (
+                asked.id,
+                why.unwrap_or_else(|| "the old primary's end is not proved any more".to_owned()),
+            )
+        });
+        let question = Box::new(Question { candidate, holds, overrides, text, replaces });
+        Action::Do(Command::AskPeople { service, operation, question }, said)
+    }
+
+    fn newest(&self) -> Option<&Operation> {
+        self.view
+            .state
+            .operations()
+            .get(&(self.name.clone(), self.role.operation?))
+            .map(|row| &**row)
+    }
+
+    /// Whether a plain yes also stands in for the proof of the old primary's end. It does where no such
+    /// proof can be waited for, and the fence was decided without this question (docs/adr/0023).
+    fn yes_skips_proof(&self) -> bool {
+        let policy = &self.spec.policy;
+        let is_unbidden =
+            self.newest().is_some_and(|row| row.is_automatic() && row.kind.wanted().is_some());
+        let is_strict = is_unbidden
+            || policy.placement.hold_limit_ms > 0
+            || policy.approvals != Approvals::default()
+            || self.hook_ms.is_some();
+        !is_strict || !self.asks_with_terms()
+    }
+
+    /// Whether a granted approval lacks OUT. Its ceilings are judged when that proof has come.
+    fn waits_for_proof(&self, case: &Case<'_>, asked: &Approval) -> bool {
+        let is_wanted = !asked.without_out && !self.yes_skips_proof();
+        case.out(&asked.candidate).is_err() && (is_wanted || self.lapse_will_prove(case))
+    }
+
+    /// H4: an old primary that is back goes before an approved loss, and so do standbys that hold its
+    /// commits.
+    fn without_loss(&self, fence: &Fence, candidate: &InstanceName) -> Option<Action> {
+        let holder = self
+            .role
+            .holder
+            .as_ref()
+            .filter(|it| *it != candidate && !leaves_out(Mutant::HolderFirst))?;
+        if let Some(back) =
+            self.way_back(fence, BACK_AFTER, false).filter(|_| self.can_write(holder))
+        {
+            return Some(back);
+        }
+        let is_back = |name: &&InstanceName| {
+            (*name == holder || self.role.counts(name))
+                && self.is_reachable(name)
+                && fence.receipts.get(*name).is_none_or(|receipt| receipt.position.is_none())
+        };
+        let back =
+            self.role.instances.keys().find(is_back).filter(|_| self.lasted() < RETURNS_WITHIN)?;
+        Some(Action::Wait(format!(
+            "{back} is back: its receipt may make the approved loss needless"
+        )))
+    }
+
+    /// Whether `apply` would take a grant by this approval.
+    fn allows(&self, approval: &Approval, loss: Loss) -> bool {
+        let name = &approval.candidate;
+        self.case(Some(approval.id)).is_some_and(|case| {
+            let out = case.out(name);
+            out.is_ok()
+                && case.complete(name, loss).is_ok()
+                && (out != Ok(OutProof::Approved) || case.is_loss_approved(name, loss))
+        })
+    }
+
+    /// Proofs that time brings are waited for first: a lapse, a receipt.
+    fn ask_after(&self) -> Micros {
+        let lapse = match self.spec.policy.mode {
+            Mode::Lease => Micros::from_ms(self.spec.policy.ttl_ms.saturating_mul(2)),
+            Mode::Quorum => Micros(0),
+        };
+        lapse.saturating_add(Micros::from_ms(2_000))
+    }
+}

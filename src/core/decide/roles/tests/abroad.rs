@@ -1,0 +1,190 @@
+//! The question before the fence: `a` and `b` in `eu` are cut off, and `c` in `us` is left.
+
+use super::bench::*;
+use super::regions::over_regions;
+use crate::authz::{Principal, Role};
+use crate::command::Command;
+use crate::id::Revision;
+use crate::reply::Reply;
+use crate::role::{CompleteProof, OutProof, Phase};
+use crate::spec::{LossBound, Policy, Scope, SyncScope};
+use crate::state::role::plan;
+use crate::state::role::question::{Override, Say, Terms};
+use crate::state::role::row::Approval;
+
+pub const LIMIT_MS: u64 = 20_000;
+
+pub fn limited(policy: &mut Policy) {
+    policy.placement.hold_limit_ms = LIMIT_MS;
+}
+
+/// Why a command was refused; empty: it was not.
+pub fn refusal(reply: Reply) -> String {
+    match reply {
+        Reply::Rejected(why) => why.to_string(),
+        _ => String::new(),
+    }
+}
+
+impl Bench {
+    pub fn in_two_regions(change: impl FnOnce(&mut Policy)) -> Self {
+        let mut spec = over_regions(SyncScope::Region);
+        change(&mut spec.policy);
+        Self::established(spec)
+    }
+
+    /// The same, three seconds after `eu` was cut off.
+    pub fn without_eu(change: impl FnOnce(&mut Policy)) -> Self {
+        let mut bench = Self::in_two_regions(change);
+        bench.cut(&["a", "b"], true, 3_000);
+        bench
+    }
+
+    pub fn cut(&mut self, which: &[&str], is_cut: bool, then_ms: u64) {
+        for one in which {
+            self.agents.get_mut(*one).unwrap().cut = is_cut;
+        }
+        self.run(then_ms);
+    }
+
+    pub fn asked(&self) -> &Approval {
+        self.operation().approval.as_ref().unwrap_or_else(|| panic!("{:#?}", self.lines))
+    }
+
+    pub fn terms(&self) -> &Terms {
+        self.asked().terms.as_ref().unwrap()
+    }
+
+    pub fn vote(&mut self, person: &str, say: Say) -> String {
+        self.vote_on(self.asked().id, person, say)
+    }
+
+    pub fn vote_on(&mut self, approval: Revision, person: &str, say: Say) -> String {
+        let command = Command::CastVote { service: service(), approval, say, reason: "so".into() };
+        refusal(self.apply_as(&Principal::new(Role::Approver, person), command))
+    }
+
+    /// The operator ann asks for a failover to `c`.
+    pub fn fail_over_abroad(&mut self) {
+        let to = ("operator".into(), Some(name("c")));
+        let command = plan::failover(&self.state, service(), to, self.role().epoch, "fire".into());
+        assert_eq!(refusal(self.apply_as(&Principal::new(Role::Operator, "ann"), command)), "");
+        self.run(200);
+    }
+}
+
+#[test]
+pub fn a_line_that_heals_withdraws_the_question_and_stops_no_primary() {
+    let mut bench = Bench::without_eu(limited);
+    let (id, epoch) = (bench.asked().id, bench.role().epoch);
+    assert_eq!(bench.terms().overrides, [Override::LossBound, Override::Scope]);
+    assert!(bench.asked().loss.ms > Some(LIMIT_MS - 500) && bench.terms().likely_ms < Some(1_000));
+    bench.run(60_000);
+    assert_eq!(bench.proposals(), ["PlanFailover", "AskPeople"]);
+    bench.cut(&["a", "b"], false, TICK);
+    assert!(bench.vote_on(id, "bob", Say::YesUnproven).contains("has renewed its lease"));
+    bench.quiesce();
+    assert_eq!((bench.open(), bench.role().epoch), (vec!["a"], epoch));
+}
+
+#[test]
+fn an_approval_after_ten_minutes_and_a_new_leader_still_counts() {
+    let mut bench = Bench::without_eu(|_| {});
+    let id = bench.asked().id;
+    for _ in 0..10 {
+        bench.agents.get_mut("c").unwrap().wal.end.0 += 1;
+        bench.run(60_000);
+        bench.roles = Default::default();
+        bench.facts.clear();
+    }
+    assert_eq!((bench.vote_on(id, "bob", Say::Yes).as_str(), bench.asked().loss.ms), ("", None));
+    bench.run(60_000);
+    assert_eq!((bench.holder(), bench.operation().phase), ("a", Phase::Fence), "no proof has come");
+    assert_eq!(bench.vote_on(id, "bob", Say::YesUnproven), "");
+    bench.run(500);
+    assert_eq!((bench.open(), bench.operation().out), (vec!["c"], Some(OutProof::Approved)));
+}
+
+#[test]
+fn a_person_is_asked_first_only_if_something_can_be_lost() {
+    let mut bench = Bench::in_two_regions(|_| {});
+    bench.fail_over_abroad();
+    bench.quiesce();
+    assert_eq!((bench.holder(), bench.operation().complete), ("c", Some(CompleteProof::Recruits)));
+
+    let mut bench = Bench::without_eu(|_| {});
+    bench.fail_over_abroad();
+    assert!(
+        bench.role().fence.is_none() && bench.terms().overrides.contains(&Override::UnprovenFence)
+    );
+    assert_eq!(bench.vote("ann", Say::Yes), "");
+    bench.run(500);
+    assert_eq!(bench.open(), ["c"]);
+}
+
+#[test]
+pub fn an_old_primary_that_returns_under_the_fence_goes_before_the_approved_loss() {
+    let mut bench = Bench::without_eu(limited);
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.run(500);
+    bench.cut(&["a"], false, 2_000);
+    assert_eq!(
+        (bench.holder(), bench.operation().complete),
+        ("a", Some(CompleteProof::LastHolder))
+    );
+}
+
+#[test]
+fn a_policy_that_allows_the_whole_hold_to_be_lost_needs_no_answer() {
+    for (max_ms, holder) in [(LIMIT_MS + 2_000, "c"), (LIMIT_MS - 2_000, "a")] {
+        let mut bench = Bench::without_eu(|policy| {
+            limited(policy);
+            policy.max_failover_scope = Scope::Any;
+            (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) =
+                (max_ms, LossBound::ANY_BYTES);
+        });
+        assert_eq!(bench.terms().goes_on_alone, holder == "c");
+        bench.run(LIMIT_MS - 3_000);
+        assert!(bench.role().fence.is_none(), "the line may still heal");
+        bench.run(60_000);
+        assert_eq!((bench.holder(), &bench.role().fence), (holder, &None));
+    }
+}
+
+fn allows_the_hold(policy: &mut Policy) {
+    limited(policy);
+    policy.max_failover_scope = Scope::Any;
+    (policy.loss_bound.max_ms, policy.loss_bound.max_bytes) = (2 * LIMIT_MS, LossBound::ANY_BYTES);
+}
+
+#[test]
+pub fn a_denial_holds_against_the_policy_until_the_primary_renews() {
+    for (says, is_asked_again) in
+        [(&[Say::No][..], true), (&[Say::Yes, Say::Withdraw, Say::No], false)]
+    {
+        let mut bench = Bench::without_eu(allows_the_hold);
+        assert_eq!(says.iter().map(|say| bench.vote("bob", *say)).collect::<String>(), "");
+        if is_asked_again {
+            bench.fail_over_abroad();
+        }
+        bench.run(3 * LIMIT_MS);
+        assert_eq!(bench.holder(), "a");
+    }
+    let mut bench = Bench::without_eu(allows_the_hold);
+    assert_eq!(bench.vote("bob", Say::No), "");
+    bench.cut(&["a", "b"], false, 3_000);
+    bench.cut(&["a", "b"], true, 3 * LIMIT_MS);
+    assert_eq!(bench.holder(), "c");
+}
+
+#[test]
+fn a_failover_that_found_no_candidate_does_not_fence_the_primary_that_returns() {
+    let mut bench = Bench::without_eu(|_| {});
+    let epoch = bench.role().epoch;
+    bench.cut(&["c"], true, 3_000);
+    bench.fail_over_abroad();
+    bench.run(10_000);
+    assert_eq!(bench.operation().phase, Phase::GivenUp);
+    bench.cut(&["a", "b", "c"], false, 5_000);
+    assert_eq!((bench.open(), bench.role().epoch), (vec!["a"], epoch));
+}

@@ -1,0 +1,171 @@
+//! Whose yes counts, for what, and for how long.
+
+use proptest::prelude::*;
+
+use super::abroad::{limited, refusal};
+use super::bench::*;
+use crate::authz::{Principal, Role};
+use crate::command::{Command, Expect};
+use crate::role::{FenceKind, Loss};
+use crate::spec::{OnViolation, Policy};
+use crate::state::role::question::Say;
+
+fn two_of_three(policy: &mut Policy) {
+    policy.approvals.needed = 2;
+    policy.approvals.approvers = ["ann", "bob", "cy"].map(str::to_owned).into();
+}
+
+#[test]
+pub fn two_of_three_people_decide_and_each_counts_once() {
+    let mut bench = Bench::without_eu(two_of_three);
+    assert!(bench.vote("eve", Say::No).contains("eve is not among them"));
+    assert_eq!(bench.vote("bob", Say::Yes) + &bench.vote("bob", Say::YesUnproven), "");
+    assert!(bench.role().fence.is_none());
+    assert_eq!(bench.vote("cy", Say::Yes), "");
+    assert!(
+        bench.vote("ann", Say::No).contains("has granted it already"),
+        "the log's order decides"
+    );
+    bench.run(5_000);
+    assert_eq!(bench.holder(), "a", "only one of them has allowed an unproven fence");
+    assert_eq!(bench.vote("cy", Say::YesUnproven), "");
+    bench.run(500);
+    assert!(bench.vote("cy", Say::Withdraw).contains("c was granted the role"));
+}
+
+#[test]
+pub fn the_requester_cannot_approve_with_another_certificate() {
+    let mut bench = Bench::without_eu(|policy| policy.approvals.two_person = true);
+    bench.fail_over_abroad();
+    assert!(bench.vote("ann", Say::Yes).contains("cannot approve it too"));
+    assert_eq!(bench.vote("bob", Say::No), "");
+    bench.run(60_000);
+    assert!(bench.vote("cy", Say::Yes).contains("bob has denied it already"));
+    bench.fail_over_abroad();
+    assert_eq!(bench.vote("cy", Say::Yes), "");
+}
+
+#[test]
+fn the_person_who_turns_a_switchover_into_a_failover_is_its_requester() {
+    let mut bench = Bench::in_two_regions(|policy| policy.approvals.two_person = true);
+    bench.open_fence(FenceKind::Switchover { to: Some(name("c")) });
+    let (fence, verdict, reason) = (bench.fence(), "operator".into(), "so".into());
+    let take = Command::TakeOverFence { service: service(), fence, verdict, reason };
+    assert_eq!(refusal(bench.apply_as(&Principal::new(Role::Operator, "cy"), take)), "");
+    bench.cut(&["a", "b"], true, 5_000);
+    assert!(bench.vote("cy", Say::Yes).contains("cannot approve it too"));
+}
+
+#[test]
+fn fewer_standbys_for_a_commit_are_a_weaker_policy() {
+    let one = Policy::default_for(crate::spec::Mode::Quorum);
+    let two = Policy { sync_standbys: 2, min_sync_standbys: 2, ..one.clone() };
+    assert_eq!(two.weakened_by(&one), ["sync_standbys", "min_sync_standbys"]);
+    assert!(one.weakened_by(&two).is_empty());
+}
+
+#[test]
+fn a_yes_that_is_withdrawn_before_the_proof_promotes_no_instance() {
+    let mut bench = Bench::without_eu(limited);
+    assert_eq!(bench.vote("bob", Say::Yes) + &bench.vote("bob", Say::Withdraw), "");
+    bench.run(60_000);
+    assert_eq!(bench.holder(), "a");
+    assert_eq!(bench.vote("cy", Say::Yes), "");
+    bench.run(500);
+    assert_eq!(bench.holder(), "c");
+}
+
+#[test]
+pub fn neither_an_answer_nor_a_grant_counts_after_the_expiry() {
+    let mut bench = Bench::without_eu(|policy| policy.approvals.expire_ms = 10_000);
+    let first = bench.asked().id;
+    bench.now += 10_000;
+    assert!(bench.vote("bob", Say::Yes).contains("it has expired"));
+    bench.run(1_000);
+    assert!(bench.vote_on(first, "bob", Say::Yes).contains("took its place"));
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.run(1_000);
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    bench.now += 10_000;
+    let (fence, approval) = (bench.fence(), Some(bench.asked().id));
+    let grant = Command::GrantRole {
+        service: service(),
+        fence,
+        candidate: name("c"),
+        loss: Loss::default(),
+        approval,
+    };
+    assert_ne!(refusal(bench.apply_as(&Principal::cluster(), grant)), "");
+}
+
+#[test]
+pub fn a_candidate_that_holds_less_than_was_shown_makes_the_approval_void() {
+    let mut bench = Bench::without_eu(|_| {});
+    let first = bench.asked().id;
+    bench.agents.get_mut("c").unwrap().wal.end.0 -= 50;
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    bench.run(5_000);
+    assert_eq!((bench.holder(), &bench.asked().answer), ("a", &None));
+    assert!(bench.vote_on(first, "bob", Say::Yes).contains("c holds less WAL than"));
+}
+
+#[test]
+fn another_candidate_is_another_question() {
+    let mut spec = spec(crate::spec::Mode::Quorum);
+    spec.instances[0].locality.region = "eu".into();
+    two_of_three(&mut spec.policy);
+    let mut bench = Bench::established(spec);
+    bench.cut(&["a"], true, 3_000);
+    let first = bench.asked().id;
+    assert_eq!((bench.vote("bob", Say::Yes).as_str(), bench.asked().candidate.as_str()), ("", "b"));
+    bench.cut(&["b"], true, 7_000);
+    assert!(bench.vote_on(first, "cy", Say::Yes).contains("the candidate is c now, and was b"));
+    assert_eq!(bench.terms().votes, []);
+    assert_eq!(bench.operation().kind.wanted(), Some(&name("c")));
+}
+
+#[test]
+pub fn one_person_cannot_weaken_a_policy_that_needs_two() {
+    let changes: [fn(&mut Policy); 3] = [
+        |policy| policy.loss_bound.max_ms = 1,
+        |policy| policy.loss_bound.on_violation = OnViolation::Accept,
+        |policy| policy.approvals.two_person = false,
+    ];
+    for change in changes {
+        let mut bench = Bench::in_two_regions(|policy| policy.approvals.two_person = true);
+        let mut spec = Box::new(bench.state.services()[&service()].spec.clone());
+        change(&mut spec.policy);
+        let mut does = |person, command: &Command| {
+            refusal(bench.apply_as(&Principal::new(Role::Admin, person), command.clone()))
+        };
+        let put = Command::PutService { spec: spec.clone(), expect: Expect::Any };
+        let allow = Command::AllowPolicy { spec: spec.clone(), reason: "so".into() };
+        assert_eq!(does("ann", &allow), "");
+        assert!(does("ann", &put).contains("other than ann, and 0 of 1"));
+        assert_eq!(does("bob", &allow), "");
+        spec.policy.loss_bound.max_bytes = 9;
+        assert!(does("ann", &Command::PutService { spec, expect: Expect::Any }).contains("0 of 1"));
+        assert_eq!(does("ann", &put), "");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+    #[test]
+    fn the_role_moves_exactly_when_two_named_people_allow_an_unproven_fence(
+        says in prop::collection::vec((
+            prop::sample::select(vec!["ann", "bob", "cy", "eve"]),
+            prop::sample::select(vec![Say::Yes, Say::YesUnproven, Say::YesUnproven, Say::Withdraw]),
+        ), 0..12),
+    ) {
+        let (mut bench, mut last) = (Bench::without_eu(two_of_three), std::collections::BTreeMap::new());
+        for (person, say) in says {
+            if bench.vote(person, say).is_empty() && person != "eve" {
+                last.insert(person, say);
+            }
+            bench.run(500);
+            let allowed = last.values().filter(|say| **say == Say::YesUnproven).count() >= 2;
+            prop_assert_eq!(bench.holder() == "c", allowed);
+        }
+    }
+}

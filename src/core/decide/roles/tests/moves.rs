@@ -1,0 +1,76 @@
+//! Moves, as the leader carries them out.
+
+use super::abroad::refusal;
+use super::bench::*;
+use crate::authz::{Principal, Role};
+use crate::command::Command;
+use crate::spec::Mode;
+use crate::state::moves::{Area, MoveKind, Steer, Wish};
+use crate::state::role::question::Say;
+
+fn begin(bench: &mut Bench, kind: MoveKind, region: &str, zone: &str) -> String {
+    let area = Area { region: region.into(), zone: zone.into() };
+    let wish =
+        Box::new(Wish { kind, area, to_region: String::new(), parallel: 1, reason: "so".into() });
+    refusal(bench.apply_as(&Principal::new(Role::Operator, "ann"), Command::BeginMove { wish }))
+}
+
+fn end(bench: &Bench) -> Option<&str> {
+    bench.state.moves().values().last()?.end.as_deref()
+}
+
+#[test]
+fn a_failover_avoids_a_closed_zone_until_the_failback() {
+    for (opened, holder) in [(false, "c"), (true, "b")] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        assert_eq!(begin(&mut bench, MoveKind::Planned, "", "z1"), "");
+        if opened {
+            assert_eq!(begin(&mut bench, MoveKind::Failback, "", "z1"), "");
+        }
+        bench.cut(&["a"], true, 3_000);
+        assert_eq!((bench.holder(), end(&bench)), (holder, Some("0 services have moved")));
+    }
+}
+
+#[test]
+fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothing() {
+    let mut bench = Bench::without_eu(|policy| policy.approvals.two_person = true);
+    assert_eq!(begin(&mut bench, MoveKind::Planned, "eu", ""), "");
+    bench.run(6_000);
+    assert_eq!(end(&bench), Some("0 services have moved, 1 stay where they are"));
+    assert_eq!(begin(&mut bench, MoveKind::Forced, "eu", ""), "");
+    bench.run(20_000);
+    assert!(end(&bench).is_none() && bench.vote("ann", Say::Yes).contains("cannot approve"));
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    bench.run(1_000);
+    assert_eq!(
+        (bench.holder(), end(&bench), bench.state.moves().len()),
+        ("c", Some("1 services have moved"), 1)
+    );
+}
+
+#[test]
+fn a_step_is_refused_after_an_abort_or_a_skip_and_so_is_a_second_move_there() {
+    for steer in [Steer::Abort, Steer::Skip(service())] {
+        let mut bench = Bench::in_two_regions(|_| {});
+        assert!(
+            begin(&mut bench, MoveKind::Planned, "ap", "").contains("no instance is in region ap")
+        );
+        assert_eq!(begin(&mut bench, MoveKind::Planned, "eu", ""), "");
+        let (id, step) = (bench.state.revision(), bench.decide().commands.remove(0));
+        assert!(begin(&mut bench, MoveKind::Planned, "eu", "z0").contains("runs in region eu"));
+        bench.apply(Command::SteerMove { id, steer, reason: "so".into() });
+        assert!(
+            refusal(bench.apply_as(&Principal::cluster(), step)).contains("no move is to take")
+        );
+    }
+}
+
+#[test]
+fn a_plain_yes_to_a_whole_move_skips_no_proof() {
+    let mut bench = Bench::without_eu(|_| {});
+    assert_eq!(begin(&mut bench, MoveKind::Forced, "eu", ""), "");
+    bench.run(3_000);
+    let named = |flag| crate::decide::moves::is_fence_named(bench.asked(), flag).is_ok();
+    assert_eq!((named(false), named(true)), (false, true));
+}

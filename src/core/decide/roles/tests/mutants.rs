@@ -1,0 +1,46 @@
+//! Each rule of approvals, holds and hooks is left out once, and its test must fail.
+
+use super::{abroad, answers, outs};
+use crate::agent::hold::tests::{Event, keeps_its_word};
+use crate::mutant::{Mutant, with};
+
+#[test]
+fn a_limit_binds_though_the_policy_drops_it_just_before_the_cut() {
+    use Event::{Passes, Renews, Told};
+    keeps_its_word(&[Passes(1), Told(4_000), Renews(true, true), Told(0), Passes(9_000)]);
+}
+
+#[test]
+fn each_rule_left_out_fails_its_test() {
+    for mutant in Mutant::OF_THE_CORE {
+        let test = match mutant {
+            Mutant::PromiseBinds => a_limit_binds_though_the_policy_drops_it_just_before_the_cut,
+            Mutant::HoldOfThisStart => {
+                outs::time_proves_nothing_of_an_agent_that_started_after_the_last_renewal
+            }
+            Mutant::HoldOfEachRun => outs::time_proves_nothing_if_an_earlier_fencer_had_no_limit,
+            Mutant::VotesCounted => answers::two_of_three_people_decide_and_each_counts_once,
+            Mutant::TwoPerson => answers::the_requester_cannot_approve_with_another_certificate,
+            Mutant::CeilingsBind => {
+                answers::a_candidate_that_holds_less_than_was_shown_makes_the_approval_void
+            }
+            Mutant::ApprovalExpires => {
+                answers::neither_an_answer_nor_a_grant_counts_after_the_expiry
+            }
+            Mutant::DenialStays => {
+                abroad::a_denial_holds_against_the_policy_until_the_primary_renews
+            }
+            Mutant::RenewalWithdraws => {
+                abroad::a_line_that_heals_withdraws_the_question_and_stops_no_primary
+            }
+            Mutant::HolderFirst => {
+                abroad::an_old_primary_that_returns_under_the_fence_goes_before_the_approved_loss
+            }
+            Mutant::PolicyGuarded => answers::one_person_cannot_weaken_a_policy_that_needs_two,
+            Mutant::HookVerified => outs::only_a_hook_that_verified_the_host_to_be_off_is_a_proof,
+            Mutant::HookEnds => outs::the_old_primary_gets_no_role_until_its_hook_has_ended,
+            other => panic!("{other:?} has no test"),
+        };
+        assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");
+    }
+}

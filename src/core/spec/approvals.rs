@@ -1,0 +1,105 @@
+//! Which people may allow a loss (protocol.md H1), and which changes of a policy would get around them (H5).
+
+use serde::{Deserialize, Serialize};
+
+use super::validate::Problems;
+use super::{LoweredSync, Policy, ServiceSpec, TooFewSync};
+use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES};
+
+/// A shorter time would ask again faster than a person can read the question.
+const LEAST_EXPIRY_MS: u64 = 10_000;
+
+/// The rules for answers. A person is the name in a certificate, whatever its role: `operator/ann` and
+/// `approver/ann` are one person.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Approvals {
+    /// How many different people must say yes.
+    pub needed: u32,
+    /// The people that may answer; empty: all with the right to.
+    pub approvers: Vec<String>,
+    /// The yes of the person who began the operation does not count.
+    pub two_person: bool,
+    /// How long a question waits for its answers, and an approval for its use, in milliseconds; 0: no end.
+    pub expire_ms: u64,
+}
+
+impl Default for Approvals {
+    fn default() -> Self {
+        Self { needed: 1, approvers: Vec::new(), two_person: false, expire_ms: 0 }
+    }
+}
+
+impl Approvals {
+    /// Whether this person may answer.
+    pub fn admits(&self, person: &str) -> bool {
+        self.approvers.is_empty() || self.approvers.iter().any(|name| name == person)
+    }
+
+    /// Whether it takes more than any one approver.
+    pub fn is_guarded(&self) -> bool {
+        self.two_person || self.needed > 1 || !self.approvers.is_empty()
+    }
+}
+
+impl Policy {
+    /// The fields in which `new` can lose more than this policy, or asks fewer people.
+    pub fn weakened_by(&self, new: &Self) -> Vec<&'static str> {
+        let (was, now) = (&self.approvals, &new.approvals);
+        let more_people = now.approvers.is_empty() && !was.approvers.is_empty()
+            || now.approvers.iter().any(|name| !was.admits(name));
+        let lasts = |ms: u64| if ms == 0 { u64::MAX } else { ms };
+        let degrades = |policy: &Self| policy.on_too_few_sync == TooFewSync::Degrade;
+        let is_strict = |policy: &Self| policy.on_lowered_sync == LoweredSync::Strict;
+        let fields = [
+            ("loss_bound", new.safer(self).loss_bound != new.loss_bound),
+            ("approvals.two_person", was.two_person && !now.two_person),
+            ("approvals.needed", now.needed < was.needed),
+            ("approvals.approvers", more_people),
+            ("approvals.expire_ms", lasts(now.expire_ms) > lasts(was.expire_ms)),
+            ("mode", new.safer(self).mode != new.mode),
+            ("sync_standbys", new.sync_standbys < self.sync_standbys),
+            ("min_sync_standbys", new.min_sync_standbys < self.min_sync_standbys),
+            ("on_too_few_sync", degrades(new) && !degrades(self)),
+            ("on_lowered_sync", is_strict(self) && !is_strict(new)),
+            ("max_failover_scope", new.max_failover_scope > self.max_failover_scope),
+            ("sync_scope", new.placement.sync_scope != self.placement.sync_scope),
+            ("hold_limit_ms", new.placement.hold_limit_ms != self.placement.hold_limit_ms),
+        ];
+        fields.into_iter().filter(|(_, weaker)| *weaker).map(|(field, _)| field).collect()
+    }
+}
+
+impl ServiceSpec {
+    pub(super) fn check_approvals(&self, problems: &mut Problems) {
+        let Approvals { needed, approvers, expire_ms, .. } = &self.policy.approvals;
+        let field = "policy.approvals.approvers";
+        if approvers.len() > MAX_APPROVERS {
+            let fix = format!("name at most {MAX_APPROVERS}");
+            return problems.add(field, "it has too many entries", fix);
+        }
+        for (at, name) in approvers.iter().enumerate() {
+            problems.text(field, name, MAX_NAME_BYTES);
+            if name.is_empty() || name.contains('/') {
+                let fix = "write the name in the certificate without its role, such as \"ann\"";
+                problems.add(field, format!("{name:?} is no name of a person"), fix);
+            } else if approvers[..at].contains(name) {
+                problems.add(field, format!("{name:?} is named twice"), "remove one");
+            }
+        }
+        let most = if approvers.is_empty() { MAX_APPROVERS } else { approvers.len() };
+        if !(1..=most).contains(&(*needed as usize)) {
+            let problem = format!("{needed} people cannot decide a question");
+            problems.add("policy.approvals.needed", problem, format!("use 1 to {most}"));
+        }
+        let limit_ms = self.policy.placement.hold_limit_ms;
+        let least_ms = LEAST_EXPIRY_MS.max(limit_ms.saturating_mul(2));
+        if (1..least_ms).contains(expire_ms) {
+            let problem = "an approval could expire before it can be used";
+            problems.add(
+                "policy.approvals.expire_ms",
+                problem,
+                format!("use 0, or at least {least_ms}"),
+            );
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The shares of the reads that operators give to standbys: for a canary, or to move reads step by step.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::ServiceSpec;
+use super::validate::Problems;
+use crate::id::InstanceName;
+
+/// The weights of the instances that do not have the full one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadWeights(pub BTreeMap<InstanceName, u32>);
+
+impl ReadWeights {
+    /// The weight of an instance that is not named, and the highest one.
+    pub const FULL: u32 = 100;
+
+    /// The declared weight of an instance; 0: it gets no new readers.
+    pub fn of(&self, instance: &InstanceName) -> u32 {
+        self.0.get(instance).copied().unwrap_or(Self::FULL)
+    }
+
+    /// A declared weight, lowered to `percent` for lag. Lag alone never makes it 0.
+    pub fn lowered(declared: u32, percent: u32) -> u32 {
+        declared.saturating_mul(percent).div_ceil(Self::FULL)
+    }
+}
+
+impl ServiceSpec {
+    pub(super) fn check_weights(&self, problems: &mut Problems) {
+        for (name, weight) in &self.policy.read_weights.0 {
+            let field = format!("policy.read_weights.{name}");
+            if self.instance(name).is_none() {
+                problems.add(field, "no such instance is declared", "remove its weight");
+            } else if *weight > ReadWeights::FULL {
+                problems.add(field, format!("{weight} is too high"), "use 0 to 100");
+            }
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Two proofs of a primary's end that need no word from its region: the lapse of its hold (protocol.md K6),
+//! and a hook that has switched its host off (D14).
+//!
+//! Each counts for one fence only. After a fence that was given up the primary can renew, and start again.
+
+use serde::{Deserialize, Serialize};
+
+use super::judge::Case;
+use super::row::ServiceRole;
+use super::{at, by_cluster, load, rule, save, this_fence};
+use crate::command::Lapsed;
+use crate::id::{Epoch, InstanceName, Revision, ServiceName};
+use crate::lease::Rules;
+use crate::limits::MAX_TEXT_BYTES;
+use crate::mutant::{Mutant, leaves_out};
+use crate::reply::{Rejection, Reply, RoleRule};
+use crate::role::{AgentStart, Armed, HolderInstant, OutProof};
+use crate::spec::{Mode, ServiceSpec};
+use crate::state::describe::clip;
+use crate::state::journal::Draft;
+use crate::state::version::REGIONS_LEVEL;
+
+/// What is known of the end of one service's primary, beside receipts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutRow {
+    /// The fencers that guarded the primary before its present one.
+    pub earlier: Option<EarlierRuns>,
+    /// The fence under which the hold lapsed, and the end of that hold on the primary's clock.
+    pub lapsed: Option<(Revision, HolderInstant)>,
+    /// The newest call of the fence hook.
+    pub call: Option<HookCall>,
+}
+
+/// Runs of a fencer whose end the log has not seen. One of them may go on, on a copy of the host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierRuns {
+    /// Their epoch.
+    pub epoch: Epoch,
+    /// Their longest hold limit in milliseconds; `None`: one of them had none.
+    pub limit_ms: Option<u64>,
+}
+
+/// One call of the fence hook.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HookCall {
+    /// The revision that began it.
+    pub id: Revision,
+    /// The fence that it is for.
+    pub fence: Revision,
+    /// The instance whose host is switched off.
+    pub instance: InstanceName,
+    /// After this time the node ends the hook.
+    pub timeout_ms: u64,
+    /// Whether the host is off, and the hook's last words; `None`: the hook may still run.
+    pub end: Option<(bool, String)>,
+}
+
+impl Case<'_> {
+    /// How long after its last committed renewal the holder has ended, in milliseconds.
+    ///
+    /// # Errors
+    /// Why time proves nothing.
+    pub fn hold_limit_ms(&self) -> Result<u64, &'static str> {
+        let last = self.last().filter(|last| last.epoch == self.role.epoch);
+        let last = last.ok_or("it has not renewed its lease in this epoch")?;
+        if last.report.armed != Armed::Armed {
+            return Err("its fencer is weak");
+        }
+        if last.report.hold_limit_ms == 0 {
+            return Err("its last renewal named no hold limit");
+        }
+        let session = self.role.instances.get(&last.instance).map(|row| row.session);
+        if session != Some(last.session) && !leaves_out(Mutant::HoldOfThisStart) {
+            return Err("its agent has started again since its last renewal");
+        }
+        let earlier =
+            self.earlier_limit_ms().ok_or("an earlier fencer of this epoch had no hold limit")?;
+        Ok(last.report.hold_limit_ms.max(last.ttl_ms).max(earlier))
+    }
+
+    /// The longest limit of the former fencers of this epoch; `None`: one of them had none.
+    pub(crate) fn earlier_limit_ms(&self) -> Option<u64> {
+        let earlier = self.outs.and_then(|row| row.earlier);
+        let earlier =
+            earlier.filter(|it| it.epoch == self.role.epoch && !leaves_out(Mutant::HoldOfEachRun));
+        earlier.map_or(Some(0), |runs| runs.limit_ms)
+    }
+
+    /// How long after its last renewal the holder has ended, by its hold limit or by its lease.
+    pub fn ends_after_ms(&self) -> Option<u64> {
+        let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
+        let armed = self.role.lease.as_ref().map(|lease| lease.fencer).or(self.role.lapsed);
+        let lapses = self.role.lapse_counts(self.policy.mode)
+            && (armed, last.report.armed) == (Some(Armed::Armed), Armed::Armed)
+            && self.role.paused.is_none()
+            && last.report.pause.is_none();
+        lapses.then_some(last.ttl_ms).or(self.hold_limit_ms().ok())
+    }
+
+    fn lapsed_hold(&self) -> Option<HolderInstant> {
+        let (fence, end) = self.outs?.lapsed?;
+        (fence == self.role.fence.as_ref()?.fence).then_some(end)
+    }
+
+    /// When the hold ends on the holder's clock, if no further renewal is committed.
+    pub(super) fn hold_end(&self) -> Option<HolderInstant> {
+        self.lapsed_hold().or_else(|| {
+            Some(self.last()?.report.sent.plus(Rules::LAW.short(self.hold_limit_ms().ok()?)))
+        })
+    }
+
+    /// The newest call of the hook under the open fence.
+    pub fn hook_call(&self) -> Option<&HookCall> {
+        let fence = self.role.fence.as_ref()?.fence;
+        self.outs?.call.as_ref().filter(|call| call.fence == fence)
+    }
+
+    /// OUT (d) and (g). The hook goes first, because it needs no clock.
+    pub(super) fn out_from_afar(&self) -> Option<OutProof> {
+        let end = self.hook_call().and_then(|call| call.end.as_ref());
+        if end.is_some_and(|(is_off, _)| *is_off || leaves_out(Mutant::HookVerified)) {
+            return Some(OutProof::SwitchedOff);
+        }
+        self.lapsed_hold().map(|_| OutProof::HoldLapsed)
+    }
+
+    /// What these two proofs lack, where the service has them.
+    pub(super) fn why_not_from_afar(&self) -> Vec<String> {
+        let hold = match self.hold_limit_ms() {
+            Ok(ms) => Some(format!("its hold limit of {ms} ms has not passed under a fence")),
+            Err(why) => (self.spec.policy.placement.hold_limit_ms > 0)
+                .then(|| format!("time proves nothing: {why}")),
+        };
+        let hook = self.hook_call().map(|call| match &call.end {
+            None => "the fence hook runs".to_owned(),
+            Some((_, detail)) => format!("the fence hook failed: {detail}"),
+        });
+        hold.into_iter().chain(hook).collect()
+    }
+
+    /// D14: an instance gets no role while a hook may still switch its host off.
+    pub(super) fn is_spared(&self, instance: &InstanceName) -> Result<(), String> {
+        let call = self.outs.and_then(|row| row.call.as_ref());
+        let runs = call.is_some_and(|call| call.end.is_none() && call.instance == *instance);
+        if runs && !leaves_out(Mutant::HookEnds) {
+            return Err(format!("the fence hook may still switch the host of {instance} off"));
+        }
+        Ok(())
+    }
+}
+
+fn change(draft: &mut Draft<'_>, name: &ServiceName, change: impl FnOnce(&mut OutRow)) {
+    let mut row = draft.rows().outs().get(name).map(|row| OutRow::clone(row)).unwrap_or_default();
+    change(&mut row);
+    draft.set_out(name, Some(row));
+}
+
+pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
+    if draft.rows().outs().contains_key(name) {
+        draft.set_out(name, None);
+    }
+}
+
+/// A start is accepted; `role` is the row before it. If it brings another fencer to the holder, the limit
+/// of the former one stays known.
+pub(super) fn started(
+    draft: &mut Draft<'_>,
+    spec: &ServiceSpec,
+    role: &ServiceRole,
+    instance: &InstanceName,
+    start: &AgentStart,
+) {
+    let is_other = role.instances.get(instance).is_some_and(|row| row.run != start.run);
+    let is_kept = draft.level() >= REGIONS_LEVEL && spec.policy.mode == Mode::Quorum;
+    let case = Case::in_rows(draft.rows(), &spec.name, spec, role, None);
+    if is_kept && is_other && role.holder.as_ref() == Some(instance) && case.is_confirmed() {
+        let earlier = EarlierRuns { epoch: role.epoch, limit_ms: case.hold_limit_ms().ok() };
+        change(draft, &spec.name, |row| row.earlier = Some(earlier));
+    }
+}
+
+pub(super) fn lapse(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    fence: Revision,
+    seen: Lapsed,
+    waited_ms: u64,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let (service, role) = load(draft, name)?;
+    this_fence(&role, fence)?;
+    let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
+    let limit_ms = case.hold_limit_ms().map_err(|why| rule(RoleRule::NotOut, why.to_owned()))?;
+    let is_last =
+        case.last().is_some_and(|last| (last.session, last.number) == (seen.session, seen.seen));
+    let Some(end) = case.hold_end().filter(|_| is_last && waited_ms >= limit_ms) else {
+        let why = format!("the leader has not waited {limit_ms} ms after the last renewal");
+        return Err(rule(RoleRule::NotOut, why));
+    };
+    change(draft, name, |row| row.lapsed = Some((fence, end)));
+    save(draft, name, role);
+    let outcome = format!("no renewal for {limit_ms} ms: the fencer has ended the primary");
+    draft.note("role.hold_lapsed", name.as_str(), &format!("fence {fence}"), &outcome);
+    Ok(Reply::Done { revision: draft.revision })
+}
+
+pub(super) fn begin_hook(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    fence: Revision,
+    timeout_ms: u64,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let (service, role) = load(draft, name)?;
+    this_fence(&role, fence)?;
+    let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
+    let runs = case.outs.and_then(|row| row.call.as_ref()).is_some_and(|call| call.end.is_none());
+    let Some(instance) = role.holder.clone().filter(|_| !runs && case.proven_out().is_err()) else {
+        return Err(rule(
+            RoleRule::WrongPhase,
+            "the old primary is out, or a hook runs already".to_owned(),
+        ));
+    };
+    let (id, resource) = (draft.revision, at(name, &instance));
+    change(draft, name, |row| {
+        row.call = Some(HookCall { id, fence, instance, timeout_ms, end: None })
+    });
+    save(draft, name, role);
+    draft.note(
+        "hook.begun",
+        &resource,
+        &format!("fence {fence}"),
+        "its host is to be switched off",
+    );
+    Ok(Reply::Done { revision: id })
+}
+
+pub(super) fn end_hook(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    id: Revision,
+    is_off: bool,
+    detail: String,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let (_, role) = load(draft, name)?;
+    let call = draft.rows().outs().get(name).and_then(|row| row.call.clone());
+    let Some(mut call) = call.filter(|call| call.id == id && call.end.is_none()) else {
+        return Ok(Reply::Unchanged { revision: role.changed });
+    };
+    // The detail becomes part of a question, which has one text for all its reasons.
+    let detail = clip(&detail, MAX_TEXT_BYTES / 4);
+    let outcome = if is_off { "its host is verified to be off" } else { "nothing is proved" };
+    draft.note("hook.ended", &at(name, &call.instance), detail, outcome);
+    call.end = Some((is_off, detail.to_owned()));
+    change(draft, name, |row| row.call = Some(call));
+    save(draft, name, role);
+    Ok(Reply::Done { revision: draft.revision })
+}

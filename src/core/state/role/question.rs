@@ -1,0 +1,302 @@
+//! What people are asked, and when a question stops counting (protocol.md H2, H3).
+//!
+//! A question never changes after it was asked, so its number binds the plan: the candidate, the rules that
+//! a yes overrides, and the ceilings. Another plan is another question, and begins without answers.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::judge::{Case, electable};
+use super::row::{Answer, Approval, Operation, ServiceRole};
+use super::{by_cluster, load, not_found, operation_in, plan, rule, save};
+use crate::authz::Principal;
+use crate::id::{InstanceName, Revision, ServiceName};
+use crate::limits::MAX_TEXT_BYTES;
+use crate::mutant::{Mutant, leaves_out};
+use crate::reply::{Rejection, Reply, RoleRule};
+use crate::role::{FenceKind, Loss, Phase, Position};
+use crate::spec::{Approvals, OnViolation};
+use crate::state::describe::clip;
+use crate::state::journal::Draft;
+use crate::time::WallMs;
+
+/// What the leader asks. `apply` computes the loss itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Question {
+    /// The instance that would be primary.
+    pub candidate: InstanceName,
+    /// How far its WAL reaches; `None`: that is not known.
+    pub holds: Option<Position>,
+    /// The rules that a yes overrides.
+    pub overrides: Vec<Override>,
+    /// The question in one sentence.
+    pub text: String,
+    /// The question that this one replaces, and why that is void.
+    pub replaces: Option<(Revision, String)>,
+}
+
+/// A rule that people can override. `primary_regions` and `data_regions` are not among them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Override {
+    /// The candidate may lack more than the policy allows.
+    LossBound,
+    /// The candidate is further away than an automatic failover may go.
+    Scope,
+    /// The old primary may still run.
+    UnprovenFence,
+}
+
+impl fmt::Display for Override {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::LossBound => "loss_bound",
+            Self::Scope => "max_failover_scope",
+            Self::UnprovenFence => "unproven-fence",
+        })
+    }
+}
+
+/// What one person says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Say {
+    /// Yes to the question as it was asked.
+    Yes,
+    /// Yes, and no proof of the old primary's end is waited for.
+    YesUnproven,
+    /// No. One no decides.
+    No,
+    /// The person takes an own yes back.
+    Withdraw,
+}
+
+/// One person's yes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vote {
+    /// The certificate.
+    pub by: Principal,
+    /// Why.
+    pub reason: String,
+    /// It also allows an unproven fence.
+    pub unproven_fence: bool,
+}
+
+/// What a question binds beside its candidate and its loss.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The candidate must hold at least this.
+    pub least: Option<Position>,
+    /// The loss in milliseconds if the old primary ended when it was heard last. No rule rests on it.
+    pub likely_ms: Option<u64>,
+    /// The old primary ends by itself so many milliseconds after its last renewal; `None`: it may not.
+    pub ends_after_ms: Option<u64>,
+    /// The policy allows this loss: without an answer, the failover goes on when the hold has ended.
+    pub goes_on_alone: bool,
+    /// The rules that each yes overrides.
+    pub overrides: Vec<Override>,
+    /// The policy's rules for answers, as they were when it was asked.
+    pub rules: Approvals,
+    /// When it was asked.
+    pub asked_at: WallMs,
+    /// When it expires, on the wall clocks of the nodes; `None`: never.
+    pub expires_at: Option<WallMs>,
+    /// Each yes that counts.
+    pub votes: Vec<Vote>,
+    /// The question that this one replaces, and why that is void.
+    pub replaces: Option<(Revision, String)>,
+    /// Why it ended before its fence; empty: it did not.
+    pub withdrawn: String,
+}
+
+impl Terms {
+    pub(super) fn new(rules: &Approvals, now: WallMs) -> Self {
+        let mut terms = Self { rules: rules.clone(), asked_at: now, ..Self::default() };
+        terms.counts_from(now);
+        terms
+    }
+
+    pub(super) fn counts_from(&mut self, now: WallMs) {
+        let ms = self.rules.expire_ms;
+        self.expires_at = (ms > 0).then(|| WallMs(now.0.saturating_add(ms)));
+    }
+}
+
+impl Approval {
+    /// Whether enough people said yes.
+    pub fn is_granted(&self) -> bool {
+        self.answer.as_ref().is_some_and(|answer| answer.granted)
+    }
+
+    /// Whether a person said no.
+    pub fn is_denied(&self) -> bool {
+        self.answer.as_ref().is_some_and(|answer| !answer.granted)
+    }
+
+    /// Why no yes to it counts any more, whatever the candidate holds.
+    pub fn why_stale(&self, rules: &Approvals, now: WallMs) -> Option<&'static str> {
+        let terms = self.terms.as_ref()?;
+        if terms.expires_at.is_some_and(|at| at <= now) && !leaves_out(Mutant::ApprovalExpires) {
+            return Some("it has expired");
+        }
+        (terms.rules != *rules).then_some("policy.approvals has changed")
+    }
+
+    /// The ceiling that this plan breaks. A value that was unknown to people may be anything.
+    pub fn broken_by(
+        &self,
+        candidate: &InstanceName,
+        holds: Option<Position>,
+        loss: Loss,
+    ) -> Option<String> {
+        if self.candidate != *candidate {
+            return Some(format!("the candidate is {candidate} now, and was {}", self.candidate));
+        }
+        let least = self.terms.as_ref().and_then(|terms| terms.least);
+        if let Some(least) = least.filter(|least| !holds.is_some_and(|at| at.covers(least)))
+            && !leaves_out(Mutant::CeilingsBind)
+        {
+            return Some(format!(
+                "{candidate} holds less WAL than the {} that was shown",
+                least.end
+            ));
+        }
+        let above = |value: Option<u64>, most: Option<u64>, unit| match (value, most?) {
+            (Some(value), most) if value <= most => None,
+            (Some(value), most) => {
+                Some(format!("the loss is {value} {unit}, above the ceiling of {most}"))
+            }
+            (None, most) => {
+                Some(format!("the loss is unknown now, and its ceiling was {most} {unit}"))
+            }
+        };
+        above(loss.ms, self.loss.ms, "ms").or_else(|| above(loss.bytes, self.loss.bytes, "bytes"))
+    }
+}
+
+/// Refuses a person whom the policy does not name.
+pub(in crate::state) fn admitted(rules: &Approvals, by: &Principal) -> Result<(), Rejection> {
+    if rules.admits(&by.name) {
+        return Ok(());
+    }
+    Err(Rejection::Invalid {
+        field: "policy.approvals.approvers".to_owned(),
+        problem: format!("{} is not among them", by.name),
+        fix: format!("ask one of {}", rules.approvers.join(", ")),
+    })
+}
+
+pub(super) fn ask(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    operation: Revision,
+    question: Question,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let (service, role) = load(draft, name)?;
+    let key = (name.clone(), operation);
+    let Some(was) = draft.rows().operations().get(&key) else {
+        return Err(not_found("operation", format!("{name}/{operation}")));
+    };
+    let mut row = match was.phase {
+        Phase::Fence => operation_in(draft, &key, Phase::Approval)?,
+        _ if was.phase == Phase::Approval || was.is_announced_failover() => Operation::clone(was),
+        phase => {
+            return Err(rule(RoleRule::WrongPhase, format!("the operation is in phase {phase}")));
+        }
+    };
+    let Question { candidate, holds, overrides, text, replaces } = question;
+    // A proposal that comes twice must not strike the answers to the first one.
+    if let Some(open) =
+        row.approval.as_ref().filter(|it| Some(it.id) != replaces.as_ref().map(|it| it.0))
+    {
+        return Ok(Reply::Unchanged { revision: open.id });
+    }
+    electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
+    let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
+    if case.policy.loss_bound.on_violation == OnViolation::Refuse {
+        return Err(rule(RoleRule::LossBound, "the policy is to refuse and not to ask".to_owned()));
+    }
+    let loss = case.loss_to_show(&candidate, holds);
+    let without_out = overrides.contains(&Override::UnprovenFence);
+    let why = replaces.as_ref().map_or(String::new(), |(id, why)| format!("{id} is void: {why}"));
+    let terms = Terms {
+        least: holds,
+        likely_ms: holds.and_then(|holds| case.likely_ms_of(&holds)),
+        ends_after_ms: case.ends_after_ms(),
+        goes_on_alone: case.may_leave_region(&candidate, loss),
+        overrides,
+        replaces,
+        ..Terms::new(&service.spec.policy.approvals, draft.at)
+    };
+    let (id, question) = (draft.revision, clip(&text, MAX_TEXT_BYTES).to_owned());
+    let outcome = format!("{id}: {question} At most {loss} are lost.");
+    let terms = Some(Box::new(terms));
+    if let (None, FenceKind::Failover { to, .. }) = (&role.fence, &mut row.kind) {
+        *to = Some(candidate.clone());
+    }
+    row.approval =
+        Some(Approval { id, candidate, loss, without_out, question, answer: None, terms });
+    draft.set_operation(&key, Some(row));
+    save(draft, name, role);
+    draft.note("approval.opened", name.as_str(), &why, &outcome);
+    Ok(Reply::Done { revision: id })
+}
+
+/// H3: a primary that renews its lease is there, so a question before the fence has lost its reason.
+pub(super) fn withdraw_for_renewal(draft: &mut Draft<'_>, name: &ServiceName) {
+    let rows = draft.rows();
+    let Some(role) = rows.roles().get(name) else { return };
+    let row = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
+    let is_asked = |row: &Operation| row.approval.is_some() || row.is_automatic();
+    if row.is_some_and(|row| row.is_announced_failover() && is_asked(row))
+        && !leaves_out(Mutant::RenewalWithdraws)
+    {
+        let role = ServiceRole::clone(role);
+        plan::give_up(draft, name, role, "the primary has renewed its lease")
+            .expect("the operation was just read");
+    }
+}
+
+/// An approval as the log keeps it: one without terms has the bytes of the first format.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Approval")]
+pub(super) struct StoredApproval {
+    id: Revision,
+    candidate: InstanceName,
+    loss: Loss,
+    without_out: StoredOut,
+    question: String,
+    answer: Option<Answer>,
+}
+
+/// The first two variants have the bytes of `false` and `true`.
+#[derive(Serialize, Deserialize)]
+enum StoredOut {
+    Proven,
+    Unproven,
+    WithTerms { without_out: bool, terms: Box<Terms> },
+}
+
+impl From<Approval> for StoredApproval {
+    fn from(approval: Approval) -> Self {
+        let Approval { id, candidate, loss, without_out, question, answer, terms } = approval;
+        let without_out = match terms {
+            Some(terms) => StoredOut::WithTerms { without_out, terms },
+            None if without_out => StoredOut::Unproven,
+            None => StoredOut::Proven,
+        };
+        Self { id, candidate, loss, without_out, question, answer }
+    }
+}
+
+impl From<StoredApproval> for Approval {
+    fn from(stored: StoredApproval) -> Self {
+        let StoredApproval { id, candidate, loss, without_out, question, answer } = stored;
+        let (without_out, terms) = match without_out {
+            StoredOut::Proven => (false, None),
+            StoredOut::Unproven => (true, None),
+            StoredOut::WithTerms { without_out, terms } => (without_out, Some(terms)),
+        };
+        Self { id, candidate, loss, without_out, question, answer, terms }
+    }
+}

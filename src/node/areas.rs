@@ -1,0 +1,125 @@
+//! The leader's duties for zones and regions: it carries out moves, keeps the survival goal of the voters,
+//! and hands over to a voter that is better placed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use regent_core::authz::{Principal, Verb};
+use regent_core::decide::moves::Moves;
+use regent_core::decide::roles::View;
+use regent_core::decide::voters::{Seat, Voter, survive};
+use regent_core::id::NodeId;
+use regent_core::role::Phase;
+
+use crate::context::NodeContext;
+
+/// Between two looks. No client waits for one.
+const LOOK: Duration = Duration::from_millis(200);
+
+impl NodeContext {
+    /// The voters. Only the leader knows which of them are current.
+    pub(crate) fn placed_voters(&self) -> Vec<Voter> {
+        let status = self.leadership.status();
+        let voters = status.members.iter().filter(|(_, _, votes)| *votes);
+        let voters = voters.map(|(node, member, _)| Voter {
+            node: *node,
+            place: member.locality.clone(),
+            leads: status.leader == Some(*node),
+            is_current: self.consensus.is_current(*node),
+        });
+        voters.collect()
+    }
+
+    /// Why the voters would miss `coordinators_survive` after this change.
+    fn misses_goal(&self, comes: Option<NodeId>, goes: Option<NodeId>) -> Option<String> {
+        let goal = self.config.coordinators_survive?;
+        let status = self.leadership.status();
+        let voters = status
+            .members
+            .iter()
+            .filter(|(id, _, votes)| (*votes || Some(*id) == comes) && Some(*id) != goes);
+        survive(goal.into(), voters.map(|(_, member, _)| &member.locality)).err()
+    }
+
+    /// Refuses a change that loses the goal. Voters that miss it already may change, or they could never
+    /// reach it.
+    pub(crate) fn keeps_goal(
+        &self,
+        comes: Option<NodeId>,
+        goes: Option<NodeId>,
+    ) -> Result<(), String> {
+        match (self.misses_goal(None, None), self.misses_goal(comes, goes)) {
+            (None, Some(why)) => Err(format!(
+                "coordinators_survive forbids it: then {why}; replace a voter in one change with \
+                 `regent members promote NEW --replaces OLD`"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Runs the duty until the node stops.
+    pub async fn lead_areas_forever(self: Arc<Self>) {
+        let (mut moves, mut seat, mut missed) = (Moves::default(), Seat::default(), None);
+        loop {
+            self.leadership.other_than_term(None).await;
+            let term = self.leadership.status().term;
+            let look = async {
+                loop {
+                    self.step_moves(&mut moves, term).await;
+                    self.take_seat(&mut seat).await;
+                    let before = std::mem::replace(&mut missed, self.misses_goal(None, None));
+                    if let Some(why) = missed.as_ref().filter(|_| missed != before) {
+                        tracing::warn!(why, "the voters miss coordinators_survive");
+                    }
+                    tokio::time::sleep(LOOK).await;
+                }
+            };
+            tokio::select! {
+                () = look => {}
+                () = self.leadership.other_than_term(Some(term)) => {}
+            }
+            // The time as a follower is no calm time.
+            seat.decide(&[], &[], |_| false, self.clock.now());
+        }
+    }
+
+    async fn step_moves(&self, moves: &mut Moves, term: u64) {
+        let decision = {
+            let state = self.state.read();
+            let facts = self.observations.facts();
+            let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
+            moves.decide(&View { state: &state, facts: &facts, term: Some(term), skew, now, wall })
+        };
+        for line in &decision.report {
+            tracing::info!("{line}");
+        }
+        join_all(decision.commands.iter().map(|command| self.propose_as_cluster(command))).await;
+    }
+
+    async fn take_seat(&self, seat: &mut Seat) {
+        let (preferred, voters) = (&self.config.leader_regions, self.placed_voters());
+        let next = {
+            let state = self.state.read();
+            let matters = !preferred.is_empty() || state.moves().values().any(|row| row.closes);
+            // Clients wait for these phases, and a change of the leader would make that longer.
+            let is_urgent = |phase| matches!(phase, Phase::Drain | Phase::Fence | Phase::Promote);
+            let is_calm = matters
+                && state.moves().values().all(|row| row.end.is_some())
+                && !state
+                    .operations()
+                    .values()
+                    .any(|row| is_urgent(row.phase) && row.approval.is_none());
+            let voters = if is_calm { &voters[..] } else { &[] };
+            seat.decide(voters, preferred, |place| state.is_closed(place), self.clock.now())
+        };
+        let Some((to, why)) = next else { return };
+        // Recorded first: this duty ends with the term.
+        let (resource, outcome) = (format!("leader to node {to}"), "begun".to_owned());
+        self.record(&Principal::cluster(), Verb::MembersWrite, &resource, why, outcome).await;
+        tracing::info!(%to, why, "the leader hands over");
+        if let Err(error) = self.consensus.transfer_leader(Some(to)).await {
+            tracing::warn!(%to, %error, "the leadership stays here");
+        }
+    }
+}

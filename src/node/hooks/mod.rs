@@ -1,0 +1,133 @@
+//! The site's programs that the leader runs: one announces a question, one switches a host off
+//! (docs/hooks.md).
+//!
+//! Each run is a task of its own, so no decision waits for it.
+
+mod run;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_core::command::Command;
+use regent_core::id::{Revision, ServiceName};
+use regent_core::role::Phase;
+use serde_json::{Value, json};
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::context::NodeContext;
+
+/// Between two looks for new questions.
+const LOOK: Duration = Duration::from_millis(250);
+/// An announcement that failed is tried again after this long, while its question is open.
+const ANNOUNCE_AGAIN: Duration = Duration::from_secs(10);
+/// Announcements at the same time: a region that fails opens a question for each of its services.
+const AT_ONCE: usize = 8;
+/// The result of a fence hook is proposed this often. After that the leader takes the call for failed.
+const RECORD_TRIES: u32 = 8;
+
+impl NodeContext {
+    /// Announces each open question at least once, until the node stops. A new leader announces it again.
+    pub async fn announce_forever(self: Arc<Self>) {
+        if self.config.hooks.question.is_empty() {
+            return std::future::pending().await;
+        }
+        let (mut tasks, places) = (JoinSet::new(), Arc::new(Semaphore::new(AT_ONCE)));
+        let mut known: BTreeMap<Revision, AbortHandle> = BTreeMap::new();
+        loop {
+            tokio::time::sleep(LOOK).await;
+            while tasks.try_join_next().is_some() {}
+            let mut over = std::mem::take(&mut known);
+            for (id, facts) in self.open_questions() {
+                let announce = || tasks.spawn(self.clone().announce(facts, places.clone()));
+                known.insert(id, over.remove(&id).unwrap_or_else(announce));
+            }
+            over.values().for_each(AbortHandle::abort);
+        }
+    }
+
+    async fn announce(self: Arc<Self>, facts: Value, places: Arc<Semaphore>) {
+        let (hooks, service, approval) =
+            (&self.config.hooks, &facts["service"], &facts["approval"]);
+        loop {
+            let place = places.acquire().await;
+            match run::run(&hooks.question, &facts, hooks.timeout()).await {
+                Ok(_) => return tracing::info!(%service, %approval, "the question is announced"),
+                Err(why) => tracing::error!(%service, %approval, why, "the question hook failed"),
+            }
+            drop(place);
+            tokio::time::sleep(ANNOUNCE_AGAIN).await;
+        }
+    }
+
+    fn open_questions(&self) -> Vec<(Revision, Value)> {
+        if !self.leadership.is_here() {
+            return Vec::new();
+        }
+        let state = self.state.read();
+        let open = state.operations().iter().filter_map(|((service, _), row)| {
+            let waits = matches!(row.phase, Phase::Prepare | Phase::Fence | Phase::Approval);
+            let asked = row.approval.as_ref().filter(|asked| waits && asked.answer.is_none())?;
+            let terms = asked.terms.as_deref();
+            let facts = json!({
+                "cluster": self.config.cluster,
+                "service": service.as_str(),
+                "approval": asked.id.0,
+                "question": asked.question,
+                "from": row.from.as_ref().map(|name| name.as_str()),
+                "candidate": asked.candidate.as_str(),
+                "loss_ms": asked.loss.ms,
+                "likely_ms": terms.and_then(|terms| terms.likely_ms),
+                "needed": terms.map_or(1, |terms| terms.rules.needed),
+            });
+            Some((asked.id, facts))
+        });
+        open.collect()
+    }
+
+    /// Runs the fence hook for a call that this node has put into the log, and records its end (D14).
+    pub(crate) async fn switch_off(self: Arc<Self>, service: ServiceName, call: Revision) {
+        let Some((facts, verified)) = self.host_of(&service, call) else { return };
+        let hooks = &self.config.hooks;
+        let (is_off, detail) = match run::run(&hooks.fence, &facts, hooks.timeout()).await {
+            Ok(line) if line == verified => (true, line),
+            Ok(line) => (false, format!("its last line is {line:?}, and not {verified:?}")),
+            Err(why) => (false, why),
+        };
+        tracing::warn!(%service, is_off, detail, "the fence hook has ended");
+        let command = Command::EndHook { service, call, is_off, detail };
+        for _ in 0..RECORD_TRIES {
+            if self.propose_as_cluster(&command).await.is_some() {
+                return;
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+    }
+
+    /// What the fence hook is told, and the line by which it says that the host is off.
+    fn host_of(&self, service: &ServiceName, id: Revision) -> Option<(Value, String)> {
+        let state = self.state.read();
+        let call = state
+            .outs()
+            .get(service)?
+            .call
+            .as_ref()
+            .filter(|call| call.id == id && call.end.is_none())?;
+        let one = state.services().get(service)?.spec.instance(&call.instance)?;
+        let last = state.holders().get(service).and_then(|row| row.renewal.as_ref());
+        let facts = json!({
+            "cluster": self.config.cluster,
+            "service": service.as_str(),
+            "call": id.0,
+            "instance": one.name.as_str(),
+            "address": one.address,
+            "region": one.locality.region,
+            "zone": one.locality.zone,
+            "host": one.locality.host,
+            "boot": last.map(|last| format!("{:016x}", last.report.boot.0)),
+            "timeout_ms": call.timeout_ms,
+        });
+        Some((facts, format!("off {}", one.name)))
+    }
+}

@@ -1,0 +1,106 @@
+//! One run of a hook: its facts go in as variables and as JSON, and its last line comes out.
+//!
+//! No process of a hook may outlive its timeout: a late one could switch off a host that is primary again.
+
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::Value;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::process::Command;
+
+/// So much of the end of each output is kept.
+const KEPT_BYTES: usize = 4_096;
+
+/// Ends all processes of a hook when it is dropped.
+struct Group(Option<Pid>);
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // It fails if none is left.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+/// Runs `words` without a shell. Returns the last line of its output.
+///
+/// # Errors
+/// Why it did not end with 0 in time, for people.
+pub async fn run(words: &[String], facts: &Value, timeout: Duration) -> Result<String, String> {
+    let (program, arguments) = words.split_first().ok_or("no program is configured")?;
+    let variables = facts.as_object().into_iter().flatten().map(|(name, value)| {
+        let value = match value {
+            Value::String(text) => text.clone(),
+            Value::Null => String::new(),
+            other => other.to_string(),
+        };
+        (format!("REGENT_HOOK_{}", name.to_uppercase()), value)
+    });
+    let mut command = Command::new(program);
+    command.args(arguments).envs(variables).process_group(0).kill_on_drop(true);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().map_err(|error| format!("{program} cannot be run: {error}"))?;
+    let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
+    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let ended = async {
+        if let Some(mut stdin) = stdin {
+            // A hook need not read it.
+            let _ = stdin.write_all(format!("{facts}\n").as_bytes()).await;
+        }
+        let status = child.wait().await;
+        drop(group);
+        status
+    };
+    let all = async { tokio::join!(ended, last_line(stdout), last_line(stderr)) };
+    match tokio::time::timeout(timeout, all).await {
+        Ok((Ok(status), line, _)) if status.success() => Ok(line),
+        Ok((Ok(status), _, why)) => Err(format!("{program} ended with {status}: {why}")),
+        Ok((Err(error), ..)) => Err(format!("{program} was lost: {error}")),
+        Err(_) => Err(format!("{program} did not end within {} ms", timeout.as_millis())),
+    }
+}
+
+async fn last_line(output: Option<impl AsyncRead + Unpin>) -> String {
+    let Some(mut output) = output else { return String::new() };
+    let mut kept = Vec::with_capacity(2 * KEPT_BYTES);
+    while output.read_buf(&mut kept).await.is_ok_and(|read| read > 0) {
+        kept.drain(..kept.len().saturating_sub(KEPT_BYTES));
+    }
+    let text = String::from_utf8_lossy(&kept);
+    text.trim_end().lines().last().unwrap_or_default().replace(char::is_control, " ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    async fn shell(script: &str, ms: u64) -> Result<String, String> {
+        let words = ["/bin/sh", "-c", script].map(str::to_owned);
+        run(&words, &json!({ "host": "db1; x", "loss_ms": null }), Duration::from_millis(ms)).await
+    }
+
+    #[tokio::test]
+    async fn a_hook_gets_its_facts_both_ways_and_its_last_line_counts() {
+        let said =
+            shell("seq 100000; echo \"$REGENT_HOOK_HOST[$REGENT_HOOK_LOSS_MS]$(cat)\"", 30_000)
+                .await;
+        assert_eq!(said.as_deref(), Ok(r#"db1; x[]{"host":"db1; x","loss_ms":null}"#));
+        let failed = shell("echo off; echo no power >&2; exit 3", 30_000).await;
+        assert_eq!(failed, Err("/bin/sh ended with exit status: 3: no power".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_hook_ends_at_its_timeout_and_leaves_no_process() {
+        assert_eq!(
+            shell("sleep 600", 50).await,
+            Err("/bin/sh did not end within 50 ms".to_owned())
+        );
+        // The output stays open for as long as the process in the background lives.
+        assert_eq!(shell("sleep 600 & echo done", 30_000).await.as_deref(), Ok("done"));
+    }
+}

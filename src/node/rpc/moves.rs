@@ -1,0 +1,193 @@
+//! `regent.v1.MoveService`: evacuations and failbacks.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use regent_core::authz::Verb;
+use regent_core::command::Command;
+use regent_core::decide::moves::plan::{self, Known};
+use regent_core::decide::moves::{Progress, begun, is_covered, is_fence_named};
+use regent_core::id::{Revision, ServiceName};
+use regent_core::state::State;
+use regent_core::state::moves::{Move, MoveKind, Steer};
+use regent_core::state::role::plan::failover_of;
+use regent_core::state::role::question::Say;
+use regent_rpc::convert::common::service_name;
+use regent_rpc::convert::moves::{move_out, step_out, steps_out, wish_in, wish_out};
+use regent_rpc::convert::status;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::move_service_server::MoveService;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::operation::reason;
+use crate::context::NodeContext;
+
+/// Votes of one call that are proposed at the same time.
+const VOTES_AT_ONCE: usize = 64;
+
+type Answer<T> = Result<Response<T>, Status>;
+/// The open question of a service, or why one yes for all does not cover it.
+type Covered = (ServiceName, Result<Revision, String>);
+
+/// Serves moves.
+pub struct MoveHandler(pub Arc<NodeContext>);
+
+fn find(state: &State, id: u64) -> Result<&Move, Status> {
+    let row = state.moves().get(&Revision(id));
+    row.map(|row| &**row).ok_or_else(|| status::not_found("move", &id.to_string()))
+}
+
+impl MoveHandler {
+    fn known<'s>(&self, state: &'s State) -> Vec<Known<'s>> {
+        Known::all(state, |service, one, row| {
+            // The leader finds a primary silent before its session ends.
+            let asked =
+                state.roles().get(service).and_then(|role| failover_of(state, service, role));
+            self.0.clocks.believed_live(row.session)
+                && asked.is_none_or(|(_, it)| it.from.as_ref() != Some(one))
+        })
+    }
+
+    async fn show(&self, id: u64, until: Instant) -> Answer<v1::MoveResponse> {
+        self.0.reads.linearizable(until).await?;
+        let (voters, state) = (self.0.placed_voters(), self.0.state.read());
+        let (row, known) = (find(&state, id)?, self.known(&state));
+        let left = match row.wish.kind {
+            MoveKind::Failback => Vec::new(),
+            MoveKind::Planned | MoveKind::Forced => plan::left(&row.wish.area, &known, &voters),
+        };
+        let shown =
+            v1::Move { steps: steps_out(&state, row, &known), left, ..move_out(Revision(id), row) };
+        Ok(Response::new(v1::MoveResponse {
+            stamp: Some(self.0.stamp(&state, 0)),
+            state: Some(shown),
+        }))
+    }
+
+    fn questions(&self, request: &v1::ApproveMoveRequest) -> Result<Vec<Covered>, Status> {
+        let state = self.0.state.read();
+        let open =
+            begun(&state, find(&state, request.id)?).filter_map(|(name, operation, progress)| {
+                let asked = operation.approval.as_ref()?;
+                let lacks_proof =
+                    progress == Progress::Running && operation.to.is_none() && !asked.without_out;
+                let tier = state.services().get(name)?.spec.policy.placement.tier;
+                let covered = is_covered(&request.max_loss_ms, tier, asked.loss)
+                    .and_then(|()| is_fence_named(asked, request.unproven_fence))
+                    .map(|()| asked.id);
+                (progress == Progress::Asking || lacks_proof && request.unproven_fence)
+                    .then(|| (name.clone(), covered))
+            });
+        Ok(open.collect())
+    }
+}
+
+#[tonic::async_trait]
+impl MoveService for MoveHandler {
+    async fn plan_move(&self, request: Request<v1::PlanMoveRequest>) -> Answer<v1::MoveResponse> {
+        let caller = self.0.admit(&request, Verb::OperationsRead, "moves")?;
+        let wish = wish_in(request.into_inner().wish)?;
+        self.0.reads.linearizable(caller.until).await?;
+        let state = self.0.state.read();
+        let places =
+            state.services().values().flat_map(|row| &row.spec.instances).map(|one| &one.locality);
+        wish.check(places).map_err(|why| status::rejected(&why))?;
+        let asked = |step: &plan::Step| {
+            let id = state.roles().get(&step.service)?.operation.filter(|_| step.forced)?;
+            let row = state.operations().get(&(step.service.clone(), id))?;
+            row.approval
+                .as_ref()
+                .filter(|_| row.is_announced_failover())
+                .map(regent_rpc::convert::operation::approval_out)
+        };
+        let steps = plan::canary_first(&wish, plan::steps(&wish, &self.known(&state)));
+        let steps = steps
+            .iter()
+            .map(|step| v1::MoveStep { approval: asked(step), ..step_out(step) })
+            .collect();
+        let planned = v1::Move { wish: Some(wish_out(&wish)), steps, ..v1::Move::default() };
+        Ok(Response::new(v1::MoveResponse {
+            stamp: Some(self.0.stamp(&state, 0)),
+            state: Some(planned),
+        }))
+    }
+
+    async fn begin_move(&self, request: Request<v1::BeginMoveRequest>) -> Answer<v1::MoveResponse> {
+        let caller = self.0.admit(&request, Verb::OperationsRun, "moves")?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let wish = Box::new(wish_in(request.wish)?);
+        reason(&wish.reason)?;
+        let reply = self.0.write(caller, request.request, &Command::BeginMove { wish }).await?;
+        self.show(reply.revision().unwrap_or_default().0, until).await
+    }
+
+    async fn show_move(&self, request: Request<v1::ShowMoveRequest>) -> Answer<v1::MoveResponse> {
+        let caller = self.0.admit(&request, Verb::OperationsRead, "moves")?;
+        self.show(request.get_ref().id, caller.until).await
+    }
+
+    async fn list_moves(
+        &self,
+        request: Request<v1::ListMovesRequest>,
+    ) -> Answer<v1::ListMovesResponse> {
+        let caller = self.0.admit(&request, Verb::OperationsRead, "moves")?;
+        self.0.reads.linearizable(caller.until).await?;
+        let state = self.0.state.read();
+        let moves = state.moves().iter().map(|(id, row)| move_out(*id, row)).collect();
+        Ok(Response::new(v1::ListMovesResponse { stamp: Some(self.0.stamp(&state, 0)), moves }))
+    }
+
+    async fn abort_move(&self, request: Request<v1::AbortMoveRequest>) -> Answer<v1::MoveResponse> {
+        let caller = self.0.admit(&request, Verb::OperationsRun, "moves")?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let (id, reason) = (Revision(request.id), reason(&request.reason)?);
+        self.0
+            .write(caller, request.request, &Command::SteerMove { id, steer: Steer::Abort, reason })
+            .await?;
+        self.show(id.0, until).await
+    }
+
+    async fn skip_service(
+        &self,
+        request: Request<v1::SkipServiceRequest>,
+    ) -> Answer<v1::MoveResponse> {
+        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let (id, reason) = (Revision(request.id), reason(&request.reason)?);
+        let steer = Steer::Skip(service_name("service", &request.service)?);
+        self.0.write(caller, request.request, &Command::SteerMove { id, steer, reason }).await?;
+        self.show(id.0, until).await
+    }
+
+    async fn approve_move(
+        &self,
+        request: Request<v1::ApproveMoveRequest>,
+    ) -> Answer<v1::ApproveMoveResponse> {
+        let caller = self.0.admit(&request, Verb::ApprovalsAnswer, "moves")?;
+        let request = request.into_inner();
+        let (reason, by, until) = (&reason(&request.reason)?, &caller.principal, caller.until);
+        let say = if request.unproven_fence { Say::YesUnproven } else { Say::Yes };
+        self.0.reads.linearizable(until).await?;
+        let votes = self.questions(&request)?.into_iter().map(|(service, covered)| async move {
+            let name = service.to_string();
+            let command = match covered {
+                Ok(approval) => {
+                    Command::CastVote { service, approval, say, reason: reason.clone() }
+                }
+                Err(why) => return (name, Some(why)),
+            };
+            let cast = self.0.propose_accepted(by.clone(), None, &command, until).await;
+            (name, cast.err().map(|status| status.message().to_owned()))
+        });
+        let mut votes = futures::stream::iter(votes).buffered(VOTES_AT_ONCE);
+        let mut answer = v1::ApproveMoveResponse::default();
+        while let Some((service, refused)) = votes.next().await {
+            match refused {
+                None => answer.approved.push(service),
+                Some(why) => drop(answer.refused.insert(service, why)),
+            }
+        }
+        Ok(Response::new(v1::ApproveMoveResponse { stamp: Some(self.0.stamp_at(None)), ..answer }))
+    }
+}

@@ -1,0 +1,113 @@
+//! Moves, for the wire.
+
+use regent_core::decide::moves::plan::{self, Known, Step};
+use regent_core::decide::moves::{Progress, begun};
+use regent_core::id::Revision;
+use regent_core::state::State;
+use regent_core::state::moves::{Area, Move, MoveKind, Wish};
+
+use super::Invalid;
+use super::common::text;
+use super::operation::approval_out;
+use crate::pb::v1;
+use crate::pb::v1::move_wish::Kind;
+
+/// Switchovers at the same time, if a request names no number.
+const USUAL_PARALLEL: u32 = 4;
+
+/// A wish from the wire.
+///
+/// # Errors
+/// [`Invalid`]: it names no kind, or its reason is no plain text.
+pub fn wish_in(wish: Option<v1::MoveWish>) -> Result<Wish, Invalid> {
+    let wish = wish.unwrap_or_default();
+    let kind = match wish.kind() {
+        Kind::Planned => MoveKind::Planned,
+        Kind::Forced => MoveKind::Forced,
+        Kind::Failback => MoveKind::Failback,
+        Kind::Unspecified => {
+            return Err(Invalid::new(
+                "wish.kind",
+                "it is not set",
+                "use PLANNED, FORCED or FAILBACK",
+            ));
+        }
+    };
+    Ok(Wish {
+        kind,
+        area: Area { region: wish.region, zone: wish.zone },
+        to_region: wish.to_region,
+        parallel: if wish.parallel == 0 { USUAL_PARALLEL } else { wish.parallel },
+        reason: text("reason", &wish.reason)?,
+    })
+}
+
+/// A wish for the wire.
+pub fn wish_out(wish: &Wish) -> v1::MoveWish {
+    let Wish { kind, area: Area { region, zone }, to_region, parallel, reason } = wish.clone();
+    let kind = match kind {
+        MoveKind::Planned => Kind::Planned,
+        MoveKind::Forced => Kind::Forced,
+        MoveKind::Failback => Kind::Failback,
+    };
+    v1::MoveWish { kind: kind.into(), region, zone, to_region, parallel, reason }
+}
+
+/// A move without its steps.
+pub fn move_out(id: Revision, row: &Move) -> v1::Move {
+    v1::Move {
+        id: id.0,
+        wish: Some(wish_out(&row.wish)),
+        by: row.by.clone(),
+        at_ms: row.at.0,
+        end: row.end.clone().unwrap_or_default(),
+        closed: row.closes,
+        ..v1::Move::default()
+    }
+}
+
+/// A step that has not begun.
+pub fn step_out(step: &Step) -> v1::MoveStep {
+    v1::MoveStep {
+        service: step.service.to_string(),
+        tier: step.tier,
+        from: step.from.to_string(),
+        to: step.to.as_ref().map(|(to, _)| to.to_string()).unwrap_or_default(),
+        obstacle: step.to.clone().err().unwrap_or_default(),
+        forced: step.forced,
+        progress: "waiting".to_owned(),
+        approval: None,
+    }
+}
+
+/// The steps of a move's newest round, then the services that are still to move.
+pub fn steps_out(state: &State, row: &Move, known: &[Known<'_>]) -> Vec<v1::MoveStep> {
+    let begun = begun(state, row).map(|(name, operation, progress)| v1::MoveStep {
+        service: name.to_string(),
+        tier: state.services().get(name).map_or(0, |it| it.spec.policy.placement.tier),
+        from: operation.from.as_ref().map(ToString::to_string).unwrap_or_default(),
+        to: operation
+            .to
+            .as_ref()
+            .or(operation.kind.wanted())
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        obstacle: String::new(),
+        forced: !operation.kind.is_planned(),
+        progress: String::from(match progress {
+            Progress::Running => "running",
+            Progress::Asking => "asking",
+            Progress::Moved => "moved",
+            Progress::Failed => "failed",
+        }),
+        approval: operation.approval.as_ref().map(approval_out),
+    });
+    let steps = plan::steps(&row.wish, known);
+    let waiting = steps.iter().filter(|step| !row.begun.contains_key(&step.service)).map(|step| {
+        match row.skipped.contains(&step.service) {
+            true => v1::MoveStep { progress: "skipped".to_owned(), ..step_out(step) },
+            false => step_out(step),
+        }
+    });
+    begun.chain(waiting).collect()
+}

@@ -1,0 +1,150 @@
+//! A region is gone, as people live through it: the pager, two approvers, a change of the leader between
+//! their answers, and a hook that switches the host off. The hooks are those of docs/examples. The
+//! instances are played.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::{Command, Output};
+use std::sync::Arc;
+
+use regent_core::authz::Role;
+use regent_lab::played::{Instance, Shared, play};
+use regent_rpc::pki;
+use tokio::task::JoinSet;
+
+use crate::cluster::{Cluster, REGENT, until};
+use crate::routing::stage::agent;
+
+const DECLARATION: &str = r#"
+name = "orders"
+instances = [
+  { name = "a", address = "a:5432", locality = { region = "eu", zone = "a", host = "db1" }, priority = 200 },
+  { name = "b", address = "b:5432", locality = { region = "eu", zone = "b", host = "db2" } },
+  { name = "c", address = "c:5432", locality = { region = "us", zone = "a", host = "db3" } },
+]
+[policy]
+mode = "quorum"
+sync_scope = "region"
+read_weights = { c = 10 }
+approvals = { needed = 2, approvers = ["ann", "bob", "cy"], two_person = true }
+"#;
+
+/// The command line with the certificate of a person.
+fn person(cluster: &Cluster, role: Role, name: &str, line: &str) -> Command {
+    let request = pki::Request { force: true, ..pki::Request::new(role, name) };
+    let files = pki::issue(&cluster.lab.pki_dir(), &request).unwrap();
+    let mut command = Command::new(REGENT);
+    command.args(line.split(' ')).args(["--endpoints", &cluster.lab.endpoints().join(",")]);
+    command
+        .arg("--cert")
+        .arg(files.cert)
+        .arg("--key")
+        .arg(files.key)
+        .arg("--ca")
+        .arg(cluster.lab.certificates().ca);
+    command
+}
+
+#[track_caller]
+fn says(cluster: &Cluster, (role, name): (Role, &str), line: &str, wanted: &str) {
+    let Output { stdout, stderr, .. } = person(cluster, role, name, line).output().unwrap();
+    let said = String::from_utf8([stdout, stderr].concat()).unwrap();
+    println!("{name}$ regent {line}\n{said}");
+    assert!(said.contains(wanted), "{wanted:?} is missing");
+}
+
+/// The `[hooks]` of a site whose mail and whose power switch write into files of `dir`.
+fn hooks(dir: &Path) -> String {
+    let power = r#"case "$*" in *off) echo "$*" >"$0.out";;
+        *) [ -e "$0.out" ] && echo Chassis Power is off;; esac"#;
+    for (program, script) in [("mail", r#"cat >>"$0.out""#), ("ipmitool", power)] {
+        std::fs::write(dir.join(program), format!("#!/bin/sh\n{script}\n")).unwrap();
+        std::fs::set_permissions(dir.join(program), std::fs::Permissions::from_mode(0o755))
+            .unwrap();
+    }
+    let start = format!(
+        r#""/usr/bin/env", "PATH={}:/usr/bin:/bin", "{}/docs/examples"#,
+        dir.display(),
+        env!("CARGO_MANIFEST_DIR")
+    );
+    format!(
+        "hooks.question = [{start}/question-hook\", \"dba\"]\nhooks.fence = [{start}/fence-hook\"]"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone() {
+    let mut cluster = Cluster::up("approvals", 3).await;
+    let dir = cluster.scratch.path().to_owned();
+    cluster.configure(&hooks(&dir)).await;
+    let (ann, [bob, cy]) = ((Role::Admin, "ann"), ["bob", "cy"].map(|name| (Role::Approver, name)));
+    let file = dir.join("orders.toml").display().to_string();
+    std::fs::write(&file, DECLARATION).unwrap();
+    says(&cluster, ann, &format!("services apply -f {file}"), "is declared at");
+    let (shared, service, mut tasks) = (Shared::new(), "orders".parse().unwrap(), JoinSet::new());
+    let instances = [(1, "a"), (2, "b"), (3, "c")].map(|(disk, name)| {
+        let one = Instance {
+            name: name.parse().unwrap(),
+            disk,
+            check: String::new(),
+            leads: Arc::default(),
+        };
+        let client = agent(&cluster, &service, &one.name);
+        (tasks.spawn(play(client, service.clone(), one.clone(), shared.clone())), one)
+    });
+    until("a primary", async || {
+        cluster.json(&["explain", "orders"])["role"]["routes_open"] == true
+    })
+    .await;
+
+    for (task, one) in &instances[..2] {
+        task.abort();
+        shared.lose(&one.name);
+    }
+    let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
+    until("the mail", async || read("mail.out").contains("regent approvals show orders")).await;
+    says(&cluster, ann, "evacuate --region eu --forced", "--reason");
+    says(&cluster, ann, "evacuate --region eu --to ap --reason fire", "is in region ap");
+    says(&cluster, ann, "evacuate --region eu --forced --dry-run", "an unknown time");
+    let mut caller = person(&cluster, ann.0, ann.1, "evacuate --region eu --forced --reason fire")
+        .spawn()
+        .unwrap();
+    let asked = || cluster.json(&["approvals", "list"])["operations"][0].clone();
+    until("ann's question", async || asked()["by"] == "admin/ann").await;
+    caller.kill().unwrap();
+    caller.wait().unwrap();
+    let (id, of_move) = (
+        asked()["approval"]["id"].clone(),
+        cluster.json(&["moves", "list"])["moves"][0]["id"].clone(),
+    );
+    let approve = format!("approve orders {id} --reason fire");
+    says(&cluster, ann, &approve, "cannot approve it too");
+    says(&cluster, cy, &approve, "yes so far: [approver/cy]");
+    says(&cluster, cy, &format!("approvals withdraw orders {id} --reason doubt"), "yes so far: []");
+    says(&cluster, bob, &approve, "yes so far: [approver/bob]");
+    says(&cluster, cy, "approvals show orders", "nothing is fenced yet");
+    cluster.kill(cluster.leader().await).await;
+    let all = format!("moves approve {of_move} --reason fire --max-loss");
+    says(&cluster, cy, &format!("{all} 1=5s"), "its loss has no bound");
+    assert_eq!(read("ipmitool.out"), "");
+    says(&cluster, cy, &format!("{all} 1=any"), "have your yes: [orders]");
+    until("the end of the move", async || {
+        cluster.json(&["moves", "list"])["moves"][0]["end"] == "1 services have moved"
+    })
+    .await;
+    assert!(instances[2].1.leads() && read("ipmitool.out").contains("db1"));
+    says(&cluster, cy, "operations show orders", "a hook verified that its host is off");
+    says(&cluster, cy, &format!("moves show {of_move}"), "region eu (closed)");
+
+    std::fs::write(&file, DECLARATION.replace("two_person = true", "two_person = false")).unwrap();
+    for approver in [bob, cy] {
+        says(&cluster, ann, &format!("services apply -f {file}"), "needs approvers other than ann");
+        says(
+            &cluster,
+            approver,
+            &format!("approvals allow -f {file} --reason so"),
+            "approvals.two_person",
+        );
+    }
+    says(&cluster, ann, &format!("services apply -f {file}"), "is declared at");
+}
