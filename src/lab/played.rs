@@ -130,6 +130,7 @@ pub async fn play(client: Client, service: ServiceName, one: Instance, shared: A
             seen: &mut seen,
             told: None,
             asked: 0,
+            open: None,
         };
         life.run(&client, session).await;
         tokio::time::sleep(PAUSE).await;
@@ -146,6 +147,8 @@ struct Life<'a> {
     seen: &'a mut DirectiveNumber,
     told: Option<Instruction>,
     asked: u64,
+    /// The newest request, until its answer. Each repetition would be an entry of a log that is slow already.
+    open: Option<Ask>,
 }
 
 impl Life<'_> {
@@ -182,6 +185,10 @@ impl Life<'_> {
                         hold.granted(mark);
                     }
                     FromCoordinator::Answer(HELLO, _) => return None,
+                    FromCoordinator::Answer(to, _) if to == self.asked => {
+                        self.open = None;
+                        continue;
+                    }
                     FromCoordinator::Answer(..) | FromCoordinator::Check(_) => continue,
                     FromCoordinator::Instruction(told) => self.told = Some(*told),
                 },
@@ -244,7 +251,8 @@ impl Life<'_> {
             Order::Wait | Order::Follow { .. } | Order::Quarantined => None,
         };
         self.one.leads.store(leads, Ordering::SeqCst);
-        if let Some(ask) = ask {
+        if let Some(ask) = ask.filter(|ask| self.open.as_ref() != Some(ask)) {
+            self.open = Some(ask.clone());
             self.asked += 1;
             to.ask(self.asked, ask).ok()?;
         }

@@ -15,14 +15,15 @@ use crate::routing::stage::{agent, spec};
 
 const SERVICES: u64 = 30;
 
-/// Declares a service with an instance in each of the zones a to d, and plays them.
+/// Declares a service with an instance in each of the zones a to c, and plays them. The service that
+/// loses a host has one in zone d too.
 async fn declare(
     cluster: &Cluster,
     at: u64,
     tasks: &mut JoinSet<()>,
 ) -> Vec<(Instance, AbortHandle)> {
     let addresses = ["a", "b", "c", "d"].map(|zone| format!("{zone}-{at}.example.org:5432"));
-    let mut spec = spec(&addresses);
+    let mut spec = spec(&addresses[..if at == 8 { 4 } else { 3 }]);
     spec.name = ServiceName::parse(&format!("shop-{at}")).unwrap();
     for one in &mut spec.instances {
         one.locality.host = format!("{}-{at}", one.name);
@@ -72,9 +73,9 @@ async fn thirty_services_leave_a_zone_though_the_leader_and_a_target_die_on_the_
     until("the end of the evacuation", async || cluster.verb(&words).status.success()).await;
     let moves = cluster.json(&["moves", "list"]);
     assert!(moves["moves"][0]["closed"] == true && moves["moves"][1].is_null(), "{moves}");
+    until("all primaries in zones b and c", async || lead(1) + lead(2) == services.len()).await;
     assert_eq!(lead(0), 0);
     assert!(services[8][2].0.leads(), "it goes to the next zone");
-    assert_eq!(lead(1) + lead(2), services.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -94,8 +95,8 @@ async fn people_resume_a_move_leave_a_service_out_and_open_the_zone_again() {
     let id = cluster.json(&["moves", "list"])["moves"][0]["id"].clone();
     says(&format!("moves skip {id} shop-9 --reason later"), "shop-9");
     says(&format!("moves skip {id} shop-1 --reason later"), "skipped");
-    cluster.json(&["resume", "shop-0"]);
-    cluster.json(&["resume", "shop-1"]);
+    cluster.json(&["resume", "shop-0", "--reason", "done"]);
+    cluster.json(&["resume", "shop-1", "--reason", "done"]);
     says(&format!("moves resume {id}"), "shop-0");
     until("the move of shop-0 alone", async || at_home() == [false, true]).await;
     says(&format!("moves abort {id} --reason over"), "gave it up");
