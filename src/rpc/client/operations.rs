@@ -42,6 +42,18 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn switchover(&self, wanted: &Wanted) -> Result<v1::SwitchoverResponse, CallError> {
+        self.switchover_to_region(wanted, "").await
+    }
+
+    /// The same, to the best instance of a region. Nodes below feature level 10 ignore the region.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn switchover_to_region(
+        &self,
+        wanted: &Wanted,
+        region: &str,
+    ) -> Result<v1::SwitchoverResponse, CallError> {
         self.write(|calls, left, id| {
             let message = v1::SwitchoverRequest {
                 request: Some(id),
@@ -49,7 +61,7 @@ impl Client {
                 to: named(wanted.to.as_ref()),
                 reason: wanted.reason.clone(),
                 seen: wanted.seen.map(epoch_out),
-                to_region: String::new(),
+                to_region: region.to_owned(),
             };
             async move { api(&calls).switchover(request(message, left)).await }
         })

@@ -57,10 +57,10 @@ impl Operator {
     ///
     /// # Errors
     /// Refused, or no node answers.
-    pub async fn switchover(&self, reason: &str) -> Outcome {
+    pub async fn switchover(&self, region: Option<&str>, reason: &str) -> Outcome {
         let service = self.service.clone();
         let wanted = Wanted { service, to: None, reason: reason.to_owned(), seen: None };
-        let asked = self.client.switchover(&wanted).await;
+        let asked = self.client.switchover_to_region(&wanted, region.unwrap_or_default()).await;
         asked.map(|_| ()).map_err(|error| from_call("switch over", &error))
     }
 

@@ -124,7 +124,7 @@ impl Fault {
                 host(lab, primary, Signal::Kill)
             }
             Self::Coordinators => lab.nodes.iter().try_for_each(|one| node(lab, one.id)),
-            Self::Switchover => Operator::of(lab)?.switchover("bench failover").await,
+            Self::Switchover => Operator::of(lab)?.switchover(None, "bench failover").await,
             Self::Drop => {
                 cut(lab, primary, &[])?;
                 host(lab, primary, Signal::Kill)

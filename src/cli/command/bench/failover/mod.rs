@@ -49,6 +49,9 @@ pub struct Args {
     /// What is done to the primary
     #[arg(long, value_enum, default_value_t)]
     pub fault: Fault,
+    /// For `--fault switchover`: the regions that the runs move the primary to, in turn
+    #[arg(long, value_name = "us,eu", value_delimiter = ',')]
+    pub to_region: Vec<String>,
     /// How often
     #[arg(long, default_value_t = 5)]
     pub runs: usize,
@@ -105,6 +108,11 @@ impl Through {
 
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
+    if !args.to_region.is_empty() && args.fault != Fault::Switchover {
+        return Err(CliError::usage("cannot measure a failover")
+            .because("only a switchover takes --to-region")
+            .hint("add `--fault switchover`"));
+    }
     let mut opened = lab::open(&args.dir)?;
     let Some(databases) = opened.databases.clone() else {
         return Err(CliError::usage("cannot measure a failover")
@@ -115,8 +123,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     args.fault.check(&opened, databases.instances.len())?;
     let bar = progress::count(context.out, "runs", args.runs as u64);
     let mut runs = Vec::new();
+    let mut regions = args.to_region.iter().map(String::as_str).cycle();
     for _ in 0..args.runs {
-        runs.push(run::once(&mut opened, &args).await?);
+        runs.push(run::once(&mut opened, &args, regions.next()).await?);
         bar.inc(1);
         bar.set_message(format!("rows lost {}", lost(&runs)));
     }

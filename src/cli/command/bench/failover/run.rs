@@ -89,7 +89,7 @@ pub fn ms(time: Duration) -> f64 {
 }
 
 /// Does it once. The lab is well before and after.
-pub async fn once(lab: &mut Lab, args: &Args) -> Outcome<Run> {
+pub async fn once(lab: &mut Lab, args: &Args, to_region: Option<&str>) -> Outcome<Run> {
     let not_well = |error| from_lab("the lab is not well", error);
     let view =
         wait_redundant(lab, REDUNDANT, &|_| {}).await.map_err(|error| not_well(error.into()))?;
@@ -117,7 +117,10 @@ pub async fn once(lab: &mut Lab, args: &Args) -> Outcome<Run> {
     warm(&writer).await?;
 
     let fault = Instant::now();
-    args.fault.inject(lab, primary).await?;
+    match to_region {
+        Some(_) => operator.switchover(to_region, "bench failover").await?,
+        None => args.fault.inject(lab, primary).await?,
+    }
     // From the fault on: fifty logins a second to each host would keep a small machine busy.
     let prober = args
         .fault
