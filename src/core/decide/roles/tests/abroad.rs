@@ -8,6 +8,7 @@ use crate::id::Revision;
 use crate::reply::Reply;
 use crate::role::{CompleteProof, OutProof, Phase};
 use crate::spec::{LossBound, Policy, Scope, SyncScope};
+use crate::state::role::judge::Case;
 use crate::state::role::plan;
 use crate::state::role::question::{Override, Say, Terms};
 use crate::state::role::row::Approval;
@@ -187,4 +188,22 @@ fn a_failover_that_found_no_candidate_does_not_fence_the_primary_that_returns() 
     assert_eq!(bench.operation().phase, Phase::GivenUp);
     bench.cut(&["a", "b", "c"], false, 5_000);
     assert_eq!((bench.open(), bench.role().epoch), (vec!["a"], epoch));
+}
+
+#[test]
+fn the_policy_goes_past_no_wal_in_reach_and_no_question_about_another_instance() {
+    let mut bench = Bench::without_eu(allows_the_hold);
+    assert_eq!([Say::Yes, Say::Withdraw, Say::No].map(|say| bench.vote("bob", say)).concat(), "");
+    bench.run(2 * LIMIT_MS);
+    let (b, c) = (name("b"), name("c"));
+    for (subject, ahead, is_complete) in [(&c, 0, true), (&b, 0, false), (&c, 1, false)] {
+        let mut role = bench.role().clone();
+        let receipts = &mut role.fence.as_mut().unwrap().receipts;
+        let mut other = receipts[&c].clone();
+        other.position.as_mut().unwrap().end.0 += ahead;
+        receipts.insert(name("d"), other);
+        let denied = Case::of(&bench.state, &service(), None).unwrap();
+        let case = Case { role: &role, subject: Some(subject), is_denied: false, ..denied };
+        assert_eq!(case.complete(&c, case.loss(&c)).is_ok(), is_complete, "{subject} {ahead}");
+    }
 }
