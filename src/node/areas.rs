@@ -34,7 +34,7 @@ impl NodeContext {
     /// Why the voters would miss `coordinators_survive` after this change.
     fn misses_goal(&self, comes: Option<NodeId>, goes: Option<NodeId>) -> Option<String> {
         let goal = self.config.coordinators_survive?;
-        let status = self.leadership.status();
+        let status = self.consensus.fresh_status();
         let voters = status
             .members
             .iter()

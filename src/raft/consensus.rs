@@ -244,6 +244,11 @@ impl Consensus {
         self.inner.status.clone()
     }
 
+    /// The status at this moment. [`Self::status`] can still lack a change of members that has returned.
+    pub fn fresh_status(&self) -> ConsensusStatus {
+        crate::status::current(&self.inner)
+    }
+
     /// What the log has done since the node started.
     pub fn log_figures(&self) -> LogFigures {
         self.inner.log.figures()

@@ -55,7 +55,7 @@ pub(crate) fn publish(inner: &Inner, out: &watch::Sender<ConsensusStatus>) {
     });
 }
 
-fn current(inner: &Inner) -> ConsensusStatus {
+pub(crate) fn current(inner: &Inner) -> ConsensusStatus {
     let metrics = inner.raft.metrics();
     let m = metrics.borrow_watched();
     let (role, mut problem) = match &m.running_state {

@@ -146,7 +146,7 @@ impl ClusterService for ClusterHandler {
     ) -> Result<Response<ListMembersResponse>, Status> {
         let caller = self.0.admit(&request, Verb::MembersRead, "members")?;
         self.0.reads.linearizable(caller.until).await?;
-        let members = self.members(&self.0.leadership.status());
+        let members = self.members(&self.0.consensus.fresh_status());
         let committed = {
             let state = self.0.state.read();
             let cluster = state.cluster();
