@@ -208,11 +208,17 @@ impl Rig {
         owned::by(&self.cluster.lab, &self.instances()[at])
     }
 
-    /// PostgreSQL's processes of an instance.
+    /// The processes of an instance's server. The agent also runs the same program for moments, to judge
+    /// files and to read settings (`-C`). Those runs are no server.
     pub fn postgres(&self, at: usize) -> Vec<Process> {
+        let data = self.instances()[at].data_dir().canonicalize().ok();
         let is_postgres = |process: &Process| {
             let program = std::fs::read_link(format!("/proc/{}/exe", process.pid));
+            let dir = std::fs::read_link(format!("/proc/{}/cwd", process.pid));
+            let line = std::fs::read(format!("/proc/{}/cmdline", process.pid));
             program.is_ok_and(|program| program.ends_with("postgres"))
+                && dir.is_ok_and(|dir| Some(dir) == data)
+                && line.is_ok_and(|line| !line.split(|byte| *byte == 0).any(|word| word == b"-C"))
         };
         self.processes(at).into_iter().filter(is_postgres).collect()
     }
