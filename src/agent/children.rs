@@ -3,6 +3,8 @@
 use std::io;
 
 use regent_engine::Child;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::net::unix::pipe::Receiver;
 
 /// Tries of the short way.
 const TRIES: usize = 5;
@@ -16,6 +18,18 @@ pub fn of(postmaster: i32) -> io::Result<Vec<Child>> {
     };
     // A process that has ended by now does nothing any more.
     Ok(pids.into_iter().filter_map(|pid| child(postmaster, pid)).collect())
+}
+
+/// A handle that becomes readable when the process ends that the server knows as `inside`.
+pub async fn end_of(postmaster: i32, inside: i32) -> Option<Receiver> {
+    let find = move || {
+        listed_twice(postmaster)?
+            .into_iter()
+            .find(|pid| child(postmaster, *pid).is_some_and(|it| it.pid == inside))
+    };
+    let pid = Pid::from_raw(tokio::task::spawn_blocking(find).await.ok()??)?;
+    // It is never read. The end of a pipe is the one safe type with which tokio waits for any descriptor.
+    Receiver::from_owned_fd_unchecked(pidfd_open(pid, PidfdFlags::empty()).ok()?).ok()
 }
 
 /// The kernel's own list, read twice. If a process ends while the kernel makes the list, the list
@@ -58,6 +72,23 @@ fn child(postmaster: i32, pid: i32) -> Option<Child> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[tokio::test]
+    async fn the_end_of_a_child_wakes_its_watcher_and_its_life_does_not() {
+        let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
+        let mut end = None;
+        // Other tests start processes meanwhile, and then the list is read again.
+        for _ in 0..100 {
+            end = end.or(end_of(std::process::id().cast_signed(), child.id().cast_signed()).await);
+        }
+        let end = end.unwrap();
+        let within =
+            |ms| tokio::time::timeout(std::time::Duration::from_millis(ms), end.readable());
+        assert!(within(50).await.is_err());
+        child.kill().unwrap();
+        assert!(within(30_000).await.is_ok());
+        child.wait().unwrap();
+    }
 
     #[test]
     fn a_child_is_found_by_its_parent_and_with_its_title() {

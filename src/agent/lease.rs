@@ -37,7 +37,8 @@ impl Agent {
         let (stalled, now) = (stalled.filter(|_| is_leased), regent_fencer::clock::now());
         let Some(session) = &self.cluster.session else { return };
         let pace = pace(stalled, self.lease.right.lease, session.if_renewed(now), now);
-        session.set_pace(pace);
+        let is_cut = now.is_before(self.faults.cut_until);
+        session.set_pace(if is_cut { Pace::Rest(self.faults.cut_until) } else { pace });
         self.lease.rests = matches!(pace, Pace::Rest(_));
     }
 

@@ -20,6 +20,7 @@ mod children;
 mod config;
 mod copying;
 mod declared;
+mod faults;
 mod fences;
 #[cfg(test)]
 mod formats_tests;

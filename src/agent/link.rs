@@ -16,7 +16,7 @@ use regent_rpc::convert::agent::{Ask, FromCoordinator, HELLO, Hello, Instruction
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::topology::service_in;
 use regent_rpc::convert::upkeep::SettingsCheck;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// One attempt to reach a node.
 const CONNECT_WITHIN: Duration = Duration::from_millis(700);
@@ -62,11 +62,19 @@ pub struct Speaker {
     pub label: String,
 }
 
-/// Keeps a session and a stream until the agent stops listening to `heard`.
-pub async fn run(client: Client, speaker: Speaker, heard: mpsc::Sender<Heard>) {
+/// Keeps a session and a stream until the agent stops listening to `heard`. `cuts` says until when a drill
+/// keeps the stream down.
+pub async fn run(
+    client: Client,
+    speaker: Speaker,
+    heard: mpsc::Sender<Heard>,
+    mut cuts: watch::Receiver<tokio::time::Instant>,
+) {
     let mut session: Option<(Session, u64)> = None;
     let mut pause = PAUSE;
     while !heard.is_closed() {
+        let cut_until = *cuts.borrow_and_update();
+        tokio::time::sleep_until(cut_until).await;
         let wanted = match policy(&client, &speaker).await {
             Ok(policy) => policy.ttl_ms,
             Err(why) => match &session {
@@ -91,7 +99,11 @@ pub async fn run(client: Client, speaker: Speaker, heard: mpsc::Sender<Heard>) {
         }
         let Some((open, ttl)) = &mut session else { continue };
         let mut refused = false;
-        if let Err(broke) = attach(&client, &speaker, open, *ttl, &heard).await {
+        let ended = tokio::select! {
+            ended = attach(&client, &speaker, open, *ttl, &heard) => ended,
+            Ok(()) = cuts.changed() => Err("a drill cuts the agent off".to_owned().into()),
+        };
+        if let Err(broke) = ended {
             refused = broke.refused;
             let _ = heard.send(Heard::Detached(broke.why)).await;
         }

@@ -26,6 +26,7 @@ impl Agent {
             News::Stopped { proven, in_order, fired, sequence } => {
                 tracing::info!(proven, in_order, fired, "nothing of the database runs any more");
                 self.local.last_end = sequence;
+                self.faults.server_ended();
                 // An end that a step brought about is told by the step.
                 let asked = self.work.busy.as_ref().map(|(step, _)| step);
                 let is_standby = matches!(asked, Some(Step::ShutReaders));

@@ -127,6 +127,7 @@ impl Agent {
         let now = regent_fencer::clock::now();
         let mut seen = self.local.observation(&self.cluster.view, &self.notes.book, now);
         seen.sights = self.sights.now();
+        seen.struck = self.faults.struck;
         self.page.lock().roster.saw(&seen.sights);
         seen.check.clone_from(&self.identity.check);
         seen.guard = Guarded {

@@ -9,31 +9,56 @@ use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
 use regent_core::time::Reading;
 use regent_engine::{Answer, CommitError, Engine, SqlError, could_not_ask};
+use tokio::net::unix::pipe;
 use tokio::sync::{Notify, mpsc};
 
 use crate::guard::Guard;
 use crate::report::{NoLogin, Report};
 
 /// The engine's facts: at least every `every`, and whenever a look is asked for.
+///
+/// A standby is the first to notice that its primary is gone, by the end of its walreceiver. While that
+/// streams, the kernel tells of its end. At all other times a standby is looked at more often.
 pub async fn observe(
     engine: Arc<dyn Engine>,
+    guard: Guard,
     every: Duration,
     look: Arc<Notify>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     const WITHIN: Duration = Duration::from_millis(500);
+    /// Looks in a row, unasked and at a stream that flows, before the kernel takes over.
+    const CALM_AFTER: u64 = 20;
+    /// The primary commits each 300 ms.
+    const HEARS_WITHIN: Duration = Duration::from_millis(450);
     let fast = Duration::from_millis(10);
-    // A standby is the first to notice that its primary is gone.
     let standby = every.min(Duration::from_millis(50));
-    let mut pause = every;
+    let (mut pause, mut calm, mut end) = (every, 0, None::<pipe::Receiver>);
     loop {
-        let _ = tokio::time::timeout(pause, look.notified()).await;
+        let ended = async { end.as_ref()?.readable().await.ok() };
+        calm = tokio::select! {
+            () = tokio::time::sleep(pause) => calm + 1,
+            () = look.notified() => 0,
+            Some(()) = ended => 0,
+        };
         let asked = regent_fencer::clock::now();
         let seen = engine.observe(WITHIN).await;
+        let receiver = seen.as_ref().ok().and_then(|seen| seen.receiver.as_ref());
+        match receiver.filter(|it| {
+            calm > 0 && it.status == "streaming" && it.last_message_age < Some(HEARS_WITHIN)
+        }) {
+            None => (calm, end) = (0, None),
+            Some(receiver) if calm == CALM_AFTER => {
+                if let Some(postmaster) = guard.postmaster_pid().await {
+                    end = crate::children::end_of(postmaster, receiver.pid).await;
+                }
+            }
+            Some(_) => {}
+        }
         // A server that comes up is looked at often: each moment counts.
         pause = match &seen {
             Err(_) => fast,
-            Ok(seen) if seen.in_recovery => standby,
+            Ok(seen) if seen.in_recovery && end.is_none() => standby,
             Ok(_) => every,
         };
         if reports.send(Report::Seen(asked, seen.map_err(|error| error.to_string()))).is_err() {

@@ -22,6 +22,7 @@ use regent_rpc::client::SessionLease;
 use regent_rpc::convert::agent::{Ask, HELLO, Instruction, Outcome};
 use tokio::sync::mpsc;
 
+use crate::faults::Faults;
 use crate::groups::{Cluster, Identity, Lease, Outbox, Tasks, Work};
 use crate::guard::{Guard, News};
 use crate::link::Heard;
@@ -50,7 +51,8 @@ const MAX_STEPS: usize = 4;
 const HOPEFUL: u32 = 50;
 const TRY_LATER: Duration = Duration::from_secs(2);
 /// Half of the pause after the first copy that failed. Each further failure doubles it, up to a minute.
-const COPY_AGAIN: Duration = Duration::from_secs(1);
+/// The first copy of a new service fails because its source is still starting, so that pause is short.
+const COPY_AGAIN: Duration = Duration::from_millis(125);
 /// What is down follows a primary that is only being promoted after this long at the latest: it may be
 /// the very standby that the first commit waits for.
 const PROMOTES_WITHIN: Duration = Duration::from_millis(150);
@@ -71,6 +73,7 @@ pub struct Agent {
     pub(crate) lease: Lease,
     pub(crate) work: Work,
     pub(crate) outbox: Outbox,
+    pub(crate) faults: Faults,
 }
 
 impl Agent {
@@ -280,6 +283,7 @@ impl Agent {
         }
         self.tools.declared.clone_from(&told.spec.instances);
         self.take_upkeep(&told);
+        self.take_fault(&told);
         self.cluster.view.addresses =
             told.spec.instances.iter().map(|one| (one.address.clone(), one.name.clone())).collect();
         // Each look costs the other host a process: only those whose silence means something are looked at.
@@ -430,7 +434,7 @@ impl Agent {
                 }
                 let pause = match step {
                     // A copy of the whole database loads its source.
-                    Step::Clone(_) => COPY_AGAIN * (1 << self.work.failures.min(6)),
+                    Step::Clone(_) => COPY_AGAIN * (1 << self.work.failures.min(9)),
                     _ if self.work.failures > HOPEFUL => TRY_LATER,
                     _ => TRY_AGAIN,
                 };

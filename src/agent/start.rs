@@ -149,8 +149,15 @@ pub async fn run(
     // Asks for a write to the disk: something is late.
     let suspect = Arc::new(Notify::new());
     let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(link::run(client, speaker, heard_tx));
-    tasks.spawn(probes::observe(Arc::clone(&engine), every, Arc::clone(&look), reports.clone()));
+    let (cut, cuts) = watch::channel(tokio::time::Instant::now());
+    tasks.spawn(link::run(client, speaker, heard_tx, cuts));
+    tasks.spawn(probes::observe(
+        Arc::clone(&engine),
+        guard.clone(),
+        every,
+        Arc::clone(&look),
+        reports.clone(),
+    ));
     tasks.spawn(probes::probe(
         Arc::clone(&engine),
         guard.clone(),
@@ -230,6 +237,7 @@ pub async fn run(
         cluster: Cluster::default(),
         work: Work::default(),
         outbox: Outbox::new(every),
+        faults: crate::faults::Faults::new(cut),
     };
     tracing::info!(service = %config.service, instance = %config.instance, "the agent runs");
     let ended = agent.run(heard, news, done, stop).await;

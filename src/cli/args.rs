@@ -82,6 +82,20 @@ pub enum Command {
     Pause(command::operations::Pause),
     /// End a pause
     Resume(command::operations::Pause),
+    /// Set times in which Regent asks approvers instead of failing over
+    #[command(subcommand)]
+    Freeze(command::windows::Verb),
+    /// Mark planned stops, which use no error budget; list and cancel scheduled switchovers
+    #[command(subcommand)]
+    Maintenance(command::windows::Verb),
+    /// Show what would happen after a failure, and change nothing
+    Simulate(command::simulate::Args),
+    /// Rehearse a disaster, and show the reports
+    #[command(subcommand)]
+    Drill(command::drill::Verb),
+    /// Set the recovery targets of tiers, and show outages against them
+    #[command(subcommand)]
+    Recovery(command::recovery::Verb),
     /// Campaign for a lease, hold it, or watch its holder
     #[command(subcommand)]
     Election(command::election::Verb),

@@ -4,9 +4,9 @@ use futures::future::BoxFuture;
 
 use crate::args::Command;
 use crate::command::{
-    agent, approvals, audit, backup, bench, completions, demo, election, evacuate, explain,
+    agent, approvals, audit, backup, bench, completions, demo, drill, election, evacuate, explain,
     haproxy_sync, instances, internal, lab, members, operations, pgbouncer_sync, pki, recover,
-    restore, routes, server, services, status, work,
+    recovery, restore, routes, server, services, simulate, status, windows, work,
 };
 use crate::context::Context;
 use crate::error::Outcome;
@@ -38,6 +38,11 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Deny(args) => approvals::deny(context, args).await,
             Command::Pause(args) => operations::pause(context, args, true).await,
             Command::Resume(args) => operations::pause(context, args, false).await,
+            Command::Freeze(verb) => windows::run(context, "freeze", verb).await,
+            Command::Maintenance(verb) => windows::run(context, "maintenance", verb).await,
+            Command::Simulate(args) => simulate::run(context, args).await,
+            Command::Drill(verb) => drill::run(context, verb).await,
+            Command::Recovery(verb) => recovery::run(context, verb).await,
             Command::Election(verb) => election::run(context, verb).await,
             Command::Members(verb) => members::run(context, verb).await,
             Command::Backup(args) => backup::run(context, args).await,

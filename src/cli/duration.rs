@@ -19,9 +19,18 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         "s" => number.saturating_mul(1_000),
         "m" => number.saturating_mul(60_000),
         "h" => number.saturating_mul(3_600_000),
+        "d" => number.saturating_mul(86_400_000),
         _ => return Err(wrong()),
     };
     Ok(Duration::from_millis(ms))
+}
+
+/// The same, in milliseconds.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_ms(text: &str) -> Result<u64, String> {
+    parse(text).map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Writes a length of time in the largest unit that keeps two digits.
@@ -43,7 +52,7 @@ mod tests {
     fn a_duration_needs_its_unit() {
         assert_eq!(parse("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(parse("3s"), Ok(Duration::from_secs(3)));
-        for wrong in ["5", "s", "", "1.5s", "3 s", "3d", "-1s"] {
+        for wrong in ["5", "s", "", "1.5s", "3 s", "3w", "-1s"] {
             let message = parse(wrong).expect_err(wrong);
             assert!(message.contains("250ms"), "{message}");
         }

@@ -22,6 +22,8 @@ pub mod dispatch;
 pub mod duration;
 pub mod error;
 pub mod follow;
+mod instant;
+mod level;
 mod private;
 pub mod reference;
 pub mod render;

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::authz::{Principal, Verb};
+use crate::drill::{Measured, Plan};
 use crate::id::{
     ClientId, ElectionName, Epoch, Incarnation, InstanceName, Locality, NodeId, Nonce,
     PartitionName, RenewalNumber, Revision, Serial, ServiceName, SessionId,
@@ -16,9 +17,12 @@ use crate::role::{
     AgentStart, FenceKind, HolderReport, Loss, Lsn, Phase, Receipt, StopInstant, Turn, WorkKind,
 };
 use crate::spec::{ServiceSpec, Settings};
+use crate::state::drills;
 use crate::state::moves::{Steer, Wish};
+use crate::state::recovery::{Outage, TierTargets};
 use crate::state::role::question::{Question, Say};
 use crate::state::version::{REGIONS_LEVEL, REPORTS_LEVEL};
+use crate::state::windows::WindowSpec;
 use crate::time::WallMs;
 use crate::timing::Timing;
 
@@ -27,7 +31,7 @@ use crate::timing::Timing;
 /// ones stay readable (N and N-1 run together); a higher one than the replicated feature level is
 /// refused by every binary alike, and a binary that is too old for the level stops before it
 /// misreads anything (see [`crate::state::version`]).
-pub const ENTRY_VERSION: u16 = 11;
+pub const ENTRY_VERSION: u16 = 12;
 
 /// One log entry's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -263,6 +267,34 @@ pub enum Command {
     StepMove { service: ServiceName, round: Revision, to: InstanceName, seen: Epoch, forced: bool },
     /// Ends a round of a move, gives the move up, or leaves a service out.
     SteerMove { id: Revision, steer: Steer, reason: String },
+
+    /// Adds a freeze, a time of maintenance or a scheduled switchover.
+    AddWindow { spec: Box<WindowSpec> },
+    /// Ends a window before its time.
+    EndWindow { id: Revision, reason: String },
+    /// The leader begins a scheduled switchover.
+    RunWindow { id: Revision, to: InstanceName, seen: Epoch },
+    /// The leader would fail over, and asks people because of a freeze.
+    HoldBack {
+        service: ServiceName,
+        freeze: Revision,
+        to: InstanceName,
+        verdict: String,
+        seen: Epoch,
+        reason: String,
+    },
+    /// Asks for a drill.
+    BeginDrill { plan: Box<Plan>, probe: Nonce, waits: bool },
+    /// The leader takes a drill further; `seen` is the drill's last change.
+    AdvanceDrill { id: Revision, seen: Revision, turn: drills::Turn },
+    /// The probe of a drill reports its figures.
+    MeasureDrill { id: Revision, probe: Nonce, measured: Box<Measured> },
+    /// An operator ends a drill; with `stays` the primary does not go home.
+    AbortDrill { id: Revision, stays: bool, reason: String },
+    /// Replaces the recovery targets of a tier.
+    SetTargets { tier: u32, targets: TierTargets },
+    /// The leader records a time without writes that is over.
+    RecordOutage { service: ServiceName, outage: Box<Outage> },
 }
 
 /// One session's renewal (C4).
@@ -439,6 +471,16 @@ impl Command {
             | Self::BeginMove { .. }
             | Self::StepMove { .. }
             | Self::SteerMove { .. } => 11,
+            Self::HoldBack { .. }
+            | Self::AddWindow { .. }
+            | Self::EndWindow { .. }
+            | Self::RunWindow { .. }
+            | Self::BeginDrill { .. }
+            | Self::AdvanceDrill { .. }
+            | Self::MeasureDrill { .. }
+            | Self::AbortDrill { .. }
+            | Self::SetTargets { .. }
+            | Self::RecordOutage { .. } => 12,
             _ => 1,
         }
     }
@@ -481,6 +523,8 @@ impl Command {
             | Self::BeginHook { service, .. }
             | Self::EndHook { service, .. }
             | Self::StepMove { service, .. }
+            | Self::HoldBack { service, .. }
+            | Self::RecordOutage { service, .. }
             | Self::ReplaceInstance { service, .. } => Scope::Service(service.clone()),
             Self::Campaign { election, .. }
             | Self::Resign { election, .. }
@@ -504,6 +548,14 @@ impl Command {
             | Self::RecordAct { .. }
             | Self::BeginMove { .. }
             | Self::SteerMove { .. }
+            | Self::AddWindow { .. }
+            | Self::EndWindow { .. }
+            | Self::RunWindow { .. }
+            | Self::BeginDrill { .. }
+            | Self::AdvanceDrill { .. }
+            | Self::MeasureDrill { .. }
+            | Self::AbortDrill { .. }
+            | Self::SetTargets { .. }
             | Self::RecordRefusals { .. } => Scope::Cluster,
         }
     }

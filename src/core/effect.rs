@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::id::{ElectionName, PartitionName, Revision, ServiceName, SessionId};
 use crate::reply::Reply;
 use crate::state::audit::AuditRecord;
+use crate::state::drills::Drill;
 use crate::state::election::Election;
 use crate::state::partition::Partition;
 use crate::state::role::row::{Operation, ServiceRole};
@@ -42,6 +43,8 @@ pub enum Change {
     Role(ServiceName, Option<Arc<ServiceRole>>),
     /// An operation of a service; its id is the revision that began it.
     Operation(ServiceName, Revision, Option<Arc<Operation>>),
+    /// A step of a drill has begun or ended.
+    Drill(ServiceName, Arc<Drill>),
     /// Settings and work of a service.
     Upkeep(ServiceName, Option<Arc<Upkeep>>),
     /// The cluster row: incarnation, timing, feature level, members' boots.

@@ -26,8 +26,10 @@
 
 pub mod agent;
 pub mod authz;
+pub mod calendar;
 pub mod command;
 pub mod decide;
+pub mod drill;
 pub mod effect;
 pub mod id;
 pub mod lease;

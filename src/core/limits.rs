@@ -89,3 +89,13 @@ pub const MAX_MOVES: usize = 64;
 pub const MAX_PARALLEL: u32 = 64;
 /// How long the clock of a primary may stand still during its hold, in all (K6).
 pub const HOLD_PAUSES_MS: u64 = 1_000;
+/// Windows that are kept, with those that are over.
+pub const MAX_WINDOWS: usize = 256;
+/// Names in the selector of a window, and tags of a service.
+pub const MAX_SELECTED: usize = 64;
+/// Drills that are kept. The audit chain has the outcomes of older ones.
+pub const MAX_DRILLS: usize = 256;
+/// Steps of a drill.
+pub const MAX_DRILL_STEPS: usize = 32;
+/// Outages that are kept of one service: a year of weekly drills.
+pub const MAX_OUTAGES: usize = 128;

@@ -117,6 +117,8 @@ pub enum Mutant {
     RenewalWithdraws,
     /// H3: the policy allows a loss that people have denied.
     DenialStays,
+    /// H6: a yes that lets a failover pass a freeze stays as an approval of the grant.
+    FreezeYesSpent,
     /// H4: an approved loss goes before an old primary that is back.
     HolderFirst,
     /// H5: one person can weaken a policy that needs two.
@@ -129,7 +131,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// Every one, with its name on a command line.
-    pub const ALL: [(Self, &'static str); 54] = [
+    pub const ALL: [(Self, &'static str); 55] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -184,11 +186,13 @@ impl Mutant {
         (Self::PolicyGuarded, "policy-guarded"),
         (Self::HookVerified, "hook-verified"),
         (Self::HookEnds, "hook-ends"),
+        (Self::FreezeYesSpent, "freeze-yes-spent"),
     ];
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 13] = [
+    pub const OF_THE_CORE: [Self; 14] = [
+        Self::FreezeYesSpent,
         Self::PromiseBinds,
         Self::HoldOfThisStart,
         Self::HoldOfEachRun,

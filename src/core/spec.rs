@@ -15,7 +15,7 @@ mod weights;
 mod words;
 
 pub use approvals::Approvals;
-pub use placement::{OnRpo, Placement, SyncScope};
+pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
 pub use settings::{InstanceSettings, Parameters, Settings};
 pub use weights::ReadWeights;
 pub use words::WordError;
@@ -111,6 +111,8 @@ pub struct Policy {
     pub approvals: Approvals,
     /// The shares of the reads.
     pub read_weights: ReadWeights,
+    /// Words by which windows select the service.
+    pub tags: Vec<String>,
 }
 
 /// How long an operation waits for the routers that follow the service's routes. Before a planned
@@ -150,6 +152,7 @@ impl Policy {
             placement: Placement::default(),
             approvals: Approvals::default(),
             read_weights: ReadWeights::default(),
+            tags: Vec::new(),
         };
         match mode {
             Mode::Quorum => common,

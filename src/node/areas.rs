@@ -7,7 +7,6 @@ use std::time::Duration;
 use futures::future::join_all;
 use regent_core::authz::{Principal, Verb};
 use regent_core::decide::moves::Moves;
-use regent_core::decide::roles::View;
 use regent_core::decide::voters::{Seat, Voter, survive};
 use regent_core::id::NodeId;
 use regent_core::role::Phase;
@@ -85,12 +84,7 @@ impl NodeContext {
     }
 
     async fn step_moves(&self, moves: &mut Moves, term: u64) {
-        let decision = {
-            let state = self.state.read();
-            let facts = self.observations.facts();
-            let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
-            moves.decide(&View { state: &state, facts: &facts, term: Some(term), skew, now, wall })
-        };
+        let decision = self.with_view(term, |view| moves.decide(view));
         for line in &decision.report {
             tracing::info!("{line}");
         }

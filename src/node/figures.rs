@@ -1,6 +1,7 @@
 //! Figures that are read rather than counted: filled in before each scrape, or, where that would
 //! take long, kept by a task of their own.
 
+mod drills;
 mod roles;
 
 use std::ops::Bound;
@@ -46,6 +47,7 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     let quarantined = state.services().values().filter(|s| s.quarantine.is_some()).count();
     metrics.services_quarantined.set(gauge(quarantined as u64));
     roles::fill(metrics, &context, &state);
+    drills::fill(metrics, &state, context.clock.wall());
     fill_routes(metrics, &context, &state);
     metrics.audit_records.set(gauge(state.audit().head().number));
 }

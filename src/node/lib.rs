@@ -18,6 +18,7 @@ pub mod config;
 pub mod context;
 pub mod disks;
 pub mod dns;
+mod drills;
 pub mod duties;
 pub mod error_status;
 pub mod figures;

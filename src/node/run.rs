@@ -513,6 +513,7 @@ fn begin(context: &Arc<NodeContext>) {
     duties.spawn("leader's slow work", context.clone().lead_slowly_forever());
     duties.spawn("leader's work on roles", context.clone().lead_roles_forever());
     duties.spawn("leader's work on areas", context.clone().lead_areas_forever());
+    duties.spawn("leader's work on drills", context.clone().lead_drills_forever());
     duties.spawn("questions", context.clone().announce_forever());
     duties.spawn("facts", context.clone().relay_forever());
     duties.spawn("routers awaited", context.clone().await_routers_forever());

@@ -14,11 +14,13 @@ use regent_rpc::pb::v1::agent_service_server::{self, AgentServiceServer};
 use regent_rpc::pb::v1::audit_service_server::{self, AuditServiceServer};
 use regent_rpc::pb::v1::call_service_server::{self, CallServiceServer};
 use regent_rpc::pb::v1::cluster_service_server::{self, ClusterServiceServer};
+use regent_rpc::pb::v1::drill_service_server::{self, DrillServiceServer};
 use regent_rpc::pb::v1::election_service_server::{self, ElectionServiceServer};
 use regent_rpc::pb::v1::move_service_server::{self, MoveServiceServer};
 use regent_rpc::pb::v1::operation_service_server::{self, OperationServiceServer};
 use regent_rpc::pb::v1::routing_service_server::{self, RoutingServiceServer};
 use regent_rpc::pb::v1::topology_service_server::{self, TopologyServiceServer};
+use regent_rpc::pb::v1::window_service_server::{self, WindowServiceServer};
 use regent_rpc::tls::{AcceptLimits, Shares};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -34,6 +36,7 @@ use crate::rpc::calls::Calls;
 use crate::rpc::carried::CallHandler;
 use crate::rpc::cluster::ClusterHandler;
 use crate::rpc::details::DetailsLayer;
+use crate::rpc::drills::DrillHandler;
 use crate::rpc::election::ElectionHandler;
 use crate::rpc::gate::GateLayer;
 use crate::rpc::moves::MoveHandler;
@@ -44,6 +47,7 @@ use crate::rpc::routing::RoutingHandler;
 use crate::rpc::routing::watch::WatchRoutesCall;
 use crate::rpc::topology::TopologyHandler;
 use crate::rpc::watches::{ObserveCall, WatchServicesCall};
+use crate::rpc::windows::WindowHandler;
 use crate::telemetry::request::Pace;
 use crate::watch::serve::Preencoded;
 
@@ -53,7 +57,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 10] = [
+pub const SERVICES: [&str; 12] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -63,6 +67,8 @@ pub const SERVICES: [&str; 10] = [
     agent_service_server::SERVICE_NAME,
     operation_service_server::SERVICE_NAME,
     move_service_server::SERVICE_NAME,
+    window_service_server::SERVICE_NAME,
+    drill_service_server::SERVICE_NAME,
     routing_service_server::SERVICE_NAME,
 ];
 
@@ -122,6 +128,12 @@ pub async fn serve(
     let agent = AgentServiceServer::new(AgentHandler(context.clone()))
         .max_decoding_message_size(MAX_AGENT_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let windows = WindowServiceServer::new(WindowHandler(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let drills = DrillServiceServer::new(DrillHandler::new(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
     let moves = MoveServiceServer::new(MoveHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
@@ -162,6 +174,8 @@ pub async fn serve(
         .add_service(Calls::of(audit, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(agent, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(operation, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(windows, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(drills, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(routing, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(ads, Pace::Rare, context.metrics.clone()))

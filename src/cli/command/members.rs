@@ -140,7 +140,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Add(add) => self::add(context, &cluster, add).await,
         Verb::Promote { node, replaces } => {
             if replaces > 0 {
-                super::operations::needs_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
+                crate::level::needs_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
             }
             let what = format!("promote node {node}");
             let answer = cluster

@@ -3,15 +3,16 @@
 
 use regent_core::state::version::PLACEMENT_LEVEL;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
 
 use super::election::Read;
-use super::work;
+use super::{windows, work};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
+use crate::instant;
+use crate::level::needs_level;
 use crate::render::{json, role};
 
 /// Options of `switchover`.
@@ -21,6 +22,7 @@ Examples:
   regent switchover orders --reason upgrade
   regent switchover orders --to orders-b --reason upgrade
   regent switchover orders --to-region us --reason storm
+  regent switchover orders --at '2027-03-06 03:00' --time-zone Europe/Berlin --reason kernel
 
 The old primary checkpoints and stops first; nothing that was acknowledged is lost.
 ")]
@@ -42,6 +44,15 @@ pub struct Switchover {
     /// Reason, for the audit chain
     #[arg(long)]
     pub reason: String,
+    /// Begin later: +2h, 2027-03-06T03:00Z, or a date and time in --time-zone
+    #[arg(long, value_name = "TIME")]
+    pub at: Option<String>,
+    /// Time zone of --at, such as Europe/Berlin
+    #[arg(long, value_name = "NAME", requires = "at")]
+    pub time_zone: Option<String>,
+    /// Begin during a freeze too
+    #[arg(long = "override")]
+    pub override_freeze: bool,
 }
 
 /// Options of `failover`.
@@ -76,6 +87,9 @@ pub struct Failover {
     /// Confirm that the primary is to be fenced
     #[arg(long)]
     pub yes: bool,
+    /// Begin during a freeze too
+    #[arg(long = "override")]
+    pub override_freeze: bool,
 }
 
 /// Options of `pause` and `resume`.
@@ -135,33 +149,27 @@ async fn knows_regions(cluster: &Cluster, region: &str) -> Outcome {
     needs_level(cluster, "--to-region", PLACEMENT_LEVEL).await
 }
 
-/// The feature level of the cluster.
-pub async fn feature_level(cluster: &Cluster) -> Outcome<u32> {
-    let answer = cluster.ask("ask for the feature level", |channel| async move {
-        ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
-    });
-    Ok(answer.await?.feature_level)
-}
-
-/// Refuses `what` below a feature level: an older node would overlook the field, and do something else. A new
-/// cluster raises its level in its first seconds, so that is waited for.
-pub async fn needs_level(cluster: &Cluster, what: &str, need: u32) -> Outcome {
-    const TRIES: u32 = 30;
-    let mut level = 0;
-    for _ in 0..TRIES {
-        level = feature_level(cluster).await?;
-        if level >= need {
-            return Ok(());
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-    Err(CliError::refused(format!("{what} cannot be used yet"))
-        .because(format!("it needs feature level {need}, the cluster is at {level}"))
-        .hint("upgrade all nodes first"))
-}
-
 /// Runs `switchover`.
 pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
+    if let Some(at) = &args.at {
+        let once = Some(v1::TimeSpan {
+            from_ms: instant::parse(at, args.time_zone.as_deref(), instant::now_ms())?,
+            until_ms: 0,
+        });
+        let Switchover { service, to, to_region, reason, override_freeze, .. } = args;
+        let spec = v1::WindowSpec {
+            kind: "switchover".to_owned(),
+            services: vec![service],
+            once,
+            to,
+            to_region,
+            reason,
+            override_freeze,
+            ..Default::default()
+        };
+        return windows::add(context, spec).await;
+    }
+
     let cluster = Cluster::open(&context.globals)?;
     knows_regions(&cluster, &args.to_region).await?;
     let request = v1::SwitchoverRequest {
@@ -171,6 +179,7 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
         reason: args.reason,
         seen: None,
         to_region: args.to_region,
+        override_freeze: args.override_freeze,
     };
     let answer = cluster
         .ask(&format!("switch {} over", args.service), |channel| {
@@ -199,6 +208,7 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
         reason: args.reason,
         seen: None,
         to_region: args.to_region,
+        override_freeze: args.override_freeze,
     };
     let answer = cluster
         .ask(&format!("fail {} over", args.service), |channel| {

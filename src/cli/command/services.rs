@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
-use regent_core::state::version::REGIONS_LEVEL;
+use regent_core::state::version::{DRILLS_LEVEL, REGIONS_LEVEL};
 use regent_rpc::convert::page::gets_on;
 use regent_rpc::convert::topology;
 use regent_rpc::convert::upkeep::settings_out;
@@ -144,8 +144,10 @@ async fn apply(context: &Context, args: Apply) -> Outcome {
         context.out.note(&format!("warning: {warning}"));
     }
     let cluster = Cluster::open(&context.globals)?;
-    if spec.policy.level_to_obey() >= REGIONS_LEVEL {
-        super::operations::needs_level(
+    if !spec.policy.tags.is_empty() {
+        crate::level::needs_level(&cluster, "tags", DRILLS_LEVEL).await?;
+    } else if spec.policy.level_to_obey() >= REGIONS_LEVEL {
+        crate::level::needs_level(
             &cluster,
             "approvals, read_weights and hold_limit_ms",
             REGIONS_LEVEL,

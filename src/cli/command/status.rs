@@ -3,12 +3,13 @@
 
 use std::time::Duration;
 
+use regent_core::state::version::DRILLS_LEVEL;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use super::election::Read;
-use super::operations;
+use super::{operations, windows};
 use crate::connect::{Cluster, from_status};
 use crate::context::Context;
 use crate::duration;
@@ -57,15 +58,29 @@ pub async fn run(context: &Context, _args: Args) -> Outcome {
         (0, _) | (_, 0) => Vec::new(),
         _ => operations::roles(&cluster, "", &read).await.unwrap_or_default(),
     };
+    let mut windows = match best.feature_level {
+        DRILLS_LEVEL.. if best.leader != 0 => {
+            windows::list(&cluster, read.to_wire()).await.unwrap_or_default()
+        }
+        _ => Vec::new(),
+    };
+    windows.retain(|window| window.next.is_some());
     context.out.value(
         || {
             let mut whole = as_json(best, &views);
             whole["roles"] = json!(roles.iter().map(role::role).collect::<Vec<_>>());
+            whole["windows"] = windows::as_json(&windows);
             whole
         },
-        || match roles.as_slice() {
-            [] => as_text(best, &views),
-            roles => format!("{}\n{}", as_text(best, &views), role::roles(roles)),
+        || {
+            let tables = [
+                (!roles.is_empty()).then(|| role::roles(&roles).to_string()),
+                (!windows.is_empty()).then(|| windows::table(&windows).to_string()),
+            ];
+            tables
+                .into_iter()
+                .flatten()
+                .fold(as_text(best, &views), |text, table| format!("{text}\n{table}"))
         },
     );
     if best.leader == 0 {

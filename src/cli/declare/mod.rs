@@ -18,6 +18,7 @@
 //! anything is sent and by `apply` again. What is judged here is only what the core cannot see:
 //! keys that do not exist and values of another type.
 
+pub mod drill;
 mod reader;
 mod service;
 mod settings;

@@ -29,7 +29,7 @@ const TOP: [&str; 8] = [
 const INSTANCE: [&str; 7] =
     ["name", "locality", "address", "priority", "never_sync", "clone_source", "parameters"];
 const LOCALITY: [&str; 3] = ["region", "zone", "host"];
-const POLICY: [&str; 22] = [
+const POLICY: [&str; 23] = [
     "mode",
     "ttl_ms",
     "sync_standbys",
@@ -52,6 +52,7 @@ const POLICY: [&str; 22] = [
     "tier",
     "approvals",
     "read_weights",
+    "tags",
 ];
 const APPROVALS: [&str; 4] = ["needed", "approvers", "two_person", "expire_ms"];
 const AWAIT_ROUTERS: [&str; 2] = ["percent", "within_ms"];
@@ -255,6 +256,7 @@ fn policy<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Option<Policy> {
         placement: placement(reader, &part, defaults.placement),
         approvals: approvals(reader, &part, defaults.approvals),
         read_weights: read_weights(reader, &part),
+        tags: reader.texts(&part, "tags", "a word in quotes").unwrap_or_default(),
     };
     mode.map(|_| policy)
 }

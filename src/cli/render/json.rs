@@ -211,6 +211,7 @@ pub fn service(service: &v1::Service) -> Value {
             "tier": placement.tier.unwrap_or(Placement::USUAL_TIER),
             "approvals": super::question::rules_json(policy.approvals.as_ref()),
             "read_weights": policy.read_weights,
+            "tags": policy.tags,
         },
         "postgresql": service.settings.as_ref().map(settings),
         "work": service.work.as_ref().map(work),

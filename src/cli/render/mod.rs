@@ -1,6 +1,7 @@
 //! What is printed: tables for people, JSON for programs, one notion of "colour or not".
 
 pub mod diff;
+pub mod drill;
 pub mod json;
 pub mod progress;
 pub mod question;

@@ -37,6 +37,16 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
     if !evidence.is_empty() {
         head.pair("evidence", evidence);
     }
+    if terms.overrides.iter().any(|rule| rule == "freeze") {
+        head.pair("lost at most", role::loss_text(asked.loss.as_ref()));
+        head.pair("held back", missing.join("; "));
+        head.pair("needs", needs(&terms));
+        return format!(
+            "{head}\n{}\n{}",
+            candidates(seen, &row.from, candidate),
+            answers_in_a_freeze(service, asked)
+        );
+    }
     head.pair("old primary", old_primary(seen, &row.from, &terms));
     for (at, what) in missing.iter().enumerate() {
         head.pair(if at == 0 { "missing proof" } else { " " }, what);
@@ -77,6 +87,12 @@ pub fn goes_on(terms: &v1::ApprovalTerms) -> String {
 
 /// Whose yes is there, and whose is needed.
 pub fn needs(terms: &v1::ApprovalTerms) -> String {
+    let given: Vec<_> = terms.votes.iter().map(|vote| vote.by.as_str()).collect();
+    format!("{}; yes so far: [{}]", approvers(terms), given.join(", "))
+}
+
+/// Whose yes is needed.
+pub fn approvers(terms: &v1::ApprovalTerms) -> String {
     let rules = terms.rules.clone().unwrap_or_default();
     let of = if rules.approvers.is_empty() {
         "any approvers".to_owned()
@@ -84,8 +100,7 @@ pub fn needs(terms: &v1::ApprovalTerms) -> String {
         rules.approvers.join(", ")
     };
     let but = if rules.two_person { ", not the requester" } else { "" };
-    let given: Vec<_> = terms.votes.iter().map(|vote| vote.by.as_str()).collect();
-    format!("{} of {of}{but}; yes so far: [{}]", rules.needed.unwrap_or(1), given.join(", "))
+    format!("{} of {of}{but}", rules.needed.unwrap_or(1))
 }
 
 /// Each instance beside the old primary, and why it is the candidate or is not.
@@ -113,6 +128,19 @@ fn candidates(seen: &v1::ExplainResponse, old: &str, chosen: &str) -> Table {
         let wal = end(one).map(|end| Lsn(end).to_string()).unwrap_or_default();
         table.row([one.instance.clone(), text::locality(&one.locality), wal, why.to_owned()]);
     }
+    table
+}
+
+fn answers_in_a_freeze(service: &str, asked: &v1::Approval) -> Table {
+    let mut table = Table::pairs();
+    let say = |verb: &str| format!("regent {verb} {service} {} --reason ...", asked.id);
+    if let Some(said) = &asked.answer {
+        table.pair("answered", format!("denied by {}: {}", said.by, said.reason));
+        return table;
+    }
+    table.pair(&say("approve"), "the failover runs as without the freeze, within loss_bound");
+    table.pair(&say("deny"), "the service waits for its old primary, after the freeze too");
+    table.pair("no answer", "the failover runs when the freeze ends");
     table
 }
 

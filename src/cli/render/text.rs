@@ -26,6 +26,16 @@ pub fn instant(at_ms: u64) -> String {
         .unwrap_or_else(|| format!("{at_ms} ms since 1970"))
 }
 
+/// The same, to the second.
+pub fn second(at_ms: u64) -> String {
+    instant(at_ms / 1_000 * 1_000)
+}
+
+/// Hours of each week.
+pub fn weekly(it: &v1::Weekly) -> String {
+    format!("{} {} to {} {}", it.days.join(","), it.from, it.to, it.time_zone)
+}
+
 /// Bytes in hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()

@@ -585,6 +585,7 @@ impl Local {
             conditions: self.conditions.list(now),
             worked: self.worked,
             lowers: self.lowers,
+            struck: Revision(0),
         }
     }
 }

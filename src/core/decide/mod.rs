@@ -6,10 +6,15 @@
 //! judge, because it knows no clock: whether the time of a lease is over (C2). For that the decider
 //! asks the node's clocks, and nothing else.
 
+pub mod drills;
 pub mod expiry;
 pub mod facts;
+pub mod forecast;
+mod health;
 pub mod moves;
+pub mod outages;
 pub mod roles;
+pub mod schedule;
 pub mod voters;
 
 use std::fmt;
@@ -39,6 +44,11 @@ pub struct Line {
 }
 
 impl Decision {
+    fn propose(&mut self, command: Command, text: String) {
+        self.commands.push(command);
+        self.say(true, text);
+    }
+
     fn say(&mut self, acted: bool, text: String) {
         self.report.push(Line { acted, text });
     }

@@ -90,6 +90,8 @@ pub struct Observation {
     pub worked: Revision,
     /// A restart would lower a setting that standbys need at least as high.
     pub lowers: bool,
+    /// The newest fault of a drill that the agent has caused.
+    pub struck: Revision,
 }
 
 /// A fencer, as its agent knows it; for people.

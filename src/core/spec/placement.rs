@@ -159,7 +159,7 @@ impl ServiceSpec {
 }
 
 /// The least important tier.
-const LAST_TIER: u32 = 9;
+pub const LAST_TIER: u32 = 9;
 
 impl ServiceSpec {
     /// The region where a survival goal binds: the first that may hold the primary.

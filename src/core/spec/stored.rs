@@ -9,12 +9,12 @@ use super::{
     ReadWeights, Scope, Survive, TooFewSync,
 };
 use crate::state::version::{
-    DRAIN_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL, REGIONS_LEVEL, STRICT_LEVEL,
+    DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL, REGIONS_LEVEL, STRICT_LEVEL,
 };
 
 /// The mode, and with the third word a strict one: only commits that wait can wait for less. The fourth
 /// is one of the first three, with how far operations wait for routers. The fifth adds where copies are.
-/// The sixth adds approvers and weights.
+/// The sixth adds approvers and weights, and the seventh tags.
 #[derive(Clone, Serialize, Deserialize)]
 enum StoredMode {
     Lease,
@@ -36,6 +36,14 @@ enum StoredMode {
         approvals: Approvals,
         read_weights: ReadWeights,
     },
+    Tagged {
+        mode: Word,
+        routers: AwaitRouters,
+        placement: Placement,
+        approvals: Approvals,
+        read_weights: ReadWeights,
+        tags: Vec<String>,
+    },
 }
 
 /// The first three again: a word of its own, so that the fourth cannot hold itself.
@@ -53,12 +61,18 @@ impl Policy {
 
     /// The feature level at which a cluster does all that this policy says.
     pub fn level_to_obey(&self) -> u32 {
-        if self.placement.hold_limit_ms > 0 { REGIONS_LEVEL } else { self.level() }
+        if self.placement.hold_limit_ms > 0 {
+            self.level().max(REGIONS_LEVEL)
+        } else {
+            self.level()
+        }
     }
 
     /// The feature level that every member must have before this policy may be in the log.
     pub fn level(&self) -> u32 {
-        if self.has_sixth_word() {
+        if !self.tags.is_empty() {
+            DRILLS_LEVEL
+        } else if self.has_sixth_word() {
             REGIONS_LEVEL
         } else if self.placement != Placement::default() {
             PLACEMENT_LEVEL
@@ -97,6 +111,14 @@ impl From<Policy> for Stored {
         };
         Self {
             mode: match (mode, policy.await_routers) {
+                (mode, routers) if !policy.tags.is_empty() => StoredMode::Tagged {
+                    mode,
+                    routers,
+                    placement: policy.placement,
+                    approvals: policy.approvals,
+                    read_weights: policy.read_weights,
+                    tags: policy.tags,
+                },
                 (mode, routers) if policy.has_sixth_word() => StoredMode::Approved {
                     mode,
                     routers,
@@ -128,10 +150,14 @@ impl From<Policy> for Stored {
 
 impl From<Stored> for Policy {
     fn from(stored: Stored) -> Self {
-        let mut sixth = Default::default();
+        let mut newer = Default::default();
         let (mode, await_routers, placement) = match stored.mode {
             StoredMode::Approved { mode, routers, placement, approvals, read_weights } => {
-                sixth = (approvals, read_weights);
+                newer = (approvals, read_weights, Vec::new());
+                (mode, routers, placement)
+            }
+            StoredMode::Tagged { mode, routers, placement, approvals, read_weights, tags } => {
+                newer = (approvals, read_weights, tags);
                 (mode, routers, placement)
             }
             StoredMode::Lease => (Word::Lease, AwaitRouters::NONE, Placement::default()),
@@ -142,7 +168,7 @@ impl From<Stored> for Policy {
             StoredMode::Awaits { mode, routers } => (mode, routers, Placement::default()),
             StoredMode::Placed { mode, routers, placement } => (mode, routers, placement),
         };
-        let (approvals, read_weights) = sixth;
+        let (approvals, read_weights, tags) = newer;
         let (mode, on_lowered_sync) = match mode {
             Word::Lease => (Mode::Lease, LoweredSync::Report),
             Word::Quorum => (Mode::Quorum, LoweredSync::Report),
@@ -165,6 +191,7 @@ impl From<Stored> for Policy {
             placement,
             approvals,
             read_weights,
+            tags,
         }
     }
 }

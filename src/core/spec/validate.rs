@@ -71,6 +71,16 @@ impl ServiceSpec {
         self.check_placement(level, &mut problems);
         self.check_approvals(&mut problems);
         self.check_weights(&mut problems);
+        let tags = &self.policy.tags;
+        if tags.len() > crate::limits::MAX_SELECTED
+            || tags.iter().any(|tag| crate::id::ServiceName::parse(tag).is_err())
+        {
+            problems.add(
+                "policy.tags",
+                "they are too many, or one is no name",
+                "write up to 64 words, each as the name of a service",
+            );
+        }
         // With too many or doubled instances the arithmetic would only add noise.
         if problems.0.iter().all(|problem| !problem.field.starts_with("instances")) {
             self.check_survival(&mut problems);

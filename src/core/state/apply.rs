@@ -23,7 +23,8 @@ use super::invariants;
 use super::journal::{Draft, Journal};
 use super::version;
 use super::{
-    State, allowance, describe, moves, partition, refusals, role, service, session, upkeep,
+    State, allowance, describe, drills, moves, partition, recovery, refusals, role, service,
+    session, upkeep, windows,
 };
 use crate::authz::Principal;
 use crate::command::{Command, Entry, Refusal, Scope};
@@ -365,6 +366,20 @@ fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
             moves::step(draft, &service, round, (to, seen), forced)
         }
         Command::SteerMove { id, steer, reason } => moves::steer(draft, id, steer, reason),
+        Command::AddWindow { spec } => windows::add(draft, *spec),
+        Command::EndWindow { id, reason } => windows::end(draft, id, reason),
+        Command::RunWindow { id, to, seen } => windows::run(draft, id, to, seen),
+        Command::HoldBack { service, freeze, to, verdict, seen, reason } => {
+            role::frozen::hold_back(draft, &service, (freeze, to), (verdict, reason), seen)
+        }
+        Command::BeginDrill { plan, probe, waits } => drills::begin(draft, *plan, probe, waits),
+        Command::AdvanceDrill { id, seen, turn } => drills::advance(draft, id, seen, turn),
+        Command::MeasureDrill { id, probe, measured } => {
+            drills::measure(draft, id, probe, *measured)
+        }
+        Command::AbortDrill { id, stays, reason } => drills::abort(draft, id, stays, &reason),
+        Command::SetTargets { tier, targets } => recovery::set_targets(draft, tier, targets),
+        Command::RecordOutage { service, outage } => recovery::record(draft, &service, *outage),
         Command::AcceptStart { .. }
         | Command::PlanFailover { .. }
         | Command::AskPeople { .. }

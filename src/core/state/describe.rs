@@ -71,6 +71,16 @@ pub(super) fn attempt(command: &Command) -> &'static str {
         Command::BeginMove { .. } => "move.begin",
         Command::StepMove { .. } => "move.step",
         Command::SteerMove { .. } => "move.steer",
+        Command::AddWindow { .. } => "window.add",
+        Command::EndWindow { .. } => "window.end",
+        Command::RunWindow { .. } => "window.run",
+        Command::HoldBack { .. } => "failover.hold_back",
+        Command::BeginDrill { .. } => "drill.begin",
+        Command::AdvanceDrill { .. } => "drill.advance",
+        Command::MeasureDrill { .. } => "drill.measure",
+        Command::AbortDrill { .. } => "drill.abort",
+        Command::SetTargets { .. } => "targets.set",
+        Command::RecordOutage { .. } => "outage.record",
     }
 }
 
@@ -105,6 +115,16 @@ pub(super) fn clip(text: &str, most: usize) -> &str {
         end -= 1;
     }
     &text[..end]
+}
+
+/// A field that is wrong.
+pub(super) fn invalid(field: &str, problem: impl Into<String>, fix: &str) -> Rejection {
+    Rejection::Invalid { field: field.to_owned(), problem: problem.into(), fix: fix.to_owned() }
+}
+
+/// A row that is not there.
+pub(super) fn not_found(what: &str, name: impl ToString) -> Rejection {
+    Rejection::NotFound { what: what.to_owned(), name: name.to_string() }
 }
 
 /// Refuses text that is too long to be kept in every replica.

@@ -87,6 +87,18 @@ impl Mixer {
         for key in journal.moves.keys() {
             self.put(&(14u8, key, tables.moves().get(key).map(|row| &**row)));
         }
+        for key in journal.windows.keys() {
+            self.put(&(15u8, key, tables.windows().get(key).map(|row| &**row)));
+        }
+        for key in journal.drills.keys() {
+            self.put(&(16u8, key, tables.drills().get(key).map(|row| &**row)));
+        }
+        for key in journal.tiers.keys() {
+            self.put(&(17u8, key, tables.tiers().get(key).map(|row| &**row)));
+        }
+        for key in journal.records.keys() {
+            self.put(&(18u8, key, tables.records().get(key).map(|row| &**row)));
+        }
         for name in journal.elections.keys() {
             self.put(&(3u8, name, tables.elections().get(name).map(|row| &**row)));
         }

@@ -11,9 +11,11 @@ use std::sync::Arc;
 use super::allowance::Allowance;
 use super::audit::Note;
 use super::cluster::ClusterRow;
+use super::drills::Drill;
 use super::election::Election;
 use super::moves::Move;
 use super::partition::Partition;
+use super::recovery::{Record, TierTargets};
 use super::role::holder::HolderRow;
 use super::role::out::OutRow;
 use super::role::owed::Owed;
@@ -22,6 +24,7 @@ use super::service::Service;
 use super::session::{Marks, Session};
 use super::tables::Tables;
 use super::upkeep::Upkeep;
+use super::windows::Window;
 use super::{OperationKey, PartitionKey};
 use crate::authz::Principal;
 use crate::effect::{Change, ClockEffect};
@@ -44,6 +47,10 @@ pub(super) struct Journal {
     pub outs: BTreeMap<ServiceName, Option<Arc<OutRow>>>,
     pub allowances: BTreeMap<ServiceName, Option<Arc<Allowance>>>,
     pub moves: BTreeMap<Revision, Option<Arc<Move>>>,
+    pub windows: BTreeMap<Revision, Option<Arc<Window>>>,
+    pub drills: BTreeMap<Revision, Option<Arc<Drill>>>,
+    pub tiers: BTreeMap<u32, Option<Arc<TierTargets>>>,
+    pub records: BTreeMap<ServiceName, Option<Arc<Record>>>,
     /// In the order of the writes; a session may stand here several times.
     pub sessions: Vec<SessionWas>,
     /// All sessions of before, when they were made void together.
@@ -86,6 +93,10 @@ impl Journal {
             && self.outs.is_empty()
             && self.allowances.is_empty()
             && self.moves.is_empty()
+            && self.windows.is_empty()
+            && self.drills.is_empty()
+            && self.tiers.is_empty()
+            && self.records.is_empty()
             && self.sessions.is_empty()
             && self.voided.is_none()
     }
@@ -121,6 +132,18 @@ impl Journal {
         }
         for (key, row) in self.allowances {
             tables.set_allowance(&key, row);
+        }
+        for (key, row) in self.windows {
+            tables.set_window(&key, row);
+        }
+        for (key, row) in self.drills {
+            tables.set_drill(&key, row);
+        }
+        for (key, row) in self.tiers {
+            tables.set_tier(&key, row);
+        }
+        for (key, row) in self.records {
+            tables.set_record(&key, row);
         }
         for (key, row) in self.moves {
             tables.set_move(&key, row);
@@ -165,6 +188,12 @@ impl Journal {
         }
         for name in self.upkeep.keys() {
             changes.push(Change::Upkeep(name.clone(), tables.upkeep().get(name).cloned()));
+        }
+        for (id, was) in &self.drills {
+            let (Some(was), Some(row)) = (was, tables.drills().get(id)) else { continue };
+            if was.running() != row.running() {
+                changes.push(Change::Drill(row.plan.service.clone(), row.clone()));
+            }
         }
         for name in self.elections.keys() {
             changes.push(Change::Election(name.clone(), tables.elections().get(name).cloned()));
@@ -291,6 +320,26 @@ impl<'a> Draft<'a> {
     pub fn set_move(&mut self, key: &Revision, row: Option<Move>) {
         let old = self.tables.set_move(key, row.map(Arc::new));
         self.journal.moves.entry(*key).or_insert(old);
+    }
+
+    pub fn set_window(&mut self, key: &Revision, row: Option<Window>) {
+        let old = self.tables.set_window(key, row.map(Arc::new));
+        self.journal.windows.entry(*key).or_insert(old);
+    }
+
+    pub fn set_drill(&mut self, key: &Revision, row: Option<Drill>) {
+        let old = self.tables.set_drill(key, row.map(Arc::new));
+        self.journal.drills.entry(*key).or_insert(old);
+    }
+
+    pub fn set_tier(&mut self, key: &u32, row: Option<TierTargets>) {
+        let old = self.tables.set_tier(key, row.map(Arc::new));
+        self.journal.tiers.entry(*key).or_insert(old);
+    }
+
+    pub fn set_record(&mut self, key: &ServiceName, row: Option<Record>) {
+        let old = self.tables.set_record(key, row.map(Arc::new));
+        self.journal.records.entry(key.clone()).or_insert(old);
     }
 
     /// Writes an election and counts the places of the sessions that joined or left it.

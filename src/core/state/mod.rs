@@ -28,12 +28,14 @@ pub mod audit;
 pub mod cluster;
 mod dedup;
 mod describe;
+pub mod drills;
 pub mod election;
 mod hash;
 pub mod invariants;
 mod journal;
 pub mod moves;
 pub mod partition;
+pub mod recovery;
 mod refusals;
 pub mod role;
 pub mod service;
@@ -44,6 +46,7 @@ mod tables;
 mod tests;
 pub mod upkeep;
 pub mod version;
+pub mod windows;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -124,6 +127,26 @@ impl State {
     /// Evacuations and failbacks, by the revision that began them.
     pub fn moves(&self) -> &BTreeMap<Revision, Arc<moves::Move>> {
         self.tables.moves()
+    }
+
+    /// Freezes, times of maintenance and scheduled switchovers, by the revision that added them.
+    pub fn windows(&self) -> &BTreeMap<Revision, Arc<windows::Window>> {
+        self.tables.windows()
+    }
+
+    /// Drills, by the revision that asked for them.
+    pub fn drills(&self) -> &BTreeMap<Revision, Arc<drills::Drill>> {
+        self.tables.drills()
+    }
+
+    /// The recovery targets of tiers.
+    pub fn tiers(&self) -> &BTreeMap<u32, Arc<recovery::TierTargets>> {
+        self.tables.tiers()
+    }
+
+    /// The outages and the last drill of each service.
+    pub fn records(&self) -> &BTreeMap<ServiceName, Arc<recovery::Record>> {
+        self.tables.records()
     }
 
     /// Open sessions.

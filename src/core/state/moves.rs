@@ -11,7 +11,6 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use super::describe::check_text;
 use super::journal::Draft;
-use super::role::row::Operation;
 use super::role::{by_cluster, plan};
 use crate::id::{Epoch, InstanceName, Locality, Revision, ServiceName};
 use crate::limits::{MAX_MOVES, MAX_NAME_BYTES, MAX_PARALLEL, MAX_TEXT_BYTES};
@@ -256,12 +255,8 @@ pub(super) fn step(
         true => FenceKind::Failover { verdict: "operator".to_owned(), to },
         false => FenceKind::Switchover { to },
     };
-    let reply = plan::open(draft, name, kind, seen, row.wish.marked_reason())?;
-    let key = (name.clone(), draft.revision);
-    let operation = draft.rows().operations().get(&key);
-    let operation = operation.map(|it| Operation { by: row.by.clone(), ..Operation::clone(it) });
-    draft.set_operation(&key, operation);
-    row.begun.insert(key.0, key.1);
+    let reply = plan::open_for(draft, &row.by, name, kind, seen, row.wish.marked_reason())?;
+    row.begun.insert(name.clone(), draft.revision);
     draft.set_move(&id, Some(row));
     Ok(reply)
 }

@@ -135,6 +135,7 @@ pub(super) fn delete(
     align_partitions(draft, name, BTreeSet::new());
     role::life::forget(draft, name);
     upkeep::forget(draft, name);
+    super::recovery::forget(draft, name);
     draft.set_service(name, None);
     draft.note("service.deleted", name.as_str(), "", "deleted");
     Ok(Reply::Done { revision: draft.revision })

@@ -22,16 +22,17 @@ use super::audit::AuditLog;
 use super::dedup::Lanes;
 use super::hash::Mixer;
 use super::refusals::Refusals;
-use super::tables::{AllOwed, AllUpkeep, Holders, Roles, Sixth, Tables};
+use super::tables::{AllOwed, AllUpkeep, Holders, Roles, Seventh, Sixth, Tables};
 use super::version::{
-    FEATURE_LEVEL, LOSS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
+    DRILLS_LEVEL, FEATURE_LEVEL, LOSS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL,
+    UPKEEP_LEVEL,
 };
 use crate::id::Revision;
 use crate::time::WallMs;
 
 const MAGIC: &[u8; 8] = b"RGNTSNAP";
 /// Layout of the body that this release writes.
-pub const SNAPSHOT_VERSION: u16 = 6;
+pub const SNAPSHOT_VERSION: u16 = 7;
 /// The layout without roles. It is written as long as the cluster is below [`ROLES_LEVEL`], because
 /// a member of the release before must be able to install it, and read always.
 const FIRST_VERSION: u16 = 1;
@@ -43,6 +44,8 @@ const REPORTS_VERSION: u16 = 3;
 const LOSS_VERSION: u16 = 4;
 /// The layout without moves and further proofs, as long as the cluster is below [`REGIONS_LEVEL`].
 const UPKEEP_VERSION: u16 = 5;
+/// The layout without windows and drills, as long as the cluster is below [`DRILLS_LEVEL`].
+const REGIONS_VERSION: u16 = 6;
 const HEADER: usize = 8 + 2 + 4 + 8;
 const CHECKSUM: usize = 16;
 
@@ -125,8 +128,12 @@ impl State {
                 match version {
                     LOSS_VERSION => postcard::to_stdvec(&(image, roles, holders, owed)),
                     UPKEEP_VERSION => postcard::to_stdvec(&(image, roles, holders, owed, upkeep)),
-                    _ => {
+                    REGIONS_VERSION => {
                         postcard::to_stdvec(&(image, roles, holders, owed, upkeep, tables.sixth()))
+                    }
+                    _ => {
+                        let newer = (tables.sixth(), tables.seventh());
+                        postcard::to_stdvec(&(image, roles, holders, owed, upkeep, newer))
                     }
                 }
             }
@@ -146,6 +153,7 @@ impl State {
         let (owed, rest) = part::<AllOwed>(rest, version > REPORTS_VERSION)?;
         let (upkeep, rest) = part::<AllUpkeep>(rest, version > LOSS_VERSION)?;
         let (sixth, rest) = part::<Sixth>(rest, version > UPKEEP_VERSION)?;
+        let (seventh, rest) = part::<Seventh>(rest, version > REGIONS_VERSION)?;
         if !rest.is_empty() {
             return Err(SnapshotError::Body(format!("{} bytes are left over", rest.len())));
         }
@@ -163,6 +171,7 @@ impl State {
             tables.set_all_upkeep(upkeep);
         }
         tables.set_sixth(sixth.unwrap_or_default());
+        tables.set_seventh(seventh.unwrap_or_default());
         tables.rebuild();
         lanes.rebuild();
         let mixer = Mixer::default();
@@ -198,6 +207,8 @@ const fn layout_of(level: u32) -> u16 {
         LOSS_VERSION
     } else if level < REGIONS_LEVEL {
         UPKEEP_VERSION
+    } else if level < DRILLS_LEVEL {
+        REGIONS_VERSION
     } else {
         SNAPSHOT_VERSION
     }

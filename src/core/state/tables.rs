@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::allowance::Allowance;
 use super::cluster::ClusterRow;
+use super::drills::Drill;
 use super::election::Election;
 use super::moves::Move;
 use super::partition::Partition;
+use super::recovery::{Record, TierTargets};
 use super::role::holder::HolderRow;
 use super::role::out::OutRow;
 use super::role::owed::Owed;
@@ -22,6 +24,7 @@ use super::service::Service;
 use super::session::{Marks, Session};
 use super::snapshot::shared_map;
 use super::upkeep::Upkeep;
+use super::windows::Window;
 use super::{OperationKey, PartitionKey};
 use crate::authz::Principal;
 use crate::id::{ElectionName, PartitionName, Revision, ServiceName, SessionId};
@@ -50,8 +53,13 @@ pub(super) struct Tables {
     #[serde(skip)]
     sixth: Sixth,
     #[serde(skip)]
+    seventh: Seventh,
+    #[serde(skip)]
     index: Index,
 }
+
+/// A row, or its absence.
+type Slot<Row> = Option<Arc<Row>>;
 
 /// The tables of the second layout, as they lie in snapshots behind those of the first.
 #[derive(Deserialize)]
@@ -124,6 +132,19 @@ pub(super) struct Sixth {
     moves: BTreeMap<Revision, Arc<Move>>,
 }
 
+/// The tables of the seventh layout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Seventh {
+    #[serde(with = "shared_map")]
+    windows: BTreeMap<Revision, Arc<Window>>,
+    #[serde(with = "shared_map")]
+    drills: BTreeMap<Revision, Arc<Drill>>,
+    #[serde(with = "shared_map")]
+    tiers: BTreeMap<u32, Arc<TierTargets>>,
+    #[serde(with = "shared_map")]
+    records: BTreeMap<ServiceName, Arc<Record>>,
+}
+
 /// What can be derived from the rows, kept because searching for it would be too slow.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Index {
@@ -187,6 +208,22 @@ impl Tables {
         &self.sixth.moves
     }
 
+    pub fn windows(&self) -> &BTreeMap<Revision, Arc<Window>> {
+        &self.seventh.windows
+    }
+
+    pub fn drills(&self) -> &BTreeMap<Revision, Arc<Drill>> {
+        &self.seventh.drills
+    }
+
+    pub fn tiers(&self) -> &BTreeMap<u32, Arc<TierTargets>> {
+        &self.seventh.tiers
+    }
+
+    pub fn records(&self) -> &BTreeMap<ServiceName, Arc<Record>> {
+        &self.seventh.records
+    }
+
     pub fn operations(&self) -> &BTreeMap<OperationKey, Arc<Operation>> {
         &self.operations
     }
@@ -242,27 +279,23 @@ impl Tables {
         std::mem::replace(&mut self.cluster, row)
     }
 
-    pub(super) fn set_service(
-        &mut self,
-        name: &ServiceName,
-        row: Option<Arc<Service>>,
-    ) -> Option<Arc<Service>> {
+    pub(super) fn set_service(&mut self, name: &ServiceName, row: Slot<Service>) -> Slot<Service> {
         put(&mut self.services, name, row)
     }
 
     pub(super) fn set_partition(
         &mut self,
         key: &PartitionKey,
-        row: Option<Arc<Partition>>,
-    ) -> Option<Arc<Partition>> {
+        row: Slot<Partition>,
+    ) -> Slot<Partition> {
         put(&mut self.partitions, key, row)
     }
 
     pub(super) fn set_role(
         &mut self,
         name: &ServiceName,
-        row: Option<Arc<ServiceRole>>,
-    ) -> Option<Arc<ServiceRole>> {
+        row: Slot<ServiceRole>,
+    ) -> Slot<ServiceRole> {
         let leased = |row: Option<&ServiceRole>| Some(row?.lease.as_ref()?.session);
         let new = leased(row.as_deref());
         let old = put(&mut self.roles, name, row);
@@ -278,53 +311,65 @@ impl Tables {
     pub(super) fn set_operation(
         &mut self,
         key: &OperationKey,
-        row: Option<Arc<Operation>>,
-    ) -> Option<Arc<Operation>> {
+        row: Slot<Operation>,
+    ) -> Slot<Operation> {
         put(&mut self.operations, key, row)
     }
 
     pub(super) fn set_holder(
         &mut self,
         name: &ServiceName,
-        row: Option<Arc<HolderRow>>,
-    ) -> Option<Arc<HolderRow>> {
+        row: Slot<HolderRow>,
+    ) -> Slot<HolderRow> {
         put(&mut self.holders, name, row)
     }
 
-    pub(super) fn set_owed(
-        &mut self,
-        name: &ServiceName,
-        row: Option<Arc<Owed>>,
-    ) -> Option<Arc<Owed>> {
+    pub(super) fn set_owed(&mut self, name: &ServiceName, row: Slot<Owed>) -> Slot<Owed> {
         put(&mut self.owed, name, row)
     }
 
-    pub(super) fn set_upkeep(
-        &mut self,
-        name: &ServiceName,
-        row: Option<Arc<Upkeep>>,
-    ) -> Option<Arc<Upkeep>> {
+    pub(super) fn set_upkeep(&mut self, name: &ServiceName, row: Slot<Upkeep>) -> Slot<Upkeep> {
         put(&mut self.upkeep, name, row)
     }
 
-    pub(super) fn set_out(
-        &mut self,
-        key: &ServiceName,
-        row: Option<Arc<OutRow>>,
-    ) -> Option<Arc<OutRow>> {
+    pub(super) fn set_out(&mut self, key: &ServiceName, row: Slot<OutRow>) -> Slot<OutRow> {
         put(&mut self.sixth.outs, key, row)
     }
 
     pub(super) fn set_allowance(
         &mut self,
         key: &ServiceName,
-        row: Option<Arc<Allowance>>,
-    ) -> Option<Arc<Allowance>> {
+        row: Slot<Allowance>,
+    ) -> Slot<Allowance> {
         put(&mut self.sixth.allowances, key, row)
     }
 
-    pub(super) fn set_move(&mut self, key: &Revision, row: Option<Arc<Move>>) -> Option<Arc<Move>> {
+    pub(super) fn set_move(&mut self, key: &Revision, row: Slot<Move>) -> Slot<Move> {
         put(&mut self.sixth.moves, key, row)
+    }
+
+    pub(super) fn set_window(&mut self, key: &Revision, row: Slot<Window>) -> Slot<Window> {
+        put(&mut self.seventh.windows, key, row)
+    }
+
+    pub(super) fn set_drill(&mut self, key: &Revision, row: Slot<Drill>) -> Slot<Drill> {
+        put(&mut self.seventh.drills, key, row)
+    }
+
+    pub(super) fn set_tier(&mut self, key: &u32, row: Slot<TierTargets>) -> Slot<TierTargets> {
+        put(&mut self.seventh.tiers, key, row)
+    }
+
+    pub(super) fn set_record(&mut self, key: &ServiceName, row: Slot<Record>) -> Slot<Record> {
+        put(&mut self.seventh.records, key, row)
+    }
+
+    pub(super) fn set_seventh(&mut self, seventh: Seventh) {
+        self.seventh = seventh;
+    }
+
+    pub(super) fn seventh(&self) -> &Seventh {
+        &self.seventh
     }
 
     pub(super) fn set_sixth(&mut self, sixth: Sixth) {
@@ -373,7 +418,7 @@ impl Tables {
     pub(super) fn set_election(
         &mut self,
         name: &ElectionName,
-        row: Option<Arc<Election>>,
+        row: Slot<Election>,
     ) -> (Option<Arc<Election>>, Vec<SessionId>) {
         let new = row.clone();
         let old = put(&mut self.elections, name, row);

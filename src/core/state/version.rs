@@ -35,8 +35,9 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// routers before their fence; 8: grants that forget no loss before it is covered; 9: settings of a
 /// service, work on its instances, and the replacement of an instance that is lost; 10: where copies of a
 /// service may be, and whose acknowledgement counts; 11: questions before the fence, approvals by several
-/// people, the end of the hold, fences from outside, moves, and weights of reads.
-pub const FEATURE_LEVEL: u32 = 11;
+/// people, the end of the hold, fences from outside, moves, and weights of reads; 12: windows, drills,
+/// tags, recovery targets and outages.
+pub const FEATURE_LEVEL: u32 = 12;
 
 /// The level from which snapshots hold the roles of services.
 pub const ROLES_LEVEL: u32 = 2;
@@ -65,6 +66,9 @@ pub const PLACEMENT_LEVEL: u32 = 10;
 /// The level from which a question has terms, time or a hook can prove a primary's end, and the log keeps
 /// moves.
 pub const REGIONS_LEVEL: u32 = 11;
+
+/// The level from which the log keeps windows, drills and outages.
+pub const DRILLS_LEVEL: u32 = 12;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

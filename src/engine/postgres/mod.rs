@@ -49,6 +49,7 @@ mod observe;
 mod options;
 mod own_files;
 mod passfile;
+pub mod probe_table;
 mod programs;
 mod release;
 mod reload;

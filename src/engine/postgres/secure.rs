@@ -5,7 +5,7 @@
 //! Sessions of the agent with its own server use loopback and need no TLS.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -40,11 +40,20 @@ impl TlsFiles {
 
     /// Makes sessions that trust these authorities. Each call reads the file: it may be replaced.
     pub(super) fn connector(&self) -> Result<Secure, DiskError> {
-        let bad =
-            |what: &str| DiskError::Unreadable { what: what.to_owned(), path: self.ca.clone() };
+        Secure::trusting(&self.ca)
+    }
+}
+
+/// Makes sessions with servers that must prove their identity.
+#[derive(Clone)]
+pub(super) struct Secure(TlsConnector);
+
+impl Secure {
+    /// Trusts the authorities in this file.
+    pub(super) fn trusting(ca: &Path) -> Result<Self, DiskError> {
+        let bad = |what: &str| DiskError::Unreadable { what: what.to_owned(), path: ca.to_owned() };
         let mut roots = RootCertStore::empty();
-        let certificates =
-            CertificateDer::pem_file_iter(&self.ca).map_err(|_| bad("an authority"))?;
+        let certificates = CertificateDer::pem_file_iter(ca).map_err(|_| bad("an authority"))?;
         for certificate in certificates {
             let certificate = certificate.map_err(|_| bad("an authority"))?;
             roots.add(certificate).map_err(|_| bad("an authority"))?;
@@ -58,13 +67,9 @@ impl TlsFiles {
             .map_err(|_| bad("a protocol for it"))?
             .with_root_certificates(roots)
             .with_no_client_auth();
-        Ok(Secure(TlsConnector::from(Arc::new(config))))
+        Ok(Self(TlsConnector::from(Arc::new(config))))
     }
 }
-
-/// Makes sessions with servers that must prove their identity.
-#[derive(Clone)]
-pub(super) struct Secure(TlsConnector);
 
 /// A session's bytes.
 pub(super) struct Wire<S>(Wrapped<S>);

@@ -49,6 +49,11 @@ pub fn instruction(
         policy: service.changed,
         settings,
         work: work.map(|work| (work.id, work.kind)),
+        fault: rows
+            .drill
+            .as_ref()
+            .filter(|_| role.fence.is_none())
+            .and_then(|row| row.fault_for(instance, role.epoch)),
     })
 }
 

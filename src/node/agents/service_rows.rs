@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use regent_core::effect::{Applied, Change};
 use regent_core::id::{Incarnation, Revision, ServiceName};
 use regent_core::state::State;
+use regent_core::state::drills::Drill;
 use regent_core::state::role::row::{Operation, ServiceRole};
 use regent_core::state::service::Service;
 use regent_core::state::upkeep::Upkeep;
@@ -37,6 +38,8 @@ pub struct Rows {
     pub operation: Option<(Revision, Arc<Operation>)>,
     /// Its settings, and the work on its instances.
     pub upkeep: Option<Arc<Upkeep>>,
+    /// The drill whose step has begun or ended last.
+    pub drill: Option<Arc<Drill>>,
 }
 
 /// The rows that are followed on this node.
@@ -69,6 +72,11 @@ fn rows_of(state: &State, service: &ServiceName) -> Rows {
         feature_level: state.cluster().feature_level,
         operation,
         upkeep: state.upkeep().get(service).cloned(),
+        drill: state
+            .drills()
+            .values()
+            .find(|row| row.is_active() && row.plan.service == *service)
+            .cloned(),
     }
 }
 
@@ -78,6 +86,7 @@ fn service_of(change: &Change) -> Option<&ServiceName> {
         Change::Service(name, _)
         | Change::Role(name, _)
         | Change::Operation(name, _, _)
+        | Change::Drill(name, _)
         | Change::Upkeep(name, _) => Some(name),
         Change::Partition(..) | Change::Election(..) | Change::Cluster | Change::Incarnation => {
             None
@@ -169,6 +178,7 @@ impl Rows {
             Change::Service(_, row) => self.service.clone_from(row),
             Change::Role(_, row) => self.role.clone_from(row),
             Change::Upkeep(_, row) => self.upkeep.clone_from(row),
+            Change::Drill(_, row) => self.drill = Some(row.clone()),
             Change::Operation(_, id, row) => {
                 let newest = self.operation.as_ref().map(|(newest, _)| *newest);
                 match row {

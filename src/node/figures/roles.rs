@@ -15,8 +15,8 @@ use crate::context::NodeContext;
 use crate::http::Metrics;
 use crate::http::metrics::{Gauge, Kind};
 
-const ROLES: [&str; 6] =
-    ["with_primary", "without_primary", "held", "fenced", "paused", "unprotected"];
+const ROLES: [&str; 7] =
+    ["with_primary", "without_primary", "held", "fenced", "paused", "unprotected", "asking"];
 const AGENTS: [&str; 5] = ["heard", "silent", "armed", "weak", "quarantined"];
 /// A service that has no primary yet.
 const NOBODY: &str = "NoPrimary";
@@ -53,6 +53,11 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &State) {
             role.lease.as_ref().is_some_and(|lease| context.clocks.believed_live(lease.session))
         };
         count_role(&mut roles, role, live(role));
+        let newest = role.operation.and_then(|id| state.operations().get(&(name.clone(), id)));
+        let asked = newest
+            .filter(|row| !row.phase.is_over() && row.to.is_none())
+            .and_then(|row| row.approval.as_ref());
+        roles.add("asking", asked.is_some_and(|it| it.answer.is_none()));
         if !leads {
             continue;
         }

@@ -9,7 +9,7 @@ use regent_core::decide::moves::plan::{self, Known};
 use regent_core::decide::moves::{Progress, begun, is_covered, is_fence_named};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::State;
-use regent_core::state::moves::{Move, MoveKind, Steer};
+use regent_core::state::moves::{Move, MoveKind, Steer, Wish};
 use regent_core::state::role::plan::failover_of;
 use regent_core::state::role::question::Say;
 use regent_rpc::convert::common::service_name;
@@ -20,7 +20,7 @@ use regent_rpc::pb::v1::move_service_server::MoveService;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::operation::reason;
+use super::operation::{past_freeze, reason};
 use crate::context::NodeContext;
 
 /// Votes of one call that are proposed at the same time.
@@ -47,6 +47,20 @@ impl MoveHandler {
             self.0.clocks.believed_live(row.session)
                 && asked.is_none_or(|(_, it)| it.from.as_ref() != Some(one))
         })
+    }
+
+    /// Only a forced move can override a freeze.
+    fn past_freezes(&self, wish: &Wish, overrides: bool) -> Result<String, Status> {
+        let (state, now) = (self.0.state.read(), self.0.clock.wall());
+        let steps = plan::steps(wish, &self.known(&state));
+        match steps.iter().find_map(|step| state.freeze_of(&step.service, now)) {
+            Some(freeze) if wish.kind != MoveKind::Forced => Err(status::refused(
+                "frozen",
+                format!("{freeze} holds"),
+                "wait for its end, or see `regent freeze remove`",
+            )),
+            freeze => past_freeze(freeze, overrides, &wish.reason),
+        }
     }
 
     async fn show(&self, id: u64, until: Instant) -> Answer<v1::MoveResponse> {
@@ -101,7 +115,12 @@ impl MoveService for MoveHandler {
                 .filter(|_| row.is_announced_failover())
                 .map(regent_rpc::convert::operation::approval_out)
         };
-        let steps = plan::canary_first(&wish, plan::steps(&wish, &self.known(&state)));
+        let mut steps = plan::canary_first(&wish, plan::steps(&wish, &self.known(&state)));
+        for step in steps.iter_mut().filter(|_| wish.kind != MoveKind::Forced) {
+            if let Some(freeze) = state.freeze_of(&step.service, self.0.clock.wall()) {
+                step.to = Err(format!("{freeze} holds"));
+            }
+        }
         let steps = steps
             .iter()
             .map(|step| v1::MoveStep { approval: asked(step), ..step_out(step) })
@@ -116,8 +135,10 @@ impl MoveService for MoveHandler {
     async fn begin_move(&self, request: Request<v1::BeginMoveRequest>) -> Answer<v1::MoveResponse> {
         let caller = self.0.admit(&request, Verb::OperationsRun, "moves")?;
         let (request, until) = (request.into_inner(), caller.until);
-        let wish = Box::new(wish_in(request.wish)?);
+        let mut wish = Box::new(wish_in(request.wish)?);
         reason(&wish.reason)?;
+        self.0.reads.linearizable(until).await?;
+        wish.reason = self.past_freezes(&wish, request.override_freeze)?;
         let reply = self.0.write(caller, request.request, &Command::BeginMove { wish }).await?;
         self.show(reply.revision().unwrap_or_default().0, until).await
     }

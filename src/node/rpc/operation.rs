@@ -14,6 +14,7 @@ use regent_core::state::State;
 use regent_core::state::role::plan;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::version::PREPARE_LEVEL;
+use regent_core::state::windows::Freeze;
 use regent_rpc::convert::common::{epoch_in, freshness, instance_name, service_name, text};
 use regent_rpc::convert::operation::{instance_view, operation_out, role_out, said_out};
 use regent_rpc::convert::topology::life_text;
@@ -43,6 +44,23 @@ pub(super) fn reason(given: &str) -> Result<String, Status> {
         return Err(Invalid::new("reason", "it is empty", fix).into());
     }
     Ok(given)
+}
+
+/// The reason of a person's role change. A freeze refuses the change, or the reason names it as overridden.
+pub(super) fn past_freeze(
+    freeze: Option<Freeze<'_>>,
+    overrides: bool,
+    reason: &str,
+) -> Result<String, Status> {
+    match freeze {
+        None => Ok(reason.to_owned()),
+        Some(Freeze(id, _)) if overrides => Ok(format!("{reason} (overriding freeze {id})")),
+        Some(freeze) => Err(status::refused(
+            "frozen",
+            format!("{freeze} holds"),
+            "add --override, or see `regent freeze list`",
+        )),
+    }
 }
 
 /// The service named, or all.
@@ -196,6 +214,11 @@ impl OperationService for OperationHandler {
         let (service, reason) =
             (service_name("service", &request.service)?, reason(&request.reason)?);
         let role = self.role(&service, caller.until).await?;
+        let reason = past_freeze(
+            self.0.state.read().freeze_of(&service, self.0.clock.wall()),
+            request.override_freeze,
+            &reason,
+        )?;
         let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
         let seen = Self::seen(&role, request.seen);
         let command = match self.0.state.read().cluster().feature_level < PREPARE_LEVEL {
@@ -221,6 +244,11 @@ impl OperationService for OperationHandler {
         let (service, reason) =
             (service_name("service", &request.service)?, reason(&request.reason)?);
         let role = self.role(&service, caller.until).await?;
+        let reason = past_freeze(
+            self.0.state.read().freeze_of(&service, self.0.clock.wall()),
+            request.override_freeze,
+            &reason,
+        )?;
         let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
         if let Some(to) = &to {
             self.can_be_wished_for(&role, to)?;

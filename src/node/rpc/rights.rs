@@ -36,6 +36,13 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             "ApproveMove" => Verb::ApprovalsAnswer,
             _ => Verb::OperationsRun,
         },
+        "regent.v1.WindowService" | "regent.v1.DrillService" => match method {
+            "ListWindows" | "Simulate" | "ShowDrill" | "ListDrills" | "ShowRecovery" => {
+                Verb::OperationsRead
+            }
+            "SetTargets" => Verb::ServicesWrite,
+            _ => Verb::OperationsRun,
+        },
         "regent.v1.TopologyService" => match method {
             "GetService" | "ListServices" | "WatchServices" => Verb::ServicesRead,
             _ => Verb::ServicesWrite,

@@ -28,7 +28,10 @@ use crate::run::Node;
 
 /// Families that stay at zero while nothing is wrong, or that are zero at most moments; each with
 /// what moves it. A family on this list needs another test that shows that it moves.
-const MAY_STAY_ZERO: [(&str, &str); 15] = [
+const MAY_STAY_ZERO: [(&str, &str); 18] = [
+    ("regent_drill_age_seconds", "a drill that has passed"),
+    ("regent_drill_services_count", "a drill that runs or is due"),
+    ("regent_window_open_count", "a freeze, or a time of maintenance"),
     ("regent_raft_apply_lag_entries", "an entry is applied as soon as it is committed"),
     ("regent_raft_slowest_member_lag_entries", "members that answer lack nothing for long"),
     ("regent_raft_learners_count", "only while a member is being added"),

@@ -62,6 +62,7 @@ impl Client {
                 reason: wanted.reason.clone(),
                 seen: wanted.seen.map(epoch_out),
                 to_region: region.to_owned(),
+                override_freeze: false,
             };
             async move { api(&calls).switchover(request(message, left)).await }
         })
@@ -81,6 +82,7 @@ impl Client {
                 reason: wanted.reason.clone(),
                 seen: wanted.seen.map(epoch_out),
                 to_region: String::new(),
+                override_freeze: false,
             };
             async move { api(&calls).failover(request(message, left)).await }
         })

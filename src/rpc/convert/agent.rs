@@ -1,6 +1,7 @@
 //! The messages between an agent and a node, as the core's types.
 
 use regent_core::command::Request;
+use regent_core::drill::Fault;
 use regent_core::id::{Epoch, Incarnation, InstanceName, Revision, ServiceName};
 use regent_core::role::observe::Observation;
 use regent_core::role::{
@@ -158,6 +159,8 @@ pub struct Instruction {
     pub settings: Option<InstructedSettings>,
     /// The work that this instance must do now.
     pub work: Option<(Revision, WorkKind)>,
+    /// The fault of a drill that the agent must cause once.
+    pub fault: Option<(Revision, Fault)>,
 }
 
 /// One message of a node.
@@ -358,6 +361,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         expected: told.expected,
         settings: told.settings.as_ref().map(upkeep::instructed_out),
         work: upkeep::instructed_work_out(told.work),
+        fault: told.fault.map(super::drills::fault_out),
     };
     let message = v1::coordinator_message::Message::Instruction(instruction);
     v1::CoordinatorMessage { message: Some(message) }
@@ -434,5 +438,6 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         expected: told.expected,
         settings: told.settings.map(upkeep::instructed_in).transpose()?,
         work: upkeep::instructed_work_in(told.work),
+        fault: told.fault.and_then(super::drills::fault_in),
     })
 }

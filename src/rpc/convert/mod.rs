@@ -8,6 +8,7 @@ pub mod agent;
 pub mod audit;
 pub mod cluster;
 pub mod common;
+pub mod drills;
 pub mod election;
 pub mod moves;
 pub mod observe;
@@ -23,6 +24,7 @@ pub mod status;
 mod tests;
 pub mod topology;
 pub mod upkeep;
+pub mod windows;
 
 use tonic::Status;
 

@@ -78,6 +78,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         conditions: seen.conditions.iter().take(MAX_CONDITIONS).map(condition_out).collect(),
         worked: seen.worked.0,
         lowers: seen.lowers,
+        struck: seen.struck.0,
     }
 }
 
@@ -171,6 +172,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         conditions: seen.conditions.into_iter().map(condition_in).collect::<Result<_, _>>()?,
         worked: Revision(seen.worked),
         lowers: seen.lowers,
+        struck: Revision(seen.struck),
     })
 }
 

@@ -5,6 +5,7 @@
 use proptest::prelude::*;
 use prost::Message;
 use regent_core::command::Request;
+use regent_core::drill::Fault;
 use regent_core::id::*;
 use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::reply::{Rejection, RoleRule};
@@ -192,6 +193,7 @@ fn observation() -> impl Strategy<Value = Observation> {
             .collect(),
         check: ["", ":8008", "db1.example.org:8008"][(texts.3[0] % 3) as usize].into(),
         worked: Revision(texts.3[1]),
+        struck: Revision(texts.3[0]),
         lowers: texts.3[1] % 2 == 0,
     })
 }
@@ -282,6 +284,10 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 access: flags[2].then(|| vec!["host all all all scram-sha-256".to_owned()]),
                 clone_sources: vec!["pg2".parse().unwrap()],
             }),
+            fault: flags[3].then_some((
+                Revision(4),
+                if flags[0] { Fault::Kill } else { Fault::Cut { seconds: 3 } },
+            )),
             work: flags[3].then_some((Revision(3), WorkKind::Restart { in_place: flags[0] })),
         };
         FromCoordinator::Instruction(Box::new(told))

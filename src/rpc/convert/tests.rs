@@ -75,6 +75,7 @@ fn policy() -> impl Strategy<Value = Policy> {
             two_person: k[1] % 2 == 0,
             expire_ms: n[5],
         },
+        tags: vec!["shop".to_owned()],
         read_weights: ReadWeights([("pg1".parse().expect("a name"), k[0])].into()),
         placement,
         mode: c.0,

@@ -171,6 +171,7 @@ pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
         },
         approvals: policy.approvals.as_ref().map(approvals_in).unwrap_or_default(),
         read_weights: weights_in(&policy.read_weights)?,
+        tags: policy.tags.clone(),
     })
 }
 
@@ -314,6 +315,7 @@ pub fn policy_out(policy: &Policy) -> v1::Policy {
         }),
         placement: Some(placement_out(&policy.placement)),
         approvals: Some(approvals_out(&policy.approvals)),
+        tags: policy.tags.clone(),
         read_weights: policy
             .read_weights
             .0

@@ -11,6 +11,7 @@
 //! - [`proxy`]: HAProxy stands between. [`pgbouncer`]: PgBouncer, which holds its clients. [`dns`]:
 //!   clients find the primary by name.
 //! - [`degraded`]: no standby is left. [`regions`]: an ocean lies between the instances.
+//! - [`drills`]: rehearsals, freezes and forecasts.
 //! - [`asks`]: a loss that people must allow. [`strange`]: what must be refused.
 //! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
 //! - [`fencer`]: the fencer ends or stops. [`rebuilt`]: a directory of no use is copied anew.
@@ -28,6 +29,7 @@ mod cut;
 mod death;
 mod degraded;
 mod dns;
+mod drills;
 pub mod envoy;
 mod fencer;
 mod fetch;

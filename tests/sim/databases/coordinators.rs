@@ -152,7 +152,7 @@ impl World {
         Encoded::new(WallMs(self.now / MS), by, None, command).encode()
     }
 
-    fn commit_now(&mut self, command: &Command) {
+    pub(super) fn commit_now(&mut self, command: &Command) {
         let bytes = self.entry(Principal::new(Role::Admin, "ann"), command);
         let reply = self.apply(&bytes);
         assert!(!matches!(reply, Reply::Rejected(_)), "{reply:?}");
@@ -182,7 +182,7 @@ impl World {
         let bytes = self.entry(by, command);
         let told = Some(told);
         self.coord.flying.push_back(Entry { id, bytes, told });
-        let slow = self.random.chance(15);
+        let slow = self.random.chance(15) && self.plan.between > 0;
         let delay = if slow {
             self.random.between(MS, 3 * SECOND)
         } else {
@@ -437,7 +437,8 @@ impl World {
 
     /// The delay of a message: mostly short, sometimes long.
     pub fn delay(&mut self) -> Time {
-        let most = if self.random.chance(10) { 1_500 * MS } else { 2 * MS };
+        let most =
+            if self.random.chance(10) && self.plan.between > 0 { 1_500 * MS } else { 2 * MS };
         self.random.between(MS / 10, most)
     }
 

@@ -237,6 +237,9 @@ impl Profile {
 
 /// The next fault, and when the one after it comes.
 pub fn next(world: &mut World) {
+    if world.plan.between == 0 {
+        return;
+    }
     if world.now >= world.calm {
         return world.calm_down();
     }

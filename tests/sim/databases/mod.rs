@@ -21,6 +21,8 @@ mod clients;
 mod coordinators;
 mod directed;
 mod faults;
+#[cfg(test)]
+mod foresight;
 mod host;
 mod link;
 mod net;

@@ -29,7 +29,7 @@ pub struct Plan {
     pub spare: bool,
     /// One host does not come back in the end: that is no reason for not serving.
     pub missing: bool,
-    /// Mean time between two faults.
+    /// Mean time between two faults; 0: a test brings its own, and no message takes long.
     pub between: Time,
     pub weights: Weights,
     pub ttl_ms: u64,

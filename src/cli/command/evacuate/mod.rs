@@ -15,7 +15,6 @@ use regent_core::state::version::REGIONS_LEVEL;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use super::operations;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -47,6 +46,9 @@ pub struct Evacuate {
     /// Fail over where the primary is silent. Approvers are asked before anything is lost
     #[arg(long)]
     forced: bool,
+    /// Begin during a freeze too
+    #[arg(long = "override", requires = "forced")]
+    override_freeze: bool,
     #[command(flatten)]
     how: How,
 }
@@ -111,28 +113,34 @@ impl How {
 /// Runs `evacuate`.
 pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
     let kind = if args.forced { MoveKind::Forced } else { MoveKind::Planned };
-    go(context, &args.how.wish(kind, args.area, args.to), args.how.dry_run).await
+    go(context, &args.how.wish(kind, args.area, args.to), args.how.dry_run, args.override_freeze)
+        .await
 }
 
 /// Runs `failback`.
 pub async fn failback(context: &Context, args: Failback) -> Outcome {
-    go(context, &args.how.wish(MoveKind::Failback, args.area, String::new()), args.how.dry_run)
-        .await
+    go(
+        context,
+        &args.how.wish(MoveKind::Failback, args.area, String::new()),
+        args.how.dry_run,
+        false,
+    )
+    .await
 }
 
 /// Shows the plan and, unless it is a dry run, has it carried out.
-async fn go(context: &Context, wish: &Wish, dry_run: bool) -> Outcome {
+async fn go(context: &Context, wish: &Wish, dry_run: bool, override_freeze: bool) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     if wish.kind == MoveKind::Forced {
-        operations::needs_level(&cluster, "--forced", REGIONS_LEVEL).await?;
-    } else if operations::feature_level(&cluster).await? < REGIONS_LEVEL {
+        crate::level::needs_level(&cluster, "--forced", REGIONS_LEVEL).await?;
+    } else if crate::level::feature_level(&cluster).await? < REGIONS_LEVEL {
         return by_client::go(context, &cluster, wish, dry_run).await;
     }
     show_plan(context, &moves::plan(&cluster, wish).await?.steps, dry_run);
     if dry_run {
         return Ok(());
     }
-    let id = moves::begin(&cluster, wish).await?.id;
+    let id = moves::begin(&cluster, wish, override_freeze).await?.id;
     context.out.note(&format!(
         "move {id} runs, also without this command; `regent moves abort {id}` stops it"
     ));

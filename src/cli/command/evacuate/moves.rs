@@ -68,7 +68,7 @@ fn ceiling(text: &str) -> Result<(u32, u64), String> {
     let tier = tier.parse().map_err(|_| format!("{tier:?} is no tier"))?;
     match time {
         "any" => Ok((tier, u64::MAX)),
-        time => Ok((tier, u64::try_from(duration::parse(time)?.as_millis()).unwrap_or(u64::MAX))),
+        time => Ok((tier, duration::parse_ms(time)?)),
     }
 }
 
@@ -81,7 +81,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Resume { id } => {
             let wish = wish_in(show(cluster, id).await?.wish)
                 .or_internal(|| "an answer cannot be read".to_owned())?;
-            return super::go(context, &wish, false).await;
+            return super::go(context, &wish, false, false).await;
         }
         Verb::Skip { which: Which { id, reason }, service } => {
             let request =
@@ -127,8 +127,16 @@ pub(super) async fn plan(cluster: &Cluster, wish: &Wish) -> Outcome<v1::Move> {
     Ok(answer.await?.state.unwrap_or_default())
 }
 
-pub(super) async fn begin(cluster: &Cluster, wish: &Wish) -> Outcome<v1::Move> {
-    let request = v1::BeginMoveRequest { request: cluster.request(), wish: Some(wish_out(wish)) };
+pub(super) async fn begin(
+    cluster: &Cluster,
+    wish: &Wish,
+    override_freeze: bool,
+) -> Outcome<v1::Move> {
+    let request = v1::BeginMoveRequest {
+        request: cluster.request(),
+        wish: Some(wish_out(wish)),
+        override_freeze,
+    };
     let answer = cluster.ask("begin the move", |channel| {
         let request = request.clone();
         async move { MoveServiceClient::new(channel).begin_move(request).await }

@@ -75,6 +75,7 @@ pub async fn all(
 /// Moves one service, and waits until that is over.
 async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<Duration> {
     let request = v1::SwitchoverRequest {
+        override_freeze: false,
         request: cluster.request(),
         service: step.service.to_string(),
         to: to.to_owned(),

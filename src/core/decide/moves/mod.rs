@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 
 use self::plan::{Known, Step};
 use super::Decision;
+use super::health::Tenure;
 use super::roles::View;
 use super::roles::verdict::is_fresh;
 use crate::command::Command;
@@ -23,8 +24,6 @@ use crate::time::{Micros, Reading};
 
 /// A round waits this long for obstacles to pass, such as agents that look for a new leader.
 const OBSTACLES_PASS: Micros = Micros::from_ms(5_000);
-/// A new leader hears all agents within this time. Before, it would take a healthy primary for silent.
-const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
 
 /// How far the operation of a step is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,8 +101,7 @@ pub fn is_fence_named(asked: &Approval, unproven_fence: bool) -> Result<(), Stri
 /// The leader's memory between looks.
 #[derive(Clone, Debug, Default)]
 pub struct Moves {
-    /// The term, and since when this node leads in it.
-    term: Option<(u64, Reading)>,
+    tenure: Tenure,
     /// Since when nothing runs in each round.
     idle: BTreeMap<Revision, Reading>,
 }
@@ -112,10 +110,8 @@ impl Moves {
     /// What to propose now. The caller waits for these proposals before it looks again.
     pub fn decide(&mut self, view: &View<'_>) -> Decision {
         let mut decision = Decision::default();
-        if self.term.map(|(term, _)| term) != view.term {
-            *self = Self { term: view.term.map(|term| (term, view.now)), idle: BTreeMap::new() };
-        }
-        if self.term.is_none_or(|(_, since)| view.now.since(since) < HEARD_WITHIN) {
+        if !self.tenure.has_heard_all(view) {
+            self.idle.clear();
             return decision;
         }
         let idle = std::mem::take(&mut self.idle);
@@ -164,6 +160,8 @@ fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, 
         }
     }
     let stay = waiting.len();
+    // A freeze can begin while a planned move runs.
+    waiting.retain(|step| is_forced || state.freeze_of(&step.service, view.wall).is_none());
     if moved == 0 && !is_forced {
         waiting = plan::canary_first(&row.wish, waiting);
         waiting.truncate(usize::from(!runs));

@@ -6,20 +6,20 @@
 
 use std::cmp::Reverse;
 
-use super::verdict::{Finding, Verdict};
+use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
 use crate::command::Command;
 use crate::id::{InstanceName, Revision};
 use crate::role::{Lsn, Position};
 use crate::spec::{InstanceSpec, OnViolation};
 use crate::state::role::plan;
-use crate::state::role::row::{Approval, Operation};
+use crate::state::role::row::{Approval, Fence, Operation};
 use crate::time::Micros;
 
 /// People are asked only after three renewals in a row are missing: the next one would withdraw the question.
 const UNRENEWED_FOR: Micros = Micros::from_ms(1_500);
 /// A question stays with its candidate through a silence of this length, because a new one needs new answers.
-const CANDIDATE_AWAY: Micros = Micros::from_ms(5_000);
+pub(super) const CANDIDATE_AWAY: Micros = Micros::from_ms(5_000);
 
 impl<'l> Look<'l> {
     /// Announces a failover, if only people can let the role go where instances are left.
@@ -42,6 +42,9 @@ impl<'l> Look<'l> {
             self.memory.candidate_away = None;
             return None;
         };
+        if let Some(asked) = row.approval.as_ref().filter(|it| it.is_about_freeze()) {
+            return Some(self.held_back(id, asked, finding));
+        }
         let is_gone = finding.verdict.calls_for_failover();
         // Only a renewal ends a denial: a verdict can change for one look.
         let is_needless = row.is_automatic()
@@ -72,6 +75,42 @@ impl<'l> Look<'l> {
         Some(self.ask_first(id, row, finding))
     }
 
+    /// Whether only instances of other regions have missed the primary so far. Standbys that died with it
+    /// still look heard for a moment, and must not be the reason for a fence.
+    pub(super) fn region_may_be_gone(&self, finding: &Finding) -> bool {
+        let Some(holder) = self.role.holder.as_ref().filter(|_| finding.verdict.is_silence())
+        else {
+            return false;
+        };
+        let misses =
+            verdict::others(self.spec, self.name, holder, self.view.facts, self.view.now).misses;
+        let near = self
+            .spec
+            .instances
+            .iter()
+            .map(|one| &one.name)
+            .filter(|name| self.spec.is_near(holder, name) && self.is_reachable(name));
+        near.map(|name| misses.contains(&name.as_str())).max() == Some(false)
+    }
+
+    /// The recruit that people are asked about, if all instances in scope went after the fence had opened.
+    pub(super) fn left_abroad(&self, fence: &Fence) -> Option<&'l InstanceName> {
+        if fence.kind.is_planned()
+            || !self.candidates(fence.kind.wanted()).is_empty()
+            || !self.is_for_another_region()
+        {
+            return None;
+        }
+        let is_recruit = |one: &InstanceSpec| {
+            fence.receipts.get(&one.name).is_some_and(|it| it.position.is_some())
+        };
+        let asked = self.approval(fence).and_then(|asked| self.spec.instance(&asked.candidate));
+        asked
+            .filter(|one| is_recruit(one) && self.is_reachable(&one.name))
+            .or_else(|| self.best_abroad(is_recruit))
+            .map(|one| &one.name)
+    }
+
     fn ask_first(&mut self, id: Revision, row: &Operation, finding: &Finding) -> Action {
         let what = format!("{}: {}", finding.verdict, finding.why);
         let asked = row.approval.as_ref();
@@ -94,6 +133,7 @@ impl<'l> Look<'l> {
         let loss = case.loss_to_show(&next, holds);
         let is_allowed = case.may_leave_region(&next, loss)
             && self.role.paused.is_none()
+            && (!row.is_automatic() || self.freeze().is_none())
             && self.flaps().is_none();
         if is_allowed && self.passed_limit_ms(&case).is_some() {
             return self
@@ -107,7 +147,7 @@ impl<'l> Look<'l> {
         }
         let holder = self.role.holder.as_ref().map_or("", InstanceName::as_str);
         let why = match self.proofs_in_reach() {
-            Ok(()) => "it is outside max_failover_scope".to_owned(),
+            Ok(()) => super::fence::OUT_OF_SCOPE.to_owned(),
             Err(_) => format!(
                 "{holder} may still serve; the standbys that hold its commits are not heard"
             ),
@@ -123,7 +163,7 @@ impl<'l> Look<'l> {
         )
     }
 
-    fn close(&self, fence: Revision, reason: String) -> Action {
+    pub(super) fn close(&self, fence: Revision, reason: String) -> Action {
         Action::Do(
             Command::CloseFence { service: self.name.clone(), fence, reason: reason.clone() },
             reason,
@@ -190,7 +230,7 @@ impl<'l> Look<'l> {
 
     /// How far a standby has replayed. What it has only received can end inside a record, so its receipt
     /// could name less than that.
-    fn replayed(&self, name: &InstanceName) -> Option<Position> {
+    pub(super) fn replayed(&self, name: &InstanceName) -> Option<Position> {
         let seen = &self.view.facts.of(self.name, name)?.observation;
         seen.position
             .map(|at| Position { end: Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes)), ..at })

@@ -1,6 +1,6 @@
 //! Questions to people, and what follows from their answers (protocol.md H).
 
-use super::fence::{BACK_AFTER, proofs};
+use super::fence::{BACK_AFTER, OUT_OF_SCOPE, proofs};
 use super::{Action, Look};
 use crate::command::Command;
 use crate::id::{InstanceName, Revision};
@@ -35,7 +35,8 @@ impl Look<'_> {
         let case = self.case(None).ok_or(None)?;
         case.free(candidate).map_err(|_| None)?;
         let (loss, holds) = (case.loss(candidate), case.holds(candidate));
-        let Err(mut why) = proofs(&case, candidate, loss) else { return Err(None) };
+        let far = || self.left_abroad(fence).map(|_| OUT_OF_SCOPE.to_owned());
+        let mut why = proofs(&case, candidate, loss).err().or_else(far).ok_or(None)?;
         if case.policy.loss_bound.on_violation != OnViolation::Ask {
             return Err(None);
         }
@@ -146,6 +147,7 @@ impl Look<'_> {
         let is_unbidden =
             self.newest().is_some_and(|row| row.is_automatic() && row.kind.wanted().is_some());
         let is_strict = is_unbidden
+            || self.role.fence.as_ref().is_some_and(|fence| self.left_abroad(fence).is_some())
             || policy.placement.hold_limit_ms > 0
             || policy.approvals != Approvals::default()
             || self.hook_ms.is_some();

@@ -100,7 +100,7 @@ impl<'l> Look<'l> {
 
     /// Whether the old primary is there, and leads nothing any more without being granted anew: its
     /// lease has lapsed where that is final (E2), or it had the time to help itself.
-    fn could_come_back(&self, waited: Micros) -> bool {
+    pub(super) fn could_come_back(&self, waited: Micros) -> bool {
         let holder = self.role.holder.as_ref();
         let Some(holder) = holder.filter(|it| self.is_reachable(it) && self.can_write(it)) else {
             return false;
@@ -254,7 +254,11 @@ pub(super) fn home<'s>(spec: &'s ServiceSpec, role: &ServiceRole) -> Option<&'s 
     spec.instances.iter().find(|one| Some(&one.name) == role.holder.as_ref())
 }
 
-fn is_in_scope(spec: &ServiceSpec, home: Option<&InstanceSpec>, candidate: &InstanceSpec) -> bool {
+pub(in crate::decide) fn is_in_scope(
+    spec: &ServiceSpec,
+    home: Option<&InstanceSpec>,
+    candidate: &InstanceSpec,
+) -> bool {
     let Some(from) = home.map(|one| &one.locality) else { return true };
     let to = &candidate.locality;
     match spec.policy.max_failover_scope {

@@ -22,6 +22,8 @@ const WISH: Micros = Micros::from_ms(3_000);
 /// A fence under which nothing can be granted for this long goes back to the old primary, if that
 /// has stopped and can come back: a service without a primary is of no use (S13).
 pub(super) const BACK_AFTER: Micros = Micros::from_ms(5_000);
+/// Why people are asked about a candidate that has both proofs.
+pub(super) const OUT_OF_SCOPE: &str = "it is outside max_failover_scope";
 
 impl Look<'_> {
     pub(super) fn fence(&mut self) -> Action {
@@ -37,7 +39,7 @@ impl Look<'_> {
             self.memory.cut = Some((fence.fence, self.view.now));
         }
         self.note_fetch(fence);
-        self.unplanned(fence, since)
+        self.back_only(fence, since).unwrap_or_else(|| self.unplanned(fence, since))
     }
 
     /// A switchover before its Cut.
@@ -81,7 +83,8 @@ impl Look<'_> {
     }
 
     fn unplanned(&self, fence: &Fence, since: Micros) -> Action {
-        let asked = fence.kind.wanted();
+        let abroad = self.left_abroad(fence);
+        let asked = abroad.or(fence.kind.wanted());
         let candidates = self.candidates(asked);
         let mut why_not = Vec::new();
         for (at, candidate) in candidates.iter().enumerate() {
@@ -93,12 +96,17 @@ impl Look<'_> {
                 return fetch;
             }
             match self.try_grant(fence, candidate) {
+                Ok(_) if abroad.is_some() => {
+                    why_not.push(format!("{}: {OUT_OF_SCOPE}", candidate.spec.name))
+                }
                 Ok(verdict) => return verdict,
                 Err(why) => why_not.push(format!("{}: {why}", candidate.spec.name)),
             }
         }
         let subject = self.subject(fence, &candidates);
-        if let Some(step) = self.prove_out(fence, subject.map(|at| &candidates[at]), since) {
+        let may_lead = abroad.is_none() || self.approval(fence).is_some_and(Approval::is_granted);
+        let best = subject.filter(|_| may_lead).map(|at| &candidates[at]);
+        if let Some(step) = self.prove_out(fence, best, since) {
             return step;
         }
         // People are asked only when no grant is possible without them.

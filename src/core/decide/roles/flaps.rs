@@ -32,14 +32,15 @@ impl Look<'_> {
     /// would go round. The failure of another instance is another one, and is answered.
     fn cooling_down(&self) -> Option<String> {
         let holder = self.role.holder.as_ref()?;
-        let operations = self.view.state.operations_of(self.name).map(|(_, row)| row);
-        let lost = operations.filter(|row| {
+        let operations = self.view.state.operations_of(self.name);
+        let lost = operations.filter(|(id, row)| {
             matches!(row.kind, FenceKind::Failover { .. })
                 && row.is_automatic()
                 && row.epoch.is_some()
                 && row.from.as_ref() == Some(holder)
+                && !self.view.state.is_of_drill(self.name, *id, row)
         });
-        let last = lost.filter_map(|row| row.history.first().map(|(_, _, at)| *at)).max()?;
+        let last = lost.filter_map(|(_, row)| row.history.first().map(|(_, _, at)| *at)).max()?;
         let ready = last.0.saturating_add(self.spec.policy.failover_cooldown_ms);
         let wait = ready.checked_sub(self.view.wall.0).filter(|wait| *wait > 0)?;
         Some(format!(
@@ -60,7 +61,7 @@ impl Look<'_> {
     /// When failovers began that were not asked for, and that took the primary from this zone.
     fn failovers_from(&self, home: &Locality) -> Vec<WallMs> {
         let state = self.view.state;
-        let began = state.operations().iter().filter_map(|((service, _), operation)| {
+        let began = state.operations().iter().filter_map(|((service, id), operation)| {
             let spec = &state.services().get(service)?.spec;
             let from =
                 spec.instances.iter().find(|one| Some(&one.name) == operation.from.as_ref())?;
@@ -69,7 +70,8 @@ impl Look<'_> {
                 && matches!(operation.kind, FenceKind::Failover { .. })
                 && operation.is_automatic()
                 && operation.epoch.is_some()
-                && at == (&home.region, &home.zone);
+                && at == (&home.region, &home.zone)
+                && !state.is_of_drill(service, *id, operation);
             counts.then(|| operation.history.first().map(|(_, _, at)| *at))?
         });
         began.collect()

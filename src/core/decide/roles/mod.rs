@@ -9,6 +9,7 @@
 //! ```text
 //! no holder ── all reported ──> GrantFirst
 //! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
+//!                  └─ the same during a freeze ──> HoldBack
 //!                  └─ streams ───────> ChangeSet
 //!                  └─ only another region is left ──> PlanFailover ──> AskPeople
 //! announced ── the primary has checkpointed ──> OpenFence(switchover); or CloseFence
@@ -27,9 +28,11 @@ mod fence;
 mod fetch;
 mod first;
 mod flaps;
+mod frozen;
 mod impaired;
 mod out;
 mod plan;
+mod rehearsal;
 mod routers;
 mod rpo;
 mod sets;
@@ -41,7 +44,9 @@ pub mod verdict;
 mod watch;
 mod zone;
 
+pub(super) use candidates::is_in_scope;
 pub use candidates::{expected, in_region};
+pub(super) use rehearsal::{Rehearsal, flap_control};
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -149,6 +154,8 @@ struct Memory {
     call: Option<((Revision, bool), Reading)>,
     /// Since when the candidate of a question before the fence is not heard.
     candidate_away: Option<Reading>,
+    /// Since when the primary is well again, after a failover was denied during a freeze.
+    well: Option<Reading>,
 }
 
 /// One service at one look.

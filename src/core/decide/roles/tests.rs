@@ -6,6 +6,7 @@ mod answers;
 mod barred;
 mod bench;
 mod calm;
+mod drills;
 mod fences;
 mod impaired;
 mod lives;
@@ -18,6 +19,7 @@ mod regions;
 mod routers;
 mod verdicts;
 mod watching;
+mod windows;
 
 use super::*;
 

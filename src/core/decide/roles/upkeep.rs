@@ -81,6 +81,12 @@ impl Look<'_> {
             let text = "the service is paused, so its primary is not restarted";
             return Action::Wait(format!("restart {}: {text}", work.id));
         }
+        if let Some(freeze) = self.freeze() {
+            return Action::Wait(format!(
+                "restart {}: the primary waits for the end of {freeze}",
+                work.id
+            ));
+        }
         if in_place || lowers || !self.has_heir(holder) {
             let text = format!("restart {}: the primary {holder} restarts in place", work.id);
             return self.advance(work, BTreeSet::new(), Turn::Primary, text);

@@ -147,6 +147,13 @@ impl Look<'_> {
         if let Err(why) = self.could_succeed(self.view.now.since(since)) {
             return Action::Wait(format!("{what}; no failover: {why}"));
         }
+        if self.view.now.since(since) <= verdict::SILENT_AFTER && self.region_may_be_gone(&finding)
+        {
+            return Action::Wait(format!("{what}; its region may be gone with it"));
+        }
+        if let Some(question) = self.hold_back(&finding) {
+            return question;
+        }
         let verdict = finding.verdict.as_str().to_owned();
         let command = Command::OpenFence {
             service: self.name.clone(),

@@ -101,6 +101,11 @@ impl<'a> Case<'a> {
         let subject = newest.and_then(|row| row.approval.as_ref()).map(|it| &it.candidate);
         let is_denied = open
             .filter_map(|row| row.approval.as_ref())
+            // Such a question ends without a renewal, so its end says nothing about an earlier denial.
+            .filter(|asked| {
+                !asked.is_about_freeze()
+                    || asked.terms.as_ref().is_some_and(|it| it.withdrawn.is_empty())
+            })
             .take_while(|asked| asked.terms.as_ref().is_none_or(|it| it.withdrawn.is_empty()))
             .any(Approval::is_denied);
         let sessions = rows.sessions();

@@ -20,6 +20,7 @@
 
 mod fence;
 mod first;
+pub(super) mod frozen;
 mod grant;
 pub mod holder;
 pub(super) mod invariants;
@@ -52,7 +53,7 @@ use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Phase, Proof};
 use crate::spec::TopologyKind;
 use crate::state::OperationKey;
-use crate::state::describe::worded;
+use crate::state::describe::{not_found, worded};
 use crate::state::version::REGIONS_LEVEL;
 
 /// Runs a command of a role.
@@ -293,10 +294,6 @@ fn enter(draft: &Draft<'_>, row: &mut Operation, phase: Phase) {
 
 fn rule(rule: RoleRule, why: String) -> Rejection {
     Rejection::RoleRule { rule, why }
-}
-
-fn not_found(what: &str, name: String) -> Rejection {
-    Rejection::NotFound { what: what.to_owned(), name }
 }
 
 fn at(service: &ServiceName, instance: &InstanceName) -> String {

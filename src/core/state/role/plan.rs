@@ -137,6 +137,23 @@ pub(in crate::state) fn open(
     Ok(Reply::Done { revision: draft.revision })
 }
 
+/// The same in the name of `by`, who has asked for it earlier.
+pub(in crate::state) fn open_for(
+    draft: &mut Draft<'_>,
+    by: &str,
+    name: &ServiceName,
+    kind: FenceKind,
+    seen: Epoch,
+    reason: String,
+) -> Result<Reply, Rejection> {
+    let reply = open(draft, name, kind, seen, reason)?;
+    let key = (name.clone(), draft.revision);
+    let row = draft.rows().operations().get(&key);
+    let row = row.map(|it| Operation { by: by.to_owned(), ..Operation::clone(it) });
+    draft.set_operation(&key, row);
+    Ok(reply)
+}
+
 /// Takes the primary out of the routes, while it serves its open sessions. The leader then waits
 /// for routers, but what they do proves nothing.
 pub(super) fn drain(

@@ -11,6 +11,7 @@ use super::judge::{Case, electable};
 use super::row::{Answer, Approval, Operation, ServiceRole};
 use super::{by_cluster, load, not_found, operation_in, plan, rule, save};
 use crate::authz::Principal;
+use crate::calendar::Span;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::mutant::{Mutant, leaves_out};
@@ -19,6 +20,7 @@ use crate::role::{FenceKind, Loss, Phase, Position};
 use crate::spec::{Approvals, OnViolation};
 use crate::state::describe::clip;
 use crate::state::journal::Draft;
+use crate::state::windows::freeze_in;
 use crate::time::WallMs;
 
 /// What the leader asks. `apply` computes the loss itself.
@@ -45,6 +47,8 @@ pub enum Override {
     Scope,
     /// The old primary may still run.
     UnprovenFence,
+    /// A freeze holds automatic failovers back.
+    Freeze,
 }
 
 impl fmt::Display for Override {
@@ -53,6 +57,7 @@ impl fmt::Display for Override {
             Self::LossBound => "loss_bound",
             Self::Scope => "max_failover_scope",
             Self::UnprovenFence => "unproven-fence",
+            Self::Freeze => "freeze",
         })
     }
 }
@@ -219,11 +224,16 @@ pub(super) fn ask(
     let loss = case.loss_to_show(&candidate, holds);
     let without_out = overrides.contains(&Override::UnprovenFence);
     let why = replaces.as_ref().map_or(String::new(), |(id, why)| format!("{id} is void: {why}"));
+    let freeze = role
+        .holder
+        .as_ref()
+        .and_then(|it| freeze_in(draft.rows(), name, it, Span::of(draft.at, 1)));
+    let is_frozen = freeze.is_some() && row.is_automatic() && role.fence.is_none();
     let terms = Terms {
         least: holds,
         likely_ms: holds.and_then(|holds| case.likely_ms_of(&holds)),
         ends_after_ms: case.ends_after_ms(),
-        goes_on_alone: case.may_leave_region(&candidate, loss),
+        goes_on_alone: case.may_leave_region(&candidate, loss) && !is_frozen,
         overrides,
         replaces,
         ..Terms::new(&service.spec.policy.approvals, draft.at)
@@ -247,7 +257,10 @@ pub(super) fn withdraw_for_renewal(draft: &mut Draft<'_>, name: &ServiceName) {
     let rows = draft.rows();
     let Some(role) = rows.roles().get(name) else { return };
     let row = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
-    let is_asked = |row: &Operation| row.approval.is_some() || row.is_automatic();
+    // The agent of a dead server renews too, so the leader itself ends a question about a freeze.
+    let is_asked = |row: &Operation| {
+        row.approval.as_ref().map_or(row.is_automatic(), |it| !it.is_about_freeze())
+    };
     if row.is_some_and(|row| row.is_announced_failover() && is_asked(row))
         && !leaves_out(Mutant::RenewalWithdraws)
     {

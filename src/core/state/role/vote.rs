@@ -14,6 +14,7 @@ use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::Phase;
 use crate::state::describe::check_text;
 use crate::state::journal::Draft;
+use crate::state::version::DRILLS_LEVEL;
 
 pub(super) fn cast(
     draft: &mut Draft<'_>,
@@ -35,6 +36,7 @@ pub(super) fn cast(
         not_requester(&row, draft.by)?;
     }
     in_turn(&asked, say)?;
+    let say = if is_yes && asked.is_about_freeze() { Say::Yes } else { say };
     let mut terms = asked.terms.take().unwrap_or_else(|| {
         let overrides = asked.without_out.then_some(Override::UnprovenFence).into_iter().collect();
         Box::new(Terms { overrides, ..Terms::new(rules, draft.at) })
@@ -54,7 +56,8 @@ pub(super) fn cast(
     if role.fence.is_some() && row.phase != phase && row.history.len() < MAX_PHASES {
         enter(draft, &mut row, phase);
     }
-    row.approval = Some(asked);
+    let is_spent = opens && asked.is_about_freeze() && !leaves_out(Mutant::FreezeYesSpent);
+    row.approval = Some(asked).filter(|_| !is_spent);
     let (kind, epoch) = (row.kind.clone(), role.epoch);
     draft.set_operation(&(name.clone(), operation), Some(row));
     save(draft, name, role);
@@ -76,6 +79,15 @@ fn find(
     id: Revision,
 ) -> Result<(Revision, Operation, Approval), Rejection> {
     for (operation, row) in draft.rows().operations_of(name).rev() {
+        if draft.level() >= DRILLS_LEVEL
+            && operation == id
+            && row.approval.as_ref().is_none_or(|asked| asked.id != id)
+        {
+            return Err(too_late(format!(
+                "{id} is no open question: operation {id} is in phase {}",
+                row.phase
+            )));
+        }
         let Some(asked) = &row.approval else { continue };
         let terms = asked.terms.as_deref();
         if let Some((_, why)) = terms.and_then(|it| it.replaces.as_ref()).filter(|it| it.0 == id) {

@@ -99,6 +99,14 @@ impl<'de, const VERSION: u16> Deserialize<'de> for Kept<VERSION> {
                 let (base, roles, holders, owed) = Deserialize::deserialize(from)?;
                 Base::state(base, 8, Some(roles), Some(holders), Some(owed))
             }
+            7 => {
+                let (Kept::<6>(mut state), seventh) = Deserialize::deserialize(from)?;
+                let mut cluster = state.cluster().clone();
+                cluster.feature_level = 12;
+                state.tables.set_cluster(cluster);
+                state.tables.set_seventh(seventh);
+                state
+            }
             6 => {
                 let (Kept::<5>(mut state), sixth) = Deserialize::deserialize(from)?;
                 let mut cluster = state.cluster().clone();
@@ -157,4 +165,9 @@ fn snapshots_of_layout_5_are_read_and_written_as_each_release_did() {
 #[test]
 fn snapshots_of_layout_6_are_read_and_written_as_each_release_did() {
     check::<6>();
+}
+
+#[test]
+fn snapshots_of_layout_7_are_read_and_written_as_each_release_did() {
+    check::<7>();
 }

@@ -111,6 +111,7 @@ fn service(name: &str, instances: &[&str], partitions: &[&str]) -> ServiceSpec {
         policy: Policy {
             approvals: Default::default(),
             read_weights: Default::default(),
+            tags: Vec::new(),
             mode: Mode::Lease,
             ttl_ms: 10_000,
             sync_standbys: 0,

@@ -15,8 +15,8 @@ use prometheus_client::registry::{Registry, Unit};
 use regent_dns::Outcome as Named;
 
 use super::types::{
-    Answered, Build, Counter, Declared, FlushHistogram, Gauge, GaugeF, Histogram, Kind, Outcomes,
-    Proposed, Refused, RenewalHistogram,
+    Answered, Build, Counter, Declared, FlushHistogram, Gauge, GaugeF, Histogram, Kind, OfService,
+    Outcomes, Proposed, Refused, RenewalHistogram,
 };
 
 /// One line of [`metric_table`].
@@ -148,13 +148,19 @@ metrics! {
     roles: Family<Kind, Gauge> = "role_services", "count",
         "Services whose agents were started, by what the log and this node's clocks say: with_primary, \
         without_primary, held (no lease is known to live, its standbys may acknowledge), fenced, paused, \
-        unprotected";
+        unprotected, asking (a question waits for approvers)";
     verdicts: Family<Kind, Gauge> = "role_verdicts", "count",
         "On the leader: services by what it sees of their primary; NoPrimary, or the verdict's name";
     agents: Family<Kind, Gauge> = "agent_instances", "count",
         "On the leader: instances whose agents were started: heard, silent, armed, weak, quarantined";
     conditions: Family<Kind, Gauge> = "agent_conditions", "count",
         "On the leader: instances by what impairs them, as their agents say: commits_wait and the like";
+    drill_age: Family<OfService, Gauge> = "drill_age", "seconds",
+        "Time since a drill of the service passed; a service without such a drill has no series";
+    drills: Family<Kind, Gauge> = "drill_services", "count",
+        "Services by kind: running a drill, due for one by their tier, stranded away from home by one";
+    windows: Family<Kind, Gauge> = "window_open", "count",
+        "Windows that are open now, by kind: freeze, maintenance";
     agent_lag: Gauge = "agent_worst_replay_lag", "bytes",
         "On the leader: most WAL that a standby has received and not replayed";
 

@@ -36,6 +36,13 @@ pub struct Kind {
     pub kind: &'static str,
 }
 
+/// The label of a series for one service.
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+pub struct OfService {
+    /// Its name.
+    pub service: String,
+}
+
 /// Labels of a refused call.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Refused {

@@ -3,11 +3,11 @@
 use super::bench::*;
 use super::regions::over_regions;
 use crate::authz::{Principal, Role};
-use crate::command::Command;
+use crate::command::{Command, Lapsed};
 use crate::id::Revision;
 use crate::reply::Reply;
 use crate::role::{CompleteProof, OutProof, Phase};
-use crate::spec::{LossBound, Policy, Scope, SyncScope};
+use crate::spec::{LossBound, Mode, Policy, Scope, SyncScope};
 use crate::state::role::judge::Case;
 use crate::state::role::plan;
 use crate::state::role::question::{Override, Say, Terms};
@@ -205,5 +205,44 @@ fn the_policy_goes_past_no_wal_in_reach_and_no_question_about_another_instance()
         let denied = Case::of(&bench.state, &service(), None).unwrap();
         let case = Case { role: &role, subject: Some(subject), is_denied: false, ..denied };
         assert_eq!(case.complete(&c, case.loss(&c)).is_ok(), is_complete, "{subject} {ahead}");
+    }
+}
+
+#[test]
+fn a_standby_that_died_with_the_primary_is_no_reason_for_a_fence() {
+    let mut bench = Bench::in_two_regions(|_| {});
+    bench.cut(&["a", "b"], true, 200);
+    bench.says("b", |_| {});
+    bench.run(3_000);
+    assert_eq!(bench.proposals(), ["PlanFailover", "AskPeople"]);
+}
+
+#[test]
+fn people_are_asked_about_another_region_if_the_rest_of_this_one_goes_under_the_fence() {
+    for mode in [Mode::Quorum, Mode::Lease] {
+        let mut bench = Bench::in_two_regions(|policy| {
+            if mode == Mode::Lease {
+                *policy = Policy::default_for(mode)
+            }
+        });
+        while bench.role().fence.is_none() {
+            bench.cut(&["a"], true, TICK);
+        }
+        let session = bench.role().lease.as_ref().unwrap().session;
+        bench.cut(&["b"], true, 4_000);
+        let lapsed = vec![Lapsed { session, seen: bench.state.sessions()[&session].renewed }];
+        bench.apply_as(&Principal::cluster(), Command::ExpireSessions { lapsed });
+        bench.run(6_000);
+        assert!(
+            bench.holder() == "a"
+                && bench.terms().overrides.contains(&Override::Scope)
+                && !bench.asked().without_out
+        );
+        assert_eq!(
+            bench.vote("bob", if mode == Mode::Lease { Say::Yes } else { Say::YesUnproven }),
+            ""
+        );
+        bench.decide_for(&["c"], 1_000);
+        assert_eq!(bench.holder(), "c", "{:#?}", bench.lines);
     }
 }

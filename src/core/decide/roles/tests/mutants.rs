@@ -1,6 +1,6 @@
 //! Each rule of approvals, holds and hooks is left out once, and its test must fail.
 
-use super::{abroad, answers, outs};
+use super::{abroad, answers, outs, windows};
 use crate::agent::hold::tests::{Event, keeps_its_word};
 use crate::mutant::{Mutant, with};
 
@@ -39,6 +39,9 @@ fn each_rule_left_out_fails_its_test() {
             Mutant::PolicyGuarded => answers::one_person_cannot_weaken_a_policy_that_needs_two,
             Mutant::HookVerified => outs::only_a_hook_that_verified_the_host_to_be_off_is_a_proof,
             Mutant::HookEnds => outs::the_old_primary_gets_no_role_until_its_hook_has_ended,
+            Mutant::FreezeYesSpent => {
+                windows::a_yes_in_a_freeze_opens_the_fence_and_allows_nothing_else
+            }
             other => panic!("{other:?} has no test"),
         };
         assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");

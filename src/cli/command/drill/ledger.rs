@@ -1,0 +1,111 @@
+//! What a probe remembers of its writes, and the figures that follow from that. Times are milliseconds since
+//! the probe began.
+
+use std::collections::BTreeSet;
+
+use regent_core::drill::{Lost, Measured};
+
+/// The share of failed writes is taken over this time.
+const MINUTE_MS: u64 = 60_000;
+
+/// One write. Its time reaches from the end of the write before to its own end.
+#[derive(Clone, Copy, Debug)]
+struct Write {
+    number: u64,
+    from_ms: u64,
+    until_ms: u64,
+    is_acked: bool,
+}
+
+/// The writes that count.
+#[derive(Debug, Default)]
+pub struct Ledger {
+    writes: Vec<Write>,
+    since_ms: u64,
+    error: String,
+}
+
+impl Ledger {
+    /// A write has ended.
+    pub fn note(&mut self, number: u64, now_ms: u64, outcome: Result<(), String>) {
+        let from_ms = self.writes.last().map_or(self.since_ms, |last| last.until_ms);
+        self.writes.push(Write { number, from_ms, until_ms: now_ms, is_acked: outcome.is_ok() });
+        self.error = outcome.err().unwrap_or_default();
+    }
+
+    /// The drill had not started by then, so what came before is no part of it.
+    pub fn count_from(&mut self, ms: u64) {
+        self.writes.retain(|write| write.until_ms > ms);
+        self.since_ms = ms;
+    }
+
+    fn acked(&self) -> impl Iterator<Item = &Write> {
+        self.writes.iter().filter(|write| write.is_acked)
+    }
+
+    /// The figures at this time. A gap that still lasts counts too.
+    pub fn measured(&self, now_ms: u64) -> Measured {
+        let ends = || self.acked().map(|write| write.until_ms);
+        let gaps = [self.since_ms].into_iter().chain(ends()).zip(ends().chain([now_ms]));
+        let (failed, lately) =
+            (self.writes.iter().filter(|write| !write.is_acked), now_ms.saturating_sub(MINUTE_MS));
+        let failed_ms: u64 = failed
+            .clone()
+            .map(|write| write.until_ms.saturating_sub(write.from_ms.max(lately)))
+            .sum();
+        Measured {
+            acked_count: ends().count() as u64,
+            failed_count: failed.count() as u64,
+            gap_ms: gaps.map(|(from, until)| until.saturating_sub(from)).max().unwrap_or(0),
+            errors_percent: (failed_ms * 100).div_ceil(MINUTE_MS),
+            error: self.error.clone(),
+            lost: None,
+        }
+    }
+
+    /// The acknowledged rows that are not among `there`.
+    pub fn lost(&self, there: &BTreeSet<u64>) -> Lost {
+        let (mut lost, mut since) = (Lost::default(), None);
+        for write in self.acked() {
+            if there.contains(&write.number) {
+                since = None;
+                continue;
+            }
+            lost.row_count += 1;
+            lost.span_ms =
+                lost.span_ms.max(write.until_ms - *since.get_or_insert(write.from_ms)).max(1);
+        }
+        lost
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gap_spans_failed_writes_and_only_acknowledged_rows_can_be_lost() {
+        let mut ledger = Ledger::default();
+        let ends = [
+            (9_000, true),
+            (9_020, true),
+            (9_040, true),
+            (9_060, true),
+            (15_060, false),
+            (15_100, true),
+        ];
+        for (number, (ms, is_acked)) in (0..).zip(ends) {
+            ledger.note(number, ms, if is_acked { Ok(()) } else { Err("refused".to_owned()) });
+        }
+        ledger.count_from(9_010);
+        let seen = ledger.measured(15_110);
+        assert_eq!(
+            (seen.acked_count, seen.failed_count, seen.gap_ms, seen.errors_percent),
+            (4, 1, 6_040, 10)
+        );
+        let later = ledger.measured(85_100);
+        assert_eq!((later.gap_ms, later.errors_percent), (70_000, 0));
+        assert_eq!(ledger.lost(&[1, 2, 3, 5].into()), Lost::default());
+        assert_eq!(ledger.lost(&[1, 5].into()), Lost { row_count: 2, span_ms: 40 });
+    }
+}

@@ -1,0 +1,90 @@
+//! `regent drill`: rehearses a disaster, and shows the reports.
+
+mod ledger;
+mod probe;
+mod run;
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
+use serde_json::json;
+
+use crate::context::Context;
+use crate::declare::drill::TEMPLATE;
+use crate::error::Outcome;
+use crate::level::with_drills;
+use crate::render::drill as render;
+
+/// The verbs of `drill`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Run a drill, measure it from outside, and print its report
+    Run(run::Args),
+    /// List drills
+    List {
+        /// Only of this service; default: of all
+        #[arg(default_value = "", hide_default_value = true)]
+        service: String,
+    },
+    /// Print the report of a drill, as Markdown or JSON
+    Show {
+        /// Number of the drill
+        id: u64,
+    },
+    /// End a drill early. The primary goes home
+    Abort {
+        /// Number of the drill
+        id: u64,
+        /// Leave the primary where it is
+        #[arg(long)]
+        stay: bool,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
+    /// Print a plan to begin with
+    Template,
+}
+
+/// Runs a verb of `drill`.
+pub async fn run(context: &Context, verb: Verb) -> Outcome {
+    match verb {
+        Verb::Run(args) => run::run(context, args).await?,
+        Verb::Template => {
+            context.out.value(|| json!({ "template": TEMPLATE }), || TEMPLATE.to_owned())
+        }
+        Verb::List { service } => {
+            let cluster = with_drills(context, "drill").await?;
+            let answer = cluster.ask("list the drills", |channel| {
+                let request = v1::ListDrillsRequest { service: service.clone() };
+                async move { DrillServiceClient::new(channel).list_drills(request).await }
+            });
+            let drills = answer.await?.drills;
+            context.out.table(
+                || json!({ "drills": drills.iter().map(render::as_json).collect::<Vec<_>>() }),
+                || render::table(&drills),
+            );
+        }
+        Verb::Show { id } => {
+            let cluster = with_drills(context, "drill").await?;
+            let answer = cluster.ask("show the drill", |channel| async move {
+                DrillServiceClient::new(channel).show_drill(v1::ShowDrillRequest { id }).await
+            });
+            let drill = answer.await?.drill.unwrap_or_default();
+            context.out.value(|| render::as_json(&drill), || render::page(&drill));
+        }
+        Verb::Abort { id, stay, reason } => {
+            let cluster = with_drills(context, "drill").await?;
+            let request =
+                v1::AbortDrillRequest { request: cluster.request(), id, stays: stay, reason };
+            let answer = cluster.ask("end the drill", |channel| {
+                let request = request.clone();
+                async move { DrillServiceClient::new(channel).abort_drill(request).await }
+            });
+            let drill = answer.await?.drill.unwrap_or_default();
+            context
+                .out
+                .table(|| render::as_json(&drill), || render::table(std::slice::from_ref(&drill)));
+        }
+    }
+    Ok(())
+}

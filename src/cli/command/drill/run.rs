@@ -1,0 +1,186 @@
+//! `regent drill run`: asks for the drill, and is its probe. The leader takes the steps and the way home, so
+//! nothing here is needed to get home.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use regent_core::state::drills::Stage;
+use regent_engine::postgres::probe_table::Login;
+use regent_rpc::convert::drills::measured_out;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
+
+use super::probe::Probe;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::declare;
+use crate::error::{CliError, Context as _, Kind, Outcome};
+use crate::level::with_drills;
+use crate::render::drill as render;
+
+/// Between two reports of the probe.
+const REPORT_EACH: Duration = Duration::from_millis(500);
+/// A node that takes longer for a report is left for the next one, long before the probe counts as silent.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The command ends when no node has answered for this long.
+const NODES_AWAY: Duration = Duration::from_secs(60);
+
+/// Options of `drill run`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  PGUSER=drill PGPASSWORD=... PGDATABASE=shop regent drill run orders.toml --wait -o json
+  regent drill run orders.toml --dsn 'host=haproxy port=5000 user=drill dbname=shop' --page report.md
+
+The command is the drill's probe, and runs until the end. If it dies, the nodes take the primary home.
+Exit codes: 0 passed, 1 any other outcome, 2 a bad plan, 3 no node reachable.
+")]
+pub struct Args {
+    /// The plan; `regent drill template` prints one
+    file: PathBuf,
+    /// Also wait for another drill and for a cooldown, as long as the window is open
+    #[arg(long)]
+    wait: bool,
+    /// Connection string of the probe. Without a host, the probe follows the write route
+    #[arg(
+        long,
+        env = "REGENT_DSN",
+        hide_env_values = true,
+        default_value = "",
+        hide_default_value = true
+    )]
+    dsn: String,
+    /// Authority that signed the database servers; the probe then uses TLS
+    #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
+    dsn_ca: Option<PathBuf>,
+    /// Write the report to this file too, as Markdown
+    #[arg(long, value_name = "FILE")]
+    page: Option<PathBuf>,
+}
+
+pub async fn run(context: &Context, args: Args) -> Outcome {
+    let name = args.file.display().to_string();
+    let text = regent_rpc::text::read(&args.file).or_usage(|| format!("cannot read {name}"))?;
+    let plan = declare::drill::parse(&name, &text)?;
+    let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+    let login = login.or_usage(|| "the probe cannot use this login".to_owned());
+    let probe = Probe::new(login.map_err(|error| {
+        error.hint("write --dsn 'user=... dbname=...'; for TLS add --dsn-ca FILE")
+    })?);
+    let unwritable = |file: &PathBuf| format!("cannot write {}", file.display());
+    if let Some(file) = &args.page {
+        std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(file)
+            .or_usage(|| unwritable(file))?;
+    }
+    let (cluster, service) = (with_drills(context, "drill").await?, plan.service.clone());
+    let request = v1::BeginDrillRequest {
+        request: cluster.request(),
+        plan: Some(plan),
+        probe: probe.run.into(),
+        waits: args.wait,
+    };
+    let answer = cluster.ask("begin the drill", |channel| {
+        let request = request.clone();
+        async move { DrillServiceClient::new(channel).begin_drill(request).await }
+    });
+    let drill = answer.await?.drill.unwrap_or_default();
+    let (id, counts) = (drill.id, AtomicBool::new(false));
+    let drill = if drill.probe == request.probe {
+        context
+            .out
+            .note(&format!("drill {id} is asked for; `regent drill abort {id}` ends it early"));
+        let writes = probe.write_and_count(|| counts.load(Ordering::Relaxed));
+        let work = futures::future::join3(
+            probe.follow_routes(&cluster, &service),
+            writes,
+            std::future::pending::<()>(),
+        );
+        let ended = tokio::select! {
+            ended = follow(context, &cluster, drill, Some((&probe, &counts))) => ended?,
+            _ = work => unreachable!("one of its parts never ends"),
+        };
+        probe.clean().await;
+        ended
+    } else {
+        context.out.note(&format!("{} has asked for this drill already, as drill {id}", drill.by));
+        follow(context, &cluster, drill, None).await?
+    };
+    context.out.value(|| render::as_json(&drill), || render::page(&drill));
+    if let Some(file) = &args.page {
+        std::fs::write(file, render::page(&drill)).or_internal(|| unwritable(file))?;
+    }
+    if drill.outcome == "passed" {
+        return Ok(());
+    }
+    let error = CliError::refused(format!("drill {id}: {}", drill.outcome)).because(&drill.reason);
+    Err(match drill.stranded.as_str() {
+        "" => error,
+        why => error.because(why).hint(format!(
+            "the primary is not at home: `regent switchover {service} --to {}`",
+            drill.home
+        )),
+    })
+}
+
+/// Reports the probe's figures, or only looks, until the drill is over.
+async fn follow(
+    context: &Context,
+    cluster: &Cluster,
+    mut drill: v1::Drill,
+    probe: Option<(&Probe, &AtomicBool)>,
+) -> Outcome<v1::Drill> {
+    let (id, mut heard) = (drill.id, Instant::now());
+    while drill.stage != Stage::Over.as_str() {
+        tokio::time::sleep(REPORT_EACH).await;
+        let sent_ms = probe.map_or(0, |(probe, _)| probe.now_ms());
+        let answer = cluster.ask("follow the drill", |channel| async move {
+            let mut client = DrillServiceClient::new(channel);
+            let call = async {
+                let Some((probe, _)) = probe else {
+                    return client.show_drill(v1::ShowDrillRequest { id }).await;
+                };
+                let measured = Some(measured_out(probe.measured()));
+                client
+                    .measure_drill(v1::MeasureDrillRequest {
+                        id,
+                        probe: probe.run.into(),
+                        measured,
+                    })
+                    .await
+            };
+            tokio::time::timeout(ANSWER_WITHIN, call)
+                .await
+                .map_err(|_| tonic::Status::unavailable("no answer in time"))?
+        });
+        let now = match answer.await {
+            Ok(answer) => answer.drill.unwrap_or_default(),
+            Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {
+                continue;
+            }
+            Err(error) => {
+                return Err(error.because(format!(
+                    "the nodes take the primary home; see `regent drill show {id}`"
+                )));
+            }
+        };
+        match probe {
+            Some((probe, _)) if now.stage == Stage::Waiting.as_str() => probe.count_from(sent_ms),
+            Some((_, counts)) => {
+                counts.store(now.stage == Stage::Counting.as_str(), Ordering::Relaxed)
+            }
+            None => {}
+        }
+        if now.reason != drill.reason && now.stage != Stage::Over.as_str() {
+            context.out.note(&format!("it stops: {}", now.reason));
+        }
+        for taken in now.taken.iter().skip(drill.taken.len()) {
+            context.out.note(&format!("{}; expected: {}", taken.step, taken.forecast));
+        }
+        (drill, heard) = (now, Instant::now());
+    }
+    Ok(drill)
+}

@@ -1,0 +1,230 @@
+//! `regent recovery`: the targets of tiers, and how each service has met them.
+
+use regent_core::state::recovery::ALWAYS_PPM;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
+use serde_json::{Value, json};
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::duration::{human, parse_ms};
+use crate::error::Outcome;
+use crate::level::with_drills;
+use crate::render::table::Table;
+use crate::render::text;
+
+/// The verbs of `recovery`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Show availability, error budget and the last drill; for one service, each outage too
+    Report {
+        /// The service; default: all
+        #[arg(default_value = "", hide_default_value = true)]
+        service: String,
+        /// Length of the period, which ends now
+        #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..=3_660))]
+        days: u32,
+    },
+    /// Replace all targets of a tier. A target that is left out is removed
+    SetTargets {
+        /// The tier, 0 to 9
+        tier: u32,
+        /// The longest outage, such as 10s
+        #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
+        rto: Option<u64>,
+        /// The longest time of lost writes, such as 0s
+        #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
+        rpo: Option<u64>,
+        /// The share of the time with writes, such as 99.95
+        #[arg(long, value_name = "PERCENT", value_parser = ppm)]
+        availability: Option<u32>,
+        /// The longest time since a drill has passed, such as 90d
+        #[arg(long, value_name = "DURATION", value_parser = parse_ms)]
+        max_drill_age: Option<u64>,
+    },
+}
+
+fn ppm(text: &str) -> Result<u32, &'static str> {
+    match text.trim_end_matches('%').parse::<f64>() {
+        Ok(percent @ 0.0..=100.0) => Ok((percent * f64::from(ALWAYS_PPM / 100)).round() as u32),
+        _ => Err("write a number up to 100, such as 99.95"),
+    }
+}
+
+fn percent(ppm: u32) -> f64 {
+    f64::from(ppm) / f64::from(ALWAYS_PPM / 100)
+}
+
+/// Runs a verb of `recovery`.
+pub async fn run(context: &Context, verb: Verb) -> Outcome {
+    let cluster = with_drills(context, "recovery").await?;
+    match verb {
+        Verb::Report { service, days } => report(context, &cluster, &service, days).await,
+        Verb::SetTargets { tier, rto, rpo, availability, max_drill_age } => {
+            let recovery = Some(v1::RecoveryTargets { rto_ms: rto, rpo_ms: rpo });
+            let targets = v1::TierTargets {
+                tier,
+                recovery,
+                availability_ppm: availability,
+                max_drill_age_ms: max_drill_age,
+            };
+            let request =
+                v1::SetTargetsRequest { request: cluster.request(), targets: Some(targets) };
+            cluster
+                .ask("set the targets", |channel| async move {
+                    DrillServiceClient::new(channel).set_targets(request).await
+                })
+                .await?;
+            context.out.table(|| targets_json(targets), || targets_table([targets]));
+            Ok(())
+        }
+    }
+}
+
+async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) -> Outcome {
+    let (mut all, mut more) = (Vec::<v1::Recovery>::new(), true);
+    while more {
+        let answer = cluster.ask("read the outages", |channel| {
+            let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
+            let request = v1::ShowRecoveryRequest { service: service.to_owned(), days, after };
+            async move { DrillServiceClient::new(channel).show_recovery(request).await }
+        });
+        let answer = answer.await?;
+        all.extend(answer.services);
+        more = answer.more;
+    }
+    let mut tiers: Vec<_> = all.iter().filter_map(|it| it.targets).collect();
+    tiers.sort_by_key(|it| it.tier);
+    tiers.dedup();
+    let head = format!("{}\n{}", targets_table(tiers), table(&all));
+    context.out.value(
+        || json!({ "days": days, "services": Value::from_iter(all.iter().map(as_json)) }),
+        || match &all[..] {
+            [one] if !one.outages.is_empty() => format!("{head}\n{}", outages(one)),
+            _ => head,
+        },
+    );
+    for it in all.iter().filter(|it| it.partial) {
+        context.out.note(&format!(
+            "warning: older outages of {} are not kept; choose fewer --days",
+            it.service
+        ));
+    }
+    Ok(())
+}
+
+fn length_ms(outage: &v1::recovery::Outage) -> u64 {
+    outage.time.map_or(0, |time| time.until_ms.saturating_sub(time.from_ms))
+}
+
+fn time(ms: Option<u64>) -> String {
+    ms.map(human).unwrap_or_default()
+}
+
+fn targets_json(it: v1::TierTargets) -> Value {
+    let recovery = it.recovery.unwrap_or_default();
+    json!({
+        "tier": it.tier,
+        "rto_ms": recovery.rto_ms,
+        "rpo_ms": recovery.rpo_ms,
+        "availability_percent": it.availability_ppm.map(percent),
+        "max_drill_age_ms": it.max_drill_age_ms,
+    })
+}
+
+fn targets_table(all: impl IntoIterator<Item = v1::TierTargets>) -> Table {
+    let mut table = Table::new(["tier", "rto", "rpo", "availability", "max drill age"]);
+    for it in all {
+        let (recovery, share) = (
+            it.recovery.unwrap_or_default(),
+            it.availability_ppm.map(|ppm| format!("{} %", percent(ppm))),
+        );
+        table.row([
+            it.tier.to_string(),
+            time(recovery.rto_ms),
+            time(recovery.rpo_ms),
+            share.unwrap_or_default(),
+            time(it.max_drill_age_ms),
+        ]);
+    }
+    table
+}
+
+fn as_json(it: &v1::Recovery) -> Value {
+    let outage = |it: &v1::recovery::Outage| {
+        json!({
+            "began_at_ms": it.time.map(|time| time.from_ms),
+            "detect_ms": it.detect_ms,
+            "recover_ms": length_ms(it),
+            "cause": it.cause,
+            "operation": (it.operation > 0).then_some(it.operation),
+            "lost_ms": it.lost_ms,
+            "planned_ms": it.planned_ms,
+            "missed": it.missed,
+        })
+    };
+    json!({
+        "service": it.service,
+        "targets": it.targets.map(targets_json),
+        "availability_percent": percent(it.availability_ppm),
+        "down_ms": it.down_ms,
+        "budget_ms": it.budget_ms,
+        "partial": it.partial,
+        "drill_age_ms": it.drill_age_ms,
+        "drill_due": it.drill_due,
+        "outages": Value::from_iter(it.outages.iter().map(outage)),
+    })
+}
+
+fn table(all: &[v1::Recovery]) -> Table {
+    let mut table = Table::new([
+        "service",
+        "tier",
+        "outages",
+        "missed",
+        "down",
+        "availability",
+        "budget left",
+        "last drill",
+    ]);
+    for it in all {
+        let left =
+            it.budget_ms.map(|ms| ms.checked_sub(it.down_ms).map_or("none".to_owned(), human));
+        let drill = it.drill_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", human(ms)));
+        table.row([
+            it.service.clone(),
+            it.targets.unwrap_or_default().tier.to_string(),
+            it.outages.len().to_string(),
+            it.outages.iter().filter(|it| !it.missed.is_empty()).count().to_string(),
+            human(it.down_ms),
+            format!("{} %", percent(it.availability_ppm)),
+            left.unwrap_or_default(),
+            drill + if it.drill_due { ": due" } else { "" },
+        ]);
+    }
+    table
+}
+
+fn outages(of: &v1::Recovery) -> Table {
+    let mut table = Table::new([
+        "began",
+        "cause",
+        "detected",
+        "recovered",
+        "lost at most",
+        "maintenance",
+        "missed",
+    ]);
+    for it in &of.outages {
+        table.row([
+            text::second(it.time.unwrap_or_default().from_ms),
+            it.cause.clone(),
+            human(it.detect_ms),
+            human(length_ms(it)),
+            it.lost_ms.map_or("unknown".to_owned(), human),
+            time(Some(it.planned_ms).filter(|ms| *ms > 0)),
+            it.missed.join("; "),
+        ]);
+    }
+    table
+}

@@ -1,0 +1,160 @@
+//! `regent simulate`: what the leader would do after a failure, on the live state. It changes nothing.
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::duration;
+use crate::error::Outcome;
+use crate::level::with_drills;
+use crate::render::table::Table;
+use crate::render::{question, role};
+
+/// Options of `simulate`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent simulate orders --kill pg1
+  regent simulate orders --kill pg1 --lag pg2=30s
+  regent simulate --zone-down b
+  regent simulate --region-down eu -o json
+
+All that is named happens at once. Times count from the moment in which the leader notices.
+")]
+#[command(group = clap::ArgGroup::new("faults").required(true).multiple(true))]
+pub struct Args {
+    /// The service; default: each one that is hit
+    #[arg(default_value = "", hide_default_value = true)]
+    service: String,
+    /// The host of this instance dies
+    #[arg(long, value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
+    kill: Vec<String>,
+    /// The postmaster of this instance dies, and its agent lives
+    #[arg(long, value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
+    crash: Vec<String>,
+    /// All instances and nodes of this zone die
+    #[arg(long, value_name = "[REGION/]ZONE", value_delimiter = ',', group = "faults")]
+    zone_down: Vec<String>,
+    /// All instances and nodes of this region die
+    #[arg(long, value_name = "REGION", value_delimiter = ',', group = "faults")]
+    region_down: Vec<String>,
+    /// This standby lacks the newest WAL
+    #[arg(long, value_name = "INSTANCE=TIME", value_delimiter = ',', value_parser = lag, group = "faults")]
+    lag: Vec<(String, u64)>,
+}
+
+fn lag(text: &str) -> Result<(String, u64), String> {
+    let (name, time) =
+        text.split_once('=').ok_or("write an instance and a time, such as pg2=30s")?;
+    Ok((name.to_owned(), duration::parse_ms(time)?))
+}
+
+/// Runs `simulate`.
+pub async fn run(context: &Context, args: Args) -> Outcome {
+    let cluster = with_drills(context, "simulate").await?;
+    let zones = args.zone_down.iter().map(|it| it.split_once('/').unwrap_or(("", it)));
+    let areas = zones.chain(args.region_down.iter().map(|it| (it.as_str(), "")));
+    let down = areas
+        .map(|(region, zone)| v1::Locality {
+            region: region.into(),
+            zone: zone.into(),
+            host: String::new(),
+        })
+        .collect();
+    let Args { service, kill, crash, lag, .. } = args;
+    let request = v1::SimulateRequest {
+        service,
+        kill,
+        crash,
+        down,
+        lag_ms: lag.into_iter().collect(),
+        after: String::new(),
+    };
+    let mut all: Vec<v1::Forecast> = Vec::new();
+    let has_majority = loop {
+        let answer = cluster.ask("simulate", |channel| {
+            let request = v1::SimulateRequest {
+                after: all.last().map(|it| it.service.clone()).unwrap_or_default(),
+                ..request.clone()
+            };
+            async move { DrillServiceClient::new(channel).simulate(request).await }
+        });
+        let answer = answer.await?;
+        all.extend(answer.forecasts);
+        if !answer.more {
+            break answer.nodes_keep_majority;
+        }
+    };
+    let services = || Value::from_iter(all.iter().map(as_json));
+    context.out.value(
+        || json!({ "nodes_keep_majority": has_majority, "services": services() }),
+        || match &all[..] {
+            [] => "no service is hit".to_owned(),
+            [one] => screen(one),
+            all => table(all).to_string(),
+        },
+    );
+    if !has_majority {
+        context.out.note("warning: the nodes would lose their majority");
+    }
+    Ok(())
+}
+
+fn as_json(it: &v1::Forecast) -> Value {
+    let (loss, terms) =
+        (it.loss.unwrap_or_default(), it.question.as_ref().and_then(|asked| asked.terms.as_ref()));
+    let approvals = terms.map(|terms| {
+        json!({
+            "rules": question::rules_json(terms.rules.as_ref()),
+            "overrides": terms.overrides,
+            "likely_loss_ms": terms.likely_ms,
+        })
+    });
+    let plan = it.plan.iter().map(|line| json!({ "after_ms": line.after_ms, "text": line.text }));
+    json!({
+        "service": it.service,
+        "outcome": it.outcome,
+        "summary": it.summary,
+        "candidates": it.candidates,
+        "loss": { "ms": loss.ms, "bytes": loss.bytes },
+        "takes_writes": it.takes_writes,
+        "approvals": approvals,
+        "plan": Value::from_iter(plan),
+    })
+}
+
+fn cells(it: &v1::Forecast) -> [String; 6] {
+    let terms = it.question.as_ref().and_then(|asked| asked.terms.as_ref());
+    let approvals = terms.map(|terms| {
+        format!("{}, overriding {}", question::approvers(terms), terms.overrides.join(", "))
+    });
+    let loss =
+        if it.candidates.is_empty() { String::new() } else { role::loss_text(it.loss.as_ref()) };
+    let writes = if it.takes_writes { "go on" } else { "stop" };
+    [
+        it.service.clone(),
+        it.outcome.clone(),
+        it.candidates.join(" or "),
+        loss,
+        writes.to_owned(),
+        approvals.unwrap_or("none".to_owned()),
+    ]
+}
+
+const HEAD: [&str; 6] = ["service", "outcome", "primary", "lost at most", "writes", "approvals"];
+
+fn table(all: &[v1::Forecast]) -> Table {
+    let mut table = Table::new(HEAD);
+    all.iter().for_each(|it| table.row(cells(it)));
+    table
+}
+
+fn screen(it: &v1::Forecast) -> String {
+    let (mut head, mut plan) = (Table::pairs(), Table::new(["after", "the leader"]));
+    for (name, cell) in HEAD.into_iter().zip(cells(it)) {
+        head.pair(name, if name == "outcome" { &it.summary } else { &cell });
+    }
+    it.plan.iter().for_each(|line| plan.row([duration::human(line.after_ms), line.text.clone()]));
+    if it.plan.is_empty() { head.to_string() } else { format!("{head}\n{plan}") }
+}

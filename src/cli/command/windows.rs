@@ -1,0 +1,235 @@
+//! `regent freeze` and `regent maintenance`. Scheduled switchovers are listed with the times of maintenance.
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::window_service_client::WindowServiceClient;
+use serde_json::{Value, json};
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+use crate::instant;
+use crate::level::with_drills;
+use crate::render::table::Table;
+use crate::render::text;
+
+/// The verbs of `freeze` and of `maintenance`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Add a window, once or for each week
+    Add(Box<Add>),
+    /// List the windows that are open or will open
+    List {
+        /// Also those that are over
+        #[arg(long)]
+        all: bool,
+    },
+    /// End a window now
+    Remove {
+        /// Number of the window
+        id: u64,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
+}
+
+/// Options of `add`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent freeze add --tier 0 --until +3d --reason sale
+  regent freeze add --tag shop --days sat,sun --from 18:00 --until 23:00 --time-zone Asia/Tokyo --reason peak
+  regent maintenance add --service orders --from 2027-03-06T02:00Z --until +1h --reason disks
+
+A service is covered if it matches each of the options that select services.
+")]
+#[command(group = clap::ArgGroup::new("selector").required(true).multiple(true))]
+pub struct Add {
+    /// Cover these services
+    #[arg(long, value_delimiter = ',', group = "selector")]
+    service: Vec<String>,
+    /// Cover the services of these tiers
+    #[arg(long, value_delimiter = ',', group = "selector")]
+    tier: Vec<u32>,
+    /// Cover the services with one of these tags
+    #[arg(long, value_delimiter = ',', group = "selector")]
+    tag: Vec<String>,
+    /// Cover the services whose primary is in this region
+    #[arg(long, group = "selector", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    region: Option<String>,
+    /// Cover the services whose primary is in this zone
+    #[arg(long, group = "selector", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    zone: Option<String>,
+    /// Cover all services
+    #[arg(long, group = "selector", conflicts_with_all = ["service", "tier", "tag", "region", "zone"])]
+    all: bool,
+    /// Start: +2h, 2027-03-06T03:00Z, a date and time in --time-zone; with --days 03:00. Default: now
+    #[arg(long, value_name = "TIME")]
+    from: Option<String>,
+    /// End, written as --from; +2h counts from the start
+    #[arg(long, value_name = "TIME")]
+    until: String,
+    /// Open each week on these days: mon,tue,wed,thu,fri,sat,sun
+    #[arg(long, value_delimiter = ',', requires_all = ["from", "time_zone"])]
+    days: Vec<String>,
+    /// Time zone, such as Europe/Berlin or UTC
+    #[arg(long, value_name = "NAME")]
+    time_zone: Option<String>,
+    /// Reason, for the audit chain
+    #[arg(long)]
+    reason: String,
+}
+
+impl Add {
+    fn spec(self, kind: &str) -> Outcome<v1::WindowSpec> {
+        let (once, weekly) = if self.days.is_empty() {
+            let (zone, now_ms) = (self.time_zone.as_deref(), instant::now_ms());
+            let from_ms =
+                self.from.map_or(Ok(now_ms), |from| instant::parse(&from, zone, now_ms))?;
+            (
+                Some(v1::TimeSpan {
+                    from_ms,
+                    until_ms: instant::parse(&self.until, zone, from_ms)?,
+                }),
+                None,
+            )
+        } else {
+            let (from, time_zone) =
+                (self.from.unwrap_or_default(), self.time_zone.unwrap_or_default());
+            (None, Some(v1::Weekly { days: self.days, from, to: self.until, time_zone }))
+        };
+        Ok(v1::WindowSpec {
+            kind: kind.to_owned(),
+            services: self.service,
+            tiers: self.tier,
+            tags: self.tag,
+            region: self.region.unwrap_or_default(),
+            zone: self.zone.unwrap_or_default(),
+            once,
+            weekly,
+            reason: self.reason,
+            ..Default::default()
+        })
+    }
+}
+
+/// The verb that lists and removes this window.
+fn verb_of(window: &v1::Window) -> &'static str {
+    if window.spec.as_ref().is_some_and(|spec| spec.kind == "freeze") {
+        "freeze"
+    } else {
+        "maintenance"
+    }
+}
+
+/// Runs a verb of `kind`, which is `freeze` or `maintenance`.
+pub async fn run(context: &Context, kind: &str, verb: Verb) -> Outcome {
+    let windows = match verb {
+        Verb::Add(args) => return add(context, args.spec(kind)?).await,
+        Verb::List { all } => {
+            let mut windows = list(&with_drills(context, kind).await?, None).await?;
+            windows.retain(|it| verb_of(it) == kind && (all || it.next.is_some()));
+            windows
+        }
+        Verb::Remove { id, reason } => {
+            let cluster = with_drills(context, kind).await?;
+            if !list(&cluster, None).await?.iter().any(|it| it.id == id && verb_of(it) == kind) {
+                return Err(CliError::refused(format!("there is no {kind} {id}"))
+                    .hint(format!("see `regent {kind} list`")));
+            }
+            let request = v1::RemoveWindowRequest { request: cluster.request(), id, reason };
+            let answer = cluster.ask("end the window", |channel| {
+                let request = request.clone();
+                async move { WindowServiceClient::new(channel).remove_window(request).await }
+            });
+            answer.await?.windows
+        }
+    };
+    context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
+    Ok(())
+}
+
+/// Adds a window, and shows it.
+pub async fn add(context: &Context, spec: v1::WindowSpec) -> Outcome {
+    let (cluster, what) =
+        (with_drills(context, "a window").await?, format!("add the {}", spec.kind));
+    let request = v1::AddWindowRequest { request: cluster.request(), spec: Some(spec) };
+    let answer = cluster.ask(&what, |channel| {
+        let request = request.clone();
+        async move { WindowServiceClient::new(channel).add_window(request).await }
+    });
+    let windows = answer.await?.windows;
+    context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
+    for window in &windows {
+        context.out.note(&format!(
+            "`regent {} remove {}` takes it back",
+            verb_of(window),
+            window.id
+        ));
+    }
+    Ok(())
+}
+
+/// All windows that are kept.
+pub async fn list(cluster: &Cluster, read: Option<v1::Read>) -> Outcome<Vec<v1::Window>> {
+    let answer = cluster.ask("list the windows", |channel| async move {
+        WindowServiceClient::new(channel).list_windows(v1::ListWindowsRequest { read }).await
+    });
+    Ok(answer.await?.windows)
+}
+
+/// For programs.
+pub fn as_json(windows: &[v1::Window]) -> Value {
+    let span = |it: v1::TimeSpan| json!({ "from_ms": it.from_ms, "until_ms": it.until_ms });
+    let one = |window: &v1::Window| {
+        let spec = window.spec.clone().unwrap_or_default();
+        json!({
+            "id": window.id,
+            "kind": spec.kind,
+            "services": spec.services,
+            "tiers": spec.tiers,
+            "tags": spec.tags,
+            "region": spec.region,
+            "zone": spec.zone,
+            "to": spec.to,
+            "to_region": spec.to_region,
+            "once": spec.once.map(span),
+            "weekly": spec.weekly.as_ref().map(text::weekly),
+            "open": window.open,
+            "next": window.next.map(span),
+            "by": window.by,
+            "reason": spec.reason,
+            "end": window.end,
+        })
+    };
+    windows.iter().map(one).collect()
+}
+
+/// For people.
+pub fn table(windows: &[v1::Window]) -> Table {
+    let mut table = Table::new(["window", "kind", "covers", "state", "each week", "by", "reason"]);
+    for window in windows {
+        let spec = window.spec.clone().unwrap_or_default();
+        let state = match window.next {
+            Some(next) if window.open => format!("open until {}", text::second(next.until_ms)),
+            Some(next) => {
+                format!("{} to {}", text::second(next.from_ms), text::second(next.until_ms))
+            }
+            None if window.end.is_empty() => "over".to_owned(),
+            None => format!("over: {}", window.end),
+        };
+        let to = spec.to + &spec.to_region;
+        let kind = if to.is_empty() { spec.kind } else { format!("{} to {to}", spec.kind) };
+        let weekly = spec.weekly.as_ref().map(text::weekly).unwrap_or_default();
+        table.row([
+            window.id.to_string(),
+            kind,
+            window.covers.clone(),
+            state,
+            weekly,
+            window.by.clone(),
+            spec.reason,
+        ]);
+    }
+    table
+}

@@ -1,0 +1,133 @@
+//! The plan of a drill, from its file.
+
+use regent_core::time::WallMs;
+use regent_rpc::convert::drills::{ACTIONS, plan_in};
+use regent_rpc::pb::v1;
+use toml::de::{DeTable, DeValue};
+
+use super::reader::{Part, Reader};
+use crate::error::{CliError, Outcome};
+use crate::instant;
+
+/// A plan to begin with.
+pub const TEMPLATE: &str = include_str!("drill.toml");
+
+/// Reads and checks a plan. `file` is its name for people.
+///
+/// # Errors
+/// The problems, each with line, field and fix.
+pub fn parse(file: &str, text: &str) -> Outcome<v1::DrillPlan> {
+    let failed = || CliError::usage(format!("{file} is no drill that can be run"));
+    let document =
+        DeTable::parse(text).map_err(|error| failed().because(error.to_string().trim_end()))?;
+    let mut reader = Reader::new(text);
+    let plan = read(&mut reader, document.get_ref());
+    if reader.is_clean() {
+        let Err(invalid) = plan_in(&plan, WallMs(instant::now_ms())) else { return Ok(plan) };
+        reader.problem(invalid.field, invalid.problem, invalid.fix);
+    }
+    let error = reader.report(file).into_iter().fold(failed(), CliError::because);
+    Err(error.hint("`regent drill template` prints a plan to begin with"))
+}
+
+fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> v1::DrillPlan {
+    let top = reader.enter("", table, &["name", "service", "window", "targets", "guards", "steps"]);
+    let mut part = |key, keys: &[&'static str]| {
+        reader.table(&top, key).map(|table| reader.enter(key, table, keys))
+    };
+    let window = part("window", &["days", "from", "to", "zone"]);
+    let targets = part("targets", &["rto_ms", "rpo_ms"]);
+    let guards = part("guards", &["lag_ms", "probe_errors_percent", "probe_gap_ms"]);
+    let steps = reader.list(&top, "steps").into_iter().flatten().enumerate();
+    v1::DrillPlan {
+        name: reader.text(&top, "name").unwrap_or_default(),
+        service: reader.text(&top, "service").unwrap_or_default(),
+        window: window.map(|it| v1::Weekly {
+            days: reader.texts(&it, "days", "a day in quotes").unwrap_or_default(),
+            from: reader.text(&it, "from").unwrap_or_default(),
+            to: reader.text(&it, "to").unwrap_or_default(),
+            time_zone: reader.text(&it, "zone").unwrap_or_default(),
+        }),
+        targets: targets.map(|it| v1::RecoveryTargets {
+            rto_ms: reader.number(&it, "rto_ms"),
+            rpo_ms: reader.number(&it, "rpo_ms"),
+        }),
+        guards: guards.map(|it| v1::DrillGuards {
+            lag_ms: reader.number(&it, "lag_ms"),
+            probe_errors_percent: reader.number(&it, "probe_errors_percent"),
+            probe_gap_ms: reader.number(&it, "probe_gap_ms"),
+        }),
+        steps: steps
+            .filter_map(|(at, item)| {
+                let path = format!("steps[{at}]");
+                reader.place(&path, item.span().start);
+                match item.get_ref() {
+                    DeValue::Table(table) => step(reader, Part { path, table }),
+                    other => reader.wrong_type(path, other, "a table such as { do = \"home\" }"),
+                }
+            })
+            .collect(),
+    }
+}
+
+/// A key of another kind of step is refused: `to` on a kill would otherwise hit the primary.
+fn step<'t>(reader: &mut Reader<'t>, part: Part<'_, 't>) -> Option<v1::DrillStep> {
+    let action = reader.text(&part, "do").unwrap_or_default();
+    let keys: &[&str] = match action.as_str() {
+        "switchover" => &["do", "to", "to_region", "unprotected"],
+        "stay" => &["do", "seconds"],
+        "home" => &["do"],
+        "kill" => &["do", "instance"],
+        "cut" => &["do", "instance", "seconds"],
+        other => {
+            reader.problem(
+                part.field("do"),
+                format!("there is no step {other:?}"),
+                format!("use one of {}", ACTIONS.join(", ")),
+            );
+            return None;
+        }
+    };
+    let part = reader.enter(part.path, part.table, keys);
+    Some(v1::DrillStep {
+        action,
+        instance: reader
+            .text(&part, "to")
+            .or_else(|| reader.text(&part, "instance"))
+            .unwrap_or_default(),
+        to_region: reader.text(&part, "to_region").unwrap_or_default(),
+        seconds: reader.small(&part, "seconds").unwrap_or(0),
+        unprotected: reader.flag(&part, "unprotected").unwrap_or(false),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::drill::Guards;
+    use regent_rpc::convert::drills::guards_in;
+
+    use super::*;
+
+    #[test]
+    fn the_template_runs_with_all_its_steps_and_names_the_usual_guards() {
+        let plan = parse("f", &TEMPLATE.replace("# {", "{")).expect("it is valid");
+        assert_eq!((plan.steps.len(), guards_in(plan.guards)), (ACTIONS.len(), Guards::USUAL));
+    }
+
+    #[test]
+    fn a_bad_plan_names_its_line_and_field() {
+        for (right, wrong, said) in [
+            ("\"stay\"", "\"sleep\"", "f:11: steps[1].do: there is no step \"sleep\""),
+            (", seconds = 300", "", "f:11: steps[1].seconds: it is missing"),
+            ("\"home\"", "\"kill\", to = \"pg2\"", "f:12: steps[2].to: there is no such key"),
+            ("\"stay\"", "\"cut\"", "f:11: steps[1].seconds: no cut lasts that long"),
+            ("05:00", "03:00", "f:6: window: it never opens"),
+            ("[\"sat\"]", "[]", "f:6: window: it never opens"),
+            ("05:00", "25:00", "f:6: window.to"),
+            ("Berlin", "Bonn", "f:6: window.zone: there is no time zone"),
+        ] {
+            let error = parse("f", &TEMPLATE.replace(right, wrong)).expect_err(wrong);
+            assert!(error.causes[0].starts_with(said), "{error}");
+        }
+    }
+}

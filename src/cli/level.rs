@@ -1,0 +1,41 @@
+//! The feature level of the cluster, for verbs that older nodes do not know.
+
+use regent_core::state::version::DRILLS_LEVEL;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+
+/// The feature level of the cluster.
+pub async fn feature_level(cluster: &Cluster) -> Outcome<u32> {
+    let answer = cluster.ask("ask for the feature level", |channel| async move {
+        ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
+    });
+    Ok(answer.await?.feature_level)
+}
+
+/// Refuses `what` below a feature level: an older node would overlook the field, and do something else. A new
+/// cluster raises its level in its first seconds, so that is waited for.
+pub async fn needs_level(cluster: &Cluster, what: &str, need: u32) -> Outcome {
+    const TRIES: u32 = 30;
+    let mut level = 0;
+    for _ in 0..TRIES {
+        level = feature_level(cluster).await?;
+        if level >= need {
+            return Ok(());
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    Err(CliError::refused(format!("{what} cannot be used yet"))
+        .because(format!("it needs feature level {need}, the cluster is at {level}"))
+        .hint("upgrade all nodes first"))
+}
+
+/// The cluster, for a verb of windows or drills.
+pub async fn with_drills(context: &Context, what: &str) -> Outcome<Cluster> {
+    let cluster = Cluster::open(&context.globals)?;
+    needs_level(&cluster, what, DRILLS_LEVEL).await?;
+    Ok(cluster)
+}

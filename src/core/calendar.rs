@@ -1,0 +1,202 @@
+//! Times that people choose: once, or each week in a time zone.
+//!
+//! A zone carries its own table of offsets, so all nodes agree whatever their time zone databases say. No
+//! safety rule rests on a wall clock.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::limits::MAX_NAME_BYTES;
+use crate::time::WallMs;
+
+/// The days of the week, as people write them. Bit 0 of [`Weekly::days`] is Monday.
+pub const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
+/// One day.
+pub const DAY_MS: u64 = 86_400_000;
+/// Changes of offset that a zone carries: 32 years of summer time.
+pub const MAX_OFFSETS: usize = 64;
+/// The year 9999. Later instants are refused, so that no sum overflows.
+pub const LAST: WallMs = WallMs(253_370_764_800_000);
+const DAY_MINUTES: u32 = 1_440;
+/// The longest time whose openings are listed.
+const MAX_DAYS: usize = 4_000;
+
+/// From one instant until just before another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Span {
+    /// The first instant.
+    pub from: WallMs,
+    /// The first instant after it.
+    pub until: WallMs,
+}
+
+impl Span {
+    /// The span of this length that begins at `from`.
+    pub fn of(from: WallMs, length_ms: u64) -> Self {
+        Self { from, until: WallMs(from.0.saturating_add(length_ms)) }
+    }
+
+    /// Its length.
+    pub fn length_ms(self) -> u64 {
+        self.until.0.saturating_sub(self.from.0)
+    }
+
+    /// The part that is in `other` too.
+    pub fn within(self, other: Self) -> Option<Self> {
+        let both = Self { from: self.from.max(other.from), until: self.until.min(other.until) };
+        (both.from < both.until).then_some(both)
+    }
+
+    /// How much of it is in at least one of `others`.
+    pub fn covered_ms(self, mut others: Vec<Self>) -> u64 {
+        others.sort();
+        let (mut rest, mut sum) = (self, 0);
+        for other in others {
+            if let Some(part) = rest.within(other) {
+                (rest.from, sum) = (part.until, sum + part.length_ms());
+            }
+        }
+        sum
+    }
+}
+
+/// A time zone.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TimeZone {
+    /// Its name, for people.
+    pub name: String,
+    /// From each of these instants on, its clocks are so many seconds ahead of UTC.
+    pub offsets: Vec<(WallMs, i32)>,
+}
+
+impl TimeZone {
+    fn offset_ms(&self, at: u64) -> i64 {
+        let newest = self.offsets.iter().rev().find(|(since, _)| since.0 <= at);
+        newest.or(self.offsets.first()).map_or(0, |(_, seconds)| i64::from(*seconds) * 1_000)
+    }
+
+    /// A time that clocks show twice means the first one. A time that they skip comes as much later.
+    fn instant_of(&self, local: u64) -> WallMs {
+        let around = [local.saturating_sub(DAY_MS), local + DAY_MS].map(|at| self.offset_ms(at));
+        let by = |offset: i64| local.saturating_add_signed(-offset);
+        let fits = around.into_iter().find(|offset| self.offset_ms(by(*offset)) == *offset);
+        WallMs(by(fits.unwrap_or(around[0])))
+    }
+}
+
+/// The same hours on some days of each week.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Weekly {
+    /// The days on which it opens, one bit for each of [`DAYS`].
+    pub days: u8,
+    /// When it opens, in minutes after midnight.
+    pub from_minute: u32,
+    /// When it closes. A time before `from_minute` is on the next day.
+    pub to_minute: u32,
+    /// Whose clocks count.
+    pub zone: TimeZone,
+}
+
+impl Weekly {
+    /// The names of its days.
+    pub fn day_names(&self) -> Vec<&'static str> {
+        (0..DAYS.len()).filter(|day| self.days >> day & 1 == 1).map(|day| DAYS[day]).collect()
+    }
+
+    fn on(&self, day: u64) -> Option<Span> {
+        let to = u64::from(self.to_minute)
+            + u64::from(if self.to_minute < self.from_minute { DAY_MINUTES } else { 0 });
+        let at = |minute: u64| self.zone.instant_of(day * DAY_MS + minute * 60_000);
+        // The first day of 1970 was a Thursday.
+        (self.days >> ((day + 3) % 7) & 1 == 1)
+            .then(|| Span { from: at(self.from_minute.into()), until: at(to) })
+    }
+}
+
+/// Minutes after midnight, as a clock shows them.
+pub fn clock(minute: u32) -> String {
+    format!("{:02}:{:02}", minute / 60, minute % 60)
+}
+
+impl fmt::Display for Weekly {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (from, to) = (clock(self.from_minute), clock(self.to_minute));
+        write!(f, "{} {from} to {to} {}", self.day_names().join(","), self.zone.name)
+    }
+}
+
+/// When a window is open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum When {
+    /// One time.
+    Once(Span),
+    /// Each week.
+    Weekly(Weekly),
+}
+
+impl When {
+    /// Each opening that reaches into `span`, whole and in order.
+    pub fn openings(&self, span: Span) -> Vec<Span> {
+        let day = |at: WallMs| at.min(LAST).0 / DAY_MS;
+        let mut all = match self {
+            Self::Once(once) => vec![*once],
+            Self::Weekly(weekly) => {
+                let days = day(span.from).saturating_sub(2)..=day(span.until) + 1;
+                days.take(MAX_DAYS).filter_map(|day| weekly.on(day)).collect()
+            }
+        };
+        all.retain(|opening| opening.within(span).is_some());
+        all
+    }
+
+    /// The opening that holds `now`.
+    pub fn open_at(&self, now: WallMs) -> Option<Span> {
+        self.openings(Span::of(now, 1)).first().copied()
+    }
+
+    /// That opening, or else the next one.
+    pub fn next(&self, now: WallMs) -> Option<Span> {
+        let reach = if matches!(self, Self::Once(_)) { LAST.0 } else { 15 * DAY_MS };
+        self.openings(Span::of(now, reach)).first().copied()
+    }
+
+    /// Whether it can be kept, and is open now or later.
+    ///
+    /// # Errors
+    /// What is wrong, and the fix.
+    pub fn check(&self, now: WallMs) -> Result<(), (&'static str, &'static str)> {
+        match self {
+            Self::Once(once) if once.until > LAST => {
+                Err(("it ends after the year 9998", "end it sooner"))
+            }
+            Self::Once(_) if self.next(now).is_none() => {
+                Err(("it never opens", "let it end after its start, and in the future"))
+            }
+            Self::Weekly(it) if it.from_minute >= DAY_MINUTES || it.to_minute > DAY_MINUTES => {
+                Err(("a time is outside the day", "begin before 24:00, and end by 24:00"))
+            }
+            Self::Weekly(Weekly { zone, .. })
+                if zone.offsets.len() > MAX_OFFSETS || zone.name.len() > MAX_NAME_BYTES =>
+            {
+                Err(("its time zone is too large", "name one such as Europe/Berlin"))
+            }
+            Self::Weekly(_) if self.next(now).is_none() => {
+                Err(("it never opens", "name a day and two times; a whole day is 00:00 to 24:00"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_that_two_spans_cover_counts_once() {
+        let span = |from, until| Span { from: WallMs(from), until: WallMs(until) };
+        let others = vec![span(90, 200), span(15, 30), span(0, 20), span(16, 17)];
+        assert_eq!(span(10, 100).covered_ms(others), 30);
+    }
+}

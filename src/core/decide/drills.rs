@@ -1,0 +1,367 @@
+//! What the leader does about drills: whether a step may begin, when it is over, and the way home.
+//!
+//! It reads all progress from the rows, so a new leader goes on where the last one was. It must never hold up
+//! a failover: an incident ends the drill.
+
+use std::collections::BTreeMap;
+
+use super::Decision;
+use super::forecast::{Event, Fate, Forecaster};
+use super::health::{Health, Tenure};
+use super::roles::{View, flap_control};
+use crate::calendar::Span;
+use crate::command::Command;
+use crate::drill::{Fault, Step};
+use crate::id::{InstanceName, Revision};
+use crate::role::{Loss, Phase};
+use crate::state::drills::{Drill, Outcome, Stage, Taken, Turn};
+use crate::state::role::plan;
+use crate::time::{Micros, Reading, WallMs};
+
+/// A probe reports twice a second. After this long without a report, nothing guards the drill.
+const PROBE_SILENT: Micros = Micros::from_ms(10_000);
+/// An obstacle counts when it has lasted this long: one late report ends no drill.
+const OBSTACLES_PASS: Micros = Micros::from_ms(3_000);
+/// An agent confirms a fault within this time of its end.
+const CONFIRMED_WITHIN_MS: u64 = 15_000;
+/// A step makes the service whole again within this time, and so does the way home.
+const WITHIN_MS: u64 = 900_000;
+/// The probe has this long to count its rows.
+const COUNTED_WITHIN_MS: u64 = 60_000;
+/// Between two tries of the way home.
+const HOME_AGAIN_MS: u64 = 30_000;
+/// After a stop, a primary that is at home waits this long for its standbys.
+const SETTLES_WITHIN_MS: u64 = 15_000;
+/// No drill begins if a freeze opens within this time after its stays.
+const FREEZE_MARGIN_MS: u64 = 120_000;
+
+/// The leader's memory between looks.
+#[derive(Clone, Debug, Default)]
+pub struct Drills {
+    tenure: Tenure,
+    open: BTreeMap<Revision, Memory>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Memory {
+    /// The count of the probe's reports, and when it last rose.
+    reported: Option<(u64, Reading)>,
+    /// Since when something is in the way.
+    hindered: Option<Reading>,
+}
+
+impl Drills {
+    /// What to propose now. The caller waits for these proposals before it looks again.
+    pub fn decide(&mut self, view: &View<'_>) -> Decision {
+        let (mut decision, before) = (Decision::default(), std::mem::take(&mut self.open));
+        if !self.tenure.has_heard_all(view) {
+            return decision;
+        }
+        for (&id, row) in view.state.drills().iter().filter(|(_, row)| row.stage != Stage::Over) {
+            let memory =
+                self.open.entry(id).or_insert(before.get(&id).copied().unwrap_or_default());
+            if memory.reported.is_none_or(|(count, _)| count != row.report_count) {
+                memory.reported = Some((row.report_count, view.now));
+            }
+            if let Some(command) = unfinished_switchover(view, row) {
+                decision
+                    .propose(command, format!("drill {id}: its announced switchover is given up"));
+            } else if let Some(turn) = (Look { view, row, memory }).turn() {
+                let text = format!("drill {id} of {}: {}", row.plan.service, describe(&turn));
+                decision.propose(Command::AdvanceDrill { id, seen: row.changed, turn }, text);
+            }
+        }
+        decision
+    }
+}
+
+fn describe(turn: &Turn) -> String {
+    match turn {
+        Turn::Start => "it starts".to_owned(),
+        Turn::Begin { forecast, .. } => format!("a step begins: {forecast}"),
+        Turn::End => "the step is over".to_owned(),
+        Turn::Lag(ms) => format!("a standby lags by {ms} ms"),
+        Turn::Stop(_, why) => format!("it stops: {why}"),
+        Turn::Arrive(None) => "the primary is at home".to_owned(),
+        Turn::Arrive(Some(why)) => format!("the primary stays away from home: {why}"),
+    }
+}
+
+/// A drill that has stopped takes back a switchover that has no fence yet, unless that leads home.
+fn unfinished_switchover(view: &View<'_>, row: &Drill) -> Option<Command> {
+    let (service, last) = (&row.plan.service, row.taken.last()?);
+    let (fence, _) = plan::of(view.state, service, Health::of(view, service).ok()?.role)?;
+    let is_wanted =
+        row.stage == Stage::Steps || row.stage == Stage::Homing && last.step == Step::Home;
+    (fence == last.begun.revision && !is_wanted).then(|| Command::CloseFence {
+        service: service.clone(),
+        fence,
+        reason: "its drill has stopped".to_owned(),
+    })
+}
+
+/// One drill at one look.
+struct Look<'l> {
+    view: &'l View<'l>,
+    row: &'l Drill,
+    memory: &'l mut Memory,
+}
+
+impl Look<'_> {
+    fn turn(mut self) -> Option<Turn> {
+        let is_silent =
+            self.memory.reported.is_some_and(|(_, at)| self.view.now.since(at) >= PROBE_SILENT);
+        let interrupted = |why: &str| Some(Turn::Stop(Outcome::Interrupted, why.to_owned()));
+        match (self.row.stage, Health::of(self.view, &self.row.plan.service)) {
+            (Stage::Homing, Ok(health)) => self.go_home(&health),
+            (Stage::Homing, Err(why)) => Some(Turn::Arrive(Some(why))),
+            _ if is_silent => interrupted("its probe has fallen silent"),
+            (Stage::Counting, _) if self.age_ms(self.row.since.at) > COUNTED_WITHIN_MS => {
+                interrupted("its probe could not count its rows")
+            }
+            (Stage::Counting | Stage::Over, _) => None,
+            (_, Err(why)) => interrupted(&why),
+            (Stage::Waiting, Ok(health)) => self.start(&health),
+            (Stage::Steps, Ok(health)) => match (self.incident(), self.row.running()) {
+                (Some(why), _) => interrupted(&why),
+                (None, Some(taken)) => self.follow(&health, taken),
+                (None, None) => self.next_step(&health),
+            },
+        }
+    }
+
+    fn age_ms(&self, at: WallMs) -> u64 {
+        self.view.wall.0.saturating_sub(at.0)
+    }
+
+    /// `turn`, or a stop once its obstacle has lasted.
+    fn unless_hindered(&mut self, turn: Result<Option<Turn>, String>) -> Option<Turn> {
+        let since = self.memory.hindered.take().unwrap_or(self.view.now);
+        turn.unwrap_or_else(|why| {
+            self.memory.hindered = Some(since);
+            (self.view.now.since(since) >= OBSTACLES_PASS)
+                .then_some(Turn::Stop(Outcome::Interrupted, why))
+        })
+    }
+
+    fn is_in_window(&self) -> bool {
+        self.row.plan.window.is_none()
+            || self.row.opening.is_some_and(|it| self.view.wall < it.until)
+    }
+
+    fn start(&mut self, health: &Health<'_>) -> Option<Turn> {
+        let refuse = |why| Some(Turn::Stop(Outcome::NotStarted, why));
+        if !self.is_in_window() {
+            return refuse("its window is closed".to_owned());
+        }
+        let other = self.view.state.drills().iter().find(|(_, row)| row.is_active());
+        let other = other.map(|(id, _)| format!("drill {id} runs"));
+        if let Some(why) = other.or_else(|| flap_control(self.view, &health.spec.name)) {
+            self.memory.hindered = None;
+            return if self.row.waits { None } else { refuse(why) };
+        }
+        let ready = self.is_clear(health).and_then(|()| self.can_finish(health)).and_then(|()| {
+            let measured = &self.row.measured;
+            match measured.error.as_str() {
+                "" => Ok((measured.acked_count > 0).then_some(Turn::Start)),
+                error => Err(format!("its probe cannot write: {error}")),
+            }
+        });
+        self.unless_hindered(ready)
+    }
+
+    /// Whether the service is whole, and people have asked for nothing else.
+    fn is_clear(&self, health: &Health<'_>) -> Result<(), String> {
+        let state = self.view.state;
+        health.is_at_rest()?;
+        health.is_unfrozen()?;
+        if health.role.paused.is_some() {
+            return Err("the service is paused".to_owned());
+        }
+        if let Some((id, _)) = state.moves().iter().find(|(_, row)| row.end.is_none()) {
+            return Err(format!("move {id} runs"));
+        }
+        if state.upkeep().get(&health.spec.name).is_some_and(|row| row.work.is_some()) {
+            return Err("a restart, a reload or a copy is under way".to_owned());
+        }
+        health.is_whole()
+    }
+
+    /// Whether the lag is within its guard, no other service has an incident, and the way home is free.
+    fn can_finish(&self, health: &Health<'_>) -> Result<(), String> {
+        let (state, plan) = (self.view.state, &self.row.plan);
+        if health.lag_ms() > plan.guards.lag_ms {
+            return Err(format!("a standby lags by {} ms, above the guard", health.lag_ms()));
+        }
+        let is_failing = |name, role| {
+            plan::failover_of(state, name, role).is_some()
+                || role.fence.as_ref().is_some_and(|it| !it.kind.is_planned())
+        };
+        if let Some((name, _)) = state.roles().iter().find(|(name, role)| is_failing(name, role)) {
+            return Err(format!("a failover of {name} is open"));
+        }
+        let name = self.row.home.as_ref().map_or(health.primary, |(home, _)| home);
+        let home = health.spec.instance(name);
+        if !home.is_some_and(|one| health.spec.may_lead(one) && !state.is_closed(&one.locality)) {
+            return Err(format!("there is no way home: {name} may not become primary again"));
+        }
+        // A fault can take the role to any instance.
+        let left_ms: u64 = plan.steps.iter().skip(self.row.taken.len()).map(Step::least_ms).sum();
+        let span = Span::of(self.view.wall, left_ms + FREEZE_MARGIN_MS);
+        let freeze = health
+            .spec
+            .instances
+            .iter()
+            .find_map(|one| state.freeze_within(&plan.service, &one.name, span));
+        freeze
+            .map_or(Ok(()), |freeze| Err(format!("{freeze} could hold before the primary is home")))
+    }
+
+    fn incident(&self) -> Option<String> {
+        let (_, started) = self.row.home.as_ref()?;
+        let mut all = self.view.state.operations_of(&self.row.plan.service);
+        let (id, row) = all.find(|(id, row)| id > started && !self.row.caused(*id, row))?;
+        Some(format!("{} {id} is no part of it: {}", row.kind.name(), row.reason))
+    }
+
+    fn next_step(&mut self, health: &Health<'_>) -> Option<Turn> {
+        let (step, (home, _)) =
+            (self.row.plan.steps.get(self.row.taken.len())?, self.row.home.as_ref()?);
+        if !self.is_in_window() && !matches!(step, Step::Home | Step::Stay { .. }) {
+            return Some(Turn::Stop(Outcome::Aborted, "its window has closed".to_owned()));
+        }
+        let begin = || match step
+            .aim(health.spec, health.primary, home)
+            .and_then(|at| begin(health, step, at))
+        {
+            Ok(turn) => turn,
+            Err(why) => {
+                Turn::Stop(Outcome::Aborted, format!("the step \"{step}\" is not safe: {why}"))
+            }
+        };
+        let can_finish = |()| if *step == Step::Home { Ok(()) } else { self.can_finish(health) };
+        let turn = self.is_clear(health).and_then(can_finish).map(|()| Some(begin()));
+        self.unless_hindered(turn)
+    }
+
+    fn follow(&mut self, health: &Health<'_>, taken: &Taken) -> Option<Turn> {
+        let (age_ms, least_ms, at) =
+            (self.age_ms(taken.begun.at), taken.step.least_ms(), &taken.instance);
+        let failed = |why| Some(Turn::Stop(Outcome::Aborted, why));
+        let (lag_ms, limit_ms) = (health.lag_ms(), self.row.plan.guards.lag_ms);
+        let lag = (lag_ms > self.row.worst.lag_ms).then_some(Turn::Lag(lag_ms));
+        let operation =
+            self.view.state.operations().get(&(health.spec.name.clone(), taken.begun.revision));
+        match taken.step {
+            Step::Stay { .. } => {
+                let turn =
+                    self.is_clear(health).map(|()| (age_ms >= least_ms).then_some(Turn::End));
+                return lag.or_else(|| self.unless_hindered(turn));
+            }
+            Step::Strike { .. }
+                if health.seen(at).is_none_or(|seen| seen.struck != taken.begun.revision) =>
+            {
+                let why = format!(
+                    "the agent of {at} has not confirmed the fault; it may be of an older release"
+                );
+                return failed(why).filter(|_| age_ms > least_ms + CONFIRMED_WITHIN_MS);
+            }
+            _ if operation.is_some_and(|it| {
+                it.phase == Phase::GivenUp || it.to.as_ref().is_some_and(|to| to != at)
+            }) =>
+            {
+                return failed(format!(
+                    "switchover {} has not made {at} primary",
+                    taken.begun.revision
+                ));
+            }
+            _ => {}
+        }
+        // A standby that returns from a role change lags until it has caught up.
+        match health.is_whole().and_then(|()| {
+            if lag_ms > limit_ms { Err(format!("a standby lags by {lag_ms} ms")) } else { Ok(()) }
+        }) {
+            Ok(()) => lag.or(Some(Turn::End)),
+            Err(why) => failed(format!("the service has not recovered from the step: {why}"))
+                .filter(|_| age_ms > WITHIN_MS),
+        }
+    }
+
+    fn go_home(&self, health: &Health<'_>) -> Option<Turn> {
+        let ((home, _), last) = (self.row.home.as_ref()?, self.row.taken.last()?);
+        let (waited_ms, since_last_ms) =
+            (self.age_ms(self.row.since.at), self.age_ms(last.begun.at));
+        // A fault that was ordered just before the stop may still come.
+        let may_strike = matches!(last.step, Step::Strike { .. })
+            && since_last_ms < last.step.least_ms() + CONFIRMED_WITHIN_MS
+            && health.seen(&last.instance).is_none_or(|seen| seen.struck != last.begun.revision);
+        let next = health.is_at_rest().and_then(|()| {
+            if health.primary == home {
+                return Ok(match health.is_whole() {
+                    Ok(()) => Some(Turn::Arrive(None)),
+                    Err(why) if self.row.outcome.is_none() => {
+                        (waited_ms > WITHIN_MS).then_some(Turn::Stop(Outcome::Aborted, why))
+                    }
+                    Err(_) => (waited_ms.min(since_last_ms) > SETTLES_WITHIN_MS)
+                        .then_some(Turn::Arrive(None)),
+                });
+            }
+            health.is_unfrozen()?;
+            health.can_switch(home)?;
+            if waited_ms > WITHIN_MS
+                || self.row.running().is_some() && since_last_ms < HOME_AGAIN_MS
+            {
+                return Err(format!("no switchover to {home} has succeeded"));
+            }
+            // The switchover itself waits for a standby that lags.
+            Ok(Some(Turn::Begin {
+                instance: home.clone(),
+                seen: health.role.epoch,
+                forecast: format!("{home} becomes primary"),
+            }))
+        });
+        next.unwrap_or_else(|why| (waited_ms > WITHIN_MS).then_some(Turn::Arrive(Some(why))))
+            .filter(|_| !may_strike)
+    }
+}
+
+/// A step begins only if its forecast needs no person, loses nothing, and leaves a primary that takes writes.
+fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Turn, String> {
+    let (at, primary) = (instance.clone(), health.primary);
+    // No fence hook is counted on: a drill must not switch a host off.
+    let foresee = |events: &[Event], fates: &[Fate]| {
+        let it = Forecaster::new(health.view, events, &[], None).of(&health.spec.name);
+        if fates.contains(&it.fate) && it.loss == Loss::NOTHING && it.takes_writes {
+            return Ok(it.to_string());
+        }
+        Err(it
+            .plan
+            .last()
+            .filter(|_| it.fate == Fate::Stays)
+            .map_or_else(|| it.to_string(), |(_, why)| why.clone()))
+    };
+    let forecast = match (step, at == *primary) {
+        (Step::Strike { fault: Fault::Kill, .. }, true) => {
+            foresee(&[Event::Crash(at)], &[Fate::Changes])?
+        }
+        (Step::Strike { fault: Fault::Kill, .. }, false) => {
+            foresee(&[Event::Kill(at)], &[Fate::Stays])?
+        }
+        (Step::Strike { .. }, true) => {
+            foresee(&[Event::Cut(at, step.least_ms())], &[Fate::Stays, Fate::Changes])?
+        }
+        (Step::Strike { .. }, false) => {
+            // Its agent gives no receipt while it is cut off, and no order can end that.
+            let failure =
+                foresee(&[Event::Kill(at), Event::Crash(primary.clone())], &[Fate::Changes]);
+            failure.map_err(|why| format!("if the primary failed meanwhile: {why}"))?;
+            format!("{primary} stays primary")
+        }
+        (_, true) => format!("{primary} stays primary"),
+        (_, false) => {
+            health.can_switch(&at)?;
+            foresee(&[Event::Switchover(at)], &[Fate::Changes])?
+        }
+    };
+    Ok(Turn::Begin { instance, seen: health.role.epoch, forecast })
+}

@@ -1,0 +1,267 @@
+//! What would happen if: `regent simulate`, and the check before each step of a drill.
+//!
+//! It has no rules of its own for failovers. The leader's decider and `apply` run on a copy of the state, and
+//! played instances obey at once. So a forecast knows nothing of the time that replay or a promotion takes.
+
+mod played;
+
+use std::fmt;
+
+use self::played::Played;
+use super::health::Health;
+use super::roles::{Rehearsal, View};
+use super::voters::Voter;
+use crate::authz::Principal;
+use crate::command::{Command, Entry};
+use crate::id::{InstanceName, ServiceName};
+use crate::lease::skew::SkewVerdict;
+use crate::reply::Reply;
+use crate::role::{Loss, Phase};
+use crate::spec::{InstanceSpec, TooFewSync};
+use crate::state::State;
+use crate::state::moves::Area;
+use crate::state::role::row::Approval;
+use crate::time::{Micros, WallMs};
+
+/// Beside leases and holds, the leader waits for nothing longer than this.
+const PATIENCE_MS: u64 = 60_000;
+/// The shortest time between two looks. It grows with the time that has passed.
+const TICK_MS: u64 = 100;
+/// The lines of a plan that are kept.
+const MAX_LINES: usize = 24;
+
+/// What is supposed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// The host of this instance dies.
+    Kill(InstanceName),
+    /// Its postmaster dies, and its agent lives.
+    Crash(InstanceName),
+    /// All hosts there die, those of nodes too.
+    Down(Area),
+    /// This standby lacks the WAL of so many milliseconds.
+    Lag(InstanceName, u64),
+    /// Its agent reaches no node for so many milliseconds.
+    Cut(InstanceName, u64),
+    /// A switchover to it begins.
+    Switchover(InstanceName),
+}
+
+impl Event {
+    /// Whether it happens to this instance.
+    pub fn hits(&self, one: &InstanceSpec) -> bool {
+        match self {
+            Self::Down(area) => area.holds(&one.locality),
+            Self::Kill(name)
+            | Self::Crash(name)
+            | Self::Lag(name, _)
+            | Self::Cut(name, _)
+            | Self::Switchover(name) => *name == one.name,
+        }
+    }
+}
+
+/// What becomes of the role.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Fate {
+    /// The primary keeps it.
+    Stays,
+    /// Another instance gets it, without people.
+    Changes,
+    /// People are asked.
+    Asks,
+    /// No instance can get it.
+    #[default]
+    Stuck,
+}
+
+impl Fate {
+    /// One word for programs.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Stays => "stays",
+            Self::Changes => "changes",
+            Self::Asks => "asks",
+            Self::Stuck => "stuck",
+        }
+    }
+}
+
+/// What would become of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Forecast {
+    /// What becomes of the role.
+    pub fate: Fate,
+    /// The primary afterwards, or the instance that people are asked about.
+    pub candidate: Option<InstanceName>,
+    /// Standbys that are as current. One of them goes first if it has received more in that moment.
+    pub equals: Vec<InstanceName>,
+    /// The bound of the loss.
+    pub loss: Loss,
+    /// Whether commits return afterwards, with no person's help.
+    pub takes_writes: bool,
+    /// What people are asked.
+    pub question: Option<Approval>,
+    /// What the leader does and waits for, with the milliseconds since the failure was noticed.
+    pub plan: Vec<(u64, String)>,
+}
+
+impl fmt::Display for Forecast {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<_> =
+            self.candidate.iter().chain(&self.equals).map(InstanceName::as_str).collect();
+        let (names, last) = (names.join(" or "), self.plan.last().map_or("", |(_, text)| text));
+        let but = if self.takes_writes { "" } else { ", but its commits wait for a standby" };
+        match self.fate {
+            Fate::Stays => write!(f, "{names} stays primary{but}"),
+            Fate::Changes if self.loss == Loss::NOTHING => {
+                write!(f, "{names} becomes primary, and nothing is lost{but}")
+            }
+            Fate::Changes => {
+                write!(f, "{names} becomes primary, and at most {} are lost{but}", self.loss)
+            }
+            Fate::Asks => write!(
+                f,
+                "approvers are asked: {}",
+                self.question.as_ref().map_or("", |it| &it.question)
+            ),
+            Fate::Stuck => write!(f, "it does not go on: {last}"),
+        }
+    }
+}
+
+/// Forecasts for the services of one cluster.
+pub struct Forecaster<'f> {
+    live: &'f View<'f>,
+    events: &'f [Event],
+    has_majority: bool,
+    hook_ms: Option<u64>,
+    copy: State,
+}
+
+impl<'f> Forecaster<'f> {
+    /// Without `voters`, the nodes are taken to live. `hook_ms`: a fence hook is there, and works.
+    pub fn new(
+        live: &'f View<'f>,
+        events: &'f [Event],
+        voters: &[Voter],
+        hook_ms: Option<u64>,
+    ) -> Self {
+        let is_hit = |voter: &Voter| {
+            events.iter().any(|it| matches!(it, Event::Down(area) if area.holds(&voter.place)))
+        };
+        let left = voters
+            .iter()
+            .filter(|voter| (voter.is_current || voter.leads) && !is_hit(voter))
+            .count();
+        let has_majority = !voters.iter().any(is_hit) || left * 2 > voters.len();
+        Self { live, events, has_majority, hook_ms, copy: live.state.clone() }
+    }
+
+    /// Whether enough nodes are left to decide.
+    pub fn has_majority(&self) -> bool {
+        self.has_majority
+    }
+
+    /// The forecast for one service. Each service can be asked for once.
+    pub fn of(&mut self, service: &ServiceName) -> Forecast {
+        let health = match Health::of(self.live, service) {
+            Ok(health) => health,
+            Err(why) => return Forecast { plan: vec![(0, why)], ..Forecast::default() },
+        };
+        let mut played = Played::new(health, self.events);
+        let mut forecast = Forecast::default();
+        if self.has_majority {
+            self.play(&mut played, &mut forecast);
+        } else {
+            forecast.plan.push((
+                0,
+                "the nodes have no majority: they decide nothing, and renew no lease".to_owned(),
+            ));
+            if played.is_up(health.primary) && played.outlasts(u64::MAX) {
+                (forecast.fate, forecast.candidate, forecast.loss) =
+                    (Fate::Stays, Some(health.primary.clone()), Loss::NOTHING);
+            }
+        }
+        let degrades =
+            self.has_majority && health.spec.policy.on_too_few_sync == TooFewSync::Degrade;
+        forecast.takes_writes = matches!(forecast.fate, Fate::Stays | Fate::Changes)
+            && forecast.candidate.as_ref().is_some_and(|primary| {
+                degrades || health.has_standbys(primary, |name| played.is_up(name))
+            });
+        forecast
+    }
+
+    fn play(&mut self, played: &mut Played<'_>, forecast: &mut Forecast) {
+        let Health { spec, role, primary, .. } = played.health;
+        let (name, policy) = (&spec.name, &spec.policy);
+        let end_ms = PATIENCE_MS
+            + policy.restart_grace_ms
+            + 3 * policy.ttl_ms
+            + 2 * policy.placement.hold_limit_ms;
+        let (mut leader, mut ms) = (Rehearsal::new(self.hook_ms), 0);
+        while ms < end_ms {
+            let (now, wall) =
+                (self.live.now.plus(Micros::from_ms(ms)), WallMs(self.live.wall.0 + ms));
+            for (by, command) in played.obey(&self.copy, ms) {
+                if let Reply::Rejected(why) = self.apply(wall, by, &command)
+                    && ms == 0
+                {
+                    return forecast.plan.push((ms, why.to_string()));
+                }
+            }
+            let newest = self.copy.operations_of(name).last().map(|(_, row)| row);
+            if let Some(row) = newest.filter(|row| row.epoch > Some(role.epoch)) {
+                (forecast.candidate, forecast.loss) = (row.to.clone(), row.loss);
+                forecast.fate =
+                    if row.to.as_ref() == Some(primary) { Fate::Stays } else { Fate::Changes };
+                if forecast.fate == Fate::Changes && !row.kind.is_planned() {
+                    forecast.equals = played.equals(row.to.as_ref());
+                }
+                return;
+            }
+            let is_open = |phase| {
+                matches!(phase, Phase::Prepare | Phase::Drain | Phase::Fence | Phase::Approval)
+            };
+            let open = newest.filter(|row| is_open(row.phase));
+            forecast.question =
+                open.and_then(|row| row.approval.clone()).filter(|it| it.answer.is_none());
+            if open.is_none() && played.serves() {
+                (forecast.fate, forecast.candidate, forecast.loss) =
+                    (Fate::Stays, Some(primary.clone()), Loss::NOTHING);
+                return;
+            }
+            let facts = played.report(&self.copy, now);
+            let view = View {
+                state: &self.copy,
+                facts: &facts,
+                term: Some(0),
+                skew: SkewVerdict::Agrees,
+                now,
+                wall,
+            };
+            let decision = leader.look(&view, name);
+            for line in decision.report {
+                forecast.plan.truncate(MAX_LINES - 1);
+                forecast
+                    .plan
+                    .push((ms, line.text.split_once(": ").map_or("", |(_, text)| text).to_owned()));
+            }
+            for command in &decision.commands {
+                self.apply(wall, Principal::cluster(), command);
+            }
+            ms += if decision.commands.is_empty() { TICK_MS.max(ms / 16) } else { TICK_MS };
+        }
+        if let Some(asked) = &forecast.question {
+            (forecast.fate, forecast.candidate, forecast.loss) =
+                (Fate::Asks, Some(asked.candidate.clone()), asked.loss);
+            forecast.equals = played.equals(Some(&asked.candidate));
+        }
+    }
+
+    fn apply(&mut self, wall: WallMs, by: Principal, command: &Command) -> Reply {
+        self.copy
+            .apply(self.copy.revision().next(), &Entry::new(wall, by, None, command).encode())
+            .reply
+    }
+}

@@ -1,0 +1,283 @@
+//! The instances of a forecast. They begin as their agents last reported, and obey each order at once.
+
+use std::collections::BTreeMap;
+
+use super::Event;
+use crate::authz::{Principal, Role};
+use crate::command::{Command, Lapsed};
+use crate::decide::Facts;
+use crate::decide::health::Health;
+use crate::decide::roles::{is_in_scope, verdict};
+use crate::id::InstanceName;
+use crate::lease::Rules;
+use crate::role::observe::{Observation, Run, Sight};
+use crate::role::{Armed, Lsn, Order, Position, Proof, Receipt, StopInstant};
+use crate::spec::{CoordinatorLoss, InstanceSpec};
+use crate::state::State;
+use crate::state::role::plan;
+use crate::state::role::row::ServiceRole;
+use crate::time::{Micros, Reading};
+use crate::timing::TtlAsk;
+
+/// Reports are taken at different moments. A standby that streams, and lags less than this, is current.
+const CURRENT_WITHIN_MS: u64 = 1_000;
+/// An agent starts a crashed server again after this long, unless a fence is open by then.
+const RESTARTS_AFTER_MS: u64 = 1_000;
+
+/// One service.
+pub(super) struct Played<'p> {
+    pub health: Health<'p>,
+    events: &'p [Event],
+    /// What each agent that lives reports.
+    heard: BTreeMap<InstanceName, Observation>,
+    /// The primary runs, though its agent is not heard.
+    runs_unheard: bool,
+}
+
+impl<'p> Played<'p> {
+    pub fn new(health: Health<'p>, events: &'p [Event]) -> Self {
+        let Health { view, spec, primary, .. } = health;
+        let mut played = Self { health, events, heard: BTreeMap::new(), runs_unheard: false };
+        for one in &spec.instances {
+            let is_primary = one.name == *primary;
+            let dies = events.iter().filter(|event| event.hits(one)).any(|event| match event {
+                Event::Cut(_, ms) => is_primary && !played.outlasts(*ms),
+                event => matches!(event, Event::Kill(_) | Event::Down(_)),
+            });
+            match health.seen(&one.name) {
+                _ if dies => {}
+                Some(seen) => {
+                    drop(played.heard.insert(one.name.clone(), played.first_report(one, seen)))
+                }
+                None if is_primary => {
+                    played.runs_unheard =
+                        !verdict::others(spec, &spec.name, primary, view.facts, view.now)
+                            .sees
+                            .is_empty();
+                }
+                None => {}
+            }
+        }
+        played
+    }
+
+    fn first_report(&self, one: &InstanceSpec, seen: &Observation) -> Observation {
+        let (mut seen, marks) = (seen.clone(), self.health.marks());
+        let head = marks
+            .last()
+            .map(|mark| mark.at)
+            .or_else(|| self.health.seen(self.health.primary)?.position);
+        let follows =
+            seen.run == Run::Primary || seen.receiver.as_ref().is_some_and(|it| it.streams);
+        if follows && seen.position.is_some_and(|at| self.health.behind_ms(at) < CURRENT_WITHIN_MS)
+        {
+            (seen.position, seen.replay_lag_bytes) = (head.or(seen.position), 0);
+        }
+        for event in self.events.iter().filter(|event| event.hits(one)) {
+            match (event, one.name == *self.health.primary) {
+                (Event::Crash(_), true) => seen.run = Run::Down,
+                (Event::Lag(_, ms), false) => {
+                    let newest = marks.last().map(|mark| mark.sampled);
+                    let held = marks.iter().rev().find(|mark| {
+                        newest.is_some_and(|it| it.since(mark.sampled).as_ms() >= *ms)
+                    });
+                    // Older than all watermarks: the loss is not known then.
+                    let before = marks
+                        .first()
+                        .map(|mark| mark.at)
+                        .or(head)
+                        .map(|at| Position { end: Lsn(at.end.0.saturating_sub(*ms)), ..at });
+                    seen.position = seen.position.min(held.map(|mark| mark.at).or(before));
+                }
+                _ => {}
+            }
+        }
+        seen
+    }
+
+    /// Whether the primary serves through this time without a renewal: by its lease, or by certificates.
+    pub fn outlasts(&self, ms: u64) -> bool {
+        let policy = &self.health.spec.policy;
+        let (limit_ms, is_protected) = (
+            policy.placement.hold_limit_ms,
+            self.health.role.set.as_ref().is_some_and(|set| !set.is_degraded()),
+        );
+        ms < policy.ttl_ms / 2
+            || is_protected
+                && policy.on_coordinator_loss == CoordinatorLoss::Hold
+                && (limit_ms == 0 || ms < limit_ms.saturating_sub(policy.ttl_ms))
+    }
+
+    /// Whether an instance is there in the end, with its data.
+    pub fn is_up(&self, name: &InstanceName) -> bool {
+        self.heard.get(name).is_some_and(|seen| seen.position.is_some())
+            || self.runs_unheard && name == self.health.primary
+    }
+
+    /// Whether the old primary runs.
+    pub fn serves(&self) -> bool {
+        self.runs_unheard
+            || self.heard.get(self.health.primary).is_some_and(|seen| seen.run == Run::Primary)
+    }
+
+    /// The standbys that could take the place of `chosen` by holding a few bytes more.
+    pub fn equals(&self, chosen: Option<&InstanceName>) -> Vec<InstanceName> {
+        let Health { view, spec, primary, .. } = self.health;
+        let standing = |one: &InstanceSpec| {
+            let at = self
+                .heard
+                .get(&one.name)
+                .filter(|_| spec.may_lead(one) && one.name != *primary)?
+                .position;
+            Some((
+                at,
+                view.state.is_closed(&one.locality),
+                is_in_scope(spec, spec.instance(primary), one),
+            ))
+        };
+        let Some(best) = chosen.and_then(|name| standing(spec.instance(name)?)) else {
+            return Vec::new();
+        };
+        let equal = spec
+            .instances
+            .iter()
+            .filter(|one| Some(&one.name) != chosen && standing(one) == Some(best));
+        equal.map(|one| one.name.clone()).collect()
+    }
+
+    /// What the agents report now.
+    pub fn report(&self, state: &State, now: Reading) -> Facts {
+        let (name, serves) = (&self.health.spec.name, self.serves());
+        let announced = state.roles().get(name).and_then(|role| plan::of(state, name, role));
+        let mut facts = Facts::default();
+        for (instance, seen) in &self.heard {
+            let sight = Sight {
+                instance: self.health.primary.clone(),
+                answered_ms: Some(0),
+                refused: !serves,
+                tried_ms: 0,
+            };
+            let mut seen = Observation {
+                sights: vec![sight],
+                prepared: announced.map(|(id, _)| id),
+                ..seen.clone()
+            };
+            seen.senders.retain(|sender| self.is_up(&sender.to));
+            seen.receiver = seen.receiver.filter(|_| serves);
+            facts.observed(name, instance, seen, Micros(0), now);
+        }
+        facts
+    }
+
+    /// What agents, the lease's clock and the fence hook bring into the log at this time.
+    pub fn obey(&mut self, state: &State, ms: u64) -> Vec<(Principal, Command)> {
+        let (service, primary) = (&self.health.spec.name, self.health.primary);
+        let Some(role) = state.roles().get(service) else { return Vec::new() };
+        let mut own = Vec::new();
+        for event in self.events {
+            match (event, self.heard.get_mut(primary)) {
+                (Event::Switchover(to), _) if ms == 0 => {
+                    own.push(Command::PlanSwitchover {
+                        service: service.clone(),
+                        to: Some(to.clone()),
+                        seen: role.epoch,
+                        reason: String::new(),
+                    });
+                }
+                (Event::Crash(at), Some(seen))
+                    if at == primary && ms >= RESTARTS_AFTER_MS && role.fence.is_none() =>
+                {
+                    seen.run = Run::Primary
+                }
+                _ => {}
+            }
+        }
+        let lease = role
+            .lease
+            .as_ref()
+            .filter(|_| role.epoch == self.health.role.epoch && !self.heard.contains_key(primary));
+        if let Some((session, row)) =
+            lease.and_then(|lease| state.sessions().get_key_value(&lease.session))
+            && Micros::from_ms(ms) >= Rules::LAW.long(row.ttl_ms)
+        {
+            own.push(Command::ExpireSessions {
+                lapsed: vec![Lapsed { session: *session, seen: row.renewed }],
+            });
+        }
+        if let Some(call) = state
+            .outs()
+            .get(service)
+            .and_then(|row| row.call.as_ref())
+            .filter(|call| call.end.is_none())
+        {
+            own.push(Command::EndHook {
+                service: service.clone(),
+                call: call.id,
+                is_off: true,
+                detail: String::new(),
+            });
+        }
+        let receipts = role.instances.keys().filter_map(|name| {
+            Some((
+                Principal::new(Role::Agent, format!("{service}/{name}")),
+                self.receipt(state, role, name)?,
+            ))
+        });
+        own.into_iter().map(|command| (Principal::cluster(), command)).chain(receipts).collect()
+    }
+
+    fn receipt(
+        &mut self,
+        state: &State,
+        role: &ServiceRole,
+        name: &InstanceName,
+    ) -> Option<Command> {
+        let (row, seen, open) =
+            (role.instances.get(name)?, self.heard.get_mut(name)?, role.fence.as_ref()?);
+        let proof = match &row.directive.order {
+            Order::Detach { .. } if seen.position.is_none() => Proof::Detached,
+            Order::Detach { .. } => Proof::Recruited,
+            Order::Fetch { upto, .. } => {
+                seen.position = Some(*upto);
+                Proof::Recruited
+            }
+            Order::Stop { .. } => Proof::Stopped,
+            Order::Resign { .. } => Proof::Resigned,
+            _ => return None,
+        };
+        if open
+            .receipts
+            .get(name)
+            .is_some_and(|it| it.proof >= proof && it.position >= seen.position)
+        {
+            return None;
+        }
+        let (service, generation) =
+            (self.health.spec.name.clone(), row.data.map_or(0, |data| data.generation));
+        let receipt = Box::new(Receipt {
+            instance: name.clone(),
+            fence: open.fence,
+            proof,
+            position: seen.position,
+            boot: row.boot,
+            nonce: row.nonce,
+            generation,
+            is_proven: proof != Proof::Stopped || row.fencer == Armed::Armed,
+        });
+        if proof >= Proof::Stopped {
+            seen.run = Run::Down;
+            if let Some(last) = state.holders().get(&service).and_then(|row| row.renewal.as_ref()) {
+                let at = last
+                    .report
+                    .sent
+                    .plus(Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms)));
+                return Some(Command::RecordStop {
+                    service,
+                    receipt,
+                    stopped: StopInstant { boot: last.report.boot, at },
+                });
+            }
+        }
+        Some(Command::RecordReceipt { service, receipt })
+    }
+}

@@ -1,0 +1,184 @@
+//! Whether a service is well enough for a change that no failure calls for.
+
+use std::collections::BTreeSet;
+
+use super::roles::View;
+use super::roles::verdict::is_fresh;
+use crate::id::{InstanceName, ServiceName};
+use crate::role::condition::ConditionKind;
+use crate::role::observe::{Observation, Run};
+use crate::role::{Lsn, Position, Watermark};
+use crate::spec::{Mode, ServiceSpec};
+use crate::state::role::judge::electable;
+use crate::state::role::plan;
+use crate::state::role::row::ServiceRole;
+use crate::time::{Micros, Reading};
+
+/// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
+const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
+/// Conditions that stand in the way of no role change.
+const HARMLESS: [ConditionKind; 2] =
+    [ConditionKind::CertificateExpires, ConditionKind::RestartPending];
+
+/// Since when this node leads, and in which term.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tenure(Option<(u64, Reading)>);
+
+impl Tenure {
+    /// Whether it has led for long enough to read silence.
+    pub fn has_heard_all(&mut self, view: &View<'_>) -> bool {
+        if self.0.map(|(term, _)| term) != view.term {
+            self.0 = view.term.map(|term| (term, view.now));
+        }
+        self.0.is_some_and(|(_, since)| view.now.since(since) >= HEARD_WITHIN)
+    }
+}
+
+/// One service with a primary, at one look.
+#[derive(Clone, Copy)]
+pub(super) struct Health<'v> {
+    pub view: &'v View<'v>,
+    pub spec: &'v ServiceSpec,
+    pub role: &'v ServiceRole,
+    pub primary: &'v InstanceName,
+}
+
+impl<'v> Health<'v> {
+    pub fn of(view: &'v View<'v>, name: &ServiceName) -> Result<Self, String> {
+        let service = view.state.services().get(name).ok_or("the service is not declared")?;
+        if service.quarantine.is_some() {
+            return Err("the service is in quarantine".to_owned());
+        }
+        let role = view.state.roles().get(name).ok_or("no agent of the service has started")?;
+        let primary = role.holder.as_ref().ok_or("the service has no primary")?;
+        Ok(Self { view, spec: &service.spec, role, primary })
+    }
+
+    /// The report of an agent that is heard.
+    pub fn seen(&self, name: &InstanceName) -> Option<&'v Observation> {
+        let fact = self.view.facts.of(&self.spec.name, name)?;
+        is_fresh(fact, self.view.now).then_some(&fact.observation)
+    }
+
+    /// The primary's watermarks, the oldest first.
+    pub fn marks(&self) -> &'v [Watermark] {
+        let last =
+            self.view.state.holders().get(&self.spec.name).and_then(|row| row.renewal.as_ref());
+        last.filter(|last| last.epoch == self.role.epoch).map_or(&[], |last| &last.marks)
+    }
+
+    /// The age of the oldest watermark that `at` lacks. It is exact to one renewal.
+    pub fn behind_ms(&self, at: Position) -> u64 {
+        let lacks = self.marks().iter().find(|mark| !at.covers(&mark.at));
+        lacks
+            .zip(self.marks().last())
+            .map_or(0, |(lacks, newest)| newest.sampled.since(lacks.sampled).as_ms())
+    }
+
+    /// The longest replay lag among the standbys that are heard.
+    pub fn lag_ms(&self) -> u64 {
+        let seen = self.spec.instances.iter().filter_map(|one| self.seen(&one.name));
+        let replayed = |seen: &Observation| {
+            let at = seen.position.filter(|_| seen.run == Run::Standby)?;
+            Some(Position { end: Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes)), ..at })
+        };
+        seen.filter_map(replayed).map(|at| self.behind_ms(at)).max().unwrap_or(0)
+    }
+
+    /// Whether an instance does its part.
+    pub fn works(&self, name: &InstanceName) -> Result<(), String> {
+        let seen = self.seen(name).ok_or_else(|| format!("{name} is not heard"))?;
+        if let Some(found) = seen.conditions.iter().find(|it| !HARMLESS.contains(&it.kind)) {
+            return Err(format!("{name} is impaired: {}", found.detail));
+        }
+        let follows = seen
+            .receiver
+            .as_ref()
+            .is_some_and(|it| it.streams && it.from.as_ref() == Some(self.primary));
+        match (name == self.primary, seen.run) {
+            (true, Run::Primary) if self.role.routes_open => Ok(()),
+            (false, Run::Standby) if follows => Ok(()),
+            (true, _) => Err(format!("the primary {name} takes no writes")),
+            (false, _) => Err(format!("{name} does not stream from the primary")),
+        }
+    }
+
+    /// Whether the primary runs, and no role change is open.
+    pub fn is_at_rest(&self) -> Result<(), String> {
+        let fenced = self.role.fence.as_ref().map(|fence| fence.operation);
+        if let Some(id) =
+            fenced.or_else(|| plan::unfenced(self.view.state, &self.spec.name, self.role))
+        {
+            return Err(format!("operation {id} is open"));
+        }
+        match self.seen(self.primary) {
+            Some(seen) if seen.run == Run::Primary && self.role.routes_open => Ok(()),
+            _ => self.works(self.primary),
+        }
+    }
+
+    /// Whether all instances do their parts, and the sync set holds each standby that it should.
+    pub fn is_whole(&self) -> Result<(), String> {
+        self.is_at_rest()?;
+        self.spec.instances.iter().try_for_each(|one| self.works(&one.name))?;
+        let peers = self.peers(self.primary, |_| true);
+        match &self.role.set {
+            Some(set) if !peers.is_empty() && (set.members != peers || !self.role.is_covered()) => {
+                Err("the sync set is still changing".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The standbys that could acknowledge for `primary`.
+    pub fn peers(
+        &self,
+        primary: &InstanceName,
+        is_there: impl Fn(&InstanceName) -> bool,
+    ) -> BTreeSet<InstanceName> {
+        let barred = self
+            .view
+            .state
+            .upkeep()
+            .get(&self.spec.name)
+            .map(|row| row.settings.never_sync())
+            .unwrap_or_default();
+        let all = self.spec.peers(primary).map(|one| &one.name);
+        all.filter(|name| !barred.contains(name) && is_there(name)).cloned().collect()
+    }
+
+    /// Whether commits of `primary` would find as many standbys as the policy wants.
+    pub fn has_standbys(
+        &self,
+        primary: &InstanceName,
+        is_there: impl Fn(&InstanceName) -> bool,
+    ) -> bool {
+        self.spec.policy.mode == Mode::Lease
+            || self.spec.are_enough(&self.spec.policy, primary, &self.peers(primary, is_there))
+    }
+
+    /// Whether a switchover to `to` can begin now, a freeze aside.
+    pub fn can_switch(&self, to: &InstanceName) -> Result<(), String> {
+        self.is_at_rest()?;
+        self.works(to)?;
+        electable(self.spec, self.role, to)?;
+        if self.role.paused.is_some() {
+            return Err("the service is paused".to_owned());
+        }
+        if self.spec.instance(to).is_some_and(|one| self.view.state.is_closed(&one.locality)) {
+            return Err(format!("{to} is in an area that is evacuated"));
+        }
+        if !self.has_standbys(to, |name| name == self.primary || self.works(name).is_ok()) {
+            return Err(format!("{to} would have too few standbys"));
+        }
+        Ok(())
+    }
+
+    /// Whether no freeze covers the service now.
+    pub fn is_unfrozen(&self) -> Result<(), String> {
+        self.view
+            .state
+            .freeze_of(&self.spec.name, self.view.wall)
+            .map_or(Ok(()), |freeze| Err(format!("{freeze} holds")))
+    }
+}

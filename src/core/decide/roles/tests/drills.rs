@@ -1,0 +1,338 @@
+//! Drills, as the leader carries them out.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::abroad::refusal;
+use super::bench::*;
+use super::regions::over_regions;
+use crate::authz::Principal;
+use crate::calendar::{Span, When};
+use crate::command::Command;
+use crate::decide::drills::Drills;
+use crate::decide::outages::Outages;
+use crate::decide::roles::View;
+use crate::decide::schedule::Schedule;
+use crate::drill::{Destination, Fault, Guards, Lost, Measured, Plan, Step, Targets};
+use crate::id::{Nonce, Revision};
+use crate::lease::skew::SkewVerdict;
+use crate::reply::Reply;
+use crate::role::observe::Run;
+use crate::spec::{Mode, ServiceSpec, SyncScope};
+use crate::state::drills::{Drill, Outcome, Stage};
+use crate::state::windows::WindowKind;
+use crate::time::WallMs;
+
+const KILL: Step = Step::Strike { fault: Fault::Kill, instance: None };
+const AWAY: Step = Step::Switchover { to: Destination::Near, unprotected: false };
+const STAY: Step = Step::Stay { seconds: 30 };
+
+/// The bench with a probe, and with agents that checkpoint and cause faults.
+pub struct Site {
+    pub bench: Bench,
+    pub term: u64,
+    deciders: (Drills, Schedule, Outages),
+    /// What the probe reports; `None`: it is dead.
+    probe: Option<Measured>,
+    /// `None`: the agents know no faults.
+    struck: Option<BTreeMap<&'static str, Revision>>,
+}
+
+fn plan(steps: &[Step]) -> Plan {
+    let targets = Targets { rto_ms: Some(1_000), rpo_ms: None };
+    Plan {
+        name: "x".into(),
+        service: service(),
+        window: None,
+        targets,
+        guards: Guards::USUAL,
+        steps: steps.to_vec(),
+    }
+}
+
+impl Site {
+    pub fn new(spec: ServiceSpec) -> Self {
+        let probe = Some(Measured {
+            acked_count: 1,
+            gap_ms: 300,
+            lost: Some(Lost::default()),
+            ..Measured::default()
+        });
+        let mut site = Self {
+            bench: Bench::established(spec),
+            term: 1,
+            deciders: Default::default(),
+            probe,
+            struck: Some(BTreeMap::new()),
+        };
+        site.run(3_000);
+        site
+    }
+
+    pub fn run(&mut self, ms: u64) {
+        for _ in 0..ms / TICK {
+            self.bench.tick();
+            ["a", "b", "c"].into_iter().for_each(|who| self.obey(who));
+            let Bench { state, facts, now, .. } = &self.bench;
+            let view = View {
+                state,
+                facts,
+                term: Some(self.term),
+                skew: SkewVerdict::Agrees,
+                now: at(*now),
+                wall: WallMs(*now),
+            };
+            let all = [
+                self.deciders.0.decide(&view),
+                self.deciders.1.decide(&view),
+                self.deciders.2.decide(&view),
+            ];
+            for command in all.into_iter().flat_map(|decision| decision.commands) {
+                assert_eq!(refusal(self.bench.apply_as(&Principal::cluster(), command)), "");
+            }
+            if let Some(measured) =
+                self.probe.as_ref().filter(|_| self.bench.now.is_multiple_of(500))
+            {
+                for id in self.bench.state.drills().clone().into_keys() {
+                    self.bench.apply(Command::MeasureDrill {
+                        id,
+                        probe: Nonce(1),
+                        measured: Box::new(measured.clone()),
+                    });
+                }
+            }
+        }
+    }
+
+    fn obey(&mut self, who: &'static str) {
+        let (epoch, prepared) = (self.bench.role().epoch, self.bench.role().operation);
+        let fault =
+            self.bench.state.drills().values().find_map(|row| row.fault_for(&name(who), epoch));
+        let Some(sim) = self.bench.agents.get_mut(who).filter(|sim| !sim.cut) else { return };
+        // A server that was killed starts again one tick after the leader has heard of it.
+        sim.world.accepted = true;
+        if let (Some((id, _)), Some(struck)) = (fault, &mut self.struck)
+            && struck.insert(who, id) != Some(id)
+        {
+            crate::agent::tests::does(&crate::agent::Step::Kill, &mut sim.notebook, &mut sim.world);
+            sim.world.accepted = false;
+        }
+        let (run, struck): (Run, _) =
+            (sim.world.run, self.struck.as_ref().and_then(|all| all.get(who).copied()));
+        self.bench.says(who, |seen| {
+            (seen.run, seen.prepared, seen.struck) = (run, prepared, struck.unwrap_or_default())
+        });
+    }
+
+    fn ask(&mut self, plan: Plan, waits: bool) -> Reply {
+        self.bench.apply(Command::BeginDrill { plan: Box::new(plan), probe: Nonce(1), waits })
+    }
+
+    fn newest(&self) -> &Drill {
+        self.bench.state.drills().values().last().unwrap()
+    }
+
+    fn abort(&mut self, stays: bool) {
+        let id = *self.bench.state.drills().keys().last().unwrap();
+        self.bench.apply(Command::AbortDrill { id, stays, reason: "enough".into() });
+    }
+
+    fn finish(&mut self) -> (Outcome, String) {
+        for _ in 0..2_000 {
+            if self.newest().stage == Stage::Over {
+                return self.newest().outcome.clone().unwrap();
+            }
+            self.run(1_000);
+        }
+        panic!("it never ends: {:#?}", self.newest());
+    }
+
+    #[track_caller]
+    fn ends(&mut self, outcome: Outcome, said: &str, holder: &str) {
+        let ended = self.finish();
+        assert!(ended.0 == outcome && ended.1.contains(said), "{ended:?} is not {said:?}");
+        assert_eq!(self.bench.holder(), holder, "{ended:?}");
+    }
+}
+
+type Happens = fn(&mut Site);
+
+#[test]
+fn a_drill_that_kills_the_primary_goes_home_and_begins_no_cooldown() {
+    let mut spec = spec(Mode::Quorum);
+    spec.policy.failover_cooldown_ms = 600_000;
+    let mut site = Site::new(spec);
+    site.ask(plan(&[KILL]), false);
+    site.ends(Outcome::Passed, "", "a");
+    let row = site.newest();
+    assert_eq!(row.taken[0].forecast, "b or c becomes primary, and nothing is lost");
+    assert!(row.taken.len() == 2 && row.home.as_ref().unwrap().1 < row.taken[0].begun.revision);
+    let record = &site.bench.state.records()[&service()];
+    assert!(record.drilled_at.is_some());
+    assert_eq!(record.outages.iter().map(|it| it.cause.as_str()).collect::<Vec<_>>(), ["drill"; 2]);
+    site.bench.cut(&["a"], true, 3_000);
+    assert_eq!(site.bench.holder(), "b");
+}
+
+#[test]
+fn whatever_ends_a_drill_the_primary_goes_home() {
+    let cases: [(Happens, Outcome, &str); 9] = [
+        (|it| it.term += 1, Outcome::Passed, ""),
+        (|it| it.probe = None, Outcome::Interrupted, "silent"),
+        (|it| it.abort(false), Outcome::Aborted, "enough"),
+        (|it| it.probe.as_mut().unwrap().gap_ms = 1_001, Outcome::MissedTarget, "rto_ms"),
+        (
+            |it| it.probe.as_mut().unwrap().lost = Some(Lost { row_count: 1, span_ms: 1 }),
+            Outcome::MissedTarget,
+            "rpo_ms",
+        ),
+        (|it| it.probe.as_mut().unwrap().lost = None, Outcome::Interrupted, "could not count"),
+        (
+            |it| it.probe.as_mut().unwrap().errors_percent = 21,
+            Outcome::Aborted,
+            "probe_errors_percent is red",
+        ),
+        (
+            |it| it.bench.agents.get_mut("c").unwrap().starves = true,
+            Outcome::Aborted,
+            "lag_ms is red",
+        ),
+        (|it| it.bench.cut(&["b"], true, 0), Outcome::Interrupted, "is no part of it"),
+    ];
+    for (happens, outcome, said) in cases {
+        let mut site = Site::new(spec(Mode::Quorum));
+        site.ask(plan(&[AWAY, STAY]), false);
+        site.run(5_000);
+        assert_eq!(site.bench.holder(), "b");
+        happens(&mut site);
+        site.ends(outcome, said, "a");
+    }
+}
+
+#[test]
+fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
+    let cases: [(Happens, Outcome, &str); 2] = [
+        (|it| it.bench.cut(&["a"], true, 0), Outcome::Interrupted, "a is not heard"),
+        (|it| it.abort(true), Outcome::Aborted, "enough"),
+    ];
+    for (happens, outcome, said) in cases {
+        let mut site = Site::new(spec(Mode::Quorum));
+        site.ask(plan(&[AWAY, STAY]), false);
+        site.run(5_000);
+        happens(&mut site);
+        site.ends(outcome, said, "b");
+        assert!(site.newest().stranded.as_ref().unwrap().contains(said));
+    }
+}
+
+#[test]
+fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
+    let cases: [(Happens, &str); 7] = [
+        (|it| it.bench.cut(&["c"], true, 1_000), "c is not heard"),
+        (|it| _ = it.bench.window(WindowKind::Freeze, 0, 60_000), "(sale) holds"),
+        (
+            |it| _ = it.bench.window(WindowKind::Freeze, 60_000, 60_000),
+            "before the primary is home",
+        ),
+        (
+            |it| {
+                _ = it.bench.apply(Command::SetPause {
+                    service: service(),
+                    paused: true,
+                    reason: "so".into(),
+                })
+            },
+            "paused",
+        ),
+        (
+            |it| it.probe.as_mut().unwrap().error = "no such role".into(),
+            "cannot write: no such role",
+        ),
+        (|it| *it = Site::new(spec(Mode::Lease)), "are lost"),
+        (|it| it.bench = Bench::without_eu(|_| {}), "is open"),
+    ];
+    for (happens, said) in cases {
+        let mut site = Site::new(spec(Mode::Quorum));
+        happens(&mut site);
+        site.ask(plan(&[KILL]), false);
+        site.ends(Outcome::NotStarted, said, "a");
+        assert!(site.newest().taken.is_empty());
+    }
+}
+
+#[test]
+fn a_fault_that_no_agent_confirms_does_not_pass() {
+    let mut site = Site { struck: None, ..Site::new(spec(Mode::Quorum)) };
+    site.ask(plan(&[KILL]), false);
+    site.ends(Outcome::Aborted, "has not confirmed", "a");
+}
+
+#[test]
+fn no_fault_is_caused_that_rehearses_no_failover_or_would_stand_in_the_way_of_one() {
+    let mut site = Site::new(spec(Mode::Quorum));
+    site.ask(
+        plan(&[Step::Strike { fault: Fault::Cut { seconds: 9 }, instance: Some(name("b")) }]),
+        false,
+    );
+    site.ends(Outcome::NotStarted, "if the primary failed meanwhile", "a");
+    let mut site = Site::new(over_regions(SyncScope::Region));
+    site.ask(plan(&[Step::Strike { fault: Fault::Kill, instance: Some(name("b")) }]), false);
+    site.ends(Outcome::NotStarted, "commits wait", "a");
+    site.ask(
+        plan(&[Step::Switchover { to: Destination::Instance(name("c")), unprotected: true }, KILL]),
+        false,
+    );
+    site.ends(Outcome::Aborted, "outside max_failover_scope", "a");
+}
+
+#[test]
+fn a_target_without_a_standby_is_a_bad_plan() {
+    let mut site = Site::new(over_regions(SyncScope::Region));
+    let to = |region: &str, unprotected| {
+        plan(&[Step::Switchover { to: Destination::Region(region.into()), unprotected }])
+    };
+    assert!(refusal(site.ask(to("ap", true), false)).contains("no standby in region ap"));
+    assert!(refusal(site.ask(to("us", false), false)).contains("c would have no standby"));
+    site.ask(to("us", true), false);
+    site.ends(Outcome::Passed, "", "a");
+}
+
+#[test]
+fn one_drill_runs_at_a_time_and_a_name_once_in_its_window() {
+    let mut site = Site::new(spec(Mode::Quorum));
+    let windowed = Plan {
+        window: Some(When::Once(Span::of(WallMs(site.bench.now + 1_000), 600_000))),
+        ..plan(&[AWAY, STAY])
+    };
+    site.ask(windowed.clone(), true);
+    site.ends(Outcome::NotStarted, "window is closed", "a");
+    let revision = site.ask(windowed.clone(), false).revision().unwrap();
+    site.run(5_000);
+    assert_eq!(site.ask(windowed.clone(), false), Reply::Unchanged { revision });
+    site.ask(Plan { name: "y".into(), ..plan(&[AWAY]) }, false);
+    site.ends(Outcome::NotStarted, "runs", "b");
+    site.ask(Plan { name: "y".into(), ..plan(&[AWAY]) }, true);
+    site.ends(Outcome::Passed, "", "a");
+    assert_eq!(site.ask(windowed, false), Reply::Unchanged { revision });
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn any_drill_that_is_stopped_at_any_moment_ends_at_home(
+        steps in prop::collection::vec(prop::sample::select(vec![KILL, AWAY, Step::Home]), 0..4),
+        after_ms in 0..4_000_u64,
+        changes_leader: bool,
+    ) {
+        let mut site = Site::new(spec(Mode::Quorum));
+        site.ask(plan(&[steps, vec![AWAY]].concat()), false);
+        site.run(after_ms);
+        site.term += u64::from(changes_leader);
+        site.abort(false);
+        site.finish();
+        site.run(3_000);
+        prop_assert_eq!(site.bench.open(), ["a"]);
+    }
+}

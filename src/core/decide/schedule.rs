@@ -1,0 +1,59 @@
+//! Switchovers that wait for their time. One that cannot begin in its window is dropped, with the reason.
+
+use super::Decision;
+use super::health::{Health, Tenure};
+use super::roles::View;
+use crate::calendar::When;
+use crate::command::Command;
+use crate::state::windows::WindowKind;
+
+/// The leader's memory between looks.
+#[derive(Clone, Debug, Default)]
+pub struct Schedule(Tenure);
+
+impl Schedule {
+    /// What to propose now. The caller waits for these proposals before it looks again.
+    pub fn decide(&mut self, view: &View<'_>) -> Decision {
+        let mut decision = Decision::default();
+        if !self.0.has_heard_all(view) {
+            return decision;
+        }
+        for (&id, row) in view.state.windows().iter().filter(|(_, row)| row.end.is_none()) {
+            let (WindowKind::Switchover { from, to, overrides_freeze }, When::Once(span), [name]) =
+                (&row.spec.kind, &row.spec.when, &row.spec.selector.services[..])
+            else {
+                continue;
+            };
+            if view.wall < span.from {
+                continue;
+            }
+            let health = Health::of(view, name);
+            let other =
+                health.as_ref().ok().map(|it| it.primary).filter(|primary| *primary != from);
+            let ready = health.and_then(|it| {
+                if !overrides_freeze {
+                    it.is_unfrozen()?;
+                }
+                // If none is ready, the best one says what is in the way.
+                let best = to.choose(it.spec, from, |one| it.can_switch(&one.name).is_ok());
+                let best = best.or_else(|_| to.choose(it.spec, from, |_| true))?;
+                it.can_switch(&best).map(|()| (best, it.role.epoch))
+            });
+            let why = match (other, ready, view.wall < span.until) {
+                (Some(other), ..) => format!("the primary is {other} now, and was {from}"),
+                (None, Ok((to, seen)), true) => {
+                    let text = format!("{name}: the scheduled switchover {id} to {to} begins");
+                    decision.propose(Command::RunWindow { id, to, seen }, text);
+                    continue;
+                }
+                (None, Err(_), true) => continue,
+                (None, Err(why), false) => format!("its time has passed, and {why}"),
+                (None, Ok(_), false) => "its time has passed".to_owned(),
+            };
+            let text = format!("{name}: the scheduled switchover {id} is dropped: {why}");
+            decision
+                .propose(Command::EndWindow { id, reason: format!("it was dropped: {why}") }, text);
+        }
+        decision
+    }
+}

@@ -1,0 +1,343 @@
+//! The plan of a drill, and what its probe measures (docs/drills.md).
+
+use std::cmp::Reverse;
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::calendar::When;
+use crate::id::{InstanceName, ServiceName};
+use crate::limits::{MAX_DRILL_STEPS, MAX_NAME_BYTES};
+use crate::spec::{InstanceSpec, Mode, ServiceSpec};
+use crate::time::WallMs;
+
+/// The longest cut. No order reaches an agent that is cut off, so a cut cannot be ended early.
+pub const MAX_CUT_SECONDS: u32 = 120;
+/// The longest time of all stays together: the probe remembers each of its rows.
+const MAX_STAY_MS: u64 = 6 * 3_600_000;
+
+/// Where a switchover goes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Destination {
+    /// The best standby in the region of the primary.
+    Near,
+    /// This instance.
+    Instance(InstanceName),
+    /// The best standby in this region.
+    Region(String),
+}
+
+impl Destination {
+    /// The standby that it means while `primary` has the role: by priority, then by name.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn choose(
+        &self,
+        spec: &ServiceSpec,
+        primary: &InstanceName,
+        is_ready: impl Fn(&InstanceSpec) -> bool,
+    ) -> Result<InstanceName, String> {
+        let is_meant = |one: &&InstanceSpec| match self {
+            Self::Near => spec.is_near(primary, &one.name),
+            Self::Instance(name) => one.name == *name,
+            Self::Region(region) => one.locality.region == *region,
+        };
+        let could =
+            |one: &&InstanceSpec| one.name != *primary && spec.may_lead(one) && is_ready(one);
+        let best = spec
+            .instances
+            .iter()
+            .filter(is_meant)
+            .filter(could)
+            .max_by_key(|one| (one.priority, Reverse(&one.name)));
+        best.map(|one| one.name.clone()).ok_or_else(|| match self {
+            Self::Near => format!("no standby in the region of {primary} can become primary"),
+            Self::Instance(name) => format!("{name} is no standby that can become primary"),
+            Self::Region(region) => format!("no standby in region {region} can become primary"),
+        })
+    }
+}
+
+/// What an agent does to its own instance for a drill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fault {
+    /// It kills the postmaster.
+    Kill,
+    /// It leaves the nodes, and renews nothing.
+    Cut {
+        /// For how long.
+        seconds: u32,
+    },
+}
+
+/// One step.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// A planned change of the primary.
+    Switchover {
+        /// Where to.
+        to: Destination,
+        /// It may go to an instance whose commits would wait for no standby.
+        unprotected: bool,
+    },
+    /// The service stays as it is.
+    Stay {
+        /// For how long.
+        seconds: u32,
+    },
+    /// A switchover to the instance that was primary at the start.
+    Home,
+    /// A fault.
+    Strike {
+        /// Which.
+        fault: Fault,
+        /// Where; `None`: at the primary.
+        instance: Option<InstanceName>,
+    },
+}
+
+impl Step {
+    /// How long it takes at least.
+    pub fn least_ms(&self) -> u64 {
+        match self {
+            Self::Stay { seconds } | Self::Strike { fault: Fault::Cut { seconds }, .. } => {
+                u64::from(*seconds) * 1_000
+            }
+            _ => 0,
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Switchover { to: Destination::Near, .. } => f.write_str("switchover"),
+            Self::Switchover { to: Destination::Instance(to), .. } => {
+                write!(f, "switchover to {to}")
+            }
+            Self::Switchover { to: Destination::Region(to), .. } => {
+                write!(f, "switchover to region {to}")
+            }
+            Self::Stay { seconds } => write!(f, "stay for {seconds} s"),
+            Self::Home => f.write_str("home"),
+            Self::Strike { fault, instance } => {
+                let at = instance.as_ref().map_or("the primary", InstanceName::as_str);
+                match fault {
+                    Fault::Kill => write!(f, "kill the postmaster of {at}"),
+                    Fault::Cut { seconds } => {
+                        write!(f, "cut the agent of {at} off for {seconds} s")
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// What a recovery has to meet; `None`: anything.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Targets {
+    /// The longest time without a write.
+    pub rto_ms: Option<u64>,
+    /// The longest time whose acknowledged writes are lost.
+    pub rpo_ms: Option<u64>,
+}
+
+impl Targets {
+    /// What these figures miss. A loss that is not known misses each target.
+    pub fn missed_by(self, gap_ms: u64, lost_ms: Option<u64>) -> Vec<String> {
+        let both = [("rto_ms", self.rto_ms, Some(gap_ms)), ("rpo_ms", self.rpo_ms, lost_ms)];
+        let missed = both.into_iter().filter_map(|(name, target, value)| match (target?, value) {
+            (target, Some(value)) => {
+                (value > target).then(|| format!("{name} is {value}, above {target}"))
+            }
+            (_, None) => Some(format!("{name} is not known")),
+        });
+        missed.collect()
+    }
+}
+
+/// Three values that can end a drill. A plan has the limits, a report the worst values.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Guards {
+    /// The replay lag of a standby, outside of role changes.
+    pub lag_ms: u64,
+    /// The share of a minute in which the probe's writes failed.
+    pub probe_errors_percent: u64,
+    /// The time between two acknowledged writes of the probe.
+    pub probe_gap_ms: u64,
+}
+
+impl Guards {
+    /// The limits of a plan that names none.
+    pub const USUAL: Self = Self { lag_ms: 2_000, probe_errors_percent: 20, probe_gap_ms: 15_000 };
+
+    /// Each value with its name.
+    pub fn named(self) -> [(&'static str, u64); 3] {
+        [
+            ("lag_ms", self.lag_ms),
+            ("probe_errors_percent", self.probe_errors_percent),
+            ("probe_gap_ms", self.probe_gap_ms),
+        ]
+    }
+
+    /// The first of these limits that `worst` passes.
+    pub fn red(self, worst: Self) -> Option<String> {
+        let ((name, limit), (_, value)) =
+            self.named().into_iter().zip(worst.named()).find(|(limit, value)| value.1 > limit.1)?;
+        Some(format!("the guard {name} is red: {value} is above {limit}"))
+    }
+}
+
+/// What a probe has seen since the drill began.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measured {
+    /// Rows that were acknowledged.
+    pub acked_count: u64,
+    /// Writes that failed.
+    pub failed_count: u64,
+    /// The longest time between two acknowledgements, or since the last one: the RTO.
+    pub gap_ms: u64,
+    /// As [`Guards::probe_errors_percent`], for the last minute.
+    pub errors_percent: u64,
+    /// Why the newest write failed; empty: it did not.
+    pub error: String,
+    /// What is missing in the end; `None`: the probe has not counted.
+    pub lost: Option<Lost>,
+}
+
+/// Acknowledged rows that are gone.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lost {
+    /// How many.
+    pub row_count: u64,
+    /// The longest time whose rows are all gone: the RPO.
+    pub span_ms: u64,
+}
+
+/// A drill as people write it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Plan {
+    /// Its name. A name runs once in each opening of its window.
+    pub name: String,
+    /// The service.
+    pub service: ServiceName,
+    /// When steps may begin; `None`: at any time.
+    pub window: Option<When>,
+    /// What it has to meet. The tier of the service fills in what is missing.
+    pub targets: Targets,
+    /// What ends it early.
+    pub guards: Guards,
+    /// The steps. The way home follows them in any case.
+    pub steps: Vec<Step>,
+}
+
+/// A field, what is wrong with it, and the fix.
+pub type Mistake = (String, String, String);
+
+impl Plan {
+    /// How long it takes at least.
+    pub fn least_ms(&self) -> u64 {
+        self.steps.iter().map(Step::least_ms).sum()
+    }
+
+    /// Checks what can be checked without a cluster.
+    ///
+    /// # Errors
+    /// The first mistake.
+    pub fn check(&self, now: WallMs) -> Result<(), Mistake> {
+        let wrong =
+            |field: &str, problem: &str, fix: &str| Err((field.into(), problem.into(), fix.into()));
+        if self.name.is_empty()
+            || self.name.len() > MAX_NAME_BYTES
+            || self.name.contains(char::is_control)
+        {
+            return wrong("name", "it is no short line of text", "use one such as orders-to-us");
+        }
+        if let Some(Err((problem, fix))) = self.window.as_ref().map(|it| it.check(now)) {
+            return wrong("window", problem, fix);
+        }
+        if self.steps.len() > MAX_DRILL_STEPS {
+            return wrong("steps", "there are too many", &format!("use at most {MAX_DRILL_STEPS}"));
+        }
+        if self.steps.iter().all(|step| matches!(step, Step::Home | Step::Stay { .. })) {
+            return wrong("steps", "they rehearse nothing", "add a switchover, a kill or a cut");
+        }
+        if self.least_ms() > MAX_STAY_MS {
+            return wrong("steps", "they last for more than 6 hours", "stay for less");
+        }
+        if self.guards.probe_errors_percent > 100 {
+            return wrong("guards.probe_errors_percent", "it is above 100", "use 0 to 100");
+        }
+        let is_long = |step: &Step| match step {
+            Step::Strike { fault: Fault::Cut { seconds }, .. } => {
+                !(1..=MAX_CUT_SECONDS).contains(seconds)
+            }
+            _ => false,
+        };
+        match self.steps.iter().position(is_long) {
+            Some(at) => wrong(
+                &format!("steps[{at}].seconds"),
+                "no cut lasts that long",
+                &format!("use 1 to {MAX_CUT_SECONDS}"),
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks each step against the declaration. A step that could run under some primary is no mistake.
+    ///
+    /// # Errors
+    /// The first mistake.
+    pub fn fits(&self, spec: &ServiceSpec) -> Result<(), Mistake> {
+        for (at, step) in self.steps.iter().enumerate() {
+            let tries: Vec<_> =
+                spec.instances.iter().map(|one| step.aim(spec, &one.name, &one.name)).collect();
+            let longest =
+                tries.iter().filter_map(|it| it.as_ref().err()).max_by_key(|why| why.len());
+            if let Some(why) = longest.filter(|_| tries.iter().all(Result::is_err)) {
+                return Err((
+                    format!("steps[{at}]"),
+                    why.clone(),
+                    format!("see `regent services show {}`", spec.name),
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Step {
+    /// The instance that it acts on while `primary` has the role.
+    ///
+    /// # Errors
+    /// Why there is none.
+    pub fn aim(
+        &self,
+        spec: &ServiceSpec,
+        primary: &InstanceName,
+        home: &InstanceName,
+    ) -> Result<InstanceName, String> {
+        match self {
+            Self::Switchover { to, unprotected } => {
+                let to = to.choose(spec, primary, |_| true)?;
+                if spec.policy.mode == Mode::Quorum
+                    && spec.peers(&to).next().is_none()
+                    && !unprotected
+                {
+                    return Err(format!(
+                        "{to} would have no standby in its region, so no commit would be protected; \
+                         `unprotected = true` in the step allows that"
+                    ));
+                }
+                Ok(to)
+            }
+            Self::Home => Ok(home.clone()),
+            Self::Stay { .. } | Self::Strike { instance: None, .. } => Ok(primary.clone()),
+            Self::Strike { instance: Some(name), .. } => spec
+                .instance(name)
+                .map(|_| name.clone())
+                .ok_or_else(|| format!("{name} is not declared")),
+        }
+    }
+}

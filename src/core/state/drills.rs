@@ -1,0 +1,536 @@
+//! Drills as the log keeps them: the way home, each step, the probe's figures, the outcome (docs/adr/0024).
+//!
+//! ```text
+//! Waiting ──> Steps ──> Homing ──> Counting ──> Over
+//!    │          └─ a stop ─┘                     ▲
+//!    └── a stop: not started ────────────────────┘
+//! ```
+//! The row holds all that a new leader needs. Each role change is an ordinary operation with its own proofs.
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::describe::{check_text, clip, invalid, not_found};
+use super::journal::Draft;
+use super::role::row::Operation;
+use super::role::{by_cluster, plan};
+use super::{State, recovery};
+use crate::calendar::Span;
+use crate::drill::{Fault, Guards, Measured, Plan, Step};
+use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
+use crate::limits::{MAX_DRILLS, MAX_TEXT_BYTES};
+use crate::reply::{Rejection, Reply};
+use crate::role::FenceKind;
+use crate::time::WallMs;
+
+/// How far a drill is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Stage {
+    /// The leader checks whether it may begin.
+    Waiting,
+    /// Its steps run.
+    Steps,
+    /// The primary goes home.
+    Homing,
+    /// The probe counts its rows.
+    Counting,
+    /// Nothing changes any more.
+    Over,
+}
+
+impl Stage {
+    /// One word for people.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Steps => "steps",
+            Self::Homing => "homing",
+            Self::Counting => "counting",
+            Self::Over => "over",
+        }
+    }
+}
+
+/// What came of a drill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    /// All steps ran within the targets, and the primary is at home.
+    Passed,
+    /// All steps ran, and a target was missed.
+    MissedTarget,
+    /// A guard, a step that failed, or an operator ended it.
+    Aborted,
+    /// An incident ended it, or its probe fell silent.
+    Interrupted,
+    /// It changed nothing.
+    NotStarted,
+}
+
+impl Outcome {
+    /// As in reports.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Passed => "passed",
+            Self::MissedTarget => "missed-target",
+            Self::Aborted => "aborted",
+            Self::Interrupted => "interrupted",
+            Self::NotStarted => "not-started",
+        }
+    }
+}
+
+/// An entry of the log, and its time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Moment {
+    /// The entry. Its audit record has this revision too.
+    pub revision: Revision,
+    /// The proposer's wall clock.
+    pub at: WallMs,
+}
+
+/// A step that has begun.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Taken {
+    /// The step.
+    pub step: Step,
+    /// The instance that it acts on.
+    pub instance: InstanceName,
+    /// The epoch in which it began. A fault is ordered in no other one.
+    pub epoch: Epoch,
+    /// What the leader expected of it.
+    pub forecast: String,
+    /// Its beginning. A switchover has this revision as its number.
+    pub begun: Moment,
+    /// Its end, and the primary then.
+    pub ended: Option<(Moment, Option<InstanceName>)>,
+}
+
+/// One drill.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drill {
+    /// What it does.
+    pub plan: Plan,
+    /// The principal that asked. It is the requester of each switchover.
+    pub by: String,
+    /// When it asked.
+    pub at: WallMs,
+    /// The probe whose figures count.
+    pub probe: Nonce,
+    /// It waits for another drill, and for a cooldown.
+    pub waits: bool,
+    /// The opening of its window in which it was asked for.
+    pub opening: Option<Span>,
+    /// The primary at the start, and that entry.
+    pub home: Option<(InstanceName, Revision)>,
+    /// How far it is.
+    pub stage: Stage,
+    /// When that stage began.
+    pub since: Moment,
+    /// The steps so far, and the tries of the way home.
+    pub taken: Vec<Taken>,
+    /// The newest figures of the probe.
+    pub measured: Measured,
+    /// How often the probe has reported.
+    pub report_count: u64,
+    /// The worst value of each guard.
+    pub worst: Guards,
+    /// The outcome and its reason, once it is certain. The first one stands.
+    pub outcome: Option<(Outcome, String)>,
+    /// Why the primary has not come home.
+    pub stranded: Option<String>,
+    /// The last change beside figures. Each turn names it, so a late one is refused.
+    pub changed: Revision,
+}
+
+/// What happens next to a drill.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Turn {
+    /// The present primary becomes its home.
+    Start,
+    /// The next step begins, or a try of the way home.
+    Begin {
+        /// As [`Taken::instance`].
+        instance: InstanceName,
+        /// The epoch that the leader saw.
+        seen: Epoch,
+        /// As [`Taken::forecast`].
+        forecast: String,
+    },
+    /// The step is over.
+    End,
+    /// A standby lags by so many milliseconds.
+    Lag(u64),
+    /// No further step begins.
+    Stop(Outcome, String),
+    /// The primary is at home, or stays away for this reason.
+    Arrive(Option<String>),
+}
+
+impl Drill {
+    /// The step that runs.
+    pub fn running(&self) -> Option<&Taken> {
+        self.taken.last().filter(|taken| taken.ended.is_none())
+    }
+
+    /// The fault that the agent of `instance` is to cause, and its number.
+    pub fn fault_for(&self, instance: &InstanceName, epoch: Epoch) -> Option<(Revision, Fault)> {
+        let taken = self.running().filter(|it| it.instance == *instance && it.epoch == epoch)?;
+        let Step::Strike { fault, .. } = taken.step else { return None };
+        Some((taken.begun.revision, fault))
+    }
+
+    /// Whether it changes its service now. One drill of a cluster does at a time.
+    pub fn is_active(&self) -> bool {
+        matches!(self.stage, Stage::Steps | Stage::Homing | Stage::Counting)
+    }
+
+    /// Whether an operation of its service is one of its steps, or the answer to one of its faults.
+    pub fn caused(&self, id: Revision, operation: &Operation) -> bool {
+        // A fault can act after the stop that has ended its step.
+        let last = (self.stage > Stage::Homing).then_some(self.since.revision);
+        let ends = self.taken.iter().skip(1).map(|next| Some(next.begun.revision)).chain([last]);
+        self.taken.iter().zip(ends).any(|(taken, end)| match taken.step {
+            Step::Strike { .. } => {
+                taken.begun.revision < id
+                    && end.is_none_or(|end| id < end)
+                    && operation.is_automatic()
+                    && operation.from.as_ref() == Some(&taken.instance)
+            }
+            _ => taken.begun.revision == id,
+        })
+    }
+
+    /// The SHA-256 of the row in hexadecimal. The audit chain has that of the finished row.
+    pub fn hash(&self) -> String {
+        let bytes = postcard::to_stdvec(self).expect("a row has no type postcard refuses");
+        Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+}
+
+impl State {
+    /// Whether a drill has caused this operation. It then counts for no cooldown and no budget of failovers.
+    pub fn is_of_drill(&self, service: &ServiceName, id: Revision, operation: &Operation) -> bool {
+        let mut earlier = self.drills().range(..id).map(|(_, row)| row);
+        earlier.any(|row| row.plan.service == *service && row.caused(id, operation))
+    }
+}
+
+/// A second caller gets the drill that runs under this name, or that ran in this opening of the window.
+pub(super) fn begin(
+    draft: &mut Draft<'_>,
+    mut plan: Plan,
+    probe: Nonce,
+    waits: bool,
+) -> Result<Reply, Rejection> {
+    let (rows, now) = (draft.rows(), moment(draft));
+    let missing = || {
+        invalid(
+            "service",
+            format!("{} is not declared", plan.service),
+            "see `regent services list`",
+        )
+    };
+    let spec = &rows.services().get(&plan.service).ok_or_else(missing)?.spec;
+    plan.check(now.at)
+        .and_then(|()| plan.fits(spec))
+        .map_err(|(field, problem, fix)| invalid(&field, problem, &fix))?;
+    let opening = plan.window.as_ref().and_then(|window| window.open_at(now.at));
+    let is_same = |row: &Drill| {
+        (&row.plan.name, &row.plan.service) == (&plan.name, &plan.service)
+            && (row.stage != Stage::Over
+                || opening.is_some() && row.opening == opening && !row.taken.is_empty())
+    };
+    if let Some((id, _)) = rows.drills().iter().find(|(_, row)| is_same(row)) {
+        return Ok(Reply::Unchanged { revision: *id });
+    }
+    let tier =
+        rows.tiers().get(&spec.policy.placement.tier).map(|row| row.recovery).unwrap_or_default();
+    plan.targets.rto_ms = plan.targets.rto_ms.or(tier.rto_ms);
+    plan.targets.rpo_ms = plan.targets.rpo_ms.or(tier.rpo_ms).or(Some(0));
+    make_room(draft)?;
+    let steps: Vec<_> = plan.steps.iter().map(Step::to_string).collect();
+    let row = Drill {
+        plan,
+        by: draft.by.to_string(),
+        at: now.at,
+        probe,
+        waits,
+        opening,
+        home: None,
+        stage: Stage::Waiting,
+        since: now,
+        taken: Vec::new(),
+        measured: Measured::default(),
+        report_count: 0,
+        worst: Guards::default(),
+        outcome: None,
+        stranded: None,
+        changed: now.revision,
+    };
+    let mut run = Run { draft, id: now.revision, row };
+    run.note("drill.asked", &steps.join("; "));
+    run.save()
+}
+
+/// Drills that never started go first, so that a job that tries each minute pushes no report out.
+fn make_room(draft: &mut Draft<'_>) -> Result<(), Rejection> {
+    /// So many of the newest rows stay in any case: their callers may still read them.
+    const NEWEST: usize = 32;
+    let rows = draft.rows().drills();
+    if rows.len() >= MAX_DRILLS {
+        let over =
+            rows.iter().take(MAX_DRILLS - NEWEST).filter(|(_, row)| row.stage == Stage::Over);
+        let id = over.min_by_key(|(_, row)| !row.taken.is_empty()).map(|(id, _)| *id);
+        let full = || Rejection::Quota { what: "drills".to_owned(), limit: MAX_DRILLS as u64 };
+        draft.set_drill(&id.ok_or_else(full)?, None);
+    }
+    Ok(())
+}
+
+pub(super) fn advance(
+    draft: &mut Draft<'_>,
+    id: Revision,
+    seen: Revision,
+    turn: Turn,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let is_free = !draft.rows().drills().values().any(|row| row.is_active());
+    let mut run = Run::of(draft, id)?;
+    match (run.row.stage, turn) {
+        _ if run.row.changed != seen => return Ok(Reply::Unchanged { revision: id }),
+        (Stage::Waiting, Turn::Start) if is_free => {
+            let home = run.primary().ok_or_else(|| not_found("primary", &run.row.plan.service))?;
+            run.note("drill.started", &format!("its home is {home}"));
+            run.row.home = Some((home, run.draft.revision));
+            run.enter(Stage::Steps);
+        }
+        (Stage::Steps | Stage::Homing, Turn::Begin { instance, seen, forecast }) => {
+            run.begin(instance, seen, &forecast)?
+        }
+        (Stage::Steps, Turn::End) if run.row.taken.len() >= run.row.plan.steps.len() => {
+            run.enter(Stage::Homing)
+        }
+        (Stage::Steps, Turn::End) => run.end_step(),
+        (Stage::Steps, Turn::Lag(ms)) => run.guard(Guards { lag_ms: ms, ..Guards::default() }),
+        (Stage::Counting, Turn::Stop(outcome, why)) => {
+            run.stop(outcome, &why);
+            run.finish();
+        }
+        (Stage::Waiting | Stage::Steps | Stage::Homing, Turn::Stop(outcome, why)) => {
+            run.stop(outcome, &why)
+        }
+        (Stage::Homing, Turn::Arrive(stranded)) => run.arrive(stranded.as_deref()),
+        _ => return Ok(Reply::Unchanged { revision: id }),
+    }
+    run.save()
+}
+
+/// Takes the figures of the drill's own probe. Its count of lost rows ends the drill.
+pub(super) fn measure(
+    draft: &mut Draft<'_>,
+    id: Revision,
+    probe: Nonce,
+    mut measured: Measured,
+) -> Result<Reply, Rejection> {
+    let mut run = Run::of(draft, id)?;
+    if run.row.stage == Stage::Over
+        || (run.row.probe, &run.row.by) != (probe, &run.draft.by.to_string())
+    {
+        return Ok(Reply::Unchanged { revision: id });
+    }
+    measured.error = clip(&measured.error, MAX_TEXT_BYTES / 2).to_owned();
+    measured.lost = measured.lost.filter(|_| run.row.stage == Stage::Counting);
+    let seen = Guards {
+        lag_ms: 0,
+        probe_errors_percent: measured.errors_percent,
+        probe_gap_ms: measured.gap_ms,
+    };
+    (run.row.measured, run.row.report_count) = (measured, run.row.report_count + 1);
+    if run.row.is_active() {
+        run.guard(seen);
+    }
+    if run.row.measured.lost.is_some() {
+        run.finish();
+    }
+    run.save()
+}
+
+pub(super) fn abort(
+    draft: &mut Draft<'_>,
+    id: Revision,
+    stays: bool,
+    reason: &str,
+) -> Result<Reply, Rejection> {
+    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    let mut run = Run::of(draft, id)?;
+    if run.row.stage > Stage::Homing {
+        return Ok(Reply::Unchanged { revision: id });
+    }
+    let why = format!("{} gave it up: {reason}", run.draft.by);
+    run.stop(Outcome::Aborted, &why);
+    if stays && run.row.stage == Stage::Homing {
+        run.arrive(Some(&why));
+    }
+    run.save()
+}
+
+/// A drill in a backup says nothing about today, and must not go on after a restore.
+pub(super) fn begin_anew(draft: &mut Draft<'_>) {
+    for (id, row) in draft.rows().drills().clone() {
+        if row.stage != Stage::Over {
+            let mut run = Run { draft, id, row: Drill::clone(&row) };
+            run.row
+                .outcome
+                .get_or_insert((Outcome::Interrupted, "the cluster was restored".to_owned()));
+            run.finish();
+            run.draft.set_drill(&id, Some(run.row));
+        }
+    }
+}
+
+fn moment(draft: &Draft<'_>) -> Moment {
+    Moment { revision: draft.revision, at: draft.at }
+}
+
+/// One drill in one entry.
+struct Run<'d, 'a> {
+    draft: &'d mut Draft<'a>,
+    id: Revision,
+    row: Drill,
+}
+
+impl<'d, 'a> Run<'d, 'a> {
+    fn of(draft: &'d mut Draft<'a>, id: Revision) -> Result<Self, Rejection> {
+        let row =
+            Drill::clone(draft.rows().drills().get(&id).ok_or_else(|| not_found("drill", id))?);
+        Ok(Self { draft, id, row })
+    }
+
+    fn save(self) -> Result<Reply, Rejection> {
+        self.draft.set_drill(&self.id, Some(self.row));
+        Ok(Reply::Done { revision: self.draft.revision })
+    }
+
+    fn note(&mut self, what: &'static str, outcome: &str) {
+        let title = self.title();
+        self.draft.note(what, self.row.plan.service.as_str(), &title, outcome);
+    }
+
+    fn title(&self) -> String {
+        format!("drill {} ({})", self.id, self.row.plan.name)
+    }
+
+    fn primary(&self) -> Option<InstanceName> {
+        self.draft.rows().roles().get(&self.row.plan.service)?.holder.clone()
+    }
+
+    fn end_step(&mut self) {
+        let end = (moment(self.draft), self.primary());
+        if let Some(last) = self.row.taken.last_mut() {
+            last.ended.get_or_insert(end);
+        }
+        self.row.changed = self.draft.revision;
+    }
+
+    fn enter(&mut self, stage: Stage) {
+        self.end_step();
+        (self.row.stage, self.row.since) = (stage, moment(self.draft));
+    }
+
+    /// What the leader has judged may be over by now: a step begins only in the role that it saw, at rest.
+    fn begin(
+        &mut self,
+        instance: InstanceName,
+        epoch: Epoch,
+        forecast: &str,
+    ) -> Result<(), Rejection> {
+        let (next, service) =
+            (self.row.plan.steps.get(self.row.taken.len()), &self.row.plan.service);
+        let step = next.filter(|_| self.row.stage == Stage::Steps).cloned().unwrap_or(Step::Home);
+        let role = self.draft.rows().roles().get(service);
+        if !role.is_some_and(|role| {
+            role.epoch == epoch && role.fence.is_none() && role.paused.is_none()
+        }) {
+            return Err(invalid(
+                "step",
+                "the role has changed meanwhile",
+                "the leader looks again",
+            ));
+        }
+        if matches!(step, Step::Switchover { .. } | Step::Home)
+            && self.primary().as_ref() != Some(&instance)
+        {
+            let (kind, title) =
+                (FenceKind::Switchover { to: Some(instance.clone()) }, self.title());
+            plan::open_for(self.draft, &self.row.by, service, kind, epoch, title)?;
+        }
+        self.end_step();
+        let forecast = clip(forecast, MAX_TEXT_BYTES / 4).to_owned();
+        self.note("drill.step", &format!("{step}: {forecast}"));
+        self.row.taken.push(Taken {
+            step,
+            instance,
+            epoch,
+            forecast,
+            begun: moment(self.draft),
+            ended: None,
+        });
+        Ok(())
+    }
+
+    fn guard(&mut self, seen: Guards) {
+        let worst = &mut self.row.worst;
+        worst.lag_ms = worst.lag_ms.max(seen.lag_ms);
+        worst.probe_errors_percent = worst.probe_errors_percent.max(seen.probe_errors_percent);
+        worst.probe_gap_ms = worst.probe_gap_ms.max(seen.probe_gap_ms);
+        if let Some(why) = self.row.plan.guards.red(*worst) {
+            self.stop(Outcome::Aborted, &why);
+        }
+    }
+
+    fn stop(&mut self, outcome: Outcome, why: &str) {
+        if self.row.outcome.is_some() {
+            return;
+        }
+        let why = clip(why, MAX_TEXT_BYTES).to_owned();
+        if self.row.taken.is_empty() {
+            self.row.outcome = Some((Outcome::NotStarted, why));
+            return self.finish();
+        }
+        self.note("drill.stopped", &why);
+        self.row.outcome = Some((outcome, why));
+        if self.row.stage == Stage::Steps {
+            self.enter(Stage::Homing);
+        }
+    }
+
+    fn arrive(&mut self, stranded: Option<&str>) {
+        if let Some(why) = stranded {
+            self.stop(Outcome::Aborted, "the primary has not come home");
+            self.note("drill.stranded", why);
+            self.row.stranded = Some(clip(why, MAX_TEXT_BYTES).to_owned());
+        }
+        self.enter(Stage::Counting);
+    }
+
+    fn finish(&mut self) {
+        self.enter(Stage::Over);
+        let (gap_ms, lost) = (self.row.worst.probe_gap_ms, self.row.measured.lost);
+        let missed = self.row.plan.targets.missed_by(gap_ms, lost.map(|lost| lost.span_ms));
+        let judged = if missed.is_empty() { Outcome::Passed } else { Outcome::MissedTarget };
+        let (outcome, why) = self.row.outcome.get_or_insert((judged, missed.join("; "))).clone();
+        let lost = lost.map_or("not counted".to_owned(), |lost| lost.row_count.to_string());
+        let figures = format!(
+            "{}; longest gap {gap_ms} ms; lost rows {lost}; report {}",
+            outcome.as_str(),
+            self.row.hash()
+        );
+        self.note(
+            "drill.ended",
+            &if why.is_empty() { figures } else { format!("{figures}; {why}") },
+        );
+        if outcome == Outcome::Passed {
+            recovery::drilled(self.draft, &self.row.plan.service);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The targets of each tier, and the outages of each service against them (docs/drills.md).
+//!
+//! These are figures for people, on wall clocks. No decision rests on them.
+
+use std::collections::VecDeque;
+
+use serde::{Deserialize, Serialize};
+
+use super::State;
+use super::describe::{check_text, invalid, not_found};
+use super::journal::Draft;
+use super::role::by_cluster;
+use super::windows::WindowKind;
+use crate::calendar::Span;
+use crate::drill::Targets;
+use crate::id::{InstanceName, Revision, ServiceName};
+use crate::limits::{MAX_NAME_BYTES, MAX_OUTAGES};
+use crate::reply::{Rejection, Reply};
+use crate::spec::{LAST_TIER, ServiceSpec};
+use crate::time::WallMs;
+
+/// 100 %.
+pub const ALWAYS_PPM: u32 = 1_000_000;
+
+/// What the services of a tier have to meet; `None`: anything.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TierTargets {
+    /// For each outage, and for drills that name none.
+    pub recovery: Targets,
+    /// The share of the time with a primary that takes writes, in parts per million.
+    pub availability_ppm: Option<u32>,
+    /// The longest time since a drill has passed.
+    pub max_drill_age_ms: Option<u64>,
+}
+
+/// One time without a primary that takes writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outage {
+    /// From the last good report of the primary, until writes were taken again.
+    pub span: Span,
+    /// When the leader knew of it.
+    pub detected_at: WallMs,
+    /// The primary before.
+    pub from: InstanceName,
+    /// A verdict, a condition, `switchover` or `drill`.
+    pub cause: String,
+    /// The operation that ended it.
+    pub operation: Option<Revision>,
+    /// The bound of its loss; `None`: there is none.
+    pub lost_ms: Option<u64>,
+    /// The part of it in windows of maintenance. `apply` computes that.
+    pub planned_ms: u64,
+}
+
+/// The past of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    /// The newest outages, the oldest first. They do not overlap.
+    pub outages: VecDeque<Outage>,
+    /// Outages until here were dropped for room.
+    pub forgotten_until: WallMs,
+    /// When a drill passed last.
+    pub drilled_at: Option<WallMs>,
+}
+
+/// One service against its targets, over a period.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Summary<'s> {
+    /// Those of its tier.
+    pub targets: TierTargets,
+    /// The outages that reach into the period.
+    pub outages: Vec<&'s Outage>,
+    /// Older outages of the period were dropped, so the figures are too good.
+    pub is_partial: bool,
+    /// Time without writes, outside of maintenance.
+    pub down_ms: u64,
+    /// The share of the period beside that.
+    pub availability_ppm: u32,
+    /// The most that `down_ms` may be.
+    pub budget_ms: Option<u64>,
+    /// The time since a drill has passed.
+    pub drill_age_ms: Option<u64>,
+    /// That is too long.
+    pub is_drill_due: bool,
+}
+
+impl State {
+    /// A service against its targets, over a period that ends now.
+    pub fn recovery_of(&self, spec: &ServiceSpec, period: Span) -> Summary<'_> {
+        let targets = self
+            .tiers()
+            .get(&spec.policy.placement.tier)
+            .map_or_else(TierTargets::default, |row| **row);
+        let record = self.records().get(&spec.name);
+        let all = record.into_iter().flat_map(|record| &record.outages);
+        let outages: Vec<_> = all.filter(|outage| outage.span.within(period).is_some()).collect();
+        let counted = |it: &&Outage| {
+            it.span.length_ms().saturating_sub(it.planned_ms).min(period.covered_ms(vec![it.span]))
+        };
+        let (down_ms, whole_ms): (u64, _) =
+            (outages.iter().map(counted).sum(), period.length_ms().max(1));
+        let down_ppm = down_ms.saturating_mul(ALWAYS_PPM.into()).div_ceil(whole_ms);
+        let drill_age_ms =
+            record.and_then(|it| it.drilled_at).map(|at| period.until.0.saturating_sub(at.0));
+        let budget =
+            |ppm: u32| whole_ms.saturating_mul((ALWAYS_PPM - ppm).into()) / u64::from(ALWAYS_PPM);
+        Summary {
+            targets,
+            outages,
+            down_ms,
+            drill_age_ms,
+            is_partial: record.is_some_and(|it| it.forgotten_until > period.from),
+            availability_ppm: ALWAYS_PPM.saturating_sub(down_ppm.try_into().unwrap_or(ALWAYS_PPM)),
+            budget_ms: targets.availability_ppm.map(budget),
+            is_drill_due: targets
+                .max_drill_age_ms
+                .is_some_and(|most| drill_age_ms.is_none_or(|age| age > most)),
+        }
+    }
+}
+
+pub(super) fn set_targets(
+    draft: &mut Draft<'_>,
+    tier: u32,
+    targets: TierTargets,
+) -> Result<Reply, Rejection> {
+    if targets.availability_ppm > Some(ALWAYS_PPM) {
+        return Err(invalid("availability", "it is above 100 %", "use one such as 99.95"));
+    }
+    if tier > LAST_TIER {
+        return Err(invalid("tier", format!("there is no tier {tier}"), "use 0 to 9"));
+    }
+    let all = [
+        ("rto_ms", targets.recovery.rto_ms),
+        ("rpo_ms", targets.recovery.rpo_ms),
+        ("availability_ppm", targets.availability_ppm.map(u64::from)),
+        ("max_drill_age_ms", targets.max_drill_age_ms),
+    ];
+    let named: Vec<_> =
+        all.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", value?))).collect();
+    draft.note("targets.set", &format!("tier {tier}"), "", &format!("[{}]", named.join(", ")));
+    draft.set_tier(&tier, (!named.is_empty()).then_some(targets));
+    Ok(Reply::Done { revision: draft.revision })
+}
+
+fn record_of(draft: &Draft<'_>, name: &ServiceName) -> Record {
+    draft.rows().records().get(name).map(|row| Record::clone(row)).unwrap_or_default()
+}
+
+/// Time that is recorded already counts once, so a proposal may come twice.
+pub(super) fn record(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    mut outage: Outage,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    check_text("cause", &outage.cause, MAX_NAME_BYTES)?;
+    let (rows, mut record) = (draft.rows(), record_of(draft, name));
+    let spec = &rows.services().get(name).ok_or_else(|| not_found("service", name))?.spec;
+    outage.span.from =
+        outage.span.from.max(record.outages.back().map_or(WallMs(0), |last| last.span.until));
+    if outage.span.length_ms() == 0 {
+        return Ok(Reply::Unchanged { revision: draft.revision });
+    }
+    let planned = rows.windows().values().filter(|row| {
+        row.spec.kind == WindowKind::Maintenance && row.spec.selector.matches(spec, &outage.from)
+    });
+    outage.planned_ms =
+        outage.span.covered_ms(planned.flat_map(|row| row.open_within(outage.span)).collect());
+    record.outages.push_back(outage);
+    if record.outages.len() > MAX_OUTAGES
+        && let Some(oldest) = record.outages.pop_front()
+    {
+        record.forgotten_until = oldest.span.until;
+    }
+    draft.set_record(name, Some(record));
+    Ok(Reply::Done { revision: draft.revision })
+}
+
+pub(super) fn drilled(draft: &mut Draft<'_>, name: &ServiceName) {
+    if draft.rows().services().contains_key(name) {
+        let record = Record { drilled_at: Some(draft.at), ..record_of(draft, name) };
+        draft.set_record(name, Some(record));
+    }
+}
+
+/// The service is deleted.
+pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
+    if draft.rows().records().contains_key(name) {
+        draft.set_record(name, None);
+    }
+}

@@ -1,0 +1,286 @@
+//! Windows: freezes, times of maintenance, and switchovers that wait for their time (docs/adr/0024).
+//!
+//! A window only delays or begins ordinary operations. No safety rests on this table.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::State;
+use super::describe::{check_text, invalid, not_found};
+use super::journal::Draft;
+use super::moves::Area;
+use super::role::{by_cluster, plan};
+use super::tables::Tables;
+use crate::calendar::{LAST, Span, When};
+use crate::drill::Destination;
+use crate::id::{Epoch, InstanceName, Revision, ServiceName};
+use crate::limits::{MAX_NAME_BYTES, MAX_SELECTED, MAX_TEXT_BYTES, MAX_WINDOWS};
+use crate::reply::{Rejection, Reply};
+use crate::role::FenceKind;
+use crate::spec::ServiceSpec;
+use crate::time::WallMs;
+
+/// A scheduled switchover begins at most this late. After that, people no longer expect it.
+pub const SWITCHOVER_WITHIN_MS: u64 = 600_000;
+
+/// Which services a window is for. Each part that is not empty must match.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Selector {
+    /// One of these names.
+    pub services: Vec<ServiceName>,
+    /// One of these tiers.
+    pub tiers: Vec<u32>,
+    /// One of these tags.
+    pub tags: Vec<String>,
+    /// The primary is here.
+    pub area: Area,
+}
+
+impl Selector {
+    /// Whether it means this service while `primary` has the role.
+    pub fn matches(&self, spec: &ServiceSpec, primary: &InstanceName) -> bool {
+        (self.services.is_empty() || self.services.contains(&spec.name))
+            && (self.tiers.is_empty() || self.tiers.contains(&spec.policy.placement.tier))
+            && (self.tags.is_empty() || self.tags.iter().any(|tag| spec.policy.tags.contains(tag)))
+            && (self.area == Area::default()
+                || spec.instance(primary).is_some_and(|one| self.area.holds(&one.locality)))
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fn part(word: &str, all: &[impl ToString]) -> Option<String> {
+            let all: Vec<_> = all.iter().map(ToString::to_string).collect();
+            (!all.is_empty()).then(|| format!("{word}{}", all.join(",")))
+        }
+        let area = (self.area != Area::default()).then(|| self.area.to_string());
+        let parts =
+            [part("", &self.services), part("tier ", &self.tiers), part("tag ", &self.tags), area];
+        let text = parts.into_iter().flatten().collect::<Vec<_>>().join(" and ");
+        f.write_str(if text.is_empty() { "all services" } else { &text })
+    }
+}
+
+/// What a window does while it is open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WindowKind {
+    /// The leader asks people instead of changing a primary.
+    Freeze,
+    /// Time without writes is planned, and uses no error budget.
+    Maintenance,
+    /// The leader begins one switchover.
+    Switchover {
+        /// The primary when it was asked for. If another instance has the role by then, it is dropped.
+        from: InstanceName,
+        /// Where to.
+        to: Destination,
+        /// It begins during a freeze too.
+        overrides_freeze: bool,
+    },
+}
+
+impl WindowKind {
+    /// One word for people.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Freeze => "freeze",
+            Self::Maintenance => "maintenance",
+            Self::Switchover { .. } => "switchover",
+        }
+    }
+}
+
+/// What an operator asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WindowSpec {
+    /// What it does.
+    pub kind: WindowKind,
+    /// For which services.
+    pub selector: Selector,
+    /// When.
+    pub when: When,
+    /// Why.
+    pub reason: String,
+}
+
+/// One window.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Window {
+    /// As it was asked for.
+    pub spec: WindowSpec,
+    /// The principal that asked.
+    pub by: String,
+    /// When and why it ended before its time.
+    pub end: Option<(WallMs, String)>,
+}
+
+impl Window {
+    /// The opening that holds `now`, or else the next one. `None`: the window is over.
+    pub fn next(&self, now: WallMs) -> Option<Span> {
+        self.spec.when.next(now).filter(|_| self.end.is_none())
+    }
+
+    /// The times within `span` at which it was open.
+    pub fn open_within(&self, span: Span) -> Vec<Span> {
+        let until = self.end.as_ref().map_or(LAST, |(at, _)| *at).min(span.until);
+        self.spec
+            .when
+            .openings(span)
+            .into_iter()
+            .filter_map(|it| it.within(Span { until, ..span }))
+            .collect()
+    }
+}
+
+/// A freeze that is in the way.
+#[derive(Clone, Copy, Debug)]
+pub struct Freeze<'s>(pub Revision, pub &'s Window);
+
+impl fmt::Display for Freeze<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "freeze {} ({})", self.0, self.1.spec.reason)
+    }
+}
+
+impl State {
+    /// The freeze that covers a service now.
+    pub fn freeze_of(&self, service: &ServiceName, now: WallMs) -> Option<Freeze<'_>> {
+        self.freeze_within(service, self.roles().get(service)?.holder.as_ref()?, Span::of(now, 1))
+    }
+
+    /// A freeze that covers a service at some time of `span`, if `primary` has the role then.
+    pub fn freeze_within(
+        &self,
+        service: &ServiceName,
+        primary: &InstanceName,
+        span: Span,
+    ) -> Option<Freeze<'_>> {
+        freeze_in(&self.tables, service, primary, span)
+    }
+}
+
+pub(super) fn freeze_in<'t>(
+    rows: &'t Tables,
+    service: &ServiceName,
+    primary: &InstanceName,
+    span: Span,
+) -> Option<Freeze<'t>> {
+    let spec = &rows.services().get(service)?.spec;
+    rows.windows().iter().map(|(id, row)| Freeze(*id, row)).find(|Freeze(_, row)| {
+        (&row.spec.kind, &row.end) == (&WindowKind::Freeze, &None)
+            && row.spec.selector.matches(spec, primary)
+            && !row.spec.when.openings(span).is_empty()
+    })
+}
+
+/// A mistyped selector would protect nothing, so each word of it must mean some service.
+fn check_selector(draft: &Draft<'_>, selector: &Selector) -> Result<(), Rejection> {
+    let Selector { services, tiers, tags, area } = selector;
+    if services.len() + tiers.len() + tags.len() > MAX_SELECTED {
+        return Err(Rejection::Quota {
+            what: "names of a window".to_owned(),
+            limit: MAX_SELECTED as u64,
+        });
+    }
+    for text in tags.iter().chain([&area.region, &area.zone]) {
+        check_text("selector", text, MAX_NAME_BYTES)?;
+    }
+    let any = Selector::default;
+    let names = services.iter().map(|it| Selector { services: vec![it.clone()], ..any() });
+    let tags = tags.iter().map(|it| Selector { tags: vec![it.clone()], ..any() });
+    for part in names.chain(tags).chain([selector.clone()]).filter(|part| *part != any()) {
+        let mut specs = draft.rows().services().values().map(|row| &row.spec);
+        if !specs.any(|spec| spec.instances.iter().any(|one| part.matches(spec, &one.name))) {
+            return Err(invalid(
+                "selector",
+                format!("no service matches {part}"),
+                "see `regent services list`",
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn add(draft: &mut Draft<'_>, spec: WindowSpec) -> Result<Reply, Rejection> {
+    check_text("reason", &spec.reason, MAX_TEXT_BYTES / 2)?;
+    spec.when.check(draft.at).map_err(|(problem, fix)| invalid("window", problem, fix))?;
+    check_selector(draft, &spec.selector)?;
+    let rows = draft.rows();
+    if let WindowKind::Switchover { from, to, .. } = &spec.kind {
+        let [name] = &spec.selector.services[..] else {
+            return Err(invalid("selector", "a switchover is of one service", "name it"));
+        };
+        let service = rows.services().get(name).ok_or_else(|| not_found("service", name))?;
+        to.choose(&service.spec, from, |_| true)
+            .map_err(|why| invalid("to", why, "name a standby"))?;
+    }
+    if rows.windows().len() >= MAX_WINDOWS {
+        let over =
+            rows.windows().iter().find(|(_, row)| row.next(draft.at).is_none()).map(|(id, _)| *id);
+        let full = || Rejection::Quota { what: "windows".to_owned(), limit: MAX_WINDOWS as u64 };
+        draft.set_window(&over.ok_or_else(full)?, None);
+    }
+    let when = match &spec.when {
+        When::Once(once) => format!("from {} until {} ms after 1970", once.from.0, once.until.0),
+        When::Weekly(weekly) => weekly.to_string(),
+    };
+    let id = draft.revision;
+    draft.note(
+        "window.added",
+        &spec.selector.to_string(),
+        &spec.reason,
+        &format!("{} {id}: {when}", spec.kind.name()),
+    );
+    draft.set_window(&id, Some(Window { spec, by: draft.by.to_string(), end: None }));
+    Ok(Reply::Done { revision: id })
+}
+
+pub(super) fn end(draft: &mut Draft<'_>, id: Revision, reason: String) -> Result<Reply, Rejection> {
+    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    let mut row =
+        Window::clone(draft.rows().windows().get(&id).ok_or_else(|| not_found("window", id))?);
+    if row.end.is_some() {
+        return Ok(Reply::Unchanged { revision: id });
+    }
+    let outcome = format!("{} {id} is over", row.spec.kind.name());
+    draft.note("window.ended", &row.spec.selector.to_string(), &reason, &outcome);
+    row.end = Some((draft.at, reason));
+    draft.set_window(&id, Some(row));
+    Ok(Reply::Done { revision: draft.revision })
+}
+
+/// The entry that begins a scheduled switchover ends its window, so it begins once.
+pub(super) fn run(
+    draft: &mut Draft<'_>,
+    id: Revision,
+    to: InstanceName,
+    seen: Epoch,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    let row = draft.rows().windows().get(&id).filter(|row| row.end.is_none()).cloned();
+    let row = row.ok_or_else(|| not_found("scheduled switchover", id))?;
+    let (WindowKind::Switchover { .. }, [service]) =
+        (&row.spec.kind, &row.spec.selector.services[..])
+    else {
+        return Err(not_found("scheduled switchover", id));
+    };
+    plan::open_for(
+        draft,
+        &row.by,
+        service,
+        FenceKind::Switchover { to: Some(to) },
+        seen,
+        row.spec.reason.clone(),
+    )?;
+    end(draft, id, format!("it began as operation {}", draft.revision))
+}
+
+/// A switchover in a backup may have run since. Freezes stay.
+pub(super) fn begin_anew(draft: &mut Draft<'_>) {
+    for (id, row) in draft.rows().windows().clone() {
+        if matches!(row.spec.kind, WindowKind::Switchover { .. }) {
+            end(draft, id, "the cluster was restored".to_owned()).expect("the row was just read");
+        }
+    }
+}

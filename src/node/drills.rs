@@ -1,0 +1,73 @@
+//! The leader's duty for what runs by the clock: drills, scheduled switchovers, and the record of outages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use regent_core::command::Command;
+use regent_core::decide::Decision;
+use regent_core::decide::drills::Drills;
+use regent_core::decide::outages::Outages;
+use regent_core::decide::roles::View;
+use regent_core::decide::schedule::Schedule;
+use regent_core::state::drills::Turn;
+
+use crate::context::NodeContext;
+
+/// Between two looks. No client waits for one.
+const LOOK: Duration = Duration::from_millis(200);
+
+impl NodeContext {
+    /// Runs the duty until the node stops.
+    pub async fn lead_drills_forever(self: Arc<Self>) {
+        loop {
+            self.leadership.other_than_term(None).await;
+            let term = self.leadership.status().term;
+            let (mut drills, mut schedule, mut outages) =
+                (Drills::default(), Schedule::default(), Outages::default());
+            let look = async {
+                loop {
+                    let all = self.with_view(term, |view| {
+                        [drills.decide(view), schedule.decide(view), outages.decide(view)]
+                    });
+                    join_all(all.map(|decision| self.carry_out(decision))).await;
+                    tokio::time::sleep(LOOK).await;
+                }
+            };
+            tokio::select! {
+                () = look => {}
+                () = self.leadership.other_than_term(Some(term)) => {}
+            }
+        }
+    }
+
+    /// Calls `decide` with state and facts locked.
+    pub(crate) fn with_view<T>(&self, term: u64, decide: impl FnOnce(&View<'_>) -> T) -> T {
+        let state = self.state.read();
+        let facts = self.observations.facts();
+        let (skew, now, wall) = (self.comparison.skew(), self.clock.now(), self.clock.wall());
+        decide(&View { state: &state, facts: &facts, term: Some(term), skew, now, wall })
+    }
+
+    /// Proposes the commands of one service in their order, and those of different services side by side.
+    async fn carry_out(&self, decision: Decision) {
+        for (command, line) in decision.commands.iter().zip(&decision.report) {
+            match command {
+                Command::AdvanceDrill { turn: Turn::Arrive(Some(_)), .. } => {
+                    tracing::error!("{line}")
+                }
+                Command::AdvanceDrill { turn: Turn::Stop(..), .. } | Command::EndWindow { .. } => {
+                    tracing::warn!("{line}")
+                }
+                _ => tracing::info!("{line}"),
+            }
+        }
+        let runs = decision.commands.chunk_by(|one, next| one.scope() == next.scope());
+        join_all(runs.map(|run| async move {
+            for command in run {
+                self.propose_as_cluster(command).await;
+            }
+        }))
+        .await;
+    }
+}

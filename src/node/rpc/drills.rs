@@ -1,0 +1,262 @@
+//! `regent.v1.DrillService`: forecasts, drills, and recovery figures.
+
+use std::sync::Arc;
+
+use regent_core::authz::Verb;
+use regent_core::calendar::{DAY_MS, Span};
+use regent_core::command::Command;
+use regent_core::decide::forecast::{Event, Forecaster};
+use regent_core::decide::roles::View;
+use regent_core::id::{Nonce, Revision};
+use regent_core::spec::ServiceSpec;
+use regent_core::state::State;
+use regent_core::time::WallMs;
+use regent_rpc::convert::common::positive;
+use regent_rpc::convert::drills::{
+    drill_out, events_in, forecast_out, measured_in, plan_in, recovery_out, tier_in,
+};
+use regent_rpc::convert::{Invalid, status};
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::drill_service_server::DrillService;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::operation::reason;
+use super::page::page;
+use crate::context::NodeContext;
+use crate::error_status::RETRY_AFTER;
+
+/// Services of one call of `Simulate`. Each takes up to some milliseconds.
+const FORECASTS_AT_ONCE: usize = 100;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+/// Serves drills.
+pub struct DrillHandler {
+    context: Arc<NodeContext>,
+    /// Each simulation copies the state, so one runs at a time.
+    simulation: Arc<Mutex<()>>,
+}
+
+impl DrillHandler {
+    /// A handler of this node.
+    pub fn new(context: Arc<NodeContext>) -> Self {
+        Self { context, simulation: Arc::default() }
+    }
+
+    async fn show(&self, id: Revision, until: Instant) -> Answer<v1::DrillResponse> {
+        self.context.reads.linearizable(until).await?;
+        let state = self.context.state.read();
+        let row =
+            state.drills().get(&id).ok_or_else(|| status::not_found("drill", &id.to_string()))?;
+        Ok(Response::new(v1::DrillResponse {
+            stamp: Some(self.context.stamp(&state, 0)),
+            drill: Some(drill_out(id, row)),
+        }))
+    }
+}
+
+/// The service of this name, or all for an empty one.
+fn services<'s>(state: &'s State, name: &str) -> Result<Vec<&'s ServiceSpec>, Status> {
+    match state.services().get(name) {
+        Some(row) => Ok(vec![&row.spec]),
+        None if name.is_empty() => Ok(state.services().values().map(|row| &row.spec).collect()),
+        None => Err(status::not_found("service", name)),
+    }
+}
+
+/// Works on copies, so that no lock is held while it computes.
+fn simulate(
+    context: &NodeContext,
+    request: &v1::SimulateRequest,
+) -> Result<v1::SimulateResponse, Status> {
+    let (events, names): (Vec<_>, Vec<_>) = events_in(request)?.into_iter().unzip();
+    let (voters, state) = (context.placed_voters(), context.state.read().clone());
+    let facts = context.observations.facts().clone();
+    let (skew, now, wall) = (context.comparison.skew(), context.clock.now(), context.clock.wall());
+    let specs = services(&state, &request.service)?;
+    let hits = |event: &Event, spec: &ServiceSpec| spec.instances.iter().any(|one| event.hits(one));
+    for (event, name) in events.iter().zip(names) {
+        let has_voter =
+            matches!(event, Event::Down(area) if voters.iter().any(|it| area.holds(&it.place)));
+        if !has_voter && !specs.iter().any(|spec| hits(event, spec)) {
+            return Err(Invalid::new(
+                "faults",
+                format!("no instance matches {name}"),
+                "see `regent services show`",
+            )
+            .into());
+        }
+    }
+    let (view, hooks) =
+        (View { state: &state, facts: &facts, term: None, skew, now, wall }, &context.config.hooks);
+    let mut forecaster = Forecaster::new(
+        &view,
+        &events,
+        &voters,
+        (!hooks.fence.is_empty()).then_some(hooks.timeout_ms),
+    );
+    let nodes_keep_majority = forecaster.has_majority();
+    let mut hit = specs.into_iter().filter(|spec| {
+        spec.name.as_str() > request.after.as_str()
+            && (!nodes_keep_majority || events.iter().any(|event| hits(event, spec)))
+    });
+    let forecasts = hit
+        .by_ref()
+        .take(FORECASTS_AT_ONCE)
+        .map(|spec| forecast_out(&spec.name, forecaster.of(&spec.name)))
+        .collect();
+    Ok(v1::SimulateResponse {
+        stamp: Some(context.stamp(&state, 0)),
+        nodes_keep_majority,
+        forecasts,
+        more: hit.next().is_some(),
+    })
+}
+
+#[tonic::async_trait]
+impl DrillService for DrillHandler {
+    async fn simulate(
+        &self,
+        request: Request<v1::SimulateRequest>,
+    ) -> Answer<v1::SimulateResponse> {
+        let caller =
+            self.context.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        if !self.context.leadership.is_here() {
+            return Err(status::not_leader(self.context.leadership.now(), RETRY_AFTER));
+        }
+        let (turn, context) = (self.simulation.clone().lock_owned().await, self.context.clone());
+        self.context.reads.linearizable(caller.until).await?;
+        let answer = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            simulate(&context, request.get_ref())
+        });
+        answer.await.map_err(|_| Status::internal("the simulation has failed"))?.map(Response::new)
+    }
+
+    async fn begin_drill(
+        &self,
+        request: Request<v1::BeginDrillRequest>,
+    ) -> Answer<v1::DrillResponse> {
+        // This one right covers each step, and the way home.
+        let caller = self.context.admit(&request, Verb::OperationsRun, "drills")?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let plan = Box::new(plan_in(&request.plan.unwrap_or_default(), self.context.clock.wall())?);
+        let command = Command::BeginDrill {
+            plan,
+            probe: Nonce(positive("probe", request.probe)?),
+            waits: request.waits,
+        };
+        let reply = self.context.write(caller, request.request, &command).await?;
+        self.show(reply.revision().unwrap_or_default(), until).await
+    }
+
+    async fn measure_drill(
+        &self,
+        request: Request<v1::MeasureDrillRequest>,
+    ) -> Answer<v1::DrillResponse> {
+        let caller = self.context.admit(&request, Verb::OperationsRun, "drills")?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let (id, measured) =
+            (Revision(request.id), Box::new(measured_in(request.measured.unwrap_or_default())));
+        self.context
+            .write(
+                caller,
+                None,
+                &Command::MeasureDrill { id, probe: Nonce(request.probe), measured },
+            )
+            .await?;
+        self.show(id, until).await
+    }
+
+    async fn abort_drill(
+        &self,
+        request: Request<v1::AbortDrillRequest>,
+    ) -> Answer<v1::DrillResponse> {
+        let caller = self.context.admit(&request, Verb::OperationsRun, "drills")?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let (id, reason) = (Revision(request.id), reason(&request.reason)?);
+        self.context
+            .write(
+                caller,
+                request.request,
+                &Command::AbortDrill { id, stays: request.stays, reason },
+            )
+            .await?;
+        self.show(id, until).await
+    }
+
+    async fn show_drill(
+        &self,
+        request: Request<v1::ShowDrillRequest>,
+    ) -> Answer<v1::DrillResponse> {
+        let caller = self.context.admit(&request, Verb::OperationsRead, "drills")?;
+        self.show(Revision(request.get_ref().id), caller.until).await
+    }
+
+    async fn list_drills(
+        &self,
+        request: Request<v1::ListDrillsRequest>,
+    ) -> Answer<v1::ListDrillsResponse> {
+        let name = &request.get_ref().service;
+        let caller = self.context.admit(&request, Verb::OperationsRead, name)?;
+        self.context.reads.linearizable(caller.until).await?;
+        let state = self.context.state.read();
+        let rows = state
+            .drills()
+            .iter()
+            .filter(|(_, row)| name.is_empty() || row.plan.service.as_str() == name);
+        let drills =
+            rows.map(|(id, row)| v1::Drill { taken: Vec::new(), ..drill_out(*id, row) }).collect();
+        Ok(Response::new(v1::ListDrillsResponse {
+            stamp: Some(self.context.stamp(&state, 0)),
+            drills,
+        }))
+    }
+
+    async fn set_targets(
+        &self,
+        request: Request<v1::SetTargetsRequest>,
+    ) -> Answer<v1::SetTargetsResponse> {
+        let caller = self.context.admit(&request, Verb::ServicesWrite, "targets")?;
+        let request = request.into_inner();
+        let (tier, targets) = tier_in(
+            request
+                .targets
+                .ok_or_else(|| Invalid::new("targets", "it is not set", "name a tier"))?,
+        );
+        let reply = self
+            .context
+            .write(caller, request.request, &Command::SetTargets { tier, targets })
+            .await?;
+        Ok(Response::new(v1::SetTargetsResponse {
+            stamp: Some(self.context.stamp_at(reply.revision())),
+        }))
+    }
+
+    async fn show_recovery(
+        &self,
+        request: Request<v1::ShowRecoveryRequest>,
+    ) -> Answer<v1::ShowRecoveryResponse> {
+        let caller =
+            self.context.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let (request, until) = (request.into_inner(), self.context.clock.wall());
+        let period = Span {
+            from: WallMs(until.0.saturating_sub(positive("days", request.days.into())? * DAY_MS)),
+            until,
+        };
+        self.context.reads.linearizable(caller.until).await?;
+        let state = self.context.state.read();
+        let specs = services(&state, &request.service)?
+            .into_iter()
+            .filter(|spec| spec.name.as_str() > request.after.as_str());
+        let (services, more) =
+            page(specs.map(|spec| recovery_out(spec, &state.recovery_of(spec, period))));
+        Ok(Response::new(v1::ShowRecoveryResponse {
+            stamp: Some(self.context.stamp(&state, 0)),
+            services,
+            more,
+        }))
+    }
+}

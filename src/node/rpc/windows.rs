@@ -1,0 +1,78 @@
+//! `regent.v1.WindowService`: freezes, times of maintenance, and scheduled switchovers.
+
+use std::sync::Arc;
+
+use regent_core::authz::Verb;
+use regent_core::calendar::{Span, When};
+use regent_core::command::Command;
+use regent_core::id::Revision;
+use regent_core::state::windows::WindowKind;
+use regent_rpc::convert::common::{Freshness, freshness};
+use regent_rpc::convert::windows::{window_in, window_out};
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::window_service_server::WindowService;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::operation::{past_freeze, reason};
+use crate::context::NodeContext;
+
+type Answer = Result<Response<v1::WindowsResponse>, Status>;
+
+/// Serves windows.
+pub struct WindowHandler(pub Arc<NodeContext>);
+
+impl WindowHandler {
+    async fn show(&self, only: Option<Revision>, read: Freshness, until: Instant) -> Answer {
+        let age_ms = self.0.reads.fresh(read, until).await?;
+        let (state, now) = (self.0.state.read(), self.0.clock.wall());
+        let rows = state.windows().iter().filter(|(id, _)| only.is_none_or(|only| only == **id));
+        let windows = rows.map(|(id, row)| window_out(*id, row, now)).collect();
+        Ok(Response::new(v1::WindowsResponse {
+            stamp: Some(self.0.stamp(&state, age_ms)),
+            windows,
+        }))
+    }
+}
+
+#[tonic::async_trait]
+impl WindowService for WindowHandler {
+    async fn add_window(&self, request: Request<v1::AddWindowRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::OperationsRun, "windows")?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let asked = request.spec.unwrap_or_default();
+        reason(&asked.reason)?;
+        self.0.reads.linearizable(until).await?;
+        let mut spec = window_in(asked, self.0.clock.wall(), |name| {
+            self.0.state.read().roles().get(name)?.holder.clone()
+        })?;
+        if let (WindowKind::Switchover { from, overrides_freeze, .. }, When::Once(at), [name]) =
+            (&spec.kind, &spec.when, &spec.selector.services[..])
+        {
+            let state = self.0.state.read();
+            spec.reason = past_freeze(
+                state.freeze_within(name, from, Span::of(at.from, 1)),
+                *overrides_freeze,
+                &spec.reason,
+            )?;
+        }
+        let reply = self
+            .0
+            .write(caller, request.request, &Command::AddWindow { spec: Box::new(spec) })
+            .await?;
+        self.show(reply.revision(), Freshness::Linearizable, until).await
+    }
+
+    async fn remove_window(&self, request: Request<v1::RemoveWindowRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::OperationsRun, "windows")?;
+        let (request, until) = (request.into_inner(), caller.until);
+        let (id, reason) = (Revision(request.id), reason(&request.reason)?);
+        self.0.write(caller, request.request, &Command::EndWindow { id, reason }).await?;
+        self.show(Some(id), Freshness::Linearizable, until).await
+    }
+
+    async fn list_windows(&self, request: Request<v1::ListWindowsRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::OperationsRead, "windows")?;
+        self.show(None, freshness(request.into_inner().read), caller.until).await
+    }
+}

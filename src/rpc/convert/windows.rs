@@ -1,0 +1,264 @@
+//! Windows, for the wire. A time zone is looked up here, once, and goes into the log as a table of offsets.
+
+use jiff::Timestamp;
+use regent_core::calendar::{DAY_MS, DAYS, MAX_OFFSETS, Span, TimeZone, Weekly, When, clock};
+use regent_core::drill::Destination;
+use regent_core::id::{InstanceName, Revision, ServiceName};
+use regent_core::state::moves::Area;
+use regent_core::state::windows::{SWITCHOVER_WITHIN_MS, Selector, Window, WindowKind, WindowSpec};
+use regent_core::time::WallMs;
+
+use super::Invalid;
+use super::common::{instance_name, service_name, text};
+use crate::pb::v1;
+
+/// The clocks of a caller and of a node may differ by this much before a time counts as past.
+const CLOCKS_DIFFER_MS: u64 = 60_000;
+
+/// A zone by its name; an empty one is UTC.
+///
+/// # Errors
+/// There is no such zone.
+pub fn time_zone(name: &str) -> Result<jiff::tz::TimeZone, Invalid> {
+    jiff::tz::TimeZone::get(if name.is_empty() { "UTC" } else { name }).map_err(|_| {
+        Invalid::new(
+            "zone",
+            format!("there is no time zone {name:?}"),
+            "name one such as Europe/Berlin",
+        )
+    })
+}
+
+fn offsets(name: &str, now: WallMs) -> Result<TimeZone, Invalid> {
+    let zone = time_zone(name)?;
+    let since = Timestamp::from_millisecond(now.0.saturating_sub(4 * DAY_MS).cast_signed())
+        .unwrap_or_default();
+    let changes = zone.following(since).map(|it| (it.timestamp(), it.offset()));
+    let all = [(since, zone.to_offset(since))].into_iter().chain(changes).take(MAX_OFFSETS);
+    let offsets = all
+        .map(|(at, offset)| (WallMs(at.as_millisecond().unsigned_abs()), offset.seconds()))
+        .collect();
+    Ok(TimeZone { name: zone.iana_name().unwrap_or("UTC").to_owned(), offsets })
+}
+
+fn minute(field: &str, given: &str) -> Result<u32, Invalid> {
+    let parts = given
+        .split_once(':')
+        .and_then(|(hour, minute)| Some((hour.parse().ok()?, minute.parse().ok()?)));
+    match parts {
+        Some((hour @ 0..24, minute @ 0..60) | (hour @ 24, minute @ 0)) => Ok(hour * 60 + minute),
+        _ => Err(Invalid::new(
+            field,
+            format!("{given:?} is no time of day"),
+            "write one such as 03:00",
+        )),
+    }
+}
+
+/// Hours of each week.
+///
+/// # Errors
+/// [`Invalid`].
+pub fn weekly_in(weekly: &v1::Weekly, now: WallMs) -> Result<When, Invalid> {
+    let mut days = 0;
+    for name in &weekly.days {
+        let wrong = || {
+            Invalid::new(
+                "days",
+                format!("there is no day {name:?}"),
+                format!("use {}", DAYS.join(", ")),
+            )
+        };
+        days |=
+            1 << DAYS.iter().position(|day| day.eq_ignore_ascii_case(name)).ok_or_else(wrong)?;
+    }
+    let (from_minute, to_minute) = (minute("from", &weekly.from)?, minute("to", &weekly.to)?);
+    Ok(When::Weekly(Weekly {
+        days,
+        from_minute,
+        to_minute,
+        zone: offsets(&weekly.time_zone, now)?,
+    }))
+}
+
+pub(super) fn weekly_out(when: &When) -> Option<v1::Weekly> {
+    let When::Weekly(it) = when else { return None };
+    let days = it.day_names().into_iter().map(str::to_owned).collect();
+    Some(v1::Weekly {
+        days,
+        from: clock(it.from_minute),
+        to: clock(it.to_minute),
+        time_zone: it.zone.name.clone(),
+    })
+}
+
+pub(super) fn span_out(span: Span) -> v1::TimeSpan {
+    v1::TimeSpan { from_ms: span.from.0, until_ms: span.until.0 }
+}
+
+pub(super) fn destination_in(to: &str, region: &str) -> Result<Destination, Invalid> {
+    match (to, region) {
+        ("", "") => Ok(Destination::Near),
+        (to, "") => instance_name("to", to).map(Destination::Instance),
+        ("", region) => text("to_region", region).map(Destination::Region),
+        _ => Err(Invalid::new("to", "a region is named too", "name one of the two")),
+    }
+}
+
+pub(super) fn destination_out(to: &Destination) -> (String, String) {
+    match to {
+        Destination::Near => Default::default(),
+        Destination::Instance(name) => (name.to_string(), String::new()),
+        Destination::Region(region) => (String::new(), region.clone()),
+    }
+}
+
+/// A window that is asked for. `primary_of` names the present primary of a service.
+///
+/// # Errors
+/// [`Invalid`].
+pub fn window_in(
+    spec: v1::WindowSpec,
+    now: WallMs,
+    primary_of: impl Fn(&ServiceName) -> Option<InstanceName>,
+) -> Result<WindowSpec, Invalid> {
+    let services: Vec<_> = spec
+        .services
+        .iter()
+        .map(|name| service_name("services", name))
+        .collect::<Result<_, _>>()?;
+    let mut when = match (spec.once, &spec.weekly) {
+        (Some(once), None) => {
+            When::Once(Span { from: WallMs(once.from_ms), until: WallMs(once.until_ms) })
+        }
+        (None, Some(weekly)) => {
+            weekly_in(weekly, now).map_err(|invalid| invalid.within("window"))?
+        }
+        _ => {
+            return Err(Invalid::new(
+                "window",
+                "it is not one of once and weekly",
+                "set one of the two",
+            ));
+        }
+    };
+    let kind = match (spec.kind.as_str(), &mut when) {
+        ("freeze", _) => WindowKind::Freeze,
+        ("maintenance", _) => WindowKind::Maintenance,
+        ("switchover", When::Once(once))
+            if once.from.0 >= now.0.saturating_sub(CLOCKS_DIFFER_MS) =>
+        {
+            *once = Span::of(once.from, SWITCHOVER_WITHIN_MS);
+            let missing = || {
+                Invalid::new(
+                    "service",
+                    "it is not declared, or has no primary",
+                    "see `regent status`",
+                )
+            };
+            let from = services.first().and_then(primary_of).ok_or_else(missing)?;
+            WindowKind::Switchover {
+                from,
+                to: destination_in(&spec.to, &spec.to_region)?,
+                overrides_freeze: spec.override_freeze,
+            }
+        }
+        ("switchover", _) => {
+            return Err(Invalid::new(
+                "at",
+                "it is no instant in the future",
+                "check the date and the time zone",
+            ));
+        }
+        _ => {
+            return Err(Invalid::new(
+                "kind",
+                "there is no such kind",
+                "use freeze, maintenance or switchover",
+            ));
+        }
+    };
+    let selector = Selector {
+        services,
+        tiers: spec.tiers,
+        tags: spec.tags,
+        area: Area { region: spec.region, zone: spec.zone },
+    };
+    Ok(WindowSpec { kind, selector, when, reason: spec.reason })
+}
+
+/// A window as it stands at `now`.
+pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
+    let WindowSpec { kind, selector, when, reason } = row.spec.clone();
+    let ((to, to_region), override_freeze) = match &kind {
+        WindowKind::Switchover { to, overrides_freeze, .. } => {
+            (destination_out(to), *overrides_freeze)
+        }
+        _ => Default::default(),
+    };
+    let (covers, next) = (selector.to_string(), row.next(now));
+    let spec = v1::WindowSpec {
+        kind: kind.name().to_owned(),
+        services: selector.services.iter().map(ToString::to_string).collect(),
+        tiers: selector.tiers,
+        tags: selector.tags,
+        region: selector.area.region,
+        zone: selector.area.zone,
+        once: if let When::Once(once) = when { Some(span_out(once)) } else { None },
+        weekly: weekly_out(&when),
+        reason,
+        to,
+        to_region,
+        override_freeze,
+    };
+    v1::Window {
+        id: id.0,
+        spec: Some(spec),
+        by: row.by.clone(),
+        covers,
+        next: next.map(span_out),
+        open: next.is_some_and(|it| it.from <= now),
+        end: row.end.as_ref().map(|(_, why)| why.clone()).unwrap_or_default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use jiff::ToSpan as _;
+
+    use super::*;
+
+    fn wall(at: Timestamp) -> WallMs {
+        WallMs(at.as_millisecond().unsigned_abs())
+    }
+
+    #[test]
+    fn a_night_opens_when_the_zone_database_says_so_through_ten_years_of_summer_time() {
+        let first = jiff::civil::date(2027, 1, 2);
+        for name in
+            ["", "Europe/Berlin", "America/Santiago", "Australia/Lord_Howe", "Pacific/Kiritimati"]
+        {
+            let local = |day: jiff::civil::Date, hour| {
+                wall(day.at(hour, 15, 0, 0).to_zoned(time_zone(name).unwrap()).unwrap().timestamp())
+            };
+            let weekly = v1::Weekly {
+                days: vec!["Sat".into()],
+                from: "23:15".into(),
+                to: "02:15".into(),
+                time_zone: name.into(),
+            };
+            let when = weekly_in(&weekly, local(first, 0)).unwrap();
+            for day in first.series(1.week()).take(520) {
+                let night = Span { from: local(day, 23), until: local(day.tomorrow().unwrap(), 2) };
+                assert_eq!(
+                    when.next(WallMs(night.from.0 - 3 * DAY_MS)),
+                    Some(night),
+                    "{name} {day}"
+                );
+                assert_eq!(when.open_at(WallMs(night.until.0 - 1)), Some(night));
+                assert_eq!(when.open_at(night.until), None);
+            }
+        }
+    }
+}
