@@ -4,7 +4,7 @@ use futures::StreamExt as _;
 use futures::stream;
 use regent_core::limits::AUDIT_WINDOW;
 
-use crate::cluster::{Cluster, PATIENCE, mark, until};
+use crate::cluster::{Cluster, mark, until};
 use crate::exhausted::{fill_the_log, newest_snapshot};
 
 /// Ends a node, takes its history away, and starts it again.
@@ -32,7 +32,8 @@ async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
         async move { mark(&admin, &format!("mark/{n}")).await }
     });
     let done = marks.buffer_unordered(200).filter(|done| std::future::ready(done.is_ok())).count();
-    assert_eq!(tokio::time::timeout(PATIENCE, done).await.unwrap(), AUDIT_WINDOW + 100);
+    // Each call has its deadline. One for all of them would measure the machine.
+    assert_eq!(done.await, AUDIT_WINDOW + 100);
 
     lose_history(&mut cluster, 1).await;
     cluster.ready().await;
