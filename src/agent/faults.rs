@@ -7,12 +7,13 @@ use std::time::Duration;
 use regent_core::drill::Fault;
 use regent_core::id::Revision;
 use regent_core::time::{Micros, Reading};
+use regent_rpc::client::AgentSender;
 use regent_rpc::convert::agent::Instruction;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::run::Agent;
+use crate::guard::Guard;
 
 /// What the agent knows of faults.
 pub(crate) struct Faults {
@@ -37,20 +38,18 @@ impl Faults {
     pub fn server_ended(&mut self) {
         self.struck = self.killing.take().unwrap_or(self.struck);
     }
-}
 
-impl Agent {
     /// A fault in the first instruction is not caused: an earlier start of the agent may have done that.
-    pub(crate) fn take_fault(&mut self, told: &Instruction) {
+    pub fn take(&mut self, told: &Instruction, guard: &Guard, sender: &mut Option<AgentSender>) {
         let life = told.at.0.counter;
-        let before = *self.faults.told.get_or_insert((life, told.at.1));
+        let before = *self.told.get_or_insert((life, told.at.1));
         let Some((id, fault)) = told.fault.filter(|(id, _)| (life, *id) > before) else { return };
-        self.faults.told = Some((life, id));
+        self.told = Some((life, id));
         tracing::warn!(?fault, "a drill orders a fault");
         match fault {
             Fault::Kill => {
-                self.faults.killing = Some(id);
-                let guard = self.guard.clone();
+                self.killing = Some(id);
+                let guard = guard.clone();
                 tokio::spawn(async move {
                     let pid = guard.postmaster_pid().await.and_then(Pid::from_raw);
                     if pid.is_none_or(|pid| kill_process(pid, Signal::KILL).is_err()) {
@@ -60,10 +59,10 @@ impl Agent {
             }
             Fault::Cut { seconds } => {
                 let ms = u64::from(seconds) * 1_000;
-                self.faults.cut_until = regent_fencer::clock::now().plus(Micros::from_ms(ms));
-                self.faults.cut.send_replace(Instant::now() + Duration::from_millis(ms));
+                self.cut_until = regent_fencer::clock::now().plus(Micros::from_ms(ms));
+                self.cut.send_replace(Instant::now() + Duration::from_millis(ms));
                 // The first report after the cut confirms it.
-                (self.faults.struck, self.cluster.sender) = (id, None);
+                (self.struck, *sender) = (id, None);
             }
         }
     }

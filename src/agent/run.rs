@@ -283,7 +283,7 @@ impl Agent {
         }
         self.tools.declared.clone_from(&told.spec.instances);
         self.take_upkeep(&told);
-        self.take_fault(&told);
+        self.faults.take(&told, &self.guard, &mut self.cluster.sender);
         self.cluster.view.addresses =
             told.spec.instances.iter().map(|one| (one.address.clone(), one.name.clone())).collect();
         // Each look costs the other host a process: only those whose silence means something are looked at.

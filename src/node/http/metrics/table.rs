@@ -319,6 +319,10 @@ mod tests {
         {
             family.get_or_create(&Kind { kind: "any" }).set(0);
         }
+        for family in [&metrics.drills, &metrics.windows] {
+            family.get_or_create(&Kind { kind: "any" }).set(0);
+        }
+        metrics.drill_age.get_or_create(&OfService { service: "any".to_owned() }).set(0);
         let text = metrics.render();
         let mut described: BTreeSet<&str> = BTreeSet::new();
         for line in text.lines() {
