@@ -17,6 +17,8 @@ use crate::report::Report;
 /// Whether the server has what is declared is looked at this often, and soon after a change.
 const LOOK: Duration = Duration::from_secs(5);
 const SOON: Duration = Duration::from_millis(300);
+/// A busy server may reload late, and the leader chooses the order of a restart by what is reported.
+const LOOKS_AFTER_CHANGE: u32 = 3;
 const WITHIN: Duration = Duration::from_secs(2);
 
 /// Keeps the declared settings in force while the agent runs.
@@ -26,7 +28,7 @@ pub async fn keep(
     mut wanted: watch::Receiver<Option<DeclaredSettings>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
-    let (mut rules, mut rest) = (None, LOOK);
+    let (mut rules, mut again) = (None, 0_u32);
     loop {
         let settings = wanted.borrow_and_update().clone();
         if let Some(settings) = settings {
@@ -44,16 +46,17 @@ pub async fn keep(
                 rules = Some(access);
             }
         }
-        tokio::time::sleep(rest.min(SOON)).await;
+        tokio::time::sleep(SOON).await;
         if let Ok(pending) = engine.pending(WITHIN).await
             && reports.send(Report::Pending(pending)).is_err()
         {
             return;
         }
-        rest = LOOK;
+        again = again.saturating_sub(1);
+        let rest = if again > 0 { Duration::ZERO } else { LOOK };
         tokio::select! {
             changed = wanted.changed() => match changed {
-                Ok(()) => rest = SOON,
+                Ok(()) => again = LOOKS_AFTER_CHANGE,
                 Err(_) => return,
             },
             () = tokio::time::sleep(rest) => {}

@@ -104,7 +104,7 @@ impl Tools {
     /// Stops a standby in its turn, so that it is started again with the settings that its WAL demands.
     /// It acknowledges commits until then.
     pub(crate) async fn restart(&self, upstream: &InstanceName) -> Result<Change, StepError> {
-        let doing = "restarting with higher settings";
+        let doing = "restarting the standby";
         let source = self.source(upstream)?;
         let turn = self.engine.turn_to_restart(&source, TURN).await.map_err(failed(doing))?;
         let stopped = self.guard.stop(StopMode::Fast, STOP).await;

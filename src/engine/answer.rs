@@ -26,7 +26,7 @@ impl SqlError {
     pub fn answer(&self) -> Option<Answer> {
         match self {
             Self::Connect(source) | Self::Statement { source, .. } => answer(source),
-            Self::Hidden(_) | Self::NoPassword(_) => Some(Answer::Refused),
+            Self::Hidden(_) | Self::NoPrimaryYet | Self::NoPassword(_) => Some(Answer::Refused),
             Self::TimedOut(_) | Self::Disk(_) => None,
         }
     }

@@ -116,7 +116,8 @@ pub trait Engine: Send + Sync {
     /// No answer within `within`.
     async fn replay(&self, within: Duration) -> Result<Replay, SqlError>;
 
-    /// Waits until no other standby of `source` restarts.
+    /// Waits until no other standby of `source` restarts, and until this standby has replayed that `source`
+    /// has lowered its settings.
     ///
     /// # Errors
     /// When that takes longer than `within`, or `source` does not answer.

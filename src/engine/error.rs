@@ -114,6 +114,9 @@ pub enum SqlError {
     /// The server hides values from the agent's role: it lacks `pg_monitor`.
     #[error("the agent's role may not see {0}; grant it pg_monitor")]
     Hidden(&'static str),
+    /// The source of a comparison or a copy is still in recovery.
+    #[error("the source is no primary yet")]
+    NoPrimaryYet,
     /// The server answers, and the agent has no password to log in with.
     #[error("the server answers, and no password for it can be read")]
     NoPassword(#[source] DiskError),

@@ -118,9 +118,11 @@ impl Conditions {
 
     /// The server runs no more: what it answered is over. What is known of the disk stays.
     pub fn ended(&mut self) {
-        use ConditionKind::{CommitsWait, ConnectionsFull, LoginRefused, WritesRefused};
+        use ConditionKind::{
+            CommitsWait, ConnectionsFull, LoginRefused, RestartPending, WritesRefused,
+        };
         (self.commit, self.error, self.read_only) = (Commit::None, None, false);
-        for kind in [LoginRefused, ConnectionsFull, CommitsWait, WritesRefused] {
+        for kind in [LoginRefused, ConnectionsFull, CommitsWait, WritesRefused, RestartPending] {
             self.held.remove(&kind);
         }
     }

@@ -4,12 +4,12 @@
 //! It must never take a step for done that has failed: it may have been done all the same, or half, and
 //! a receipt that says otherwise would be false.
 
-use super::local::Local;
+use super::local::{Local, LogView};
 use super::lowered::{Lowered, Override};
 use super::{Data, OnDisk, Step};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::observe::{Probe, Run};
-use crate::role::{Lsn, Position};
+use crate::role::{Lsn, Position, WorkKind};
 
 impl Step {
     /// Whether a new directive does not wait for this step of the old one, which may take long.
@@ -41,9 +41,28 @@ impl Step {
 }
 
 impl Local {
+    /// The work that is to be done now.
+    pub fn due(&self, told: &LogView) -> Option<WorkKind> {
+        told.work.filter(|(id, _)| *id > self.worked).map(|(_, kind)| kind)
+    }
+
+    /// A step has ended that was begun while `work` was asked for: whether that is done by it.
+    pub fn has_worked(&mut self, step: &Step, work: Option<(Revision, WorkKind)>) {
+        let Some((id, kind)) = work else { return };
+        let done = match kind {
+            WorkKind::Restart { .. } => matches!(step, Step::StartStandby(_) | Step::StartPrimary),
+            WorkKind::Reinit { .. } => matches!(step, Step::Clone(_)),
+            WorkKind::Reload => false,
+        };
+        if done {
+            self.worked = self.worked.max(id);
+        }
+    }
+
     /// A step is about to be done.
     pub fn begins(&mut self, step: &Step) {
         self.doing = format!("{step:?}");
+        self.restarting |= *step == Step::RestartPrimary;
         match step {
             _ if step.ends() => (self.stopping, self.open) = (true, false),
             _ if step.rebuilds() => self.rebuilding = true,
@@ -69,6 +88,7 @@ impl Local {
             self.doubt_upstream();
         }
         self.ajar |= *step == Step::Close;
+        self.restarting &= !(runs && *step == Step::RestartPrimary);
         let starts = matches!(step, Step::StartStandby(_) | Step::StartPrimary);
         if starts && !self.running && runs {
             self.started(self.last_end);
@@ -104,6 +124,7 @@ impl Local {
     /// A run began, after the end with this receipt. One that ended before its start was told stays ended:
     /// that end would not be told again.
     pub fn started(&mut self, after: u64) {
+        self.restarting = false;
         if self.last_end > after {
             return;
         }
@@ -256,6 +277,53 @@ impl Local {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::agent::{Notebook, Seen};
+    use crate::role::observe::Observation;
+    use crate::time::Reading;
+
+    fn report(local: &Local) -> Observation {
+        local.observation(&LogView::default(), &Notebook::default(), Reading::at_us(9_000_000))
+    }
+
+    #[test]
+    fn a_restart_in_place_is_never_reported_as_a_crash_and_a_crash_after_it_is() {
+        // The fencer's word says `false`, and the step's says `true`.
+        for words in [[false, true], [true, false]] {
+            let mut local = Local::new("pg1".parse().unwrap());
+            local.started_primary(0);
+            local.begins(&Step::RestartPrimary);
+            for in_order in words {
+                local.ended(true, in_order);
+                assert!(report(&local).stopped_in_order, "{words:?}");
+            }
+            local.started_primary(0);
+            local.ended(true, false);
+            assert!(!report(&local).stopped_in_order);
+        }
+    }
+
+    #[test]
+    fn logins_that_failed_during_a_long_start_are_no_stall_and_later_ones_are() {
+        let seen = Seen {
+            in_recovery: false,
+            position: Position::default(),
+            replay_lag_bytes: 0,
+            receiver: None,
+            senders: Vec::new(),
+            sync_names: String::new(),
+            overrides: Vec::new(),
+            disk_free_bytes: 0,
+        };
+        let mut local = Local::new("pg1".parse().unwrap());
+        local.started_primary(0);
+        let late = Probe::Failed { since_ms: 1_000, why: String::new() };
+        for (failed_at, wanted) in [(0, Probe::Unknown), (8_000_000, late)] {
+            let (begun, now) = (Reading::at_us(failed_at), Reading::at_us(8_000_000));
+            local.unanswered(String::new(), true, begun, now);
+            local.observed(now, seen.clone(), now);
+            assert_eq!(report(&local).probe, wanted);
+        }
+    }
 
     #[test]
     fn a_run_that_ended_before_its_start_was_told_stays_ended() {

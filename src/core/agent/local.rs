@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::conditions::Conditions;
 use super::lowered::{Lowered, Override};
-use super::{Data, Naming, Notebook, OnDisk, Step, World};
+use super::{Data, Naming, Notebook, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::{Canary, Guarded, Observation, Probe, Receiver, Run, Sender};
@@ -193,6 +193,9 @@ pub struct Local {
     pub shut_down: bool,
     /// The last end was orderly, and by a person's command.
     pub stopped_in_order: bool,
+    /// The agent restarts the primary in place, and the next run has not begun. The fencer and the step
+    /// both report the end, in any order, and the fencer does not know that a start follows.
+    pub(super) restarting: bool,
     /// The last end of everything is proven.
     pub proven: bool,
     /// The receipt of the newest end that was heard of.
@@ -251,6 +254,7 @@ impl Local {
             end: None,
             shut_down: false,
             stopped_in_order: false,
+            restarting: false,
             proven: false,
             last_end: 0,
             doing: String::new(),
@@ -258,24 +262,6 @@ impl Local {
             conditions: Conditions::default(),
             worked: Revision(0),
             lowers: false,
-        }
-    }
-
-    /// The work that is to be done now.
-    pub fn due(&self, told: &LogView) -> Option<WorkKind> {
-        told.work.filter(|(id, _)| *id > self.worked).map(|(_, kind)| kind)
-    }
-
-    /// A step has ended that was begun while `work` was asked for: whether that is done by it.
-    pub fn has_worked(&mut self, step: &Step, work: Option<(Revision, WorkKind)>) {
-        let Some((id, kind)) = work else { return };
-        let done = match kind {
-            WorkKind::Restart { .. } => matches!(step, Step::StartStandby(_) | Step::StartPrimary),
-            WorkKind::Reinit { .. } => matches!(step, Step::Clone(_)),
-            WorkKind::Reload => false,
-        };
-        if done {
-            self.worked = self.worked.max(id);
         }
     }
 
@@ -300,6 +286,10 @@ impl Local {
 
     /// A look was answered, which was begun at `asked`.
     pub fn observed(&mut self, asked: Reading, seen: Seen, now: Reading) {
+        if self.seen.is_none() && self.failing.take().is_some() {
+            // The server refused these logins while it started. That is no stall.
+            self.probe = Probe::Unknown;
+        }
         self.sampled = asked;
         self.written = self.written.max(seen.position.epoch);
         if !seen.in_recovery {
@@ -554,7 +544,7 @@ impl Local {
         Observation {
             // That it is dead is news at once; that nothing is left of it is a receipt's to say.
             run: if self.crashed && run == Run::Primary { Run::Down } else { run },
-            stopped_in_order: run == Run::Down && self.stopped_in_order,
+            stopped_in_order: run == Run::Down && (self.stopped_in_order || self.restarting),
             position: self.position(),
             replay_lag_bytes: self.lag_bytes(),
             receiver: seen.and_then(|seen| seen.receiver.as_ref()).map(receiver),

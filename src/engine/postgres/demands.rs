@@ -152,6 +152,16 @@ pub(super) async fn lacking(
     Ok(lower(values(&rows, u64::MAX)?, needs))
 }
 
+/// Whether the WAL that is replayed here demands more than `primary` runs with by now.
+pub(super) async fn are_outdated(
+    options: &Options,
+    programs: &Programs,
+    primary: &Link,
+    by: Instant,
+) -> bool {
+    lacking(options, programs, primary, by).await.is_ok_and(|lowered| !lowered.is_empty())
+}
+
 /// The settings of the configuration that are too low, or why the server refuses the configuration.
 /// On a standby the WAL says what is needed. On a primary it is what the last start had to raise.
 pub(super) async fn review(

@@ -328,7 +328,7 @@ impl Engine for Postgres {
     }
 
     async fn turn_to_restart(&self, source: &Source, within: Duration) -> Result<Turn, SqlError> {
-        Ok(Box::new(turn::take(&self.options, source, after(within)).await?))
+        Ok(Box::new(turn::take(&self.options, self.programs(), source, after(within)).await?))
     }
 
     async fn after_start(&self) -> Result<(), DiskError> {

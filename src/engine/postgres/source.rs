@@ -36,7 +36,7 @@ pub(super) async fn line(
                ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline";
     let row = link.row("read the source's timeline", sql, by).await?;
     if get::<bool>(&row, "in_recovery")? {
-        return Err(SqlError::Hidden("the timeline of a source that is no primary yet"));
+        return Err(SqlError::NoPrimaryYet);
     }
     let timeline = u32::from_str_radix(get::<&str>(&row, "timeline")?, 16)
         .map_err(|_| SqlError::Hidden("the source's timeline"))?;

@@ -8,13 +8,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::demands;
 use super::link::{Link, get};
 use super::options::Options;
+use super::programs::Programs;
 use crate::error::SqlError;
 use crate::orders::Source;
 
 /// A primary that does not answer is not waited for.
 const REACH: Duration = Duration::from_secs(2);
+/// A standby can start with a lowered setting only after it has replayed the primary's start with it. A
+/// standby that needs longer for that restarts with the old value.
+const REPLAYS_WITHIN: Duration = Duration::from_secs(10);
 const AGAIN: Duration = Duration::from_millis(100);
 /// No application's lock: "regent" in ASCII, and a number.
 const SQL: &str = "SELECT pg_try_advisory_lock(x'726567656e740001'::bigint) AS mine";
@@ -27,10 +32,16 @@ pub struct Turn {
 /// Waits for it until `by`.
 pub(super) async fn take(
     options: &Options,
+    programs: &Programs,
     source: &Source,
     by: Instant,
 ) -> Result<Turn, SqlError> {
     let link = Link::reach(options, source, REACH, by.min(Instant::now() + REACH)).await?;
+    let replayed_by = by.min(Instant::now() + REPLAYS_WITHIN);
+    while Instant::now() < replayed_by && demands::are_outdated(options, programs, &link, by).await
+    {
+        sleep(AGAIN).await;
+    }
     loop {
         let row = link.row("ask for the turn to restart", SQL, by).await?;
         if get::<bool>(&row, "mine")? {

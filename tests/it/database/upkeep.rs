@@ -129,10 +129,17 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     // Lowered, the primary restarts first, and where it is: standbys need at least as much.
     well(&apply(&rig, &parameters("max_connections = 90"), &[]).await);
     until(pending, async || {
-        rig.cluster.json(&["explain", SERVICE]).to_string().contains("after a restart")
+        rig.cluster
+            .json(&["explain", SERVICE])
+            .to_string()
+            .matches("and 90 after a restart")
+            .count()
+            >= 3
     })
     .await;
+    let operations = rig.operations().await.len();
     well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "fewer clients"]));
+    assert_eq!(rig.operations().await.len(), operations, "a restart in place changes no role");
     assert_eq!(rig.redundant().await, second);
     until_shown(&rig, "max_connections", ["90"; 3]).await;
     assert!(
@@ -167,8 +174,10 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     ]);
     assert!(!refused.status.success() && said(&refused).contains("switch over first"));
     let words = ["reinit", SERVICE, name.as_str(), "--reason", "broken index", "--yes"];
+    let copies = || rig.log(standby).matches("copies the whole database").count();
+    let before = copies();
     let told = well(&rig.cluster.verb(&words));
-    assert!(told.contains("it copies"), "{told}");
+    assert!(told.contains("is done") && copies() > before, "{told}");
     assert_eq!(rig.redundant().await, primary);
 
     // New copies are made from the other standby, and the primary has no more work than before.

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use regent_engine::postgres::{Access, Options, Postgres, TlsFiles};
-use regent_engine::{ChangeError, Demand, Engine, Replay, StartAs, SyncNames};
+use regent_engine::{ChangeError, Demand, Engine, Replay, Source, StartAs, SyncNames};
 use tokio_postgres::NoTls;
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
@@ -91,6 +91,26 @@ async fn a_standby_whose_primary_was_given_more_replays_everything_after_its_nex
     new.pg.promote(2, &new.handle(), LONG).await.unwrap();
     new.pg.write_epoch(epoch(2), &new.handle(), LONG).await.unwrap();
     assert_eq!(new.pg.review(true).await.unwrap().low, low, "nor has it forgotten as a primary");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_gets_its_turn_to_restart_after_it_has_replayed_a_lowered_setting() {
+    let rig = Rig::new();
+    let mut primary = rig.primary("a").await;
+    let standby = rig.standby("b", &primary).await;
+    standby.pg.detach(&standby.handle(), LONG).await.unwrap();
+    primary.stop();
+    append(&config(&primary), "max_worker_processes = 5");
+    append(&config(&standby), "max_worker_processes = 5");
+    primary.start(&UNPROTECTED).await;
+
+    let upstream = primary.upstream_of("b");
+    let source = Source { host: upstream.host.clone(), port: upstream.port };
+    let mut turn = standby.pg.turn_to_restart(&source, LONG);
+    assert!(tokio::time::timeout(Duration::from_secs(1), &mut turn).await.is_err());
+    standby.pg.follow(&upstream, &standby.handle()).await.unwrap();
+    turn.await.unwrap();
+    assert_eq!(standby.pg.review(true).await.unwrap().low, []);
 }
 
 /// The same instance, whose agent was started again with another file.
