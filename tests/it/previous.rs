@@ -236,7 +236,7 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
     // All is new but two fencers; a failover ends one of them.
     let fault = Instant::now();
     rig.kill_postmaster(third).await;
-    load.resumed(fault, None).await;
+    load.resumed(fault, Some(third)).await;
     load.progress(100).await;
     rig.redundant().await;
     load.all_kept(&rig).await;

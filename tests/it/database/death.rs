@@ -16,7 +16,7 @@ async fn a_killed_postmaster_is_proven_stopped_and_loses_no_row() {
 
     let fault = Instant::now();
     rig.kill_postmaster(old).await;
-    let first = load.resumed(fault, None).await;
+    let first = load.resumed(fault, Some(old)).await;
     assert!(first.done - fault < Duration::from_secs(10), "{:?}", first.done - fault);
     // The old primary comes back without help, because its agent lives.
     let new = rig.redundant().await;

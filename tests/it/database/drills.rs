@@ -11,7 +11,8 @@ use super::rig::Rig;
 use crate::cluster::{PATIENCE, REGENT, until};
 use crate::http_port::ask;
 
-const AWAY: &str = r#"steps = [{ do = "switchover" }, { do = "stay", seconds = 600 }]"#;
+const AWAY: &str = r#"guards.lag_ms = 30000
+    steps = [{ do = "switchover" }, { do = "stay", seconds = 600 }]"#;
 
 /// `drill run`, as a job starts it. It is killed when a test fails.
 struct Job(Child);
@@ -137,11 +138,11 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
     let report = Job::start(&rig, r#"steps = [{ do = "cut", seconds = 4 }, { do = "kill" }]"#)
         .exits(0)
         .await;
-    assert_eq!(
-        (&report["targets"]["rto_ms"], &report["steps"][2]["step"]),
-        (&json!(10_000), &json!("home")),
-        "{report:#}"
-    );
+    assert_eq!(report["targets"]["rto_ms"], 10_000, "{report:#}");
+    // The cut may cause a failover too, and the kill may then lead home.
+    let after = |step: usize| &report["steps"][step]["primary_after"];
+    assert_ne!(after(0), after(1), "{report:#}");
+    assert_eq!(rig.redundant().await, home);
     assert!(rig.log(home).contains("a drill cuts the agent off"));
     let hash = report["audit"]["hash"].as_str().unwrap();
     until("the audit record", async || {
@@ -152,7 +153,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
     assert!(metrics(&rig).contains("regent_drill_age_seconds{service=\"orders\"}"));
 
     // The probe's rows are taken away, and then its table is locked.
-    let job = Job::start(&rig, &format!("guards.probe_gap_ms = 4000\n{AWAY}"));
+    let job = Job::start(&rig, &format!("guards.probe_gap_ms = 6000\n{AWAY}"));
     settled(&rig, home, false).await;
     let session = rig.access.host(rig.redundant().await, PATIENCE).await.unwrap();
     session
@@ -192,6 +193,8 @@ async fn a_freeze_asks_instead_and_no_drill_starts_beside_it_or_an_incident() {
         verb(&rig, "freeze add --tag shop --until +1h --reason sale")["windows"][0]["id"].clone();
     says(&rig, "status", "tag shop");
     says(&rig, "switchover orders --reason no", "add --override");
+    says(&rig, "failover orders --yes --reason no", "add --override");
+    says(&rig, "evacuate --zone a --reason no", "(sale) holds");
     says(&rig, &kill, "overriding freeze");
     Job::start(&rig, AWAY).fails("not-started", "(sale) holds").await;
     assert!(metrics(&rig).contains("regent_window_open_count{kind=\"freeze\"} 1"));

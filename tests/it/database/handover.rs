@@ -11,10 +11,10 @@ use super::rig::Rig;
 
 /// As an operator types it; until rows flow through the new primary and all stream from it.
 async fn switch_over(rig: &Rig, load: &Load, to: usize) {
+    let old = (0..rig.instances().len()).find(|at| *at != to && rig_holds(load, *at));
     let (name, asked) = (rig.name(to).to_string(), Instant::now());
     let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &name, "--reason", "a test"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
-    let old = (0..rig.instances().len()).find(|at| *at != to && rig_holds(load, *at));
     let first = load.resumed(asked, old).await;
     assert_eq!(first.host, to);
     assert_eq!(rig.redundant().await, to);

@@ -189,9 +189,9 @@ impl Rig {
     /// Starts what is dead, thaws what is frozen, and waits as [`Rig::redundant`] does.
     pub async fn heal(&mut self) -> usize {
         let healed = regent_lab::heal(self.dir()).await;
-        let (lab, seen, _) = healed.unwrap_or_else(|error| panic!("heal: {error}"));
+        let (lab, ..) = healed.unwrap_or_else(|error| panic!("heal: {error}"));
         self.cluster.lab = lab;
-        self.at(&seen.databases.unwrap().primary().unwrap().id)
+        self.redundant().await
     }
 
     /// The place of an instance in every list.

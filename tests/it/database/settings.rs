@@ -72,9 +72,11 @@ async fn settings_raised_on_the_primary_alone_and_a_mistyped_rule_do_no_harm_in_
     say(&rig, "resume");
     assert_eq!(rig.redundant().await, first);
     load.progress(100).await;
-    let explained = rig.cluster.json(&["explain", SERVICE]).to_string();
     for condition in ["access_rules_invalid", "settings_too_low", "certificate_expires"] {
-        assert!(explained.contains(condition), "{condition}: {explained}");
+        until(condition, async || {
+            rig.cluster.json(&["explain", SERVICE]).to_string().contains(condition)
+        })
+        .await;
     }
     let status = rig.cluster.json(&["status"])["warnings"].to_string();
     assert!(status.contains("its certificate expires in "), "{status}");

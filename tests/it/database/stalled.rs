@@ -95,9 +95,11 @@ async fn stall(what: &str, mode: Mode) {
     assert_eq!(rig.redundant().await, old);
     let (load, before) = (Load::start(&rig).await, rig.operations().await.len());
 
+    // Writes wait from the beginning of the freeze, not from its return.
+    let begun = tokio::time::Instant::now();
     disk.freeze();
     // The test needs this time: the stall is almost long enough for a failover.
-    tokio::time::sleep(Duration::from_millis(2_800)).await;
+    tokio::time::sleep_until(begun + Duration::from_millis(2_600)).await;
     disk.thaw();
     load.progress(200).await;
     assert_eq!(rig.operations().await.len(), before, "a short stall is no reason");

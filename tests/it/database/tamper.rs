@@ -55,7 +55,8 @@ async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out(
     let lowered = async || {
         let session = rig.access.writable_host(old, PATIENCE).await.unwrap();
         session.batch("SET synchronous_commit = off", PATIENCE).await.unwrap();
-        session.batch("SELECT 1", PATIENCE).await.unwrap();
+        // Under the strict policy the agent may have ended the session already.
+        let _ = session.batch("SELECT 1", PATIENCE).await;
         session
     };
     let ends = async |session: &Session| {
