@@ -1,6 +1,6 @@
 # The commands for people and for CI. `verify` never writes to the tree, `fix` may.
 
-.PHONY: demo test quick check verify fix setup long bench clean
+.PHONY: demo test labs quick check verify fix setup long bench clean
 
 # Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
 DEMO_BUILD ?= cargo build --locked --bin regent
@@ -11,9 +11,13 @@ demo:
 	$(DEMO_BUILD)
 	target/debug/regent demo
 
-# Every test that must pass: unit, property, crash-state, end-to-end, simulation.
+# The tests for each change: unit, property, crash-state, end-to-end, simulation.
 test: setup
 	scripts/test
+
+# All labs with databases, also the slow variants that `test` leaves out (tests/long-labs).
+labs: setup
+	scripts/labs
 
 # A short check while you work: format and tidy, lints and unit tests of the crates that you changed, and a
 # few simulator seeds.
