@@ -263,8 +263,7 @@ impl Tools {
         self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
         let stopped = self.guard.stop(StopMode::Fast, SHUTDOWN).await;
         let proven = stopped.map_err(failed(doing))?;
-        // In order: the coordinators give it the time of a restart, and begin no failover.
-        Ok(Box::new(move |local| local.ended(proven, true)))
+        Ok(Box::new(move |local| local.ended(proven, false)))
     }
 
     async fn close_on_disk(&self) -> Result<Change, StepError> {

@@ -88,7 +88,7 @@ impl Local {
             self.doubt_upstream();
         }
         self.ajar |= *step == Step::Close;
-        self.restarting &= !(runs && *step == Step::RestartPrimary);
+        self.restarting &= !matches!(step, Step::RestartPrimary | Step::StartPrimary);
         let starts = matches!(step, Step::StartStandby(_) | Step::StartPrimary);
         if starts && !self.running && runs {
             self.started(self.last_end);
@@ -287,18 +287,28 @@ mod tests {
 
     #[test]
     fn a_restart_in_place_is_never_reported_as_a_crash_and_a_crash_after_it_is() {
-        // The fencer's word says `false`, and the step's says `true`.
-        for words in [[false, true], [true, false]] {
+        let mut local = Local::new("pg1".parse().unwrap());
+        local.started_primary(0);
+        local.begins(&Step::RestartPrimary);
+        for teller in ["the step", "the fencer"] {
+            local.ended(true, false);
+            local.is_over(&Step::RestartPrimary);
+            assert!(report(&local).stopped_in_order, "{teller}");
+        }
+        local.started_primary(0);
+        local.ended(true, false);
+        assert!(!report(&local).stopped_in_order);
+    }
+
+    #[test]
+    fn a_restart_that_fails_gets_no_grace() {
+        for step in [Step::RestartPrimary, Step::StartPrimary] {
             let mut local = Local::new("pg1".parse().unwrap());
             local.started_primary(0);
             local.begins(&Step::RestartPrimary);
-            for in_order in words {
-                local.ended(true, in_order);
-                assert!(report(&local).stopped_in_order, "{words:?}");
-            }
-            local.started_primary(0);
             local.ended(true, false);
-            assert!(!report(&local).stopped_in_order);
+            local.failed(&step, false);
+            assert!(!report(&local).stopped_in_order, "{step:?}");
         }
     }
 
