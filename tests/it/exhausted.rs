@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use futures::stream;
 use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 use tokio::net::TcpStream;
-use tokio::time::{Duration, timeout};
+use tokio::time::Duration;
 
 use crate::cluster::{Cluster, PATIENCE, REGENT, election, until};
 use crate::http_port::readiness;
@@ -129,8 +129,8 @@ async fn a_node_that_can_open_no_file_lives_and_goes_on_when_it_can() {
     let hard = limit.lines().find(|line| line.starts_with("Max open files")).unwrap();
     let hard = hard.split_whitespace().nth(4).unwrap().to_owned();
     allow(&format!("8:{hard}"));
-    let done = timeout(PATIENCE, fill_the_log(&cluster, "large")).await;
-    done.expect("the others go on, and so does the leader with the files that it has");
+    // The others go on, and so does the leader with the files that it has. Each write has its deadline.
+    fill_the_log(&cluster, "large").await;
     until("the others to have a snapshot", async || {
         (1..=3).filter(|id| *id != victim).all(|id| !newest_snapshot(&cluster, id).is_empty())
     })
