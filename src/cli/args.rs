@@ -96,6 +96,9 @@ pub enum Command {
     /// Set the recovery targets of tiers, and show outages against them
     #[command(subcommand)]
     Recovery(command::recovery::Verb),
+    /// Check what a schema lacks for writes in two sites
+    #[command(subcommand)]
+    Partitions(command::partitions::Verb),
     /// Campaign for a lease, hold it, or watch its holder
     #[command(subcommand)]
     Election(command::election::Verb),

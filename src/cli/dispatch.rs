@@ -5,8 +5,8 @@ use futures::future::BoxFuture;
 use crate::args::Command;
 use crate::command::{
     agent, approvals, audit, backup, bench, completions, demo, drill, election, evacuate, explain,
-    haproxy_sync, instances, internal, lab, members, operations, pgbouncer_sync, pki, recover,
-    recovery, restore, routes, server, services, simulate, status, windows, work,
+    haproxy_sync, instances, internal, lab, members, operations, partitions, pgbouncer_sync, pki,
+    recover, recovery, restore, routes, server, services, simulate, status, windows, work,
 };
 use crate::context::Context;
 use crate::error::Outcome;
@@ -43,6 +43,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Simulate(args) => simulate::run(context, args).await,
             Command::Drill(verb) => drill::run(context, verb).await,
             Command::Recovery(verb) => recovery::run(context, verb).await,
+            Command::Partitions(verb) => partitions::run(context, verb).await,
             Command::Election(verb) => election::run(context, verb).await,
             Command::Members(verb) => members::run(context, verb).await,
             Command::Backup(args) => backup::run(context, args).await,

@@ -17,6 +17,7 @@ pub mod internal;
 pub mod lab;
 pub mod members;
 pub mod operations;
+pub mod partitions;
 pub mod pgbouncer_sync;
 pub mod pki;
 pub mod recover;

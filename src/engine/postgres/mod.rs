@@ -18,6 +18,7 @@
 //! | `replay`, `turn` | standbys that stand still, and their restarts one after the other |
 //! | `slots`, `logical`, `stream` | replication slots, also at another instance |
 //! | `sessions`, `memory` | whose commits wait for less than they should |
+//! | `dsn`, `probe_table`, `partitions` | commands as clients: a drill's probe, the check of a schema |
 //! | `history`, `wal` | timelines and records |
 //!
 //! Three roles, none a superuser: one observes, promotes and writes Regent's own two tables, one
@@ -32,6 +33,7 @@ mod control;
 mod copy;
 mod declared;
 mod demands;
+pub mod dsn;
 mod durable;
 mod foreign;
 mod hba;
@@ -48,6 +50,7 @@ mod memory;
 mod observe;
 mod options;
 mod own_files;
+pub mod partitions;
 mod passfile;
 pub mod probe_table;
 mod programs;

@@ -41,6 +41,7 @@ mod holes;
 mod kernel;
 mod lists;
 pub mod load;
+mod partitions;
 mod pgbouncer;
 mod proxy;
 mod pulse;

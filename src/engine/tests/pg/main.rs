@@ -9,6 +9,7 @@ mod disk;
 mod failover;
 mod full;
 mod names;
+mod partitions;
 mod refused;
 mod rig;
 mod secure;

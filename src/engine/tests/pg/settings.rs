@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use regent_engine::postgres::{Access, Options, Postgres, TlsFiles};
-use regent_engine::{ChangeError, Demand, Engine, Replay, Source, StartAs, SyncNames};
+use regent_engine::{ChangeError, Demand, Engine, Replay, StartAs, SyncNames};
 use tokio_postgres::NoTls;
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
@@ -105,7 +105,7 @@ async fn a_standby_gets_its_turn_to_restart_after_it_has_replayed_a_lowered_sett
     primary.start(&UNPROTECTED).await;
 
     let upstream = primary.upstream_of("b");
-    let source = Source { host: upstream.host.clone(), port: upstream.port };
+    let source = primary.source();
     let mut turn = standby.pg.turn_to_restart(&source, LONG);
     assert!(tokio::time::timeout(Duration::from_secs(1), &mut turn).await.is_err());
     standby.pg.follow(&upstream, &standby.handle()).await.unwrap();

@@ -1,0 +1,162 @@
+//! `regent partitions check`: what a schema lacks for writes in two sites. It changes nothing.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use regent_engine::postgres::dsn::Login;
+use regent_engine::postgres::partitions::{Catalog, Finding, Report, check};
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::error::{CliError, Context as _, Outcome};
+
+/// Bounds the login and all queries: a frozen server accepts connections and never answers.
+const READ_WITHIN: Duration = Duration::from_secs(60);
+const SCRIPT_HEAD: &str = "\
+-- Run with `psql -X -v ON_ERROR_STOP=1 -f FILE` as the owner of the tables, outside a transaction.
+-- If a lock times out, a new check prints the rest.
+SET client_encoding = 'UTF8'; SET standard_conforming_strings = on;
+";
+
+/// The verbs of `partitions`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Read a schema, and print what each table lacks, with the statements that mend it
+    Check(CheckArgs),
+}
+
+/// Options of `partitions check`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent partitions check 'host=db1 user=app dbname=shop'
+  regent partitions check postgresql://app@db1/shop --shared currencies,logins --sql > two-sites.sql
+
+The check needs no cluster and no rights, and changes nothing. It takes the password from PGPASSWORD.
+Exit codes: 0 nothing lacks, or --sql has printed a script; 1 something lacks; 2 bad input; 3 no answer.
+")]
+pub struct CheckArgs {
+    /// Connection string or URI of the database, on a primary or a standby
+    dsn: String,
+    /// Authority that signed the database server; the check then uses TLS
+    #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
+    dsn_ca: Option<PathBuf>,
+    /// The integer column that is to name the partition of each row
+    #[arg(long, default_value = "part", value_parser = column)]
+    column: String,
+    /// Tables that one site writes for both, such as currencies or logins
+    #[arg(long, value_name = "TABLE", value_delimiter = ',')]
+    shared: Vec<String>,
+    /// Tables that are not to be replicated
+    #[arg(long, value_name = "TABLE", value_delimiter = ',')]
+    local: Vec<String>,
+    /// Print all statements as one script for psql, in the order that works
+    #[arg(long)]
+    sql: bool,
+}
+
+fn column(text: &str) -> Result<String, &'static str> {
+    (1..=63).contains(&text.len()).then(|| text.to_owned()).ok_or("a name has 1 to 63 bytes")
+}
+
+/// Runs `partitions`.
+pub async fn run(context: &Context, Verb::Check(args): Verb) -> Outcome {
+    let report = check(&read(&args).await?, &args.shared, &args.local)
+        .or_usage(|| "cannot check the schema".to_owned())?;
+    if report.tables.is_empty() {
+        return Err(CliError::usage("the database has no table")
+            .hint("name the application's database with dbname="));
+    }
+    if args.sql {
+        return script(context, &report);
+    }
+    context.out.value(|| as_json(&report), || screen(&report));
+    let lacking = report.tables.values().filter(|(_, found)| !found.is_empty()).count();
+    if lacking == 0 {
+        return if report.server.is_empty() {
+            Ok(())
+        } else {
+            Err(CliError::refused("all tables are ready, and the server is not"))
+        };
+    }
+    let hint = match report.script() {
+        Some(_) => "run the statements as --sql prints them: in order, and with timeouts for locks",
+        None => {
+            "begin with what is marked \"by hand\"; then --sql prints the rest, with timeouts for locks"
+        }
+    };
+    Err(CliError::refused(format!("{lacking} of {} tables are not ready", report.tables.len()))
+        .hint(hint))
+}
+
+async fn read(args: &CheckArgs) -> Outcome<Catalog> {
+    const HINT: &str =
+        "write 'host=... user=... dbname=...'; for TLS leave sslmode out and add --dsn-ca FILE";
+    let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+    let login = login
+        .or_usage(|| "cannot use this connection string".to_owned())
+        .map_err(|error| error.hint(HINT))?;
+    if !login.names_hosts() {
+        return Err(CliError::usage("the connection string names no host").hint(HINT));
+    }
+    let unread = |why: String| CliError::unreachable("cannot read the schema").because(why);
+    let read = tokio::time::timeout(READ_WITHIN, Catalog::read(login, &args.column)).await;
+    read.map_err(|_| unread("no answer came within a minute".to_owned()))?
+        .map_err(|error| unread(error.words()))
+}
+
+fn script(context: &Context, report: &Report) -> Outcome {
+    let Some(script) = report.script() else {
+        let manual = report.findings().filter(|(_, it)| it.is_manual());
+        let error = CliError::refused("there is no script until these are mended by hand");
+        return Err(manual.fold(error, |error, (table, it)| {
+            error.because(format!("{table}: {}; {}", it.problem, it.advice))
+        }));
+    };
+    let statements = script.iter().map(|statement| format!("{statement};\n"));
+    context
+        .out
+        .value(|| as_json(report), || SCRIPT_HEAD.to_owned() + &statements.collect::<String>());
+    for it in &report.server {
+        context.out.note(&format!("warning: {}; {}", it.problem, it.advice));
+    }
+    for (table, it) in report.findings().filter(|(_, it)| !it.advice.is_empty()) {
+        context.out.note(&format!("warning: {table}: {}", it.advice));
+    }
+    Ok(())
+}
+
+fn as_json(report: &Report) -> Value {
+    let one = |it: &Finding| {
+        let statements = Value::from_iter(it.statements());
+        json!({ "rule": it.rule, "problem": it.problem, "advice": it.advice, "statements": statements })
+    };
+    let all = |found: &[Finding]| Value::from_iter(found.iter().map(one));
+    let tables = report.tables.iter().map(|(name, (kind, found))| {
+        json!({ "name": name, "kind": kind.as_str(), "findings": all(found) })
+    });
+    json!({ "server": all(&report.server), "tables": Value::from_iter(tables), "script": report.script() })
+}
+
+fn screen(report: &Report) -> String {
+    let tables = report
+        .tables
+        .iter()
+        .map(|(name, (kind, found))| (format!("{name} ({})", kind.as_str()), found));
+    let mut lines = Vec::new();
+    for (title, found) in [("the server".to_owned(), &report.server)].into_iter().chain(tables) {
+        lines.push(if found.is_empty() { format!("{title}: ready") } else { title });
+        for it in found {
+            lines.push(format!("  - {}", it.problem));
+            if !it.advice.is_empty() {
+                lines.push(format!(
+                    "    {}: {}",
+                    if it.is_manual() { "by hand" } else { "note" },
+                    it.advice
+                ));
+            }
+            lines.extend(it.statements().map(|statement| format!("      {statement};")));
+        }
+    }
+    lines.join("\n")
+}

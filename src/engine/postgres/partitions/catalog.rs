@@ -1,0 +1,299 @@
+//! What the check needs to know of a database. Any role may read all of it, and no table's rows are read.
+//!
+//! Names are quoted by the server and ready for a statement, unless their field says otherwise.
+
+use std::collections::BTreeMap;
+
+use tokio_postgres::types::Type;
+use tokio_postgres::{Client, Row};
+
+use crate::error::SqlError;
+use crate::postgres::dsn::Login;
+use crate::postgres::link::get;
+
+/// Each site draws every 16th number, which leaves room for more sites.
+pub(super) const STRIDE: i64 = 16;
+
+/// With this path the server prints each name with its schema. The settings end with the transaction, so they
+/// do not stay behind in a pooler.
+const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
+  SET LOCAL search_path = pg_catalog; SET LOCAL lock_timeout = '5s'; SET LOCAL jit = off;
+  SET LOCAL standard_conforming_strings = on; SET LOCAL quote_all_identifiers = off";
+
+const SERVER: &str = "SELECT quote_ident($1) AS col, current_setting('wal_level') AS wal_level,
+  current_setting('server_version_num')::int / 10000 AS version,
+  EXISTS (SELECT FROM pg_largeobject_metadata) AS has_large_objects,
+  (SELECT min(oid::regproc::text) FROM pg_proc p WHERE $1 = ANY (proargnames) AND NOT EXISTS
+    (SELECT FROM pg_depend WHERE (classid, objid) = (p.tableoid, p.oid) AND deptype = 'e')
+    AND pronamespace <> 'pg_catalog'::regnamespace) AS namesake,
+  ARRAY(SELECT c.oid::regclass::text FROM pg_sequence JOIN pg_class c ON c.oid = seqrelid
+    WHERE seqincrement <> $2 AND relpersistence = 'p' AND relnamespace::regnamespace::text <> 'regent'
+    AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (c.tableoid, c.oid) AND deptype = 'e')
+    ORDER BY 1) AS unstrided,
+  ARRAY(SELECT subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
+        WHERE datname = current_database() ORDER BY 1) AS subscriptions";
+
+const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind IN ('r', 'p')
+    AND relreplident IN ('n', 'i') AND oid NOT IN (SELECT indrelid FROM pg_index WHERE indisreplident)),
+  published AS (SELECT c.oid FROM pg_publication_tables JOIN pg_namespace n ON nspname = schemaname
+    JOIN pg_class c ON (relname, relnamespace) = (tablename, n.oid))
+  SELECT c.oid::regclass::text AS name, relname::text AS bare,
+  quote_ident(nspname) AS schema, relkind = 'p' AS has_leaves,
+  c.oid IN (SELECT oid FROM nameless) AS lacks_identity,
+  c.oid IN (SELECT coalesce(pg_partition_root(oid), oid) FROM published) AS is_published,
+  EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate AND indisvalid)
+    AS has_primary_key,
+  (SELECT min(relid::text) FROM pg_partition_tree(c.oid) JOIN pg_class l ON l.oid = relid
+    WHERE level > 0 AND (l.relpersistence = 'u' OR l.oid IN (SELECT oid FROM nameless))) AS odd_leaf,
+  relpersistence = 'u' OR EXISTS (SELECT FROM pg_depend
+    WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e') AS is_local,
+  relkind = 'r' AND EXISTS (SELECT FROM pg_inherits WHERE c.oid IN (inhrelid, inhparent)) AS inherits
+  FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+  WHERE relkind IN ('r', 'p') AND NOT relispartition
+    AND nspname !~ '^(pg_.*|information_schema|regent)$' ORDER BY 1";
+
+const COLUMNS: &str = r"SELECT attrelid::regclass::text AS of, quote_ident(attname) AS name,
+  format_type(atttypid, NULL) AS type_name, attnotnull AS not_null, e.text = '1' AS defaults_to_one,
+  attgenerated <> '' OR attidentity <> '' AS is_generated,
+  e.text ~ '^(\w+\.)?(gen_random_uuid|uuid_generate_v(1|1mc|4)|uuidv[47])\(\)$' AS is_random,
+  seqrelid::regclass::text AS sequence, CASE WHEN NOT seqcycle THEN seqincrement END AS increment,
+  coalesce(seqmax, 0) AS most
+  FROM pg_attribute JOIN pg_class c ON c.oid = attrelid
+  LEFT JOIN pg_attrdef d ON (adrelid, adnum) = (attrelid, attnum)
+  CROSS JOIN LATERAL (SELECT coalesce(pg_get_expr(adbin, adrelid), '') AS text) e
+  LEFT JOIN pg_sequence ON seqrelid = CASE
+    WHEN attidentity <> '' THEN (SELECT min(objid) FROM pg_depend WHERE deptype = 'i'
+      AND (classid, refclassid, refobjid, refobjsubid) = (c.tableoid, c.tableoid, attrelid, attnum))
+    WHEN e.text ~ '^nextval\(.*::regclass\)$' THEN (SELECT min(refobjid) FROM pg_depend
+      WHERE (classid, objid, refclassid) = (d.tableoid, d.oid, c.tableoid) AND refobjid <> attrelid) END
+  WHERE relkind IN ('r', 'p') AND NOT relispartition AND relpersistence <> 't'
+    AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+
+/// An index of one leaf counts for the partitioned table. An expression is a column without a name.
+const KEYS: &str = "SELECT coalesce(pg_partition_root(indrelid), indrelid)::regclass::text AS of,
+  quote_ident(relname) AS name, indisprimary AS is_primary, indisexclusion AS is_exclusion,
+  NOT indimmediate AS is_deferrable, indisvalid AS is_valid, indpred IS NOT NULL AS is_partial,
+  k.oid IS NOT NULL AS is_constraint, indisreplident OR EXISTS (SELECT FROM pg_depend
+    WHERE (refclassid, refobjid) = (k.tableoid, k.oid) AND deptype = 'n') AS is_needed,
+  ARRAY(SELECT CASE WHEN coalesce(oprname, '=') = '=' AND attnum > 0 THEN quote_ident(attname) ELSE '' END
+        FROM generate_series(1, indnkeyatts::int) n
+        LEFT JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[n - 1])
+        LEFT JOIN pg_operator o ON o.oid = conexclop[n] ORDER BY n) AS columns,
+  pg_get_indexdef(indexrelid) AS definition,
+  (SELECT quote_ident(spcname) FROM pg_tablespace WHERE oid = reltablespace) AS tablespace
+  FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+  LEFT JOIN pg_constraint k ON conindid = indexrelid AND contype IN ('p', 'u', 'x')
+  WHERE (indisunique OR indisexclusion) AND NOT relispartition AND relpersistence = 'p'
+    AND relnamespace::regnamespace::text !~ '^pg_' ORDER BY relname";
+
+/// `confdelsetcols` is read through JSON, because versions below 15 lack it.
+const REFERENCES: &str = "SELECT coalesce(pg_partition_root(conrelid), conrelid)::regclass::text AS of,
+  coalesce(pg_partition_root(confrelid), confrelid)::regclass::text AS parent, quote_ident(conname) AS name,
+  ARRAY(SELECT quote_ident(attname) FROM unnest(conkey) WITH ORDINALITY u (num, n)
+        JOIN pg_attribute ON (attrelid, attnum) = (conrelid, num) ORDER BY n) AS columns,
+  ARRAY(SELECT quote_ident(attname) FROM unnest(confkey) WITH ORDINALITY u (num, n)
+        JOIN pg_attribute ON (attrelid, attnum) = (confrelid, num) ORDER BY n) AS parent_columns,
+  ARRAY(SELECT quote_ident(attname) FROM pg_attribute WHERE attrelid = conrelid AND to_jsonb(attnum)
+        <@ coalesce(nullif(to_jsonb(k) -> 'confdelsetcols', 'null'), to_jsonb(conkey))) AS cleared,
+  confupdtype::text AS on_update, confdeltype::text AS on_delete, confmatchtype = 'f' AS matches_full,
+  condeferrable AS is_deferrable, condeferred AS is_deferred, convalidated AS is_valid, k.oid::int8 AS rank,
+  to_jsonb(k) @> '{\"conenforced\": false}' OR to_jsonb(k) @> '{\"conperiod\": true}' AS is_special
+  FROM pg_constraint k WHERE contype = 'f' AND conparentid = 0 ORDER BY conname";
+
+/// The two lowest bits of `tgtype` are FOR EACH ROW and BEFORE.
+const TRIGGERS: &str =
+    "SELECT DISTINCT coalesce(pg_partition_root(tgrelid), tgrelid)::regclass::text AS of,
+  tgname::text AS bare, tgenabled IN ('A', 'R') AS fires_on_replica, tgtype & 3 = 3 AS is_before_row
+  FROM pg_trigger WHERE NOT tgisinternal ORDER BY 2";
+
+/// A struct whose fields are the columns of a query.
+macro_rules! record {
+    ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $field:ident: $type:ty,)* }) => {
+        $(#[$doc])*
+        pub(super) struct $name { $($(#[$about])* pub $field: $type,)* }
+
+        impl $name {
+            fn of(row: &Row) -> Result<Self, SqlError> {
+                Ok(Self { $($field: get(row, stringify!($field))?,)* })
+            }
+        }
+    };
+}
+
+record! {
+    /// What holds for the whole database.
+    Server {
+        /// The column that names a row's partition.
+        col: String,
+        version: i32,
+        wal_level: String,
+        has_large_objects: bool,
+        /// A function that has an argument with the name of the column.
+        namesake: Option<String>,
+        /// The sequences that do not count by [`STRIDE`].
+        unstrided: Vec<String>,
+        subscriptions: Vec<String>,
+    }
+}
+
+record! {
+    /// A table, without what belongs to it.
+    Relation {
+        name: String,
+        /// Without schema and quotes.
+        bare: String,
+        schema: String,
+        /// It is declared with `PARTITION BY`.
+        has_leaves: bool,
+        lacks_identity: bool,
+        has_primary_key: bool,
+        /// A leaf that is unlogged, or has no replica identity.
+        odd_leaf: Option<String>,
+        is_published: bool,
+        /// It is unlogged, or an extension owns it.
+        is_local: bool,
+        inherits: bool,
+    }
+}
+
+record! {
+    /// A column, and where its default comes from.
+    Column {
+        name: String,
+        type_name: String,
+        not_null: bool,
+        defaults_to_one: bool,
+        is_generated: bool,
+        is_random: bool,
+        sequence: Option<String>,
+        /// `None` also for a sequence that cycles.
+        increment: Option<i64>,
+        /// The highest number of that sequence.
+        most: i64,
+    }
+}
+
+record! {
+    /// A unique index, or an exclusion constraint.
+    Key {
+        name: String,
+        /// The columns that it compares for equality.
+        columns: Vec<String>,
+        definition: String,
+        tablespace: Option<String>,
+        is_primary: bool,
+        is_exclusion: bool,
+        is_deferrable: bool,
+        is_valid: bool,
+        is_partial: bool,
+        /// It is the replica identity, or a view groups by it.
+        is_needed: bool,
+        is_constraint: bool,
+    }
+}
+
+record! {
+    /// A foreign key.
+    Reference {
+        name: String,
+        parent: String,
+        /// Foreign keys act in the order of their creation.
+        rank: i64,
+        columns: Vec<String>,
+        parent_columns: Vec<String>,
+        /// The columns that `ON DELETE SET` would set.
+        cleared: Vec<String>,
+        /// The letter of `pg_constraint`, as for `on_delete`.
+        on_update: String,
+        on_delete: String,
+        matches_full: bool,
+        is_deferrable: bool,
+        is_deferred: bool,
+        is_valid: bool,
+        /// It is `NOT ENFORCED`, or has a `PERIOD`.
+        is_special: bool,
+    }
+}
+
+record! {
+    /// A trigger of the application.
+    Trigger {
+        /// Without quotes.
+        bare: String,
+        fires_on_replica: bool,
+        is_before_row: bool,
+    }
+}
+
+/// A table with all that belongs to it.
+pub(super) struct Table {
+    pub it: Relation,
+    pub columns: Vec<Column>,
+    pub keys: Vec<Key>,
+    pub references: Vec<Reference>,
+    pub triggers: Vec<Trigger>,
+}
+
+impl Table {
+    pub fn column(&self, name: &str) -> Option<&Column> {
+        self.columns.iter().find(|column| column.name == name)
+    }
+}
+
+/// The schema of one database.
+pub struct Catalog {
+    pub(super) server: Server,
+    pub(super) tables: BTreeMap<String, Table>,
+}
+
+fn failed(source: tokio_postgres::Error) -> SqlError {
+    SqlError::Statement { what: "read the schema", source }
+}
+
+/// The rows of a query, by their table.
+async fn grouped<T>(
+    client: &Client,
+    sql: &str,
+    of: fn(&Row) -> Result<T, SqlError>,
+) -> Result<BTreeMap<String, Vec<T>>, SqlError> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for row in client.query_typed(sql, &[]).await.map_err(failed)? {
+        all.entry(get(&row, "of")?).or_default().push(of(&row)?);
+    }
+    Ok(all)
+}
+
+impl Catalog {
+    /// Reads the schema. `column` is to name the partition of each row.
+    ///
+    /// # Errors
+    /// [`SqlError`], also if a migration keeps a table locked for 5 s.
+    pub async fn read(login: Login, column: &str) -> Result<Self, SqlError> {
+        let (client, _connection) =
+            login.for_reading("regent partitions check").connect("").await?;
+        client.batch_execute(BEGIN).await.map_err(failed)?;
+        let rows = client
+            .query_typed(SERVER, &[(&column, Type::TEXT), (&STRIDE, Type::INT8)])
+            .await
+            .map_err(failed)?;
+        let server = Server::of(rows.first().expect("a SELECT without FROM has one row"))?;
+        let mut columns = grouped(&client, COLUMNS, Column::of).await?;
+        let mut keys = grouped(&client, KEYS, Key::of).await?;
+        let mut references = grouped(&client, REFERENCES, Reference::of).await?;
+        let mut triggers = grouped(&client, TRIGGERS, Trigger::of).await?;
+        let mut tables = BTreeMap::new();
+        for row in client.query_typed(TABLES, &[]).await.map_err(failed)? {
+            let it = Relation::of(&row)?;
+            let table = Table {
+                columns: columns.remove(&it.name).unwrap_or_default(),
+                keys: keys.remove(&it.name).unwrap_or_default(),
+                references: references.remove(&it.name).unwrap_or_default(),
+                triggers: triggers.remove(&it.name).unwrap_or_default(),
+                it,
+            };
+            tables.insert(table.it.name.clone(), table);
+        }
+        client.batch_execute("ROLLBACK").await.map_err(failed)?;
+        Ok(Self { server, tables })
+    }
+}

@@ -1,0 +1,224 @@
+//! The rules for unique keys and foreign keys.
+//!
+//! A site checks a constraint against its own copy, which is late for the other site's rows. So a constraint
+//! must only compare rows of one partition. A new constraint gets the partition's column last, so that its
+//! index serves the same queries. In the end it takes the old name, which migration tools know.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use sha2::{Digest, Sha256};
+
+use super::catalog::{Key, Reference, Server, Table};
+use super::report::{Finding, Kind, Stage};
+
+/// The name of a successor while both exist. Each check gives the same one, so it finds what an interrupted
+/// script has left.
+fn successor(table: &Table, name: &str) -> String {
+    let hash = Sha256::digest(format!("{} {name}", table.it.name));
+    let plain = name.chars().filter(|it| it.is_ascii_alphanumeric() || *it == '_').take(40);
+    let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
+    format!("regent_{}_{hash:08x}", plain.collect::<String>().to_lowercase())
+}
+
+/// The definition of an index from its list of columns on, with `part` as one more column.
+fn widened(definition: &str, part: &str) -> Option<String> {
+    let (mut quote, mut depth, mut begin) = (None, 0, None);
+    for (at, sign) in definition.char_indices() {
+        match (quote, sign) {
+            (Some(open), _) if open == sign => quote = None,
+            (None, '"' | '\'') => quote = Some(sign),
+            (None, '(') => (depth, begin) = (depth + 1, begin.or(Some(at))),
+            (None, ')') if depth == 1 => {
+                return Some(format!("{}, {part}{}", &definition[begin?..at], &definition[at..]));
+            }
+            (None, ')') => depth -= 1,
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Adds the statements that build the successor of `key`.
+fn build(mut finding: Finding, table: &Table, key: &Key, part: &str) -> Option<Finding> {
+    let new = successor(table, &key.name);
+    let mut add = |statement| finding.statements.push((Stage::Indexes, statement));
+    match table.keys.iter().find(|it| it.name == new) {
+        Some(left) if left.is_valid => return Some(finding),
+        Some(_) => add(format!("DROP INDEX CONCURRENTLY {}.{new}", table.it.schema)),
+        None => {}
+    }
+    if let Some(tablespace) = &key.tablespace {
+        add(format!("SET default_tablespace = {tablespace}"));
+    }
+    add(format!(
+        "CREATE UNIQUE INDEX CONCURRENTLY {new} ON {} {}",
+        table.it.name,
+        widened(&key.definition, part)?
+    ));
+    if key.tablespace.is_some() {
+        add("SET default_tablespace = DEFAULT".to_owned());
+    }
+    Some(finding)
+}
+
+/// A key of a divided table holds `part`, or a column whose values the server draws.
+pub(super) fn unique(table: &Table, key: &Key, part: &str) -> Option<Finding> {
+    let columns = || key.columns.iter().filter_map(|name| table.column(name));
+    if columns().any(|it| it.name == part || it.is_random || it.sequence.is_some()) {
+        return None;
+    }
+    let (name, old, new) = (&table.it.name, &key.name, successor(table, &key.name));
+    let finding = |advice| {
+        Finding::new("unique", format!("both sites could accept the same value of {old}"), advice)
+    };
+    let is_number =
+        || columns().any(|it| matches!(it.type_name.as_str(), "smallint" | "integer" | "bigint"));
+    let is_parents = table.references.iter().any(|it| it.columns.starts_with(&key.columns));
+    if key.is_primary && key.columns.len() == 1 && is_number() && !is_parents {
+        return Some(finding(
+            "give its column a sequence as the default, or name the table with --shared".to_owned(),
+        ));
+    }
+    let by_hand =
+        || finding(format!("add {part} to it in a planned stop, or name the table with --shared"));
+    if table.it.has_leaves
+        || key.is_exclusion
+        || key.is_deferrable
+        || key.is_needed
+        || key.is_primary && table.it.is_published
+        || !key.is_valid
+    {
+        return Some(by_hand());
+    }
+    let (schema, kind) = (&table.it.schema, if key.is_primary { "PRIMARY KEY" } else { "UNIQUE" });
+    let swap = match key.is_constraint {
+        true => format!(
+            "ALTER TABLE {name} DROP CONSTRAINT {old}, ADD CONSTRAINT {old} {kind} USING INDEX {new}"
+        ),
+        false => format!(
+            "BEGIN; DROP INDEX {schema}.{old}; ALTER INDEX {schema}.{new} RENAME TO {old}; COMMIT"
+        ),
+    };
+    let advice = format!(
+        "{old} is then unique only within a partition, and ON CONFLICT must name {part} too"
+    );
+    Some(
+        build(finding(advice), table, key, part)
+            .map_or_else(by_hand, |it| it.then(Stage::OldKeys, swap)),
+    )
+}
+
+/// A foreign key leads to a shared table, or stays within its partition or its site.
+pub(super) fn foreign(
+    server: &Server,
+    (table, kind): (&Table, Kind),
+    it: &Reference,
+    (parent, parent_kind): (&Table, Kind),
+) -> Option<Finding> {
+    match (kind, parent_kind) {
+        (Kind::Local, Kind::Local) | (Kind::Divided | Kind::Shared, Kind::Shared) => return None,
+        (Kind::Divided, Kind::Divided) => {}
+        _ => {
+            let (from, to) = (kind.as_str(), parent_kind.as_str());
+            let problem =
+                format!("{} leads from a {from} table to the {to} table {}", it.name, it.parent);
+            return Some(Finding::new(
+                "foreign_key",
+                problem,
+                "give both tables one kind, or drop the foreign key",
+            ));
+        }
+    }
+    let part = &server.col;
+    let is_paired = it.columns.iter().zip(&it.parent_columns).any(|pair| pair == (part, part));
+    if is_paired {
+        let clears = sets(&it.on_update) || sets(&it.on_delete) && it.cleared.contains(part);
+        let advice = "list the other columns after ON DELETE SET, and use no ON UPDATE SET";
+        return clears.then(|| {
+            Finding::new("foreign_key", format!("{} would overwrite {part}", it.name), advice)
+        });
+    }
+    let problem =
+        format!("the other site could delete the row of {} that {} refers to", it.parent, it.name);
+    let finding = Finding::new("foreign_key", problem, "");
+    let advice = format!(
+        "add {part} to both of its ends in a planned stop, or name {} with --shared",
+        it.parent
+    );
+    Some(
+        paired(finding.clone(), server, table, it, parent).unwrap_or(Finding { advice, ..finding }),
+    )
+}
+
+/// Whether an action is SET NULL or SET DEFAULT.
+fn sets(action: &str) -> bool {
+    matches!(action, "n" | "d")
+}
+
+/// The statements that put `part` into a foreign key; `None`: they would block, or change its meaning.
+fn paired(
+    mut finding: Finding,
+    server: &Server,
+    table: &Table,
+    it: &Reference,
+    parent: &Table,
+) -> Option<Finding> {
+    let part = &server.col;
+    // The application fills such a column itself, so a row and its parent may differ in it.
+    let is_in_use = |table: &Table| table.column(part).is_some_and(|it| !it.defaults_to_one);
+    if is_in_use(table)
+        || is_in_use(parent)
+        || table.it.has_leaves
+        || parent.it.has_leaves
+        || it.is_special
+        || sets(&it.on_update)
+        || sets(&it.on_delete) && server.version < 15
+        || it.matches_full && it.columns.len() > 1
+        || it.columns.contains(part)
+        || it.parent_columns.contains(part)
+    {
+        return None;
+    }
+    let key_on = |columns: BTreeSet<&String>| {
+        let fits =
+            |key: &&Key| key.is_valid && !(key.is_partial || key.is_deferrable || key.is_exclusion);
+        parent.keys.iter().filter(fits).find(|key| BTreeSet::from_iter(&key.columns) == columns)
+    };
+    if key_on(it.parent_columns.iter().chain([part]).collect()).is_none() {
+        finding = build(finding, parent, key_on(it.parent_columns.iter().collect())?, part)?;
+    }
+    let (alter, old, new) =
+        (format!("ALTER TABLE {}", table.it.name), &it.name, successor(table, &it.name));
+    if !table.references.iter().any(|left| left.name == new) {
+        let (from, to) = (it.columns.join(", "), it.parent_columns.join(", "));
+        let ends = format!("({from}, {part}) REFERENCES {} ({to}, {part})", it.parent);
+        finding = finding.then(
+            Stage::References(it.rank),
+            format!("{alter} ADD CONSTRAINT {new} FOREIGN KEY {ends}{} NOT VALID", options(it)),
+        );
+    }
+    if it.is_valid {
+        finding = finding.then(Stage::Validation, format!("{alter} VALIDATE CONSTRAINT {new}"));
+    }
+    let swap = format!(
+        "BEGIN; {alter} DROP CONSTRAINT {old}; {alter} RENAME CONSTRAINT {new} TO {old}; COMMIT"
+    );
+    Some(finding.then(Stage::OldReferences(Reverse(it.rank)), swap))
+}
+
+fn options(it: &Reference) -> String {
+    let action = |event: &str, letter: &str| match letter {
+        "r" => format!(" ON {event} RESTRICT"),
+        "c" => format!(" ON {event} CASCADE"),
+        "n" => format!(" ON {event} SET NULL ({})", it.cleared.join(", ")),
+        "d" => format!(" ON {event} SET DEFAULT ({})", it.cleared.join(", ")),
+        _ => String::new(),
+    };
+    let time = match (it.is_deferrable, it.is_deferred) {
+        (_, true) => " DEFERRABLE INITIALLY DEFERRED",
+        (true, false) => " DEFERRABLE",
+        (false, false) => "",
+    };
+    action("UPDATE", &it.on_update) + &action("DELETE", &it.on_delete) + time
+}

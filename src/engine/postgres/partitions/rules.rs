@@ -1,0 +1,275 @@
+//! The rules for the server, and for a table's column, triggers and sequences. [`super::keys`] has the rest.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::catalog::{Catalog, Column, STRIDE, Server, Table};
+use super::keys;
+use super::report::{Finding, Kind, Report, Stage};
+
+/// The first version with slots that survive a failover.
+const LEAST_VERSION: i32 = 17;
+/// BEFORE triggers fire in the order of their names, and the guard must see the final row.
+const GUARD: &str = "zz_regent_guard";
+/// A migration tool runs in each site, and notes its progress there. So does the probe of a drill.
+const LOCAL: [&str; 11] = [
+    "_prisma_migrations",
+    "_sqlx_migrations",
+    "alembic_version",
+    "ar_internal_metadata",
+    "databasechangelog",
+    "databasechangeloglock",
+    "django_migrations",
+    "flyway_schema_history",
+    "goose_db_version",
+    "regent_drill_probe",
+    "schema_migrations",
+];
+
+/// Why a table cannot have the kind that people gave it.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameError {
+    /// No table has this name.
+    #[error("the database has no table {0}")]
+    Unknown(String),
+    /// Tables of several schemas have it.
+    #[error("several schemas have a table {0}: write its schema too")]
+    Ambiguous(String),
+    /// It is named as shared, and is local.
+    #[error("{0} cannot be shared: it is named as local, is unlogged, or belongs to an extension")]
+    Local(String),
+}
+
+/// Checks all tables. Those that are named in neither list are divided, unless they are always local.
+///
+/// # Errors
+/// [`NameError`].
+pub fn check(catalog: &Catalog, shared: &[String], local: &[String]) -> Result<Report, NameError> {
+    let (kinds, server) = (kinds(catalog, shared, local)?, &catalog.server);
+    let mut tables = BTreeMap::new();
+    for (name, table) in &catalog.tables {
+        let (kind, mut found) = (kinds[name.as_str()], Vec::new());
+        if kind == Kind::Divided {
+            found.extend(column(table, server));
+            found.extend(table.keys.iter().filter_map(|key| keys::unique(table, key, &server.col)));
+        }
+        for it in &table.references {
+            let parent = catalog.tables.get(&it.parent).zip(kinds.get(it.parent.as_str()).copied());
+            found
+                .extend(parent.and_then(|parent| keys::foreign(server, (table, kind), it, parent)));
+        }
+        if kind != Kind::Local {
+            found.extend(replication(table));
+            found.extend(table.columns.iter().filter_map(|column| sequence(table, column)));
+        }
+        tables.insert(name.clone(), (kind, found));
+    }
+    Ok(Report { server: of_server(catalog), tables })
+}
+
+fn kinds<'c>(
+    catalog: &'c Catalog,
+    shared: &[String],
+    local: &[String],
+) -> Result<BTreeMap<&'c str, Kind>, NameError> {
+    let all = || catalog.tables.values().map(|table| &table.it);
+    let find = |name: &String| match all()
+        .filter(|it| it.name == *name || it.bare == *name)
+        .collect::<Vec<_>>()[..]
+    {
+        [one] => Ok(one),
+        [] => Err(NameError::Unknown(name.clone())),
+        _ => Err(NameError::Ambiguous(name.clone())),
+    };
+    let mut kinds = BTreeMap::new();
+    for name in local {
+        kinds.insert(find(name)?.name.as_str(), Kind::Local);
+    }
+    for name in shared {
+        let it = find(name)?;
+        if it.is_local || kinds.insert(&it.name, Kind::Shared) == Some(Kind::Local) {
+            return Err(NameError::Local(name.clone()));
+        }
+    }
+    for it in all() {
+        let is_local = it.is_local || LOCAL.contains(&it.bare.as_str());
+        kinds.entry(&it.name).or_insert(if is_local { Kind::Local } else { Kind::Divided });
+    }
+    Ok(kinds)
+}
+
+fn of_server(catalog: &Catalog) -> Vec<Finding> {
+    let server = &catalog.server;
+    let mut found = Vec::new();
+    if server.version < LEAST_VERSION {
+        let problem =
+            format!("PostgreSQL {} loses its logical slots in a failover", server.version);
+        found.push(Finding::new(
+            "version",
+            problem,
+            format!("upgrade to {LEAST_VERSION} or newer"),
+        ));
+    }
+    if server.wal_level != "logical" {
+        found.push(Finding::new(
+            "wal_level",
+            format!("wal_level is {}", server.wal_level),
+            "set it to logical, and restart",
+        ));
+    }
+    for name in &server.subscriptions {
+        let problem =
+            format!("the rows that subscription {name} writes would not reach the other site");
+        found.push(Finding::new("subscription", problem, "move it to another database"));
+    }
+    let columns = catalog.tables.values().flat_map(|table| &table.columns);
+    let defaults: BTreeSet<_> = columns.filter_map(|it| it.sequence.as_ref()).collect();
+    for name in server.unstrided.iter().filter(|name| !defaults.contains(name)) {
+        let advice = format!(
+            "it is no column's plain default: see what uses it, and make it count by {STRIDE}"
+        );
+        found.push(Finding::new(
+            "sequence",
+            format!("both sites would draw the same numbers from {name}"),
+            advice,
+        ));
+    }
+    if server.has_large_objects {
+        found.push(Finding::new(
+            "large_objects",
+            "large objects are not replicated",
+            "keep them in bytea columns",
+        ));
+    }
+    found
+}
+
+fn column(table: &Table, server: &Server) -> Option<Finding> {
+    let part = &server.col;
+    let alter = |what: String| format!("ALTER TABLE {} {what}", table.it.name);
+    let Some(column) = table.column(part) else {
+        // A constant default rewrites no row.
+        let add = alter(format!("ADD COLUMN {part} integer NOT NULL DEFAULT 1"));
+        let finding = |advice| Finding::new("column", format!("it has no column {part}"), advice);
+        return Some(match &server.namesake {
+            Some(function) => {
+                finding(format!("it would hide an argument of {function}: use --column"))
+            }
+            None if table.it.is_published => {
+                finding(format!("run this at its subscribers first, then here: {add}"))
+            }
+            None => finding(String::new()).then(Stage::Columns, add),
+        });
+    };
+    if column.type_name != "integer" || column.is_generated || column.sequence.is_some() {
+        let problem = format!("its column {part} is no plain integer");
+        return Some(Finding::new("column", problem, "choose another name with --column"));
+    }
+    // With a valid CHECK, SET NOT NULL does not read the table under its lock.
+    let steps = [
+        format!("ADD CONSTRAINT regent_not_null CHECK ({part} IS NOT NULL) NOT VALID"),
+        "VALIDATE CONSTRAINT regent_not_null".to_owned(),
+        format!("ALTER COLUMN {part} SET NOT NULL"),
+        "DROP CONSTRAINT regent_not_null".to_owned(),
+    ];
+    let advice = format!(
+        "let each writer set it, and fill the old rows. Then: {};",
+        steps.map(alter).join("; ")
+    );
+    (!column.not_null)
+        .then(|| Finding::new("column", format!("its column {part} may be null"), advice))
+}
+
+/// What logical replication and the guard need of any table.
+fn replication(table: &Table) -> Vec<Finding> {
+    let mut found = Vec::new();
+    if !table.it.has_primary_key {
+        let problem = "without an immediate primary key, UPDATE fails on a replicated table";
+        found.push(Finding::new("primary_key", problem, "add one, or name the table with --local"));
+    } else if table.it.lacks_identity {
+        let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.it.name);
+        found.push(
+            Finding::new("replica_identity", "it has no replica identity", "")
+                .then(Stage::Columns, statement),
+        );
+    }
+    if let Some(leaf) = &table.it.odd_leaf {
+        found.push(Finding::new(
+            "replica_identity",
+            format!("{leaf} cannot be replicated"),
+            "make it LOGGED, with REPLICA IDENTITY DEFAULT",
+        ));
+    }
+    if table.it.inherits {
+        let advice = "use PARTITION BY, or name the table with --local";
+        found.push(Finding::new(
+            "inheritance",
+            "it inherits from a table, or a table from it",
+            advice,
+        ));
+    }
+    for trigger in &table.triggers {
+        let name = &trigger.bare;
+        if trigger.fires_on_replica {
+            let problem = format!("trigger {name} would fire for the other site's rows too");
+            found.push(Finding::new("trigger", problem, "enable it without ALWAYS or REPLICA"));
+        } else if trigger.is_before_row && name.as_str() > GUARD {
+            let problem =
+                format!("trigger {name} could change a row after its partition was checked");
+            found.push(Finding::new(
+                "trigger",
+                problem,
+                format!("give it a name that sorts before {GUARD}"),
+            ));
+        }
+    }
+    found
+}
+
+/// Sequences are not replicated, so each site needs numbers of its own. That holds for a shared table too,
+/// because its owner can change.
+fn sequence(table: &Table, column: &Column) -> Option<Finding> {
+    let name = column.sequence.as_ref().filter(|_| column.increment != Some(STRIDE))?;
+    let problem = format!("both sites would draw the same {} from {name}", column.name);
+    if column.increment != Some(1) {
+        let advice =
+            "it cycles, or has an increment that the application may rely on: make it count by 1";
+        return Some(Finding::new("sequence", problem, advice));
+    }
+    let most = column.most.min(match column.type_name.as_str() {
+        "smallint" => i16::MAX.into(),
+        "integer" => i32::MAX.into(),
+        _ => i64::MAX,
+    });
+    let widen = "make column and sequence bigint";
+    let advice = match most.cmp(&i32::MAX.into()) {
+        Ordering::Less => {
+            return Some(Finding::new("sequence", problem, format!("it ends at {most}: {widen}")));
+        }
+        Ordering::Equal => {
+            format!("{} then reaches {most} {STRIDE} times as fast: {widen} in time", column.name)
+        }
+        Ordering::Greater => String::new(),
+    };
+    // Loaded rows can lie above the sequence. Only an index finds the highest one fast enough.
+    // A row near the end of the range is a marker, and must not use the sequence up.
+    let leads =
+        table.keys.iter().any(|key| key.is_primary && key.columns.first() == Some(&column.name));
+    let highest = match leads && matches!(column.type_name.as_str(), "integer" | "bigint") {
+        true => {
+            format!(
+                "greatest(last_value, (SELECT max({0}) FROM {1} WHERE {0} < {2}))",
+                column.name,
+                table.it.name,
+                most / 4
+            )
+        }
+        false => "last_value".to_owned(),
+    };
+    // ALTER SEQUENCE holds nextval back until the commit, so no number is drawn between the two statements.
+    let statement = format!(
+        "BEGIN; ALTER SEQUENCE {name} INCREMENT BY {STRIDE}; \
+         SELECT setval(tableoid, ({highest} / {STRIDE} + 1) * {STRIDE} + 1, false) FROM {name}; COMMIT"
+    );
+    Some(Finding::new("sequence", problem, advice).then(Stage::Sequences, statement))
+}
