@@ -8,11 +8,12 @@
 //! Two models, each assuming what the other guarantees: [`lease`] is section C, with clocks and no
 //! PostgreSQL; [`role_change`] is section D with parts of B and E, with PostgreSQL and no clock, as quorum
 //! mode promises. [`certificate`] and [`hold`] are section K, the one place of quorum mode where a clock
-//! matters.
+//! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md).
 
 pub mod certificate;
 pub mod hold;
 pub mod lease;
+pub mod partitions;
 pub mod role_change;
 #[cfg(test)]
 mod tests;

@@ -9,6 +9,7 @@ use stateright::{Checker, HasDiscoveries, Model};
 use crate::certificate::{self, Certificate};
 use crate::hold::{self, Hold};
 use crate::lease::{self, Lease};
+use crate::partitions::{self, Partitions};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 
 /// Checks every reachable state: no invariant breaks, and whatever must be possible is. Returns how
@@ -83,6 +84,20 @@ fn a_primary_has_ended_when_its_hold_lapses() {
 fn each_rule_of_the_hold_is_needed() {
     for rule in hold::Rule::ALL {
         breaks(Hold { off: Some(rule) }, &rule, hold::OUT);
+    }
+}
+
+#[test]
+fn a_partition_has_one_writer_that_has_all_its_writes() {
+    let states =
+        partitions::Bounds::ALL.map(|bounds| holds(Partitions { off: None, bounds }, &bounds));
+    assert!(states.iter().all(|count| *count > 10_000), "{states:?}");
+}
+
+#[test]
+fn each_rule_of_partitions_is_needed() {
+    for (rule, bounds, property) in partitions::Rule::ALL {
+        breaks(Partitions { off: Some(rule), bounds }, &rule, property);
     }
 }
 
