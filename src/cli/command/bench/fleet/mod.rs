@@ -109,20 +109,25 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let bar = progress::count(context.out, "services", largest as u64);
     let mut crew = Crew::new();
     let mut rows = Vec::new();
-    for size in sizes {
-        let begun = Instant::now();
-        crew.grow_to(size, lab, &client, &bar).await?;
-        let up_in = begun.elapsed();
-        tokio::time::sleep(CALM).await;
-        let (before, begun) = (target.usage(), Instant::now());
-        tokio::time::sleep(common.measured()).await;
-        let (after, seconds) = (target.usage(), begun.elapsed().as_secs_f64());
-        let mut gaps = latencies();
-        for round in 0..args.failovers {
-            note(&mut gaps, crew.lose_a_primary(round).await?);
+    let measured = async {
+        for size in sizes {
+            let begun = Instant::now();
+            crew.grow_to(size, lab, &client, &bar).await?;
+            let up_in = begun.elapsed();
+            tokio::time::sleep(CALM).await;
+            let (before, begun) = (target.usage(), Instant::now());
+            tokio::time::sleep(common.measured()).await;
+            let (after, seconds) = (target.usage(), begun.elapsed().as_secs_f64());
+            let mut gaps = latencies();
+            for round in 0..args.failovers {
+                note(&mut gaps, crew.lose_a_primary(round).await?);
+            }
+            rows.push(Row { services: size, up_in, seconds, before, after, gaps });
         }
-        rows.push(Row { services: size, up_in, seconds, before, after, gaps });
-    }
+        Outcome::Ok(())
+    };
+    // A fleet that is too large for the machine must not cost the rows of the smaller ones.
+    let measured = measured.await;
     bar.finish_and_clear();
     context.out.value(
         || json!({ "bench": "fleet", "rows": rows.iter().map(Row::to_json).collect::<Vec<_>>() }),
@@ -143,5 +148,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             table.to_string()
         },
     );
+    measured.map_err(|error| {
+        error.hint("the machine may be too small: try fewer services in a new lab")
+    })?;
     crew.dismiss(&client).await
 }
