@@ -1,15 +1,15 @@
 //! How far the standbys of an announced switchover are behind. A primary that stops sends them the rest of
 //! its WAL first, and the next one's commits wait for them: both take as long as they are behind.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
 use super::Look;
-use super::standbys::behind;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
+use crate::role::Lsn;
 use crate::time::{Micros, Reading};
 
-/// What a standby receives at once.
+/// What a standby receives and replays at once.
 const NEAR_BYTES: u64 = 1 << 20;
 /// A standby further behind than this is waited for.
 const CLOSE_WITHIN: Micros = Micros::from_ms(1_000);
@@ -17,13 +17,14 @@ const CLOSE_WITHIN: Micros = Micros::from_ms(1_000);
 /// One whose agent is not heard for this long will not catch up soon: the switchover is given up.
 const HEARD_WITHIN: Micros = Micros::from_ms(10_000);
 
-/// How each of them follows: where the primary was, and when.
-pub(super) type Chases = BTreeMap<InstanceName, (u64, Reading)>;
+/// The ends of the primary's WAL within [`CLOSE_WITHIN`], the oldest first, and when each was seen last.
+pub(super) type Chases = VecDeque<(Lsn, Reading)>;
 
 impl Look<'_> {
     /// The instances that a switchover to `to` has to wait for. In another region its commits need standbys
     /// there, so as many of these must be close as well.
     pub(super) fn far_behind(&mut self, to: &InstanceName) -> Vec<InstanceName> {
+        self.note_chase();
         let mut far: Vec<_> =
             Some(to).filter(|to| !self.is_close(to)).into_iter().cloned().collect();
         let Some(holder) = self.role.holder.clone().filter(|it| !self.spec.is_near(it, to)) else {
@@ -51,23 +52,25 @@ impl Look<'_> {
         (now.since(since) >= HEARD_WITHIN).then(|| format!("the agent of {silent} is not heard"))
     }
 
-    fn is_close(&mut self, name: &InstanceName) -> bool {
-        let (now, facts) = (self.view.now, self.view.facts);
-        let fresh = |name| facts.of(self.name, name).filter(|fact| is_fresh(fact, now));
-        let holder = self.role.holder.as_ref().and_then(fresh);
-        let (Some(primary), Some(standby)) = (holder, fresh(name)) else { return false };
-        let (primary, standby) = (&primary.observation, &standby.observation);
-        let Some(bytes) = behind(primary, Some(standby)) else { return false };
-        if bytes <= NEAR_BYTES {
-            return true;
-        }
-        let at = |seen: &crate::role::observe::Observation| seen.position.map_or(0, |it| it.end.0);
-        let chase = self.memory.chases.entry(name.clone()).or_insert((at(primary), now));
-        if at(standby) < chase.0 {
-            return false;
-        }
-        let took = now.since(chase.1);
-        *chase = (at(primary), now);
-        took > Micros(0) && took <= CLOSE_WITHIN
+    /// Whether the standby has replayed what the primary had written a second ago. WAL that it has only
+    /// received does not count, because a promotion must replay that first.
+    fn is_close(&self, name: &InstanceName) -> bool {
+        let replayed = self.replayed(name).filter(|_| self.is_fresh(name));
+        let Some((head, replayed)) = self.head().zip(replayed) else { return false };
+        head.0.saturating_sub(replayed.end.0) <= NEAR_BYTES
+            || self.memory.chases.front().is_some_and(|(end, _)| replayed.end >= *end)
+    }
+
+    /// Where the primary's WAL ends, if its agent is heard.
+    fn head(&self) -> Option<Lsn> {
+        let holder = self.role.holder.as_ref().filter(|name| self.is_fresh(name))?;
+        Some(self.view.facts.of(self.name, holder)?.observation.position?.end)
+    }
+
+    fn note_chase(&mut self) {
+        let (now, head) = (self.view.now, self.head());
+        let chases = &mut self.memory.chases;
+        chases.retain(|(end, at)| Some(*end) != head && now.since(*at) <= CLOSE_WITHIN);
+        chases.extend(head.map(|end| (end, now)));
     }
 }

@@ -112,7 +112,7 @@ fn streams_to(primary: &Observation, standby: &InstanceName) -> bool {
     primary.senders.iter().any(|sender| sender.streams && sender.to == *standby)
 }
 
-pub(super) fn behind(primary: &Observation, standby: Option<&Observation>) -> Option<u64> {
+fn behind(primary: &Observation, standby: Option<&Observation>) -> Option<u64> {
     let (ahead, at) = (primary.position?, standby?.position?);
     Some(ahead.end.0.saturating_sub(at.end.0))
 }

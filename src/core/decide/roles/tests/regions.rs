@@ -1,11 +1,15 @@
 //! A service over two regions: `a` and `b` in one, `c` alone in the other.
 
 use super::bench::*;
+use super::plans::announce;
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Expect};
 use crate::id::InstanceName;
 use crate::role::{CompleteProof, FenceKind, Phase};
 use crate::spec::{Mode, Scope, ServiceSpec, SyncScope};
+
+const ALL: [&str; 3] = ["a", "b", "c"];
+const MIB: u64 = 1 << 20;
 
 pub fn over_regions(scope: SyncScope) -> ServiceSpec {
     let mut spec = spec(Mode::Quorum);
@@ -201,4 +205,48 @@ fn a_region_that_is_older_than_the_policy_wants_is_reported() {
     write(&mut bench, &["a", "b"], 1_000);
     assert!(told(&bench), "{:?}", bench.lines);
     assert!(bench.proposals().is_empty());
+}
+
+/// `a` is alone in `eu`, and has checkpointed for a switchover to `b`, whose commits will wait for `c`.
+fn prepared_for_us() -> Bench {
+    let mut spec = over_regions(SyncScope::Region);
+    spec.instances[1].locality.region = "us".to_owned();
+    let mut bench = Bench::established(spec);
+    let id = announce(&mut bench, Some("b"));
+    bench.says("a", |seen| seen.prepared = Some(id));
+    bench
+}
+
+#[test]
+pub fn a_switchover_waits_until_the_candidate_and_its_standby_have_replayed() {
+    for slow in ["b", "c"] {
+        let mut bench = prepared_for_us();
+        for one in ALL {
+            bench.says(one, |seen| seen.position.as_mut().unwrap().end.0 += 64 * MIB);
+        }
+        bench.says(slow, |seen| seen.replay_lag_bytes = 64 * MIB);
+        bench.decide_for(&ALL, 5_000);
+        assert!(bench.proposals().is_empty(), "{slow} has received all, and replayed nothing");
+        bench.says(slow, |seen| seen.replay_lag_bytes = 0);
+        bench.decide_for(&ALL, TICK);
+        assert_eq!(bench.proposals(), ["OpenFence"]);
+    }
+}
+
+#[test]
+fn a_busy_switchover_begins_when_both_standbys_are_less_than_a_second_behind() {
+    for (lags_ms, begins) in [([350, 550], true), ([350, 1_500], false), ([1_500, 350], false)] {
+        let mut bench = prepared_for_us();
+        let mut end = 100 * MIB;
+        for _ in 0..if begins { 1_000 / TICK } else { 10_000 / TICK } {
+            end += MIB;
+            for (one, lag_ms) in ALL.into_iter().zip([0, lags_ms[0], lags_ms[1]]) {
+                bench.says(one, |seen| {
+                    seen.position.as_mut().unwrap().end.0 = end - lag_ms / TICK * MIB;
+                });
+            }
+            bench.decide_for(&ALL, TICK);
+        }
+        assert_eq!(bench.role().fence.is_some(), begins, "{lags_ms:?}: {:#?}", bench.lines);
+    }
 }
