@@ -139,7 +139,7 @@ impl<'l> Look<'l> {
     }
 
     /// Whether clients could not write to it.
-    fn is_barred(&self, name: &InstanceName) -> bool {
+    pub(super) fn is_barred(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.of(self.name, name);
         fact.is_some_and(|fact| condition::bars(&fact.observation.conditions))
     }

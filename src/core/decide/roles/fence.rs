@@ -7,6 +7,7 @@ use crate::command::Command;
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{CompleteProof, Loss, OutProof, Proof};
+use crate::spec::InstanceSpec;
 use crate::state::role::judge::Case;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
@@ -138,7 +139,7 @@ impl Look<'_> {
     ) -> bool {
         let since = self.memory.cut.map_or(Micros(0), |(_, at)| self.view.now.since(at));
         let is_asked = asked.is_none_or(|asked| *asked == candidate.spec.name);
-        let all_here = self.spec.instances.iter().all(|one| {
+        let all_here = self.worth_waiting_for(fence, asked, candidate).iter().all(|one| {
             Some(&one.name) == self.role.holder.as_ref()
                 || fence.receipts.get(&one.name).is_some_and(|it| it.proof >= Proof::Recruited)
                 || !self.is_fresh(&one.name)
@@ -149,6 +150,28 @@ impl Look<'_> {
             (false, false) => WISH,
         };
         !all_here && since < patience
+    }
+
+    /// The instances whose receipts can change the grant. No recruit holds more than the end of a Resign. A
+    /// candidate of a switchover that holds it waits only for its own standbys and for its rivals.
+    fn worth_waiting_for(
+        &self,
+        fence: &Fence,
+        asked: Option<&InstanceName>,
+        candidate: &Candidate<'_>,
+    ) -> Vec<&InstanceSpec> {
+        let name = &candidate.spec.name;
+        let complete = || self.case(None)?.complete(name, Loss::NOTHING).ok();
+        let is_settled = fence.kind.is_planned()
+            && asked.is_none_or(|asked| asked == name)
+            && !self.is_barred(name)
+            && complete() == Some(CompleteProof::HoldsResign);
+        let matters = |one: &&InstanceSpec| {
+            !is_settled
+                || self.spec.peers(name).any(|peer| peer.name == one.name)
+                || asked.is_none() && self.could_take_over(one)
+        };
+        self.spec.instances.iter().filter(matters).collect()
     }
 
     pub(super) fn is_fresh(&self, name: &InstanceName) -> bool {

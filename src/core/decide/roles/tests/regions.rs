@@ -5,7 +5,7 @@ use super::plans::announce;
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Expect};
 use crate::id::InstanceName;
-use crate::role::{CompleteProof, FenceKind, Phase};
+use crate::role::{CompleteProof, FenceKind, Phase, Proof};
 use crate::spec::{Mode, Scope, ServiceSpec, SyncScope};
 
 const ALL: [&str; 3] = ["a", "b", "c"];
@@ -249,4 +249,34 @@ fn a_busy_switchover_begins_when_both_standbys_are_less_than_a_second_behind() {
         }
         assert_eq!(bench.role().fence.is_some(), begins, "{lags_ms:?}: {:#?}", bench.lines);
     }
+}
+
+/// The holder one look after `a` has resigned and `b` has given its receipt. That of `c` is on its way.
+fn holder_without_the_receipt_of_c(spec: ServiceSpec, to: Option<&str>) -> String {
+    let mut bench = Bench::established(spec);
+    bench.switchover(to);
+    let end = bench.agents["a"].wal.end.0;
+    bench.receipt("a", Proof::Resigned, Some(end), true);
+    bench.receipt("b", Proof::Recruited, Some(end), true);
+    bench.decide_for(&ALL, TICK);
+    bench.holder().to_owned()
+}
+
+#[test]
+fn a_switchover_waits_for_no_receipt_from_a_region_that_acknowledges_nothing() {
+    for to in [Some("b"), None] {
+        assert_eq!(holder_without_the_receipt_of_c(over_regions(SyncScope::Region), to), "b");
+    }
+}
+
+#[test]
+fn a_switchover_waits_for_a_remote_receipt_of_a_member_or_of_a_candidate() {
+    let holder = holder_without_the_receipt_of_c;
+    for scope in [SyncScope::Everywhere, SyncScope::Regions] {
+        assert_eq!(holder(over_regions(scope), Some("b")), "a", "c is to be a member");
+    }
+    let mut spec = over_regions(SyncScope::Region);
+    assert_eq!(holder(spec.clone(), Some("c")), "a", "c was asked for");
+    spec.policy.max_failover_scope = Scope::Any;
+    assert_eq!(holder(spec, None), "a", "c may be the better one");
 }
