@@ -306,3 +306,7 @@ impl ServiceSpec {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "placement_tests.rs"]
+mod tests;

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 
 use super::validate::Problems;
-use super::{Mode, Scope, ServiceSpec, Survive, SyncScope};
+use super::{Mode, Scope, ServiceSpec, Survive, SyncScope, TooFewSync};
+use crate::id::InstanceName;
+use crate::limits::MAX_INSTANCES;
 
 impl ServiceSpec {
     /// Checks the survival goal (protocol.md D12), and that an instance is left that can be promoted.
@@ -47,6 +49,42 @@ impl ServiceSpec {
         }
         if self.policy.mode == Mode::Quorum {
             self.check_quorum_survival(&areas, problems);
+        }
+    }
+
+    /// Warns of each area whose loss leaves a primary without the standbys that its commits wait for. No
+    /// write is lost then, so the declaration is accepted.
+    pub(super) fn warn_of_survival(&self, warnings: &mut Problems) {
+        let policy = &self.policy;
+        let may_block = policy.mode == Mode::Quorum && policy.on_too_few_sync == TooFewSync::Block;
+        // A service of two has its own warning.
+        let is_judged = (3..=MAX_INSTANCES).contains(&self.instances.len());
+        if !may_block || !is_judged || policy.survive == Survive::Instance {
+            return;
+        }
+        let Some(areas) = self.areas(&mut Problems::default()) else { return };
+        for lost in areas.iter().collect::<BTreeSet<_>>() {
+            let placed = self.instances.iter().zip(&areas);
+            let left: Vec<_> = placed.filter(|(_, at)| *at != lost).map(|(one, _)| one).collect();
+            let blocks = |primary: &InstanceName| {
+                let peers = self.peers(primary).filter(|one| left.contains(one));
+                !self.are_enough(policy, primary, &peers.map(|one| one.name.clone()).collect())
+            };
+            let Some(primary) = left.iter().find(|one| self.may_lead(one) && blocks(&one.name))
+            else {
+                continue;
+            };
+            warnings.add(
+                "policy.survive",
+                format!(
+                    "without {lost}, commits of {} block until a standby returns",
+                    primary.name
+                ),
+                format!(
+                    "declare an instance in another {}, or on_too_few_sync = \"degrade\"",
+                    policy.survive
+                ),
+            );
         }
     }
 

@@ -125,6 +125,7 @@ impl ServiceSpec {
             );
         }
         self.warn_of_placement(&mut warnings);
+        self.warn_of_survival(&mut warnings);
         warnings.0
     }
 
