@@ -16,6 +16,7 @@ mod mutants;
 mod outs;
 mod plans;
 mod regions;
+mod rounds;
 mod routers;
 mod verdicts;
 mod watching;

@@ -1,0 +1,215 @@
+//! The order of a planned move of six services. The test itself ends each operation that the move begins.
+
+use super::bench::{at, name, spec};
+use crate::authz::{Principal, Role};
+use crate::command::{Command, Entry, Expect};
+use crate::decide::facts::Facts;
+use crate::decide::moves::Moves;
+use crate::decide::roles::View;
+use crate::id::{Epoch, Incarnation, Nonce, ServiceName};
+use crate::lease::skew::SkewVerdict;
+use crate::reply::Reply;
+use crate::role::observe::Observation;
+use crate::role::{AgentStart, Armed, DataIdentity, Loss, Lsn, Phase, Position, Proof, Receipt};
+use crate::spec::Mode;
+use crate::state::State;
+use crate::state::moves::{Area, MoveKind, Wish};
+use crate::state::version::FEATURE_LEVEL;
+use crate::time::{Micros, WallMs};
+use crate::timing::Timing;
+
+const NONE: [&str; 0] = [];
+
+#[derive(Default)]
+struct Fleet {
+    state: State,
+    moves: Moves,
+    now: u64,
+}
+
+impl Fleet {
+    /// The services `s0` to `s5`, each of the tier of its number, begin to leave the zone of `a`. `hosts` has
+    /// one letter for each: the host of its instance `b`.
+    fn leaving(parallel: u32, hosts: &str) -> Self {
+        let mut fleet = Self::default();
+        let incarnation = Incarnation { counter: 1, id: 7 };
+        fleet.apply(Command::Bootstrap { incarnation, cluster: "lab".into(), timing: Timing::LAN });
+        fleet.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL });
+        for (tier, host) in (0..).zip(hosts.chars()) {
+            let mut spec = spec(Mode::Quorum);
+            let service: ServiceName = format!("s{tier}").parse().unwrap();
+            (spec.name, spec.policy.placement.tier) = (service.clone(), tier);
+            spec.instances[1].locality.host = host.to_string();
+            fleet.apply(Command::PutService { spec: Box::new(spec), expect: Expect::Any });
+            for (disk, one) in (1..).zip(["a", "b", "c"]) {
+                fleet.start(&service, one, disk);
+            }
+            fleet.apply(Command::GrantFirst { service: service.clone(), candidate: name("a") });
+            fleet.promote(&service);
+        }
+        let area = Area { region: String::new(), zone: "z0".into() };
+        let (kind, to_region, reason) = (MoveKind::Planned, String::new(), "so".into());
+        let wish = Box::new(Wish { kind, area, to_region, parallel, reason });
+        fleet.apply_as(Principal::new(Role::Operator, "ann"), Command::BeginMove { wish });
+        fleet
+    }
+
+    fn apply_as(&mut self, by: Principal, command: Command) -> Reply {
+        let entry = Entry::new(WallMs(self.now), by, None, &command).encode();
+        let reply = self.state.apply(self.state.revision().next(), &entry).reply;
+        assert!(!matches!(reply, Reply::Rejected(_)), "{command:?}: {reply:?}");
+        reply
+    }
+
+    fn apply(&mut self, command: Command) -> Reply {
+        self.apply_as(Principal::cluster(), command)
+    }
+
+    fn start(&mut self, service: &ServiceName, one: &str, disk: u64) {
+        let (by, nonce) = (Principal::new(Role::Agent, format!("{service}/{one}")), Nonce(disk));
+        let (ttl_ms, renew_interval_ms, fence_budget_ms, label) = (3_000, 300, 250, one.into());
+        let open =
+            Command::OpenSession { ttl_ms, renew_interval_ms, fence_budget_ms, nonce, label };
+        let Reply::SessionOpened { session, .. } = self.apply_as(by.clone(), open) else {
+            panic!()
+        };
+        let data = Some(DataIdentity {
+            system: 1,
+            generation: disk,
+            epoch: Epoch::NONE,
+            position: Some(Position { epoch: Epoch::NONE, end: Lsn(100), timeline: 1 }),
+            out_of_recovery: one == "a",
+        });
+        let (seen, fencer, run) = (Default::default(), Armed::Armed, Nonce(0));
+        let start = Box::new(AgentStart { session, nonce, boot: 0, disk, seen, data, fencer, run });
+        self.apply_as(
+            by,
+            Command::AcceptStart { service: service.clone(), instance: name(one), start },
+        );
+    }
+
+    fn promote(&mut self, service: &ServiceName) {
+        let (role, service) = (self.state.roles()[service].clone(), service.clone());
+        let (epoch, timeline, switch) = (role.epoch, role.timeline, Lsn(100));
+        self.apply(Command::RecordPromotion { service: service.clone(), epoch, timeline, switch });
+        if let Some(operation) = role.operation {
+            self.apply(Command::AdvanceOperation { service, operation, phase: Phase::Done });
+        }
+    }
+
+    /// Carries the announced switchover of a service out.
+    fn finish(&mut self, service: &str) {
+        let service: ServiceName = service.parse().unwrap();
+        let role = self.state.roles()[&service].clone();
+        let kind =
+            self.state.operations()[&(service.clone(), role.operation.unwrap())].kind.clone();
+        let (seen, reason) = (role.epoch, "so".to_owned());
+        self.apply(Command::OpenFence { service: service.clone(), kind, seen, reason });
+        let fence = self.state.revision();
+        for (one, proof) in [("a", Proof::Resigned), ("b", Proof::Recruited)] {
+            let row = &role.instances[&name(one)];
+            let receipt = Box::new(Receipt {
+                instance: name(one),
+                fence,
+                proof,
+                position: Some(Position { epoch: role.epoch, end: Lsn(100), timeline: 1 }),
+                boot: row.boot,
+                nonce: row.nonce,
+                generation: row.disk,
+                is_proven: true,
+            });
+            let by = Principal::new(Role::Agent, format!("{service}/{one}"));
+            self.apply_as(by, Command::RecordReceipt { service: service.clone(), receipt });
+        }
+        let (candidate, loss, approval) = (name("b"), Loss::NOTHING, None);
+        self.apply(Command::GrantRole {
+            service: service.clone(),
+            fence,
+            candidate,
+            loss,
+            approval,
+        });
+        self.promote(&service);
+    }
+
+    /// Gives the announced switchover of a service up.
+    fn fail(&mut self, service: &str) {
+        let service: ServiceName = service.parse().unwrap();
+        let fence = self.state.roles()[&service].operation.unwrap();
+        self.apply(Command::CloseFence { service, fence, reason: "too slow".into() });
+    }
+
+    /// The services whose switchovers the leader begins within three seconds.
+    fn begun(&mut self) -> Vec<String> {
+        let mut begun = Vec::new();
+        for _ in 0..6 {
+            self.now += 500;
+            let (mut facts, now) = (Facts::default(), at(self.now));
+            for (service, role) in self.state.roles().iter() {
+                for one in role.instances.keys() {
+                    facts.observed(service, one, Observation::default(), Micros(0), now);
+                }
+            }
+            let (term, skew, wall) = (Some(1), SkewVerdict::Agrees, WallMs(self.now));
+            let view = View { state: &self.state, facts: &facts, term, skew, now, wall };
+            for command in self.moves.decide(&view).commands {
+                if let Command::StepMove { service, .. } = &command {
+                    begun.push(service.to_string());
+                }
+                self.apply(command);
+            }
+        }
+        begun
+    }
+
+    /// Finishes these services. Returns those that begin after that.
+    fn after(&mut self, services: &[&str]) -> Vec<String> {
+        services.iter().for_each(|service| self.finish(service));
+        self.begun()
+    }
+
+    fn end(&self) -> Option<&str> {
+        self.state.moves().values().last()?.end.as_deref()
+    }
+}
+
+#[test]
+pub fn the_canary_moves_alone_and_the_others_follow_by_tier_within_the_bound() {
+    let mut fleet = Fleet::leaving(2, "uvwxyz");
+    assert_eq!(fleet.begun(), ["s5"]);
+    fleet.moves = Moves::default();
+    assert_eq!(fleet.begun(), NONE, "a new leader waits for the canary too");
+    assert_eq!(fleet.after(&["s5"]), ["s0", "s1"]);
+    assert_eq!(fleet.after(&["s1"]), ["s2"]);
+    assert_eq!(fleet.after(&["s0", "s2"]), ["s3", "s4"]);
+    assert_eq!(fleet.after(&["s3", "s4"]), NONE);
+    assert_eq!(fleet.end(), Some("6 services have moved"));
+}
+
+#[test]
+fn a_host_takes_one_service_at_a_time() {
+    let mut fleet = Fleet::leaving(4, "xxxyyz");
+    assert_eq!(fleet.begun(), ["s5"]);
+    assert_eq!(fleet.after(&["s5"]), ["s0", "s3"]);
+    assert_eq!(fleet.after(&["s0"]), ["s1"]);
+}
+
+#[test]
+pub fn a_failure_lets_running_switchovers_end_and_begins_no_other() {
+    let mut fleet = Fleet::leaving(2, "uvwxyz");
+    assert_eq!(fleet.begun(), ["s5"]);
+    assert_eq!(fleet.after(&["s5"]), ["s0", "s1"]);
+    fleet.fail("s0");
+    assert_eq!((fleet.begun(), fleet.end()), (vec![], None));
+    assert_eq!(fleet.after(&["s1"]), NONE);
+    assert_eq!(fleet.end(), Some("s0 did not move; 2 services have moved, 3 were not begun"));
+}
+
+#[test]
+fn a_canary_that_fails_ends_the_round() {
+    let mut fleet = Fleet::leaving(2, "uvwxyz");
+    assert_eq!(fleet.begun(), ["s5"]);
+    fleet.fail("s5");
+    assert_eq!(fleet.begun(), NONE);
+    assert_eq!(fleet.end(), Some("s5 did not move; 0 services have moved, 5 were not begun"));
+}
