@@ -127,11 +127,45 @@ pub enum Mutant {
     HookVerified,
     /// D14: an instance is granted while a hook may still switch its host off.
     HookEnds,
+    /// With `sync_scope = "region"`, standbys of each region are members.
+    SetOfRegion,
+    /// With `sync_scope = "any"`, the standbys near the primary are a quorum.
+    RemoteInEachQuorum,
+    /// With `sync_scope = "any"`, the last remote member leaves though the policy blocks.
+    LastRemoteStays,
+    /// The set of a grant takes recruits from outside the candidate's region.
+    SetFollowsCandidate,
+    /// D, FREE: a candidate may be outside `primary_regions`.
+    PrimaryRegions,
+    /// An instance may be declared outside `data_regions`.
+    DataRegions,
+    /// Each role that declares services may add a region to their lists.
+    AdminWidens,
+    /// The voters survive the loss of an area that has half of them.
+    MajorityOutside,
+    /// The leader hands over to a preferred region at once.
+    SeatAfterCalm,
+    /// A switchover is fenced however far its candidate is behind.
+    CatchUpFirst,
+    /// A switchover to another region waits for no standby there.
+    StandbysCatchUp,
+    /// H: the guaranteed loss ends at the last renewal, and not with the hold.
+    LossUntilHoldEnds,
+    /// A failover takes an instance in a closed area as any other.
+    FailoverAvoidsClosed,
+    /// An evacuation moves into an area that another one has closed.
+    MoveAvoidsClosed,
+    /// A yes to a whole move allows each tier the highest of its ceilings.
+    CeilingOfTier,
+    /// A planned move begins without a canary.
+    CanaryAlone,
+    /// A planned move goes on after one of its switchovers has failed.
+    FailureStopsMove,
 }
 
 impl Mutant {
     /// Every one, with its name on a command line.
-    pub const ALL: [(Self, &'static str); 55] = [
+    pub const ALL: [(Self, &'static str); 72] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -187,11 +221,28 @@ impl Mutant {
         (Self::HookVerified, "hook-verified"),
         (Self::HookEnds, "hook-ends"),
         (Self::FreezeYesSpent, "freeze-yes-spent"),
+        (Self::SetOfRegion, "set-of-region"),
+        (Self::RemoteInEachQuorum, "remote-in-each-quorum"),
+        (Self::LastRemoteStays, "last-remote-stays"),
+        (Self::SetFollowsCandidate, "set-follows-candidate"),
+        (Self::PrimaryRegions, "primary-regions"),
+        (Self::DataRegions, "data-regions"),
+        (Self::AdminWidens, "admin-widens"),
+        (Self::MajorityOutside, "majority-outside"),
+        (Self::SeatAfterCalm, "seat-after-calm"),
+        (Self::CatchUpFirst, "catch-up-first"),
+        (Self::StandbysCatchUp, "standbys-catch-up"),
+        (Self::LossUntilHoldEnds, "loss-until-hold-ends"),
+        (Self::FailoverAvoidsClosed, "failover-avoids-closed"),
+        (Self::MoveAvoidsClosed, "move-avoids-closed"),
+        (Self::CeilingOfTier, "ceiling-of-tier"),
+        (Self::CanaryAlone, "canary-alone"),
+        (Self::FailureStopsMove, "failure-stops-move"),
     ];
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 14] = [
+    pub const OF_THE_CORE: [Self; 31] = [
         Self::FreezeYesSpent,
         Self::PromiseBinds,
         Self::HoldOfThisStart,
@@ -206,6 +257,23 @@ impl Mutant {
         Self::PolicyGuarded,
         Self::HookVerified,
         Self::HookEnds,
+        Self::SetOfRegion,
+        Self::RemoteInEachQuorum,
+        Self::LastRemoteStays,
+        Self::SetFollowsCandidate,
+        Self::PrimaryRegions,
+        Self::DataRegions,
+        Self::AdminWidens,
+        Self::MajorityOutside,
+        Self::SeatAfterCalm,
+        Self::CatchUpFirst,
+        Self::StandbysCatchUp,
+        Self::LossUntilHoldEnds,
+        Self::FailoverAvoidsClosed,
+        Self::MoveAvoidsClosed,
+        Self::CeilingOfTier,
+        Self::CanaryAlone,
+        Self::FailureStopsMove,
     ];
 
     /// The one with this name.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::id::{Locality, NodeId};
+use crate::mutant::{Mutant, leaves_out};
 use crate::spec::Survive;
 use crate::time::{Micros, Reading};
 
@@ -36,7 +37,7 @@ pub fn survive<'a>(
     goal: Survive,
     places: impl Iterator<Item = &'a Locality>,
 ) -> Result<(), String> {
-    let (mut areas, mut all) = (BTreeMap::<String, usize>::new(), 0);
+    let (mut areas, mut all) = (BTreeMap::<String, usize>::new(), 0_usize);
     for Locality { region, zone, .. } in places {
         let area = match goal {
             Survive::Instance => return Ok(()),
@@ -50,7 +51,8 @@ pub fn survive<'a>(
         *areas.entry(area).or_default() += 1;
         all += 1;
     }
-    match areas.into_iter().find(|(_, there)| there * 2 >= all) {
+    let too_many = if leaves_out(Mutant::MajorityOutside) { all / 2 + 1 } else { all.div_ceil(2) };
+    match areas.into_iter().find(|(_, there)| *there >= too_many) {
         Some((area, there)) => {
             Err(format!("{area} has {there} of {all} voters, so the others are no majority"))
         }
@@ -92,7 +94,8 @@ impl Seat {
             true => (CALM_TO_LEAVE, LEAVE_AGAIN_AFTER, "the leader's area is evacuated"),
             false => (CALM, AGAIN_AFTER, "leader_regions prefers another region"),
         };
-        if now.since(since) < calm || self.handed_over.is_some_and(|at| now.since(at) < again) {
+        let is_calm = now.since(since) >= calm || leaves_out(Mutant::SeatAfterCalm);
+        if !is_calm || self.handed_over.is_some_and(|at| now.since(at) < again) {
             return None;
         }
         self.handed_over = Some(now);
@@ -116,7 +119,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_three_regions_of_which_none_has_half_survive_a_region() {
+    pub fn only_three_regions_of_which_none_has_half_survive_a_region() {
         let meets = |goal, regions| survive(goal, voters(regions).iter().map(|one| &one.place));
         for regions in ["eu us ap", "eu eu us us ap"] {
             assert_eq!(meets(Survive::Region, regions), Ok(()));
@@ -128,7 +131,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_leader_goes_to_a_preferred_region_after_a_calm_time_and_never_into_a_closed_one() {
+    pub fn the_leader_goes_to_a_preferred_region_after_a_calm_time_unless_it_is_closed() {
         let (mut seat, all, eu) = (Seat::default(), voters("us eu ap"), ["eu".to_owned()]);
         let mut at = |s: u64, voters: &[Voter], closed: &str| {
             let to =

@@ -8,6 +8,7 @@ use super::validate::Problems;
 use super::{InstanceSpec, Mode, Policy, ServiceSpec};
 use crate::id::InstanceName;
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TTL_MS};
+use crate::mutant::{Mutant, leaves_out};
 use crate::state::version::REGIONS_LEVEL;
 
 /// A service over regions. The default is that of releases without these keys: one region, or no difference
@@ -106,7 +107,8 @@ impl ServiceSpec {
     /// The other instances for which commits of `holder` may wait.
     pub fn peers<'s>(&'s self, holder: &InstanceName) -> impl Iterator<Item = &'s InstanceSpec> {
         let home = self.instance(holder).map(|one| &one.locality.region);
-        let within = self.policy.placement.sync_scope == SyncScope::Region;
+        let within = self.policy.placement.sync_scope == SyncScope::Region
+            && !leaves_out(Mutant::SetOfRegion);
         let holder = holder.clone();
         self.instances.iter().filter(move |one| {
             one.name != holder && (!within || home.is_none_or(|home| *home == one.locality.region))
@@ -130,6 +132,7 @@ impl ServiceSpec {
             SyncScope::Everywhere | SyncScope::Regions => least,
         };
         let usual = match self.policy.placement.sync_scope {
+            SyncScope::Regions if leaves_out(Mutant::RemoteInEachQuorum) => policy.sync_standbys,
             SyncScope::Regions => {
                 1 + count(members.iter().filter(|it| self.is_near(holder, it)).count())
             }
@@ -147,7 +150,8 @@ impl ServiceSpec {
     ) -> bool {
         let (_, least) = self.acknowledgements(policy, holder, members);
         let reaches = self.policy.placement.sync_scope != SyncScope::Regions
-            || members.iter().any(|name| !self.is_near(holder, name));
+            || members.iter().any(|name| !self.is_near(holder, name))
+            || leaves_out(Mutant::LastRemoteStays);
         members.len() >= least as usize && reaches
     }
 
@@ -261,7 +265,8 @@ impl ServiceSpec {
         }
         for (at, one) in self.instances.iter().enumerate() {
             let region = &one.locality.region;
-            if !data_regions.is_empty() && !data_regions.contains(region) {
+            let is_allowed = data_regions.is_empty() || data_regions.contains(region);
+            if !is_allowed && !leaves_out(Mutant::DataRegions) {
                 problems.add(
                     format!("instances[{at}].locality.region"),
                     format!("{} would be a copy in {region:?}, outside data_regions", one.name),

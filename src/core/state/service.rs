@@ -16,6 +16,7 @@ use crate::authz::Role;
 use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
 use crate::limits::{MAX_SERVICES, MAX_TEXT_BYTES};
+use crate::mutant::{Mutant, leaves_out};
 use crate::reply::{Rejection, Reply};
 use crate::spec::{Problem, ServiceSpec};
 
@@ -203,7 +204,8 @@ fn check_regions(
 ) -> Result<(), Rejection> {
     let placement = &spec.policy.placement;
     let widened = old.and_then(|old| old.spec.policy.placement.widened_by(placement));
-    let Some((list, more)) = widened.filter(|_| draft.by.role != Role::Admin) else {
+    let may_widen = draft.by.role == Role::Admin || leaves_out(Mutant::AdminWidens);
+    let Some((list, more)) = widened.filter(|_| !may_widen) else {
         return Ok(());
     };
     let what = if more.is_empty() { "all regions".to_owned() } else { more.join(", ") };

@@ -4,7 +4,7 @@
 
 pub mod plan;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,7 @@ use super::roles::View;
 use super::roles::verdict::is_fresh;
 use crate::command::Command;
 use crate::id::{Revision, ServiceName};
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::{Loss, Phase};
 use crate::state::State;
 use crate::state::moves::{Move, MoveKind, Steer};
@@ -74,7 +75,11 @@ pub fn begun<'s>(
 /// # Errors
 /// Why the service must be asked about alone.
 pub fn is_covered(ceilings: &BTreeMap<u32, u64>, tier: u32, loss: Loss) -> Result<(), String> {
-    match (ceilings.get(&tier), loss.ms) {
+    let ceiling = match leaves_out(Mutant::CeilingOfTier) {
+        false => ceilings.get(&tier),
+        true => ceilings.values().max(),
+    };
+    match (ceiling, loss.ms) {
         (None, _) => Err(format!("no ceiling was given for tier {tier}")),
         (Some(most), ms) if ms.unwrap_or(u64::MAX) <= *most => Ok(()),
         (Some(most), Some(ms)) => {
@@ -162,13 +167,12 @@ fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, 
     let stay = waiting.len();
     // A freeze can begin while a planned move runs.
     waiting.retain(|step| is_forced || state.freeze_of(&step.service, view.wall).is_none());
-    if moved == 0 && !is_forced {
+    if moved == 0 && !is_forced && !leaves_out(Mutant::CanaryAlone) {
         waiting = plan::canary_first(&row.wish, waiting);
         waiting.truncate(usize::from(!runs));
     }
-    for Step { service, to, forced, .. } in
-        waiting.into_iter().filter(|_| is_forced || failed.is_none())
-    {
+    let goes_on = is_forced || failed.is_none() || leaves_out(Mutant::FailureStopsMove);
+    for Step { service, to, forced, .. } in waiting.into_iter().filter(|_| goes_on) {
         let (Ok((to, host)), Some(role)) = (to, state.roles().get(&service)) else { continue };
         // A service without a primary waits for no other one.
         if forced || hosts.len() < row.wish.parallel as usize && !hosts.contains(&host) {

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, ServiceName};
+use crate::mutant::{Mutant, leaves_out};
 use crate::spec::{InstanceSpec, ServiceSpec};
 use crate::state::State;
 use crate::state::moves::{Area, MoveKind, Wish, mark};
@@ -144,8 +145,11 @@ impl<'a> Known<'a> {
         };
         let free = self.spec.instances.iter().filter(outside).filter(|one| self.could_lead(one));
         let closed = free.clone().next().map(|one| &one.name);
+        let is_open = |one: &&InstanceSpec| {
+            !self.closed.contains(&one.name.as_str()) || leaves_out(Mutant::MoveAvoidsClosed)
+        };
         // Its own region first: a zone that fails is no reason to cross an ocean.
-        let best = free.filter(|one| !self.closed.contains(&one.name.as_str())).max_by_key(|one| {
+        let best = free.filter(is_open).max_by_key(|one| {
             let region = &one.locality.region;
             let rank = self.spec.policy.placement.rank(region);
             (*region == from.locality.region, Reverse(rank), one.priority, Reverse(&one.name))

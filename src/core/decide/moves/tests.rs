@@ -84,7 +84,7 @@ fn a_canary_of_the_last_tier_goes_first_and_then_the_most_important() {
 }
 
 #[test]
-fn a_service_that_cannot_move_says_why() {
+pub fn a_service_that_cannot_move_says_why() {
     let mut bound = known("bound", 1, "a1").spec.clone();
     bound.policy.placement.primary_regions = vec!["eu".into()];
     let all = [
@@ -127,7 +127,7 @@ fn an_area_is_free_when_no_primary_no_needed_member_no_leader_and_no_majority_is
 }
 
 #[test]
-fn one_yes_covers_only_losses_within_the_ceiling_of_their_tier() {
+pub fn one_yes_covers_only_losses_within_the_ceiling_of_their_tier() {
     let ceilings = [(0, 5_000), (2, u64::MAX)].into();
     let covers = |tier, ms| is_covered(&ceilings, tier, Loss { ms, bytes: None }).is_ok();
     assert!(covers(0, Some(5_000)) && covers(2, None));

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use super::Look;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::{Position, Proof, Receipt, condition};
 use crate::spec::{InstanceSpec, Mode, OnViolation, Scope, ServiceSpec, SyncScope};
 use crate::state::role::judge::Case;
@@ -167,7 +168,8 @@ impl<'l> Look<'l> {
             Reverse((
                 !self.is_barred(&it.spec.name),
                 asked_for,
-                !self.view.state.is_closed(&it.spec.locality),
+                !self.view.state.is_closed(&it.spec.locality)
+                    || leaves_out(Mutant::FailoverAvoidsClosed),
                 it.position,
                 preference(self.spec, home, it.spec),
             ))

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use super::Look;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::Lsn;
 use crate::time::{Micros, Reading};
 
@@ -34,7 +35,7 @@ impl Look<'_> {
         let (_, least) = self.spec.acknowledgements(&self.spec.policy, to, &Default::default());
         let (close, others): (Vec<_>, Vec<_>) =
             peers.into_iter().filter(|one| *one != holder).partition(|one| self.is_close(one));
-        if close.len() < least as usize {
+        if close.len() < least as usize && !leaves_out(Mutant::StandbysCatchUp) {
             far.extend(others);
         }
         far

@@ -70,7 +70,9 @@ impl Look<'_> {
             return Some(Action::Wait(text.to_owned()));
         }
         let far = match (row.phase, row.kind.wanted()) {
-            (Phase::Prepare, Some(to)) => self.far_behind(&to.clone()),
+            (Phase::Prepare, Some(to)) if !leaves_out(Mutant::CatchUpFirst) => {
+                self.far_behind(&to.clone())
+            }
             _ => Vec::new(),
         };
         if let Some(reason) = self.waits_in_vain(&far) {

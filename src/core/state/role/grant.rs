@@ -126,7 +126,10 @@ pub(super) fn first_names(
 ) -> (BTreeSet<InstanceName>, u32) {
     let upkeep = draft.rows().upkeep().get(&spec.name);
     let mut barred = upkeep.map(|row| row.settings.never_sync()).unwrap_or_default();
-    let peers: BTreeSet<_> = spec.peers(holder).map(|one| one.name.clone()).collect();
+    let mut peers: BTreeSet<_> = spec.peers(holder).map(|one| one.name.clone()).collect();
+    if leaves_out(Mutant::SetFollowsCandidate) {
+        peers.extend(fit.iter().cloned());
+    }
     if !spec.are_enough(
         &spec.policy,
         holder,

@@ -403,7 +403,7 @@ pub fn electable(
     if !declared.electable() {
         return Err(format!("{candidate} has priority 0: it is never promoted"));
     }
-    if !spec.may_lead(declared) {
+    if !spec.may_lead(declared) && !leaves_out(Mutant::PrimaryRegions) {
         let (region, allowed) = (&declared.locality.region, &spec.policy.placement.primary_regions);
         let allowed = allowed.join(", ");
         return Err(format!(

@@ -13,6 +13,7 @@
 use super::judge::Case;
 use crate::id::InstanceName;
 use crate::lease::Rules;
+use crate::mutant::{Mutant, leaves_out};
 use crate::role::{CompleteProof, HolderInstant, Loss, OutProof, Position, Proof, Watermark};
 use crate::state::role::holder::{DENSE_MARKS, LastRenewal};
 use crate::state::version::REGIONS_LEVEL;
@@ -81,6 +82,8 @@ impl Case<'_> {
         }
         let known = || {
             let end = self.last()?.report.sent.plus(Rules::LAW.short(self.ends_after_ms()?));
+            let end =
+                if leaves_out(Mutant::LossUntilHoldEnds) { self.last()?.report.sent } else { end };
             self.lacks_by(Some(end), &holds?)
         };
         known().unwrap_or_default()

@@ -20,7 +20,7 @@ fn end(bench: &Bench) -> Option<&str> {
 }
 
 #[test]
-fn a_failover_avoids_a_closed_zone_until_the_failback() {
+pub fn a_failover_avoids_a_closed_zone_until_the_failback() {
     for (opened, holder) in [(false, "c"), (true, "b")] {
         let mut bench = Bench::established(spec(Mode::Quorum));
         assert_eq!(begin(&mut bench, MoveKind::Planned, "", "z1"), "");

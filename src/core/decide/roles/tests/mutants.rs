@@ -1,7 +1,9 @@
-//! Each rule of approvals, holds and hooks is left out once, and its test must fail.
+//! Each rule of approvals, holds, hooks, regions and moves is left out once, and its test must fail.
 
-use super::{abroad, answers, outs, windows};
+use super::{abroad, answers, moves, outs, regions, rounds, windows};
 use crate::agent::hold::tests::{Event, keeps_its_word};
+use crate::decide::moves::tests as move_plans;
+use crate::decide::voters::tests as voters;
 use crate::mutant::{Mutant, with};
 
 #[test]
@@ -42,8 +44,44 @@ fn each_rule_left_out_fails_its_test() {
             Mutant::FreezeYesSpent => {
                 windows::a_yes_in_a_freeze_opens_the_fence_and_allows_nothing_else
             }
-            other => panic!("{other:?} has no test"),
+            other => test_of_placement(other),
         };
         assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");
+    }
+}
+
+fn test_of_placement(mutant: Mutant) -> fn() {
+    match mutant {
+        Mutant::SetOfRegion | Mutant::RemoteInEachQuorum => regions::only_the_scope_acknowledges,
+        Mutant::LastRemoteStays => {
+            regions::without_the_other_region_its_last_member_leaves_only_if_the_policy_degrades
+        }
+        Mutant::SetFollowsCandidate => regions::the_set_of_a_grant_has_no_member_of_the_old_region,
+        Mutant::PrimaryRegions | Mutant::AdminWidens => regions::the_primary_stays_in_its_regions,
+        Mutant::DataRegions => regions::no_copy_is_declared_outside_the_data_regions,
+        Mutant::MajorityOutside => {
+            voters::only_three_regions_of_which_none_has_half_survive_a_region
+        }
+        Mutant::SeatAfterCalm => {
+            voters::the_leader_goes_to_a_preferred_region_after_a_calm_time_unless_it_is_closed
+        }
+        Mutant::CatchUpFirst | Mutant::StandbysCatchUp => {
+            regions::a_switchover_waits_until_the_candidate_and_its_standby_have_replayed
+        }
+        Mutant::LossUntilHoldEnds => {
+            abroad::a_line_that_heals_withdraws_the_question_and_stops_no_primary
+        }
+        Mutant::FailoverAvoidsClosed => moves::a_failover_avoids_a_closed_zone_until_the_failback,
+        Mutant::MoveAvoidsClosed => move_plans::a_service_that_cannot_move_says_why,
+        Mutant::CeilingOfTier => {
+            move_plans::one_yes_covers_only_losses_within_the_ceiling_of_their_tier
+        }
+        Mutant::CanaryAlone => {
+            rounds::the_canary_moves_alone_and_the_others_follow_by_tier_within_the_bound
+        }
+        Mutant::FailureStopsMove => {
+            rounds::a_failure_lets_running_switchovers_end_and_begins_no_other
+        }
+        other => panic!("{other:?} has no test"),
     }
 }

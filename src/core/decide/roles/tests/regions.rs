@@ -26,7 +26,7 @@ fn members(bench: &Bench) -> (Vec<&str>, u32) {
 }
 
 #[test]
-fn only_the_scope_acknowledges() {
+pub fn only_the_scope_acknowledges() {
     let of = |scope| {
         let bench = Bench::established(over_regions(scope));
         let (names, k) = members(&bench);
@@ -78,6 +78,28 @@ fn a_switchover_to_a_region_of_one_and_back_loses_nothing() {
 }
 
 #[test]
+pub fn the_set_of_a_grant_has_no_member_of_the_old_region() {
+    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    bench.switchover(Some("c"));
+    let end = bench.agents["a"].wal.end.0;
+    for (one, proof) in [("a", Proof::Resigned), ("b", Proof::Recruited), ("c", Proof::Recruited)] {
+        bench.receipt(one, proof, Some(end), true);
+    }
+    bench.decide_for(&ALL, TICK);
+    assert_eq!((bench.holder(), members(&bench)), ("c", (vec![], 0)));
+}
+
+#[test]
+pub fn no_copy_is_declared_outside_the_data_regions() {
+    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    let mut spec = Box::new(over_regions(SyncScope::Region));
+    spec.policy.placement.data_regions = vec!["eu".to_owned()];
+    let put = Command::PutService { spec, expect: Expect::Any };
+    let refused = format!("{:?}", bench.apply_as(&Principal::new(Role::Admin, "eve"), put));
+    assert!(refused.contains("outside data_regions"), "{refused}");
+}
+
+#[test]
 fn what_one_alone_acknowledged_is_lost_by_no_automatic_failover() {
     let mut spec = over_regions(SyncScope::Region);
     spec.policy.max_failover_scope = Scope::Any;
@@ -92,7 +114,7 @@ fn what_one_alone_acknowledged_is_lost_by_no_automatic_failover() {
 }
 
 #[test]
-fn the_primary_stays_in_its_regions() {
+pub fn the_primary_stays_in_its_regions() {
     let mut spec = over_regions(SyncScope::Everywhere);
     spec.policy.placement.primary_regions = vec!["eu".to_owned()];
     spec.policy.max_failover_scope = Scope::Any;
@@ -122,7 +144,7 @@ fn the_primary_stays_in_its_regions() {
 }
 
 #[test]
-fn without_the_other_region_its_last_member_leaves_only_if_the_policy_degrades() {
+pub fn without_the_other_region_its_last_member_leaves_only_if_the_policy_degrades() {
     use crate::spec::TooFewSync::{Block, Degrade};
     for (on_too_few, wanted) in [(Block, (vec!["b", "c"], 2)), (Degrade, (vec!["b"], 1))] {
         let mut spec = over_regions(SyncScope::Regions);
