@@ -8,9 +8,11 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 
 use regent_core::authz::Role;
+use regent_core::id::ServiceName;
 use regent_lab::played::{Instance, Shared, play};
+use regent_rpc::convert::common::Freshness;
 use regent_rpc::pki;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::cluster::{Cluster, REGENT, until};
 use crate::routing::stage::agent;
@@ -53,11 +55,17 @@ fn says(cluster: &Cluster, (role, name): (Role, &str), line: &str, wanted: &str)
     assert!(said.contains(wanted), "{wanted:?} is missing");
 }
 
-/// The `[hooks]` of a site whose mail and whose power switch write into files of `dir`.
-fn hooks(dir: &Path) -> String {
-    let power = r#"case "$*" in *off) echo "$*" >"$0.out";;
-        *) [ -e "$0.out" ] && echo Chassis Power is off;; esac"#;
-    for (program, script) in [("mail", r#"cat >>"$0.out""#), ("ipmitool", power)] {
+/// A mail program and a power switch that write into files beside them.
+const MAIL: &str = r#"cat >>"$0.out""#;
+const POWER: &str = r#"case "$*" in *off) echo "$*" >"$0.out";;
+    *) [ -e "$0.out" ] && echo Chassis Power is off;; esac"#;
+/// A program that fails, and one that hangs until the test's directory is removed.
+const FAILS: &str = r#"echo called >"$0.out"; exit 1"#;
+const HANGS: &str = r#"echo called >"$0.out"; while [ -e "$0" ]; do sleep 0.1; done"#;
+
+/// The `[hooks]` of a site with this mail program and this power switch, both in `dir`.
+fn hooks(dir: &Path, mail: &str, power: &str) -> String {
+    for (program, script) in [("mail", mail), ("ipmitool", power)] {
         std::fs::write(dir.join(program), format!("#!/bin/sh\n{script}\n")).unwrap();
         std::fs::set_permissions(dir.join(program), std::fs::Permissions::from_mode(0o755))
             .unwrap();
@@ -72,16 +80,13 @@ fn hooks(dir: &Path) -> String {
     )
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone() {
-    let mut cluster = Cluster::up("approvals", 3).await;
-    let dir = cluster.scratch.path().to_owned();
-    cluster.configure(&hooks(&dir)).await;
-    let (ann, [bob, cy]) = ((Role::Admin, "ann"), ["bob", "cy"].map(|name| (Role::Approver, name)));
-    let file = dir.join("orders.toml").display().to_string();
-    std::fs::write(&file, DECLARATION).unwrap();
-    says(&cluster, ann, &format!("services apply -f {file}"), "is declared at");
-    let (shared, service, mut tasks) = (Shared::new(), "orders".parse().unwrap(), JoinSet::new());
+/// Plays the three instances, and waits for a primary.
+async fn start(
+    cluster: &Cluster,
+    shared: &Arc<Shared>,
+    tasks: &mut JoinSet<()>,
+) -> [(AbortHandle, Instance); 3] {
+    let service = ServiceName::parse("orders").unwrap();
     let instances = [(1, "a"), (2, "b"), (3, "c")].map(|(disk, name)| {
         let one = Instance {
             name: name.parse().unwrap(),
@@ -89,18 +94,61 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
             check: String::new(),
             leads: Arc::default(),
         };
-        let client = agent(&cluster, &service, &one.name);
+        let client = agent(cluster, &service, &one.name);
         (tasks.spawn(play(client, service.clone(), one.clone(), shared.clone())), one)
     });
     until("a primary", async || {
         cluster.json(&["explain", "orders"])["role"]["routes_open"] == true
     })
     .await;
+    instances
+}
 
+fn lose_eu(shared: &Shared, instances: &[(AbortHandle, Instance); 3]) {
     for (task, one) in &instances[..2] {
         task.abort();
         shared.lose(&one.name);
     }
+}
+
+async fn operation_ids(cluster: &Cluster) -> Vec<u64> {
+    let client = cluster.client("operator");
+    let all = client.list_operations(None, Freshness::Linearizable).await.unwrap();
+    all.operations.iter().map(|one| one.id).collect()
+}
+
+async fn bad_requests_change_nothing(cluster: &Cluster) {
+    let before = operation_ids(cluster).await;
+    let nowhere = "no instance of orders is in region \"ap\"";
+    let cases: [(&[&str], &str); 5] = [
+        (&["switchover", "orders", "--to-region", "ap", "--reason", "storm"], nowhere),
+        (&["failover", "orders", "--to-region", "ap", "--reason", "fire", "--yes"], nowhere),
+        (&["failover", "orders", "--to-region", "us", "--yes"], "--reason"),
+        (&["failover", "orders", "--to-region", "us", "--reason", "", "--yes"], "it is empty"),
+        (&["failover", "orders", "--to-region", "us", "--reason", "  ", "--yes"], "it is empty"),
+    ];
+    for (words, reason) in cases {
+        let refused = cluster.verb(words);
+        let why = String::from_utf8_lossy(&refused.stderr);
+        assert!(!refused.status.success() && why.contains(reason), "{words:?}: {why}");
+    }
+    assert_eq!(operation_ids(cluster).await, before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone() {
+    let mut cluster = Cluster::up("approvals", 3).await;
+    let dir = cluster.scratch.path().to_owned();
+    cluster.configure(&hooks(&dir, MAIL, POWER)).await;
+    let (ann, [bob, cy]) = ((Role::Admin, "ann"), ["bob", "cy"].map(|name| (Role::Approver, name)));
+    let file = dir.join("orders.toml").display().to_string();
+    std::fs::write(&file, DECLARATION).unwrap();
+    says(&cluster, ann, &format!("services apply -f {file}"), "is declared at");
+    let (shared, mut tasks) = (Shared::new(), JoinSet::new());
+    let instances = start(&cluster, &shared, &mut tasks).await;
+    bad_requests_change_nothing(&cluster).await;
+
+    lose_eu(&shared, &instances);
     let read = |name: &str| std::fs::read_to_string(dir.join(name)).unwrap_or_default();
     until("the mail", async || read("mail.out").contains("regent approvals show orders")).await;
     says(&cluster, ann, "evacuate --region eu --forced", "--reason");
@@ -147,4 +195,28 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
         );
     }
     says(&cluster, ann, &format!("services apply -f {file}"), "is declared at");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hook_that_fails_and_one_that_hangs_hold_no_approved_failover_up() {
+    let mut cluster = Cluster::up("bad-hooks", 1).await;
+    let dir = cluster.scratch.path().to_owned();
+    // The timeout is longer than any wait of this test, so the fence hook still runs at the grant.
+    let lines = hooks(&dir, FAILS, HANGS) + "\nhooks.timeout_ms = 120000";
+    cluster.configure(&lines).await;
+    let file = dir.join("orders.toml").display().to_string();
+    let (without_approvers, _) = DECLARATION.split_once("approvals = ").unwrap();
+    std::fs::write(&file, without_approvers).unwrap();
+    cluster.json(&["services", "apply", "-f", &file]);
+    let (shared, mut tasks) = (Shared::new(), JoinSet::new());
+    let instances = start(&cluster, &shared, &mut tasks).await;
+
+    lose_eu(&shared, &instances);
+    until("the mail that fails", async || dir.join("mail.out").exists()).await;
+    let id = cluster.json(&["approvals", "list"])["operations"][0]["approval"]["id"].to_string();
+    cluster.json(&["approve", "orders", &id, "--reason", "fire"]);
+    until("the power switch that hangs", async || dir.join("ipmitool.out").exists()).await;
+    assert!(!instances[2].1.leads(), "a hook that has not ended proves nothing");
+    cluster.json(&["approve", "orders", &id, "--unproven-fence", "--reason", "seen burning"]);
+    until("a primary in us", async || instances[2].1.leads()).await;
 }

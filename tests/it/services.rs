@@ -152,4 +152,38 @@ async fn a_policy_that_cannot_be_kept_is_refused_with_the_example_that_shows_it(
         assert!(why.contains(example) && why.contains(fix), "{example}, {fix}: {why}");
     }
     assert_eq!(cluster.json(&["services", "list"])["services"], serde_json::json!([]));
+    a_placement_that_cannot_be_kept_changes_nothing(&cluster);
+}
+
+fn a_placement_that_cannot_be_kept_changes_nothing(cluster: &Cluster) {
+    let revision = cluster.json(&["services", "apply", "-f", ORDERS])["service"]["changed"].clone();
+    let file = cluster.scratch.path().join("regions.toml");
+    let apply = |policy: &str| {
+        let whole = std::fs::read_to_string(ORDERS)
+            .unwrap()
+            .replace("region = \"eu\", zone = \"c\"", "region = \"us\", zone = \"c\"")
+            .replace("survive = \"zone\"", policy);
+        std::fs::write(&file, whole).unwrap();
+        cluster.verb(&["services", "apply", "-f", file.to_str().unwrap()])
+    };
+    let claim = |scope: &str| {
+        format!("survive = \"region\"\nmax_failover_scope = \"any\"\nsync_scope = \"{scope}\"")
+    };
+    let cases = [
+        (claim("region"), ["policy.survive", "without region eu", "use sync_scope = \"any\""]),
+        (
+            "data_regions = [\"eu\"]".to_owned(),
+            ["instances[2].locality.region", "outside data_regions", "ask an admin"],
+        ),
+    ];
+    for (policy, parts) in cases {
+        let refused = apply(&policy);
+        let why = text(&refused);
+        assert_eq!(refused.status.code(), Some(2), "{policy}: {why}");
+        assert!(parts.iter().all(|part| why.contains(*part)), "{parts:?}: {why}");
+        assert_eq!(cluster.json(&["services", "show", "orders"])["service"]["changed"], revision);
+    }
+    let warned = apply(&claim("any"));
+    let why = text(&warned);
+    assert!(warned.status.success() && why.contains("without region us, commits of pg1"), "{why}");
 }
