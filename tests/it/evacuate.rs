@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
 
 use regent_core::command::Expect;
 use regent_core::id::ServiceName;
 use regent_lab::played::{Instance, Shared, play};
 use regent_lab::process::Fault;
+use regent_rpc::convert::common::Freshness;
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::cluster::{Cluster, until};
@@ -76,6 +78,66 @@ async fn thirty_services_leave_a_zone_though_the_leader_and_a_target_die_on_the_
     until("all primaries in zones b and c", async || lead(1) + lead(2) == services.len()).await;
     assert_eq!(lead(0), 0);
     assert!(services[8][2].0.leads(), "it goes to the next zone");
+}
+
+/// Each time that each service had no primary, until the sender of `stop` is dropped. A look that comes late
+/// makes an outage shorter, and never longer.
+fn outages(services: &[Vec<Instance>], stop: &Receiver<()>) -> Vec<Vec<Duration>> {
+    let mut found: Vec<Vec<Duration>> = vec![Vec::new(); services.len()];
+    let mut down_since: Vec<Option<Instant>> = vec![None; services.len()];
+    while stop.recv_timeout(Duration::from_millis(1)) == Err(RecvTimeoutError::Timeout) {
+        for (at, instances) in services.iter().enumerate() {
+            let before = Instant::now();
+            if instances.iter().any(Instance::leads) {
+                down_since[at] = None;
+            } else if let Some(since) = down_since[at] {
+                *found[at].last_mut().unwrap() = before.saturating_duration_since(since);
+            } else {
+                down_since[at] = Some(Instant::now());
+                found[at].push(Duration::ZERO);
+            }
+        }
+    }
+    found
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thirty_services_are_each_down_once_and_no_longer_than_their_own_switchover() {
+    let cluster = Cluster::up("evacuate-times", 3).await;
+    let (mut tasks, mut services) = (JoinSet::new(), Vec::<Vec<Instance>>::new());
+    for at in 0..SERVICES {
+        let declared = declare(&cluster, at, &mut tasks).await;
+        services.push(declared.into_iter().map(|(one, _)| one).collect());
+    }
+    let all_lead = |at: usize| services.iter().all(|instances| instances[at].leads());
+    until("a primary of each service in zone a", async || all_lead(0)).await;
+
+    let ((running, stop), watched) = (channel::<()>(), services.clone());
+    let watcher = std::thread::spawn(move || outages(&watched, &stop));
+    let words = ["evacuate", "--zone", "a", "--parallel", "8", "--reason", "storm"];
+    until("the end of the evacuation", async || cluster.verb(&words).status.success()).await;
+    until("all primaries in zone b", async || all_lead(1)).await;
+    drop(running);
+
+    let (client, mut times) = (cluster.client("operator"), Vec::new());
+    for (at, down) in watcher.join().unwrap().into_iter().enumerate() {
+        let name = ServiceName::parse(&format!("shop-{at}")).unwrap();
+        let all = client.list_operations(Some(&name), Freshness::Linearizable).await.unwrap();
+        let own = all.operations.into_iter().max_by_key(|one| one.id).unwrap();
+        assert!(own.kind == "switchover" && own.over, "{own:?}");
+        // The instants are whole milliseconds.
+        let lasted_ms = own.history.last().unwrap().at_ms - own.history[0].at_ms + 1;
+        let is_within = down.iter().all(|time| *time <= Duration::from_millis(lasted_ms));
+        assert!(down.len() <= 1 && is_within, "{name} was down for {down:?}: {own:?}");
+        times.extend(down);
+    }
+    times.sort();
+    assert!(times.len() > services.len() / 2, "only {} outages were seen", times.len());
+    println!(
+        "without a primary: p50 {:?}, max {:?}",
+        times[times.len() / 2],
+        times[times.len() - 1]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
