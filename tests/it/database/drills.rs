@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::load::Load;
 use super::regions::question;
-use super::rig::Rig;
+use super::rig::{Layout, Rig};
 use crate::cluster::{PATIENCE, REGENT, until};
 use crate::http_port::ask;
 
@@ -98,7 +98,7 @@ async fn a_drill_goes_to_another_region_and_home_under_load_within_its_targets()
     if !super::cut::can_cut() {
         return;
     }
-    let rig = Rig::up_over_regions("drill-regions").await;
+    let rig = Rig::up_over_regions("drill-regions", Layout::SMALL).await;
     let (home, load) = (rig.redundant().await, Load::start(&rig).await);
     says(&rig, "simulate --region-down eu", "approvers are asked: promote pg4");
     says(&rig, "simulate --region-down eu,ap", "no majority");

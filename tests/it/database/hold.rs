@@ -1,7 +1,7 @@
 //! A region that is cut off while its clients write on: its hold ends, and time alone proves that. Needs
 //! root.
 //!
-//! `REGENT_CUTS` repeats the cut so often.
+//! `REGENT_CUTS` repeats the cut so often, twice by default. Every second cut restarts the primary's agent.
 
 use std::time::{Duration, Instant};
 
@@ -13,13 +13,13 @@ use regent_lab::process::Fault;
 use super::cut::{Side, can_cut, counted, granted, last_ack, network};
 use super::load::Load;
 use super::regions::{FAR, question};
-use super::rig::{Rig, TTL, bound};
+use super::rig::{Layout, Rig, TTL, bound};
 use crate::cluster::until;
 
 /// More than twice the lease of this lab, so that only certificates can carry a primary to its end.
 const LIMIT: Duration = Duration::from_secs(15);
 
-async fn limit_is_named(rig: &Rig) {
+pub async fn limit_is_named(rig: &Rig) {
     let client = rig.cluster.client("operator");
     until("a renewal that names the limit", async || {
         let said = client.explain(&Rig::service()).await.unwrap().said;
@@ -87,10 +87,10 @@ async fn a_region_that_is_cut_off_writes_on_until_its_hold_ends_and_not_after_th
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_over_regions("hold").await;
+    let mut rig = Rig::up_over_regions("hold", Layout::SMALL).await;
     rig.declare(|policy| policy.placement.hold_limit_ms = LIMIT.as_millis() as u64).await;
     a_short_cut_refuses_no_write(&mut rig).await;
-    for round in 0..std::env::var("REGENT_CUTS").map_or(1, |text| text.parse().unwrap()) {
+    for round in 0..std::env::var("REGENT_CUTS").map_or(2, |text| text.parse().unwrap()) {
         if round > 0 {
             rig.cluster.json(&["switchover", SERVICE, "--to-region", "eu", "--reason", "back"]);
             assert_eq!(rig.finished().await.phase, "done");

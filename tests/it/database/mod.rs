@@ -11,6 +11,7 @@
 //! - [`proxy`]: HAProxy stands between. [`pgbouncer`]: PgBouncer, which holds its clients. [`dns`]:
 //!   clients find the primary by name.
 //! - [`degraded`]: no standby is left. [`regions`]: an ocean lies between the instances.
+//!   [`ocean`]: how long writes stop there, with five nodes and five instances.
 //! - [`drills`]: rehearsals, freezes and forecasts.
 //! - [`asks`]: a loss that people must allow. [`strange`]: what must be refused.
 //! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
@@ -41,6 +42,7 @@ mod holes;
 mod kernel;
 mod lists;
 pub mod load;
+mod ocean;
 mod partitions;
 mod pgbouncer;
 mod proxy;

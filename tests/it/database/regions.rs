@@ -7,7 +7,7 @@ use regent_lab::network::Cut;
 
 use super::cut::{can_cut, network};
 use super::load::Load;
-use super::rig::Rig;
+use super::rig::{Layout, Rig};
 use crate::cluster::until;
 
 /// From a fault to the first row of another primary, on a busy machine.
@@ -27,7 +27,7 @@ pub async fn question(rig: &Rig) -> regent_rpc::pb::v1::Approval {
 }
 
 /// Switches all of `us` off from the others, and leaves it running.
-fn cut_the_ocean(rig: &Rig) {
+pub fn cut_the_ocean(rig: &Rig) {
     let cut = Cut { who: "us".to_owned(), from: Vec::new(), one_way: false };
     network(rig).cut(&[cut]).unwrap();
 }
@@ -37,7 +37,7 @@ async fn a_region_fails_over_by_itself_is_evacuated_and_taken_home() {
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_over_regions("regions").await;
+    let mut rig = Rig::up_over_regions("regions", Layout::SMALL).await;
     let old = rig.redundant().await;
     assert_ne!(old, FAR);
     let members = rig.role().await.set.unwrap().members;
@@ -72,7 +72,7 @@ async fn a_region_that_is_gone_is_left_when_people_say_so_and_comes_back_as_stan
     if !can_cut() {
         return;
     }
-    let mut rig = Rig::up_over_regions("region-down").await;
+    let mut rig = Rig::up_over_regions("region-down", Layout::SMALL).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     for at in (0..rig.instances().len()).filter(|at| *at != FAR && *at != old) {

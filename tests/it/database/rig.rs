@@ -11,7 +11,7 @@ use regent_lab::databases::{
     owned, view, wait_redundant,
 };
 use regent_lab::process::{Fault, Process};
-use regent_lab::regions::Delay;
+use regent_lab::regions::{Counts, Delay};
 use regent_lab::writer::Access;
 use regent_lab::{Connections, Lab, Plan, Profile};
 use regent_rpc::client::Client;
@@ -33,6 +33,20 @@ static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 /// The turn of a test that makes its lab by itself.
 pub async fn turn() -> MutexGuard<'static, ()> {
     ONE_AT_A_TIME.lock().await
+}
+
+/// How many nodes and instances each region has, as `regent lab up` takes them.
+#[derive(Clone, Copy)]
+pub struct Layout {
+    nodes: &'static str,
+    instances: &'static str,
+}
+
+impl Layout {
+    /// The fewest processes that can lose a region.
+    pub const SMALL: Self = Self { nodes: "eu:1,us:1,ap:1", instances: "eu:3,us:1" };
+    /// The layout of docs/regions.md.
+    pub const OF_THE_GUIDE: Self = Self { nodes: "eu:2,us:2,ap:1", instances: "eu:3,us:2" };
 }
 
 /// The lab. Its parts are dropped in this order: nodes and files, then the turn of the next test.
@@ -71,16 +85,16 @@ impl Rig {
         Self::make(what, mode, true, Front::Off).await
     }
 
-    /// A node in each of three regions; three instances in `eu` and one in `us`, which is 40 ms away.
-    pub async fn up_over_regions(what: &str) -> Self {
+    /// Nodes and instances in several regions, of which `eu` and `us` are 40 ms apart.
+    pub async fn up_over_regions(what: &str, layout: Layout) -> Self {
         let turn = turn().await;
         let scratch = Scratch::new(what);
-        let regions = ["eu", "us", "ap"].map(|name| (name.to_owned(), 1)).to_vec();
+        let Counts { total: nodes, regions } = layout.nodes.parse::<Counts>().unwrap();
         let between = ("eu".to_owned(), "us".to_owned());
         let delays = vec![Delay { between, one_way: Duration::from_millis(40) }];
-        let plan = Plan { regions, delays, profile: Profile::Wan, ..plan(&scratch, true) };
+        let plan = Plan { nodes, regions, delays, profile: Profile::Wan, ..plan(&scratch, true) };
         let wanted = Wanted {
-            instances: "eu:3,us:1".parse().unwrap(),
+            instances: layout.instances.parse().unwrap(),
             mode: Mode::Quorum,
             ttl: 2 * TTL,
             haproxy: Front::Off,
