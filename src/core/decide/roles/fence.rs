@@ -7,7 +7,7 @@ use crate::command::Command;
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{CompleteProof, Loss, OutProof, Proof};
-use crate::spec::InstanceSpec;
+use crate::spec::{InstanceSpec, Mode};
 use crate::state::role::judge::Case;
 use crate::state::role::row::{Approval, Fence};
 use crate::time::Micros;
@@ -18,6 +18,9 @@ const RESIGN_WITHIN: Micros = Micros::from_ms(20_000);
 /// Stragglers are waited for this long when the candidate that was asked for, or a better one, may
 /// be among them.
 const STRAGGLERS: Micros = Micros::from_ms(150);
+/// The same when the candidate would have too few standbys without them. Its first commit would then wait
+/// for the old primary's return, or for a change of the set, and each takes longer than this.
+const NEEDED_STRAGGLERS: Micros = Micros::from_ms(1_000);
 /// In a failover no instance takes writes while the candidate that people wish for is waited for.
 const WISH: Micros = Micros::from_ms(3_000);
 /// A fence under which nothing can be granted for this long goes back to the old primary, if that
@@ -145,11 +148,25 @@ impl Look<'_> {
                 || !self.is_fresh(&one.name)
         });
         let patience = match (is_asked, fence.kind.is_planned()) {
+            (true, _) if self.lacks_standbys(fence, &candidate.spec.name) => NEEDED_STRAGGLERS,
             (true, _) => STRAGGLERS,
             (false, true) => RESIGN_WITHIN,
             (false, false) => WISH,
         };
         !all_here && since < patience
+    }
+
+    /// Whether fewer standbys have given a receipt than the commits of `candidate` wait for.
+    fn lacks_standbys(&self, fence: &Fence, candidate: &InstanceName) -> bool {
+        let policy = &self.spec.policy;
+        let (_, least) = self.spec.acknowledgements(policy, candidate, &Default::default());
+        let standbys =
+            self.spec.peers(candidate).filter(|one| Some(&one.name) != self.role.holder.as_ref());
+        let (here, missing): (Vec<_>, Vec<_>) =
+            standbys.partition(|one| fence.receipts.contains_key(&one.name));
+        policy.mode == Mode::Quorum
+            && here.len() < least as usize
+            && missing.iter().any(|one| self.is_fresh(&one.name))
     }
 
     /// The instances whose receipts can change the grant. No recruit holds more than the end of a Resign. A

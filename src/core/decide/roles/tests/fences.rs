@@ -26,6 +26,26 @@ fn answer(bench: &mut Bench, granted: bool) {
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
 }
 
+/// Without `c` the only member of the new set would be the old primary, which is down.
+#[test]
+fn a_grant_waits_longer_for_the_only_standby_that_could_acknowledge_its_first_commit() {
+    for comes in [true, false] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        bench.switchover(Some("b"));
+        bench.decide_for(&ALL, 1_000);
+        bench.receipt("a", Proof::Resigned, Some(100_000), true);
+        bench.receipt("b", Proof::Recruited, Some(100_000), true);
+        bench.decide_for(&ALL, 800);
+        assert_eq!(bench.holder(), "a");
+        if comes {
+            bench.receipt("c", Proof::Recruited, Some(100_000), true);
+        }
+        bench.decide_for(&ALL, if comes { TICK } else { 400 });
+        assert_eq!(bench.holder(), "b");
+        assert_eq!(bench.role().set.as_ref().unwrap().members.contains(&name("c")), comes);
+    }
+}
+
 #[test]
 fn standbys_are_cut_when_the_primary_has_resigned_and_not_before() {
     let mut bench = Bench::established(spec(Mode::Quorum));

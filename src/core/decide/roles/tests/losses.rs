@@ -56,7 +56,8 @@ fn the_primary_before_comes_back_without_a_question_if_its_heir_never_acted() {
 
     fail(&mut bench);
     bench.receipt("a", Proof::Recruited, Some(100_000), true);
-    bench.decide_for(&["a"], 200);
+    // Until c is silent, it is waited for as a standby.
+    bench.decide_for(&["a"], 700);
     let operation = bench.operation();
     assert_eq!((bench.holder(), operation.complete), ("a", Some(CompleteProof::LastHolder)));
     assert_eq!(operation.loss, Loss::NOTHING);
