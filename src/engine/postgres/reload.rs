@@ -1,7 +1,7 @@
 //! Making the server read its settings, and the proof that it has.
 //!
 //! **The proof needs no free connection and no login.** A process that the server makes for a new
-//! connection answers the question for TLS before it looks for a place among `max_connections`, for a role
+//! connection answers a knock before it looks for a place among `max_connections`, for a role
 //! or for a database. That it answers says *when* it was made:
 //!
 //! 1. The agent signals the postmaster (SIGHUP), and connects after the signal was sent.

@@ -67,12 +67,14 @@ async fn instances_speak_tls_and_an_unknown_authority_or_host_is_refused_before_
 
     // An instance that only asks whether the server answers leaves no trace in its log.
     let address = format!("127.0.0.1:{}", primary.options.port);
+    let before = primary.log().len();
     for _ in 0..5 {
         standby.pg.knock(&address).await.unwrap();
     }
     tokio::time::sleep(std::time::Duration::from_millis(300)).await;
     let logged = primary.log();
-    assert!(!logged.contains("SSL") && !logged.contains("startup packet"), "{logged}");
+    let is_news = |line: &&str| !line.contains("checkpoint");
+    assert_eq!(logged[before..].lines().find(is_news), None);
     // Another authority, and the right one for another host.
     let other = files(&rig.base, "other", "127.0.0.1");
     standby.stop();
