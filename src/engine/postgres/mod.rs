@@ -19,7 +19,7 @@
 //! | `slots`, `logical`, `stream` | replication slots, also at another instance |
 //! | `sessions`, `memory` | whose commits wait for less than they should |
 //! | `dsn`, `probe_table`, `partitions` | commands as clients: a drill's probe, the check of a schema |
-//! | `history`, `wal` | timelines and records |
+//! | `history`, `wal`, `shutdown` | timelines, records, and the end of an orderly stop |
 //!
 //! Three roles, none a superuser: one observes, promotes and writes Regent's own two tables, one
 //! streams, one reads files for a rewind.
@@ -65,6 +65,7 @@ mod scratch;
 mod secure;
 mod sessions;
 mod setup;
+mod shutdown;
 mod slots;
 mod source;
 mod standby;
@@ -110,7 +111,8 @@ use managed::Managed;
 pub(crate) use managed::names_text;
 
 const AGENT: &str = "regent_agent";
-const REPLICATION: &str = "regent_replication";
+/// The role with which instances stream from each other.
+pub const REPLICATION: &str = "regent_replication";
 const REWIND: &str = "regent_rewind";
 
 const CANARY: &str = "UPDATE regent.canary SET n = n + 1 WHERE id = 1";
@@ -120,9 +122,6 @@ const CANARY: &str = "UPDATE regent.canary SET n = n + 1 WHERE id = 1";
 const PROBE_NAME: &str = "regent_probe";
 const PROBE: &str =
     "SET LOCAL application_name = regent_probe; UPDATE regent.canary SET n = n + 1 WHERE id = 2";
-
-/// The longest wait for a file system to say how much room it has.
-const FILE_SYSTEM: Duration = Duration::from_millis(50);
 
 /// One PostgreSQL instance.
 pub struct Postgres {
@@ -144,6 +143,8 @@ pub struct Postgres {
     /// How its processes are looked into.
     eyes: Mutex<Option<memory::Known>>,
     reviewed: Mutex<review::Last>,
+    /// The room on the disk of the data, and when it was looked at.
+    room: parking_lot::Mutex<Option<(u64, Instant)>>,
     /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
     told_names: Mutex<Option<reload::ReloadedFiles>>,
 }
@@ -173,6 +174,7 @@ impl Postgres {
             probe: Lane::default(),
             eyes: Mutex::default(),
             reviewed: Mutex::default(),
+            room: parking_lot::Mutex::default(),
             told_names: Mutex::default(),
         })
     }
@@ -228,35 +230,6 @@ impl Postgres {
     /// The session that stays open, opened again if it ended.
     async fn monitor(&self, by: Instant) -> Result<Arc<Link>, SqlError> {
         self.monitor.link(&self.options, by).await
-    }
-
-    async fn facts(&self, by: Instant) -> Result<Observation, SqlError> {
-        let free = self.disk(|options, _| {
-            let dir = &options.data_dir;
-            let stat = rustix::fs::statvfs(dir).map_err(|e| DiskError::Io {
-                what: "look at the file system of",
-                path: dir.clone(),
-                source: e.into(),
-            })?;
-            Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
-        });
-        // The server may answer though its file system does not.
-        let free = tokio::time::timeout(FILE_SYSTEM, free).await.unwrap_or(Ok(0))?;
-        let link = self.monitor(by).await?;
-        let seen = observe::observe(&link, free, by).await;
-        // If the server answered with an error, the session is good. It may be the last one that
-        // the server lets Regent have.
-        if seen.as_ref().is_err_and(|error| error.answer().is_none()) {
-            self.monitor.forget(&link).await;
-        }
-        let mut seen = seen?;
-        if seen.in_recovery && seen.receiver.is_none() {
-            // Without a stream only the files say on which timeline the last WAL came.
-            let known = seen.position.timeline;
-            seen.position.timeline =
-                self.disk(move |o, _| wal::newest_timeline(&o.data_dir, known)).await?;
-        }
-        Ok(seen)
     }
 }
 
@@ -352,7 +325,7 @@ impl Engine for Postgres {
     }
 
     async fn observe(&self, within: Duration) -> Result<Observation, SqlError> {
-        self.facts(after(within)).await
+        observe::facts(self, after(within)).await
     }
 
     async fn canary(&self, within: Duration) -> Result<Duration, CommitError> {
@@ -539,6 +512,9 @@ impl Engine for Postgres {
     }
 
     async fn clean_stop(&self) -> Result<Option<CleanStop>, DiskError> {
+        if let Some(stop) = self.disk(|options, _| Ok(shutdown::read(&options.data_dir))).await? {
+            return Ok(Some(stop));
+        }
         let dir = &self.options.data_dir;
         let cluster = control::read(dir, self.programs()).await?;
         wal::clean_stop(dir, self.programs(), &cluster).await

@@ -9,9 +9,14 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::PgLsn;
 
 use super::link::{Link, get};
-use crate::error::SqlError;
+use super::{Postgres, wal};
+use crate::error::{DiskError, SqlError};
 use crate::facts::{Observation, Override, Receiver, Sender, Slot};
 
+/// The longest wait for a file system to say how much room it has.
+const FILE_SYSTEM: Duration = Duration::from_millis(50);
+/// Its answer counts for so long: each question wakes another thread.
+const ROOM_COUNTS: Duration = Duration::from_secs(1);
 /// Values of `synchronous_commit` under which an acknowledged commit may be lost (S2).
 const TOO_LOW: [&str; 6] = ["off", "local", "remote_write", "false", "no", "0"];
 
@@ -109,12 +114,47 @@ fn slot(row: &tokio_postgres::Row) -> Result<Slot, SqlError> {
     })
 }
 
+/// The room on the disk of the data; 0 if the file system does not answer, which the server may still do.
+async fn room(pg: &Postgres) -> Result<u64, DiskError> {
+    let known = *pg.room.lock();
+    if let Some((bytes, _)) = known.filter(|(_, at)| at.elapsed() < ROOM_COUNTS) {
+        return Ok(bytes);
+    }
+    let free = pg.disk(|options, _| {
+        let dir = &options.data_dir;
+        let stat = rustix::fs::statvfs(dir).map_err(|e| DiskError::Io {
+            what: "look at the file system of",
+            path: dir.clone(),
+            source: e.into(),
+        })?;
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    });
+    let Ok(free) = tokio::time::timeout(FILE_SYSTEM, free).await else { return Ok(0) };
+    Ok(pg.room.lock().insert((free?, Instant::now())).0)
+}
+
+/// The facts of the server and of its disk.
+pub(super) async fn facts(pg: &Postgres, by: Instant) -> Result<Observation, SqlError> {
+    let free = room(pg).await?;
+    let link = pg.monitor(by).await?;
+    let seen = observe(&link, free, by).await;
+    // If the server answered with an error, the session is good. It may be the last one that
+    // the server lets Regent have.
+    if seen.as_ref().is_err_and(|error| error.answer().is_none()) {
+        pg.monitor.forget(&link).await;
+    }
+    let mut seen = seen?;
+    if seen.in_recovery && seen.receiver.is_none() {
+        // Without a stream only the files say on which timeline the last WAL came.
+        let known = seen.position.timeline;
+        seen.position.timeline =
+            pg.disk(move |o, _| wal::newest_timeline(&o.data_dir, known)).await?;
+    }
+    Ok(seen)
+}
+
 /// Asks everything at once.
-pub(super) async fn observe(
-    link: &Link,
-    disk_free_bytes: u64,
-    by: Instant,
-) -> Result<Observation, SqlError> {
+async fn observe(link: &Link, disk_free_bytes: u64, by: Instant) -> Result<Observation, SqlError> {
     let (facts, epoch, receivers, senders, slots, overrides) = tokio::join!(
         link.row_again("read the state", FACTS, by),
         epoch(link, by),

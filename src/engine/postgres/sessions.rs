@@ -114,7 +114,7 @@ pub(super) async fn look(
         None => Err("the pid of its first process is not known".to_owned()),
     };
     // Read after the levels: a process that has ended meanwhile has no session any more.
-    let rows = pg.monitor(by).await?.rows("look at the sessions", SESSIONS, by).await?;
+    let rows = pg.monitor(by).await?.rows_again("look at the sessions", SESSIONS, by).await?;
     let (levels, unseen) = match levels {
         Ok(levels) => (levels, None),
         Err(why) => (Vec::new(), Some(why)),

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Read as _;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use crate::facts::{CleanStop, Cluster, ClusterState, LostTransaction, LostTransa
 
 /// Reading gigabytes of WAL takes a while; longer than this is a hung disk.
 const SCAN: Duration = Duration::from_secs(300);
-const PAGE: u64 = 8192;
+pub(super) const PAGE: u64 = 8192;
 const PAGE_HEADER: u64 = 24;
 const LONG_HEADER: u64 = 40;
 /// Most lost commits that are listed one by one.
@@ -53,7 +52,7 @@ fn record(line: &str) -> Option<Record<'_>> {
 
 /// Where a record of `bytes` that begins at `at` ends, rounded up as the server does. Page headers
 /// that it crosses are not part of its length.
-fn end_of_record(at: Lsn, bytes: u64, segment_bytes: u64) -> Lsn {
+pub(super) fn end_of_record(at: Lsn, bytes: u64, segment_bytes: u64) -> Lsn {
     let mut left = bytes.next_multiple_of(8);
     let mut position = at.0;
     loop {
@@ -134,9 +133,6 @@ pub(super) async fn clean_stop(
     if cluster.state != ClusterState::ShutDown {
         return Ok(None);
     }
-    if let Some(end) = end_of_shutdown(dir, cluster) {
-        return Ok(Some(CleanStop { end, timeline: cluster.timeline }));
-    }
     let mut end = None;
     let stretch = Stretch {
         timeline: cluster.timeline,
@@ -157,35 +153,6 @@ pub(super) async fn clean_stop(
         Some(end) => Ok(Some(CleanStop { end, timeline: cluster.timeline })),
         None => Err(ended.failure("pg_waldump")),
     }
-}
-
-/// Where the record of an orderly stop ends, read without a program: clients wait meanwhile. The control
-/// file says where the record begins, and that it is complete. `None`: the first bytes are not those of
-/// such a record, or they cross a page.
-///
-/// The versions 13 to 18 lay it out in one way: length (4 bytes), transaction (4), predecessor (8), kind (1),
-/// manager (1), 2 unused, checksum (4). Then come a mark and the length of the data (1 each). The data begins
-/// with the position from which a recovery would start, which is the record itself.
-fn end_of_shutdown(dir: &Path, cluster: &Cluster) -> Option<Lsn> {
-    const KIND_OF_SHUTDOWN: u8 = 0;
-    const MANAGER_OF_WAL: u8 = 0;
-    const SHORT_DATA: u8 = 255;
-    const BEFORE_DATA: u32 = 26;
-    let at = cluster.checkpoint;
-    let segment = format!("{:08X}{}", cluster.timeline, segment_number(at, cluster.segment_bytes));
-    let mut head = [0; 34];
-    if at.0 % PAGE + head.len() as u64 > PAGE {
-        return None;
-    }
-    let file = File::open(dir.join("pg_wal").join(segment)).ok()?;
-    file.read_exact_at(&mut head, at.0 % cluster.segment_bytes).ok()?;
-    let bytes = u32::from_ne_bytes(head[..4].try_into().ok()?);
-    let is_shutdown = head[16] & 0xF0 == KIND_OF_SHUTDOWN
-        && head[17] == MANAGER_OF_WAL
-        && head[24] == SHORT_DATA
-        && bytes == BEFORE_DATA + u32::from(head[25])
-        && head[26..34] == at.0.to_ne_bytes();
-    is_shutdown.then(|| end_of_record(at, bytes.into(), cluster.segment_bytes))
 }
 
 /// The newest timeline that has WAL here. Segments prepared for later carry it too.
@@ -319,48 +286,6 @@ mod tests {
         assert_eq!(end_of_record(Lsn(8192 - 16), 34, segment), Lsn(8192 + 24 + 24));
         assert_eq!(end_of_record(Lsn(segment - 8), 24, segment), Lsn(segment + 40 + 16));
         assert_eq!(end_of_record(Lsn(8192 - 120), 114, segment), Lsn(8192));
-    }
-
-    /// A wrong end would let a standby lead that lacks commits, or none at all.
-    #[test]
-    fn only_the_record_of_an_orderly_stop_is_read_without_a_program() {
-        let dir = std::env::temp_dir().join(format!("regent-wal-{}", std::process::id()));
-        std::fs::create_dir_all(dir.join("pg_wal")).unwrap();
-        let cluster = |checkpoint| Cluster {
-            system_identifier: 1,
-            version: 15,
-            state: ClusterState::ShutDown,
-            timeline: 1,
-            checkpoint: Lsn(checkpoint),
-            redo: Lsn(checkpoint),
-            min_recovery_end: Lsn(0),
-            min_recovery_timeline: 0,
-            can_rewind: true,
-            segment_bytes: 16 << 20,
-            generation: None,
-            pid_file: None,
-            standby_signal: false,
-        };
-        let at: u64 = (16 << 20) + 0x100;
-        let mut record = vec![0; 114];
-        record[..4].copy_from_slice(&114_u32.to_ne_bytes());
-        (record[24], record[25]) = (255, 88);
-        record[26..34].copy_from_slice(&at.to_ne_bytes());
-        let read = |record: &[u8]| {
-            let segment = [&[0; 0x100], record].concat();
-            std::fs::write(dir.join("pg_wal/000000010000000000000001"), segment).unwrap();
-            end_of_shutdown(&dir, &cluster(at))
-        };
-        assert_eq!(read(&record), Some(Lsn(at + 120)));
-        // Another length, kind, manager or position.
-        for byte in [0, 16, 17, 24, 25, 26] {
-            let mut other = record.clone();
-            other[byte] ^= 0x10;
-            assert_eq!(read(&other), None, "byte {byte}");
-        }
-        assert_eq!(read(&record[..20]), None, "the file ends too soon");
-        assert_eq!(end_of_shutdown(&dir, &cluster((17 << 20) - 16)), None, "it crosses a page");
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]

@@ -97,6 +97,20 @@ fn prepare_segments(data: &std::path::Path, timeline: u32) {
     }
 }
 
+/// The engine of a node whose `pg_controldata` and `pg_waldump` fail.
+fn without_programs(rig: &Rig, node: &super::rig::Node) -> regent_engine::postgres::Postgres {
+    let bin = rig.base.join("bin");
+    std::fs::create_dir(&bin).unwrap();
+    std::os::unix::fs::symlink(node.pg.programs().bin.join("postgres"), bin.join("postgres"))
+        .unwrap();
+    for program in ["initdb", "pg_controldata", "pg_waldump", "pg_rewind", "pg_basebackup"] {
+        std::os::unix::fs::symlink("/bin/false", bin.join(program)).unwrap();
+    }
+    let mut options = node.options.clone();
+    options.bin_dir = Some(bin);
+    regent_engine::postgres::Postgres::new(options).unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_planned_stop_names_its_end_and_a_standby_that_holds_it_takes_over() {
     let rig = Rig::new();
@@ -112,6 +126,10 @@ async fn a_planned_stop_names_its_end_and_a_standby_that_holds_it_takes_over() {
     let stop = old.pg.clean_stop().await.unwrap().unwrap();
     println!("end of the shutdown record {} found in {:?}", stop.end, began.elapsed());
     assert_eq!(old.pg.wal_end().await.unwrap(), stop);
+    // The files alone say so, unless the head of the record crosses a page.
+    if stop.end.0 % 8_192 > 256 {
+        assert_eq!(without_programs(&rig, &old).clean_stop().await.unwrap(), Some(stop));
+    }
     new.until("holding the end", |o| o.position.end >= stop.end).await;
     new.pg.detach(&new.handle(), LONG).await.unwrap();
     let end = new.pg.recruit(&new.handle(), LONG).await.unwrap();
