@@ -32,6 +32,12 @@ pub async fn end_of(postmaster: i32, inside: i32) -> Option<Receiver> {
     Receiver::from_owned_fd_unchecked(pidfd_open(pid, PidfdFlags::empty()).ok()?).ok()
 }
 
+/// The pids on the host, without a look at each process. The list may lack one if another has just ended.
+pub fn pids(postmaster: i32) -> Vec<i32> {
+    let list = std::fs::read_to_string(format!("/proc/{postmaster}/task/{postmaster}/children"));
+    list.unwrap_or_default().split_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+}
+
 /// The kernel's own list, read twice. If a process ends while the kernel makes the list, the list
 /// may lack another process. The process that ended was in the list already, so the second list
 /// differs. Two equal lists therefore lack no process.

@@ -52,6 +52,7 @@ mod start_error;
 mod status;
 mod steady;
 mod steps;
+mod stopping;
 mod unnoted;
 mod upkeep;
 

@@ -330,6 +330,8 @@ impl Agent {
         let now = regent_fencer::clock::now();
         match report {
             Report::Seen(asked, Ok(facts)) => {
+                self.outbox.has_looked = true;
+                self.tools.laggards = crate::stopping::laggards(&facts.senders);
                 if self.local.running {
                     let streamed = self.local.streams();
                     self.local.observed(asked, seen(facts), now);

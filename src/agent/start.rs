@@ -219,6 +219,7 @@ pub async fn run(
             dir: postgres.data_dir.parent().map(Into::into).unwrap_or_else(|| "/".into()),
             turn: Arc::default(),
             checkpointed: None,
+            laggards: Vec::new(),
         },
         identity: Identity {
             check: config.http.told_on(bound.port()),

@@ -90,6 +90,8 @@ pub struct Tools {
     pub turn: Arc<tokio::sync::Mutex<()>>,
     /// When the last checkpoint for a switchover of this run was over.
     pub checkpointed: Option<Reading>,
+    /// The walsenders that an orderly stop does not wait for, as of the last look.
+    pub laggards: Vec<i32>,
 }
 
 #[async_trait::async_trait]
@@ -241,7 +243,7 @@ impl Tools {
         if self.checkpointed.is_none_or(|at| now.since(at) > STILL_CLEAN) {
             self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
         }
-        let stopped = self.guard.stop(StopMode::Fast, SHUTDOWN).await;
+        let stopped = self.stop_primary(SHUTDOWN).await;
         let proven = stopped.map_err(failed(doing))?;
         // Where it ended is read while it is closed on disk; neither needs the other.
         let close = StartAs::Standby { upstream: None };
@@ -261,7 +263,7 @@ impl Tools {
     async fn restart_primary(&self) -> Result<Change, StepError> {
         let doing = "restarting the primary";
         self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
-        let stopped = self.guard.stop(StopMode::Fast, SHUTDOWN).await;
+        let stopped = self.stop_primary(SHUTDOWN).await;
         let proven = stopped.map_err(failed(doing))?;
         Ok(Box::new(move |local| local.ended(proven, false)))
     }

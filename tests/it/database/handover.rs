@@ -8,6 +8,7 @@ use regent_lab::process::{Fault, Process};
 
 use super::load::Load;
 use super::rig::Rig;
+use crate::cluster::{PATIENCE, until};
 
 /// As an operator types it; until rows flow through the new primary and all stream from it.
 async fn switch_over(rig: &Rig, load: &Load, to: usize) {
@@ -53,6 +54,50 @@ async fn a_switchover_there_and_back_under_load_costs_a_reconnection_each() {
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_a_switchover_loses_no_row_either() {
     there_and_back("lease-switchover", Mode::Lease).await;
+}
+
+/// A receiver of WAL with the role of an instance, and frozen. The server has a minute of patience with it.
+async fn frozen_receiver(rig: &Rig, primary: usize) -> tokio::process::Child {
+    let instance = &rig.instances()[primary];
+    let program = std::fs::read_link(format!("/proc/{}/exe", rig.postmaster(primary).await.pid));
+    let kept = rig.dir().join("received");
+    std::fs::create_dir(&kept).unwrap();
+    let passwords = std::fs::read_to_string(instance.dir.join("regent.pgpass")).unwrap();
+    let password = passwords.lines().find_map(|line| line.split_once(":regent_replication:"));
+    let dsn = format!("host={} port={} user=regent_replication", instance.host, instance.port);
+    let mut command =
+        tokio::process::Command::new(program.unwrap().with_file_name("pg_receivewal"));
+    command.args(["--synchronous", "--no-loop", "-d", &dsn, "-D"]).arg(&kept).kill_on_drop(true);
+    let receiver = command.env("PGPASSWORD", password.unwrap().1).spawn().unwrap();
+    until("received WAL", async || std::fs::read_dir(&kept).unwrap().count() > 0).await;
+    let pid = rustix::process::Pid::from_raw(receiver.id().unwrap().cast_signed()).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::STOP).unwrap();
+    receiver
+}
+
+/// PostgreSQL waits for each of the two until the agent kills it, and the switchover becomes a failover.
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_standby_far_behind_nor_a_silent_connection_holds_a_switchover_up() {
+    let rig = Rig::up("laggard", Mode::Quorum).await;
+    let old = rig.redundant().await;
+    let load = Load::start(&rig).await;
+    let _receiver = frozen_receiver(&rig, old).await;
+    let fill = "CREATE TABLE filler AS SELECT generate_series(1, 100000)";
+    rig.access.host(old, PATIENCE).await.unwrap().batch(fill, PATIENCE).await.unwrap();
+    let address = (rig.instances()[old].host.clone(), rig.instances()[old].port);
+    let silent = tokio::spawn(async move {
+        let (mut open, mut ticks) = (Vec::new(), tokio::time::interval(Duration::from_millis(300)));
+        while let Ok(connection) = tokio::net::TcpStream::connect(address.clone()).await {
+            open.push(connection);
+            ticks.tick().await;
+        }
+        open
+    });
+    let begun = Instant::now();
+    switch_over(&rig, &load, (old + 1) % 3).await;
+    silent.abort();
+    let gap = load.all_kept(&rig).await.longest_gap(begun, Instant::now()).length();
+    assert!(gap < Duration::from_secs(10), "{gap:?}");
 }
 
 /// The process that writes checkpoints.

@@ -1,0 +1,143 @@
+//! An orderly stop of a primary that waits only for what the next primary needs. Clients are refused
+//! meanwhile, and a stop that takes too long ends in a kill and a failover.
+//!
+//! PostgreSQL by itself waits for two more things:
+//!
+//! - **Each standby** gets all WAL, however slow its line is. A standby whose stream is ended gets the rest
+//!   from the next primary.
+//! - **Each connection that came during the stop** has a process, only to be told that the server stops. Up to
+//!   version 17 the server waits for these: for the round trips of a far client, and for a minute if a client
+//!   says nothing.
+
+use std::time::Duration;
+
+use regent_engine::postgres::REPLICATION;
+use regent_engine::{Child, Postmaster, Sender};
+use regent_fencer::wire::StopMode;
+
+use crate::children;
+use crate::guard::GuardError;
+use crate::steps::Tools;
+
+/// A switchover begins when its candidate is less than a second behind, so that one has everything by then.
+const PATIENCE: Duration = Duration::from_millis(1_200);
+/// So much WAL is on its way to a sound standby at any time.
+const NEAR_BYTES: u64 = 1 << 20;
+/// Between two looks at the processes that are left.
+const LOOK: Duration = Duration::from_millis(4);
+
+impl Tools {
+    /// Stops the primary in order, and ends all of it after `within`. Returns whether its end is proven.
+    pub(crate) async fn stop_primary(&self, within: Duration) -> Result<bool, GuardError> {
+        let postmaster = self.guard.postmaster_pid().await;
+        let before = postmaster.map(children::pids).unwrap_or_default();
+        let helps = async {
+            tokio::join!(
+                end_laggards(&self.laggards, &self.guard),
+                end_latecomers(postmaster, &before, &self.guard)
+            );
+            std::future::pending().await
+        };
+        tokio::select! {
+            stopped = self.guard.stop(StopMode::Fast, within) => stopped,
+            never = helps => never,
+        }
+    }
+}
+
+/// The processes that stream to an instance which is far behind the best one. A stream that has not answered
+/// yet is the furthest behind.
+pub(crate) fn laggards(senders: &[Sender]) -> Vec<i32> {
+    let streams = || senders.iter().filter(|one| one.user == REPLICATION && one.state != "backup");
+    let flushed = |one: &Sender| one.flushed.map_or(0, |at| at.0);
+    let best = streams().map(flushed).max().unwrap_or(0);
+    streams().filter(|one| best - flushed(one) > NEAR_BYTES).map(|one| one.pid).collect()
+}
+
+/// These streams cannot come back, because a server that stops refuses new ones.
+async fn end_laggards(laggards: &[i32], server: &dyn Postmaster) {
+    tokio::time::sleep(PATIENCE).await;
+    for pid in laggards {
+        tracing::warn!(pid, "the stop does not wait for a standby that is far behind");
+        if let Err(error) = server.terminate(*pid).await {
+            tracing::warn!(%error, pid, "the stream to that standby cannot be ended");
+        }
+    }
+}
+
+/// Waits until the processes of `before` the stop have ended. Until then each client is told why it is
+/// refused, and goes on to its next host.
+async fn end_latecomers(postmaster: Option<i32>, before: &[i32], server: &dyn Postmaster) {
+    let Some(postmaster) = postmaster else { return };
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let now = children::pids(postmaster);
+        // The logger stays to the end.
+        let old = now.iter().filter(|pid| before.contains(pid)).count();
+        if old > 1 || old == now.len() {
+            continue;
+        }
+        for pid in latecomers(&server.children().await.unwrap_or_default()) {
+            // It may have ended by itself, or the server may have.
+            let _ = server.terminate(pid).await;
+        }
+    }
+}
+
+/// The processes that only refuse a connection, if nothing else is left that does any work. They never get
+/// a title of their own.
+fn latecomers(children: &[Child]) -> Vec<i32> {
+    let is_titled = |child: &&Child| child.title.starts_with("postgres: ");
+    if children.iter().filter(is_titled).any(|child| !child.title.ends_with(": logger")) {
+        return Vec::new();
+    }
+    children.iter().filter(|child| !is_titled(child)).map(|child| child.pid).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::role::Lsn;
+
+    use super::*;
+
+    #[test]
+    fn a_laggard_is_an_instance_far_behind_the_best_one() {
+        let sender = |pid, user: &str, state: &str, flushed: Option<u64>| Sender {
+            pid,
+            user: user.to_owned(),
+            name: String::new(),
+            address: None,
+            state: state.to_owned(),
+            sync_state: String::new(),
+            flushed: flushed.map(Lsn),
+            age: Duration::ZERO,
+        };
+        let senders = [
+            sender(1, REPLICATION, "streaming", Some(9 << 20)),
+            sender(2, REPLICATION, "streaming", Some(8 << 20)),
+            sender(3, REPLICATION, "catchup", Some(7 << 20)),
+            sender(4, REPLICATION, "startup", None),
+            sender(5, REPLICATION, "backup", None),
+            sender(6, "subscriber", "streaming", Some(1)),
+            sender(7, "subscriber", "streaming", Some(99 << 20)),
+        ];
+        assert_eq!(laggards(&senders), [3, 4]);
+        assert!(laggards(&senders[2..3]).is_empty(), "the only standby is waited for");
+    }
+
+    #[test]
+    fn connections_that_came_late_are_ended_only_when_all_work_is_done() {
+        let late = "/usr/lib/postgresql/15/bin/postgres -D /data";
+        for (other, ended) in [
+            (late, vec![1, 2]),
+            ("postgres: logger", vec![1]),
+            ("postgres: main: logger", vec![1]),
+            ("postgres: checkpointer", vec![]),
+            ("postgres: walsender regent_replication 10.0.0.2(4711) streaming 0/3000060", vec![]),
+            ("postgres: archiver archiving 000000010000000000000003", vec![]),
+        ] {
+            let child = |pid, title: &str| Child { pid, title: title.to_owned() };
+            assert_eq!(latecomers(&[child(1, late), child(2, other)]), ended, "{other}");
+        }
+    }
+}
