@@ -35,26 +35,48 @@ pub(super) struct Material {
     pub ca_not_after: i64,
     /// What the deny list said; `None` while its file has never been there.
     denied_text: Option<Vec<u8>>,
-    /// What the operator should know although all this is in force.
-    pub warning: Option<String>,
     /// Of the files' contents: tells whether a reload changed anything.
     pub digest: [u8; 32],
+}
+
+/// The files as they were read. Reading costs little beside making configurations of them.
+pub(super) struct Contents {
+    cert_pem: Vec<u8>,
+    key_pem: Vec<u8>,
+    ca_pem: Vec<u8>,
+    denied_text: Option<Vec<u8>>,
+    /// What the operator should know although the files are usable.
+    pub warning: Option<String>,
+    pub digest: [u8; 32],
+}
+
+impl Contents {
+    /// As [`Material::read`].
+    pub fn read(files: &TlsFiles, before: Option<&Material>) -> Result<Self, TlsError> {
+        let (cert_pem, key_pem) = (read(&files.cert)?, read(&files.key)?);
+        let ca_pem = read(&files.ca)?;
+        let (denied_text, warning) = deny_list(files, before)?;
+        let mut digest = Sha256::new();
+        for part in [&cert_pem[..], &key_pem, &ca_pem, denied_text.as_deref().unwrap_or_default()] {
+            digest.update((part.len() as u64).to_le_bytes());
+            digest.update(part);
+        }
+        let digest = digest.finalize().into();
+        Ok(Self { cert_pem, key_pem, ca_pem, denied_text, warning, digest })
+    }
 }
 
 impl Material {
     /// Reads the files. `before` is what is in force: a deny list that was read once must not be
     /// lifted by a file that is gone, only by one that says so.
     pub fn read(files: &TlsFiles, before: Option<&Self>) -> Result<Self, TlsError> {
-        let (cert_pem, key_pem) = (read(&files.cert)?, read(&files.key)?);
-        let ca_pem = read(&files.ca)?;
-        let (denied_text, warning) = deny_list(files, before)?;
-        let denied_bytes = denied_text.clone().unwrap_or_default();
-        let mut digest = Sha256::new();
-        for part in [&cert_pem, &key_pem, &ca_pem, &denied_bytes] {
-            digest.update((part.len() as u64).to_le_bytes());
-            digest.update(part);
-        }
+        Self::of(files, Contents::read(files, before)?)
+    }
 
+    /// What is made of the files' contents.
+    pub fn of(files: &TlsFiles, contents: Contents) -> Result<Self, TlsError> {
+        let Contents { cert_pem, key_pem, ca_pem, denied_text, digest, .. } = contents;
+        let denied_bytes = denied_text.clone().unwrap_or_default();
         let chain = certificates(&files.cert, &cert_pem)?;
         let key = PrivateKeyDer::from_pem_slice(&key_pem)
             .map_err(|e| content(&files.key, format!("no private key can be read: {e}")))?;
@@ -101,8 +123,7 @@ impl Material {
             trust,
             ca_not_after,
             denied_text,
-            warning,
-            digest: digest.finalize().into(),
+            digest,
         })
     }
 

@@ -42,7 +42,7 @@ pub use places::{NoPlace, Shares};
 pub use verify::ExpectPeer;
 
 use identity::Facts;
-use material::Material;
+use material::{Contents, Material};
 use registry::Registry;
 
 /// How often [`Tls::watch_files`] looks at the files. A revoked identity must lose its open
@@ -158,9 +158,15 @@ impl Tls {
     /// # Errors
     /// The files are not usable now; everything stays as it was.
     pub fn reload(&self) -> Result<bool, TlsError> {
-        let read = Material::read(&self.files, Some(&self.material.load()));
+        let in_force = self.material.load_full();
+        let mut warning = None;
+        let read = Contents::read(&self.files, Some(&in_force)).and_then(|contents| {
+            warning.clone_from(&contents.warning);
+            let is_new = contents.digest != in_force.digest;
+            is_new.then(|| Material::of(&self.files, contents)).transpose()
+        });
         let problem = match &read {
-            Ok(material) => material.warning.clone(),
+            Ok(_) => warning,
             Err(error) => Some(format!(
                 "the new certificate files are not usable, the old ones stay in force: {}",
                 causes(error)
@@ -177,12 +183,9 @@ impl Tls {
         self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn take(&self, read: Result<Material, TlsError>) -> Result<bool, TlsError> {
-        let changed = match &read {
-            Ok(new) => new.digest != self.material.load().digest,
-            Err(_) => false,
-        };
-        if changed && let Ok(new) = read {
+    /// `None`: the files say what is in force.
+    fn take(&self, read: Result<Option<Material>, TlsError>) -> Result<bool, TlsError> {
+        if let Ok(Some(new)) = read {
             self.material.store(Arc::new(new));
             let ended = self.registry.end_unaccepted(&self.material.load());
             self.stats.count_revoked(ended);
