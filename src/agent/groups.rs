@@ -1,7 +1,7 @@
 //! What the agent's loop knows, grouped by what changes it.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use regent_core::agent::{Hold, LogView, Naming, Right, Step};
 use regent_core::id::{Nonce, RenewalNumber, Revision};
@@ -13,6 +13,7 @@ use regent_rpc::convert::agent::{Ask, Instruction};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 
+use crate::beat::Beat;
 use crate::refusals::Refusals;
 use crate::report::Report;
 
@@ -103,7 +104,9 @@ impl Default for Work {
 
 /// What the agent sent to the coordinators, and what it still waits for.
 pub(crate) struct Outbox {
-    pub report_every: Duration,
+    pub beat: Beat,
+    /// The database was looked at since the last turn.
+    pub has_looked: bool,
     pub asked: BTreeMap<&'static str, (Ask, Instant)>,
     pub asks: u64,
     pub reported: Option<Instant>,
@@ -116,10 +119,11 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub fn new(report_every: Duration) -> Self {
+    pub fn new(beat: Beat) -> Self {
         let (asked, last_said) = (BTreeMap::new(), String::new());
         Self {
-            report_every,
+            beat,
+            has_looked: false,
             asked,
             asks: 0,
             reported: None,

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::agent::{Data, OnDisk, Pausing, may_stay_shut, pace};
+use regent_core::agent::{Data, OnDisk, Pausing, calm, may_stay_shut, pace};
 use regent_core::id::{Epoch, RenewalNumber, Revision};
 use regent_core::lease::holder::{Pace, VoidReason};
 use regent_core::role::condition::ConditionKind;
@@ -30,13 +30,17 @@ impl Agent {
     }
 
     /// In lease mode a primary whose disk stalls lets its lease grow old, so that another instance can
-    /// write soon after the leader gives the disk up.
+    /// write soon after the leader gives the disk up. The session of a standby idles.
     pub(crate) fn rest(&mut self) {
         let is_leased = self.leads() && self.policy().is_some_and(|it| it.mode == Mode::Lease);
         let stalled = self.local.conditions.since(ConditionKind::DiskStalled);
         let (stalled, now) = (stalled.filter(|_| is_leased), regent_fencer::clock::now());
         let Some(session) = &self.cluster.session else { return };
         let pace = pace(stalled, self.lease.right.lease, session.if_renewed(now), now);
+        let directive = self.notes.book.directive.as_ref();
+        let idles =
+            directive.is_some_and(|it| calm::idles(&it.order)) && !self.cluster.view.expected;
+        let pace = if idles { Pace::Idle } else { pace };
         let is_cut = now.is_before(self.faults.cut_until);
         session.set_pace(if is_cut { Pace::Rest(self.faults.cut_until) } else { pace });
         self.lease.rests = matches!(pace, Pace::Rest(_));

@@ -14,6 +14,7 @@
 //! promised lies in `notes`.
 
 mod adopt;
+mod beat;
 mod certificates;
 mod check;
 mod children;

@@ -72,6 +72,7 @@ pub async fn run(
 ) {
     let mut session: Option<(Session, u64)> = None;
     let mut pause = PAUSE;
+    client.go_near(&speaker.service).await;
     while !heard.is_closed() {
         let cut_until = *cuts.borrow_and_update();
         tokio::time::sleep_until(cut_until).await;

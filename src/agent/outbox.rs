@@ -16,6 +16,8 @@ use crate::status::Published;
 
 /// An ask without an answer is asked again after this long.
 const ASK_AGAIN: Duration = Duration::from_secs(2);
+/// A calm agent's report waits so long for a look at the database that is late.
+pub(crate) const LOOK_IS_LATE: Duration = Duration::from_millis(10);
 /// `status.json` follows the position of the WAL this slowly: that changes with each commit.
 const POSITION_WRITTEN: Duration = Duration::from_secs(1);
 
@@ -117,10 +119,17 @@ impl Agent {
 
     /// An observation, when it is time or something happened.
     pub(crate) fn say(&mut self) {
+        let has_looked = std::mem::take(&mut self.outbox.has_looked);
         let Some(sender) = &self.cluster.sender else { return };
-        // The leader counts the time of a stall, and decides within the rest.
-        let every =
-            if self.lease.rests { self.outbox.report_every / 4 } else { self.outbox.report_every };
+        let beat = &self.outbox.beat;
+        let every = match (beat.is_calm(), has_looked) {
+            // The leader counts the time of a stall, and decides within the rest.
+            _ if self.lease.rests => beat.every() / 4,
+            // The report of a calm agent follows the look of each beat, or else the loop's own timer.
+            (true, true) => beat.period() * 7 / 8,
+            (true, false) => beat.period() + LOOK_IS_LATE,
+            (false, _) => beat.every(),
+        };
         if self.outbox.reported.is_some_and(|at| at.elapsed() < every) {
             return;
         }
@@ -136,6 +145,9 @@ impl Agent {
             watchdog_ms: self.guard.watchdog().map_or(0, |watchdog| watchdog.timeout_ms),
             kernel_deadline: Some(self.guard.is_kept()),
         };
+        if let Some(session) = self.cluster.session.as_ref().filter(|_| beat.is_calm()) {
+            session.send_along();
+        }
         if sender.observe(seen).is_err() {
             self.cluster.sender = None;
         }

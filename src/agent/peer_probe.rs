@@ -12,6 +12,9 @@ use regent_core::role::observe::Sight;
 use regent_engine::{Engine, could_not_ask};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
+use tokio::time::timeout_at;
+
+use crate::beat::Beat;
 
 /// An address that does not answer within this is not there.
 const ANSWER_WITHIN: Duration = Duration::from_millis(250);
@@ -41,12 +44,12 @@ pub struct Sights {
 }
 
 impl Sights {
-    /// Looks at these from now on, every `every`.
+    /// Looks at these from now on, at each beat.
     pub fn aim(
         &mut self,
         engine: &Arc<dyn Engine>,
         neighbours: &BTreeMap<InstanceName, String>,
-        every: Duration,
+        beat: &Beat,
     ) {
         self.tasks.retain(|name, (address, task)| {
             let stays = neighbours.get(name) == Some(address);
@@ -60,8 +63,15 @@ impl Sights {
             if !self.tasks.contains_key(name) {
                 let seen = Arc::clone(&self.seen);
                 let (hurry, news) = (Arc::clone(&self.hurry), Arc::clone(&self.news));
-                let look =
-                    look(engine.clone(), seen, name.clone(), address.clone(), every, hurry, news);
+                let look = look(
+                    engine.clone(),
+                    seen,
+                    name.clone(),
+                    address.clone(),
+                    beat.clone(),
+                    hurry,
+                    news,
+                );
                 self.tasks.insert(name.clone(), (address.clone(), tokio::spawn(look)));
             }
         }
@@ -106,18 +116,18 @@ async fn look(
     seen: Arc<Mutex<BTreeMap<InstanceName, Seen>>>,
     name: InstanceName,
     address: String,
-    every: Duration,
+    beat: Beat,
     hurry: Arc<Notify>,
     news: Arc<Notify>,
 ) {
     // Two agents begin to look at a new primary while it is being promoted, and each look costs it a process.
-    let _ = tokio::time::timeout(every, hurry.notified()).await;
+    let _ = tokio::time::timeout(beat.every(), hurry.notified()).await;
     loop {
-        let tried = Instant::now();
+        let (tried, again) = (Instant::now(), beat.next());
         let outcome = tokio::time::timeout(ANSWER_WITHIN, engine.knock(&address)).await;
         // Then nothing was seen, which says nothing of the neighbour.
         if matches!(&outcome, Ok(Err(error)) if could_not_ask(error)) {
-            tokio::time::sleep(every).await;
+            tokio::time::sleep(beat.every()).await;
             continue;
         }
         let last = seen.lock().get(&name).cloned();
@@ -132,7 +142,6 @@ async fn look(
             news.notify_one();
         }
         seen.lock().insert(name.clone(), found);
-        let pause = every.saturating_sub(tried.elapsed());
-        let _ = tokio::time::timeout(pause, hurry.notified()).await;
+        let _ = timeout_at(again, hurry.notified()).await;
     }
 }

@@ -10,20 +10,24 @@ use regent_core::role::condition::ConditionKind;
 use regent_core::time::Reading;
 use regent_engine::{Answer, CommitError, Engine, SqlError, could_not_ask};
 use tokio::net::unix::pipe;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+use crate::beat::Beat;
 use crate::guard::Guard;
 use crate::report::{NoLogin, Report};
 
-/// The engine's facts: at least every `every`, and whenever a look is asked for.
+/// The engine's facts: at each beat, and whenever a look is asked for. `pauses` says whether replay may be
+/// paused.
 ///
 /// A standby is the first to notice that its primary is gone, by the end of its walreceiver. While that
 /// streams, the kernel tells of its end. At all other times a standby is looked at more often.
 pub async fn observe(
     engine: Arc<dyn Engine>,
     guard: Guard,
-    every: Duration,
+    beat: Beat,
     look: Arc<Notify>,
+    pauses: watch::Sender<bool>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     const WITHIN: Duration = Duration::from_millis(500);
@@ -32,12 +36,12 @@ pub async fn observe(
     /// The primary commits each 300 ms.
     const HEARS_WITHIN: Duration = Duration::from_millis(450);
     let fast = Duration::from_millis(10);
-    let standby = every.min(Duration::from_millis(50));
-    let (mut pause, mut calm, mut end) = (every, 0, None::<pipe::Receiver>);
+    let standby = beat.every().min(Duration::from_millis(50));
+    let (mut next, mut calm, mut end) = (beat.next(), 0, None::<pipe::Receiver>);
     loop {
         let ended = async { end.as_ref()?.readable().await.ok() };
         calm = tokio::select! {
-            () = tokio::time::sleep(pause) => calm + 1,
+            () = sleep_until(next) => calm + 1,
             () = look.notified() => 0,
             Some(()) = ended => 0,
         };
@@ -56,11 +60,13 @@ pub async fn observe(
             Some(_) => {}
         }
         // A server that comes up is looked at often: each moment counts.
-        pause = match &seen {
-            Err(_) => fast,
-            Ok(seen) if seen.in_recovery && end.is_none() => standby,
-            Ok(_) => every,
+        next = match &seen {
+            Err(_) => Instant::now() + fast,
+            Ok(seen) if seen.in_recovery && end.is_none() => Instant::now() + standby,
+            Ok(_) => beat.next(),
         };
+        let may_pause = seen.as_ref().map_or(true, |seen| seen.replay_paused);
+        pauses.send_if_modified(|said| std::mem::replace(said, may_pause) != may_pause);
         if reports.send(Report::Seen(asked, seen.map_err(|error| error.to_string()))).is_err() {
             return;
         }
@@ -85,13 +91,13 @@ fn refusal(answer: Answer, error: &SqlError) -> Option<Feeling> {
     Some(Feeling::Refused(kind, error.words()))
 }
 
-/// Opens a fresh connection each `every` on a primary, and less often on a standby: each connection
-/// costs the server a process.
+/// Opens a fresh connection at the agent's short interval on a primary, even when the agent is calm: only this
+/// sense notices a frozen server. A standby is tried less often, because each connection costs it a process.
 pub async fn probe(
     engine: Arc<dyn Engine>,
     guard: Guard,
-    every: Duration,
-    mut leads: tokio::sync::watch::Receiver<Option<Revision>>,
+    beat: Beat,
+    mut leads: watch::Receiver<Option<Revision>>,
     suspect: Arc<Notify>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -99,6 +105,7 @@ pub async fn probe(
     // In a storm of logins each takes its time; a server that stands never answers.
     const PATIENTLY: Duration = Duration::from_millis(1_000);
     const STANDBY: u32 = 5;
+    let every = beat.every();
     let mut fails = false;
     let mut is_scarce = false;
     loop {
@@ -109,7 +116,7 @@ pub async fn probe(
         // Whether it works is looked at more often than a patient probe ends.
         let outcome = loop {
             let waited = tokio::time::timeout(every, &mut probing).await;
-            let now = turns(first);
+            let now = if matches!(waited, Ok(Ok(_))) { None } else { turns(first) };
             let works = turned.zip(now).is_some_and(|(before, now)| now > before);
             turned = now;
             let tried = begun.elapsed().min(WITHIN);
@@ -164,11 +171,13 @@ pub async fn probe(
         if reports.send(Report::Probed(outcome)).is_err() {
             return;
         }
-        let pause = if leads.borrow_and_update().is_some() { every } else { every * STANDBY };
-        let pause = if fails { every } else { pause };
+        let next = match leads.borrow_and_update().is_some() || fails {
+            true => Instant::now() + every,
+            false => beat.within(every * STANDBY),
+        };
         // An instance that becomes primary is looked at soon, but not while its clients wait for the
         // promotion.
-        if let Ok(Ok(())) = tokio::time::timeout(pause, leads.changed()).await {
+        if let Ok(Ok(())) = timeout_at(next, leads.changed()).await {
             tokio::time::sleep(every).await;
         }
     }
@@ -178,7 +187,8 @@ pub async fn probe(
 /// agent reports what the server says that it waits for.
 pub async fn certify(
     engine: Arc<dyn Engine>,
-    mut wanted: tokio::sync::watch::Receiver<Option<Revision>>,
+    beat: Beat,
+    mut wanted: watch::Receiver<Option<Revision>>,
     suspect: Arc<Notify>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -220,7 +230,7 @@ pub async fn certify(
         if reports.send(Report::Canary(begun, set, outcome.is_ok())).is_err() {
             return;
         }
-        tokio::time::sleep(EVERY).await;
+        sleep_until(if beat.is_calm() { beat.within(EVERY) } else { Instant::now() + EVERY }).await;
     }
 }
 
@@ -254,13 +264,14 @@ async fn explain(
 pub async fn touch(
     engine: Arc<dyn Engine>,
     guard: Guard,
+    beat: Beat,
     suspect: Arc<Notify>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     const EVERY: Duration = Duration::from_millis(1_000);
     const LATE: Duration = Duration::from_millis(200);
     loop {
-        let _ = tokio::time::timeout(EVERY, suspect.notified()).await;
+        let _ = timeout_at(beat.within(EVERY), suspect.notified()).await;
         if !guard.is_running() {
             continue;
         }
@@ -286,8 +297,8 @@ pub async fn touch(
 pub async fn sessions(
     engine: Arc<dyn Engine>,
     guard: Guard,
-    every: Duration,
-    mut wanted: tokio::sync::watch::Receiver<Option<Revision>>,
+    beat: Beat,
+    mut wanted: watch::Receiver<Option<Revision>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     const WITHIN: Duration = Duration::from_millis(1_000);
@@ -305,6 +316,6 @@ pub async fn sessions(
         {
             return;
         }
-        tokio::time::sleep(every).await;
+        sleep_until(beat.next()).await;
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use regent_core::agent::calm::CALM_AFTER;
 use regent_core::agent::notebook::Taken;
 use regent_core::agent::right::CLOSE_LEAD;
 use regent_core::agent::{Local, Step, next};
@@ -28,6 +29,7 @@ use crate::guard::{Guard, News};
 use crate::link::Heard;
 use crate::local::{millis, seen};
 use crate::notes::Notes;
+use crate::outbox::LOOK_IS_LATE;
 use crate::peer_probe::Sights;
 use crate::refusals::Refusals;
 use crate::report::{NoLogin, Report};
@@ -40,10 +42,8 @@ use crate::steps::{Change, StepError, TRY_AGAIN, Tools};
 
 /// The loop looks at clocks this often while something happens.
 const TICK: Duration = Duration::from_millis(20);
-/// After this long without news it wakes only for its next report, ...
-const CALM_AFTER: Duration = Duration::from_secs(2);
-/// ... and at least this often.
-const CALM_TICK_MS: u64 = 200;
+/// A calm loop wakes for its next report, and at least this often.
+const CALM_TICK_MS: u64 = 300;
 /// Steps of one turn: no order has more in a row that are over at once.
 const MAX_STEPS: usize = 4;
 
@@ -110,9 +110,7 @@ impl Agent {
             }
             self.turn();
             let next = self.next_turn().into();
-            if tick.is_elapsed() || next < tick.deadline() {
-                tick.as_mut().reset(next);
-            }
+            tick.as_mut().reset(next);
         }
     }
 
@@ -120,15 +118,17 @@ impl Agent {
     fn next_turn(&mut self) -> Instant {
         let later =
             regent_fencer::clock::now().plus(CLOSE_LEAD).plus(Micros::from_ms(CALM_TICK_MS));
-        let is_calm = self.outbox.eventful.elapsed() >= CALM_AFTER
+        let is_calm = self.outbox.eventful.elapsed() >= Duration::from_micros(CALM_AFTER.0)
             && self.cluster.sender.is_some()
             && !self.lease.rests
             && !self.notes.is_stalled()
             && (!self.leads() || self.lease.naming.holds(later));
+        self.outbox.beat.set_calm(is_calm);
         let now = Instant::now();
         match self.outbox.reported.filter(|_| is_calm) {
             Some(at) => {
-                (at + self.outbox.report_every).min(now + Duration::from_millis(CALM_TICK_MS))
+                let report = at + self.outbox.beat.period() + LOOK_IS_LATE;
+                report.min(now + Duration::from_millis(CALM_TICK_MS))
             }
             None => now + TICK,
         }
@@ -299,7 +299,7 @@ impl Agent {
             .filter(|one| matters(&one.name))
             .map(|one| (one.name.clone(), one.address.clone()))
             .collect();
-        self.sights.aim(&self.tools.engine, &neighbours, self.outbox.report_every);
+        self.sights.aim(&self.tools.engine, &neighbours, &self.outbox.beat);
         self.tasks.look.notify_one();
     }
 

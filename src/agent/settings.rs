@@ -9,8 +9,9 @@ use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{ChangeError, Engine, Replay, Review, Turn, demands_text};
 use regent_fencer::wire::StopMode;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
+use crate::beat::Beat;
 use crate::report::Report;
 use crate::run::Agent;
 use crate::steps::{Change, StepError, Tools, failed};
@@ -19,7 +20,7 @@ use crate::steps::{Change, StepError, Tools, failed};
 const LOOK: Duration = Duration::from_millis(200);
 /// A server that is busy answers later; it is asked again soon.
 const WITHIN: Duration = Duration::from_millis(500);
-/// Whether files have changed is looked at this often.
+/// Whether files have changed is looked at this often at least, and at most twice as often.
 const FILES: Duration = Duration::from_secs(2);
 /// Another standby needs about a second, and longer where it has much to replay.
 const TURN: Duration = Duration::from_secs(30);
@@ -28,16 +29,23 @@ const STOP: Duration = Duration::from_secs(15);
 /// The next standby is kept waiting for this long at most.
 const STREAMS_WITHIN: Duration = Duration::from_secs(60);
 
-/// Looks at replay and configuration while the agent runs.
-pub async fn watch(engine: Arc<dyn Engine>, reports: mpsc::UnboundedSender<Report>) {
+/// Looks at replay and configuration while the agent runs. `is_paused` says whether replay may be paused.
+pub async fn watch(
+    engine: Arc<dyn Engine>,
+    beat: Beat,
+    mut is_paused: watch::Receiver<bool>,
+    reports: mpsc::UnboundedSender<Report>,
+) {
     let (mut replay, mut review) = (Replay::default(), Review::default());
     let mut reviewed: Option<Instant> = None;
     let (mut told, mut problem) = (None, String::new());
     loop {
+        let may_pause = *is_paused.borrow_and_update();
         let seen = engine.replay(WITHIN).await.ok();
+        let goes_on = !may_pause && seen == Some(Replay::GoesOn);
         // What it runs with, and what it lacks, is another matter after a restart.
         let changed = seen.as_ref().is_some_and(|seen| *seen != replay);
-        let is_time = changed || reviewed.is_none_or(|at| at.elapsed() >= FILES);
+        let is_time = changed || reviewed.is_none_or(|at| at.elapsed() >= FILES / 2);
         if is_time {
             match engine.review(changed).await {
                 Ok(found) => review = found,
@@ -62,7 +70,13 @@ pub async fn watch(engine: Arc<dyn Engine>, reports: mpsc::UnboundedSender<Repor
             }
             told = Some(now);
         }
-        tokio::time::sleep(LOOK).await;
+        if !goes_on {
+            tokio::time::sleep(LOOK).await;
+        } else if let Ok(Err(_)) =
+            tokio::time::timeout_at(beat.within(FILES), is_paused.changed()).await
+        {
+            return;
+        }
     }
 }
 

@@ -12,6 +12,7 @@ use regent_core::role::condition::ConditionKind;
 use regent_engine::{Engine, Source};
 use tokio::sync::{mpsc, watch};
 
+use crate::beat::Beat;
 use crate::report::Report;
 
 /// Between two looks; one is a small question in a session that is open.
@@ -45,6 +46,7 @@ pub struct Wanted {
 /// Looks after it until the agent ends.
 pub async fn keep(
     engine: Arc<dyn Engine>,
+    beat: Beat,
     mut wanted: watch::Receiver<Option<Wanted>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -71,10 +73,9 @@ pub async fn keep(
             tracing::warn!(problem, "what a change of roles needs is not all there");
         }
         said = problem;
-        let pause = asks
-            .not_before
-            .map_or(EVERY, |at| EVERY.min(at.saturating_duration_since(Instant::now())));
-        match tokio::time::timeout(pause, wanted.changed()).await {
+        let next = beat.within(EVERY);
+        let next = asks.not_before.map_or(next, |at| next.min(at.into()));
+        match tokio::time::timeout_at(next, wanted.changed()).await {
             Ok(Ok(())) => {
                 let has_upstream = wanted.borrow().as_ref().is_some_and(|it| it.upstream.is_some());
                 let not_before = has_upstream.then(|| Instant::now() + PROMOTES);

@@ -11,10 +11,10 @@ use regent_engine::Engine;
 use regent_engine::postgres::{Options, Postgres};
 use regent_fencer::AgentId;
 use regent_fencer::options::WatchdogOptions;
-use regent_rpc::channel::ChannelOptions;
-use regent_rpc::client::{Client, ClientOptions};
+use regent_rpc::client::Client;
 use tokio::sync::{Notify, mpsc, watch};
 
+use crate::beat::Beat;
 use crate::certificates;
 use crate::config::AgentConfig;
 use crate::groups::{Cluster, Identity, Lease, Outbox, Tasks, Work};
@@ -36,11 +36,6 @@ use crate::steps::Tools;
 
 /// Messages from the coordinators that wait for the loop: a handful are ever under way.
 const HEARD: usize = 64;
-/// A node that says nothing for so long is asked for a sign of life, ...
-const NODE_ASKED_AFTER: Duration = Duration::from_millis(300);
-/// ... and left when it gives none for so long: a node whose packets are lost closes no connection,
-/// and until its agents speak to another one they neither hear of a fence nor are heard as witnesses.
-const NODE_SILENT_AFTER: Duration = Duration::from_millis(600);
 
 /// The agent holds up to 512 connections of load balancers, and some tens of files.
 const ENOUGH_FILES: u64 = 16_384;
@@ -123,13 +118,7 @@ pub async fn run(
     let mut known = Local::new(config.instance.clone());
     known.discovered(local::found(&engine.check().await?));
     adopt(&mut known, &guard, notes.book.led, engine.as_ref()).await;
-    let channel = ChannelOptions {
-        keepalive_interval: NODE_ASKED_AFTER,
-        keepalive_timeout: NODE_SILENT_AFTER,
-        ..ChannelOptions::default()
-    };
-    let client_options = ClientOptions { channel, ..ClientOptions::default() };
-    let client = Client::new(&config.nodes, Arc::clone(&tls), client_options)
+    let client = Client::of_agent(&config.nodes, Arc::clone(&tls))
         .map_err(|error| StartError::Client(error.to_string()))?;
 
     let (heard_tx, heard) = mpsc::channel(HEARD);
@@ -138,7 +127,9 @@ pub async fn run(
     let (prepare, announced) = watch::channel(None);
     let (slots, looked_after) = watch::channel(None);
     let (settings, declared) = watch::channel(None);
-    let (look, every) = (Arc::new(Notify::new()), Duration::from_millis(config.report_interval_ms));
+    let (pauses, is_paused) = watch::channel(true);
+    let look = Arc::new(Notify::new());
+    let beat = Beat::new(Duration::from_millis(config.report_interval_ms));
     let page = Arc::new(Mutex::new(Page::default()));
     let speaker = Speaker {
         service: config.service.clone(),
@@ -154,14 +145,15 @@ pub async fn run(
     tasks.spawn(probes::observe(
         Arc::clone(&engine),
         guard.clone(),
-        every,
+        beat.clone(),
         Arc::clone(&look),
+        pauses,
         reports.clone(),
     ));
     tasks.spawn(probes::probe(
         Arc::clone(&engine),
         guard.clone(),
-        every,
+        beat.clone(),
         wanted.clone(),
         Arc::clone(&suspect),
         reports.clone(),
@@ -169,7 +161,7 @@ pub async fn run(
     let sessions = probes::sessions(
         Arc::clone(&engine),
         guard.clone(),
-        every,
+        beat.clone(),
         wanted.clone(),
         reports.clone(),
     );
@@ -180,15 +172,32 @@ pub async fn run(
         declared,
         reports.clone(),
     ));
-    tasks.spawn(settings::watch(Arc::clone(&engine), reports.clone()));
+    tasks.spawn(settings::watch(Arc::clone(&engine), beat.clone(), is_paused, reports.clone()));
     let server = config.postgres.tls.as_ref().map(|files| files.cert.clone());
     tasks.spawn(certificates::watch(tls, server, reports.clone()));
     let doubts = Arc::clone(&suspect);
-    tasks.spawn(probes::certify(Arc::clone(&engine), wanted, doubts, reports.clone()));
-    tasks.spawn(probes::touch(Arc::clone(&engine), guard.clone(), suspect, reports.clone()));
+    tasks.spawn(probes::certify(
+        Arc::clone(&engine),
+        beat.clone(),
+        wanted,
+        doubts,
+        reports.clone(),
+    ));
+    tasks.spawn(probes::touch(
+        Arc::clone(&engine),
+        guard.clone(),
+        beat.clone(),
+        suspect,
+        reports.clone(),
+    ));
     tasks.spawn(prepare::checkpoint(Arc::clone(&engine), announced, reports.clone()));
     tasks.spawn(crate::slots::copy(Arc::clone(&engine), looked_after.clone()));
-    tasks.spawn(crate::slots::keep(Arc::clone(&engine), looked_after, reports.clone()));
+    tasks.spawn(crate::slots::keep(
+        Arc::clone(&engine),
+        beat.clone(),
+        looked_after,
+        reports.clone(),
+    ));
     let port = Arc::clone(&page);
     let address = config.http.address.clone();
     let listener = tokio::net::TcpListener::bind(&address)
@@ -237,7 +246,7 @@ pub async fn run(
         tasks: Tasks { look, canary, prepare, slots, settings, reports },
         cluster: Cluster::default(),
         work: Work::default(),
-        outbox: Outbox::new(every),
+        outbox: Outbox::new(beat),
         faults: crate::faults::Faults::new(cut),
     };
     tracing::info!(service = %config.service, instance = %config.instance, "the agent runs");

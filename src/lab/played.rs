@@ -12,17 +12,21 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use regent_core::agent::calm;
 use regent_core::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
+use regent_core::lease::holder::Pace;
 use regent_core::role::observe::{Canary, Observation, Probe, Receiver, Run, Sender, Sight};
 use regent_core::role::{
     AgentStart, Armed, DataIdentity, DirectiveNumber, HolderInstant, HolderReport, Lsn,
     MachineBoot, Order, Position, Proof, Receipt,
 };
+use regent_core::time::Micros;
 use regent_rpc::client::{AgentSender, AgentStream, Client, Session, SessionLease, SessionOptions};
 use regent_rpc::convert::agent::{Ask, FromCoordinator, HELLO, Hello, Instruction, Outcome};
+use tokio::sync::watch;
 
-/// How often each of them says what it sees: as often as an agent does by default.
-const TICK: Duration = Duration::from_millis(200);
+/// How often each of them says what it sees: as often as a calm agent does by default.
+const TICK: Duration = Duration::from_micros(calm::interval(Micros::from_ms(200)).0);
 /// Before a session or a stream is opened again.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -39,28 +43,31 @@ struct Wal {
 pub struct Shared {
     wal: Mutex<Wal>,
     /// Instances whose hosts are lost.
-    gone: Mutex<BTreeSet<InstanceName>>,
+    gone: watch::Sender<BTreeSet<InstanceName>>,
 }
 
 impl Shared {
     /// A service that has never had a primary.
     pub fn new() -> Arc<Self> {
         let at = Position { epoch: Epoch::NONE, end: Lsn(100), timeline: 1 };
-        Arc::new(Self { wal: Mutex::new(Wal { at, switch: Lsn(0) }), gone: Mutex::default() })
+        Arc::new(Self {
+            wal: Mutex::new(Wal { at, switch: Lsn(0) }),
+            gone: watch::Sender::default(),
+        })
     }
 
     /// The others see no more of `name`. The caller ends the task that plays it.
     pub fn lose(&self, name: &InstanceName) {
-        self.gone.lock().insert(name.clone());
+        self.gone.send_if_modified(|gone| gone.insert(name.clone()));
     }
 
     /// The others see `name` again.
     pub fn find(&self, name: &InstanceName) {
-        self.gone.lock().remove(name);
+        self.gone.send_if_modified(|gone| gone.remove(name));
     }
 
     fn has_lost(&self, name: &InstanceName) -> bool {
-        self.gone.lock().contains(name)
+        self.gone.borrow().contains(name)
     }
 
     fn at(&self) -> Position {
@@ -174,8 +181,9 @@ impl Life<'_> {
         let (service, instance) = (self.service.clone(), self.one.name.clone());
         let hello = Hello { service, instance, start, checks_settings: false };
         let mut stream = AgentStream::connect(client, hello, Duration::from_secs(1)).await.ok()?;
-        let mut changes = hold.subscribe();
+        let (mut changes, mut losses) = (hold.subscribe(), self.shared.gone.subscribe());
         let mut tick = tokio::time::interval(TICK);
+        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut said = None;
         loop {
             tokio::select! {
@@ -193,7 +201,12 @@ impl Life<'_> {
                     FromCoordinator::Instruction(told) => self.told = Some(*told),
                 },
                 changed = changes.changed() => changed.ok()?,
-                _ = tick.tick() => said = None,
+                // An agent notices at once that the stream from a killed host has ended.
+                changed = losses.changed() => changed.ok()?,
+                _ = tick.tick() => {
+                    hold.send_along();
+                    said = None;
+                }
             }
             if hold.over().is_some() {
                 return None;
@@ -212,6 +225,7 @@ impl Life<'_> {
 
     fn obey(&mut self, told: &Instruction, hold: &SessionLease, to: &AgentSender) -> Option<()> {
         *self.seen = told.directive.number();
+        hold.set_pace(if calm::idles(&told.directive.order) { Pace::Idle } else { Pace::Usual });
         let mut leads = false;
         let ask = match &told.directive.order {
             Order::Lead { set } => {

@@ -56,6 +56,17 @@ pub fn connect_lazy(
     expect: ExpectPeer,
     options: ChannelOptions,
 ) -> Result<Channel, BadAddress> {
+    connect_with(address, tls, expect, options, None)
+}
+
+/// As [`connect_lazy`]. A connection ends when its data stays unacknowledged for `patience`.
+pub(crate) fn connect_with(
+    address: &str,
+    tls: Arc<Tls>,
+    expect: ExpectPeer,
+    options: ChannelOptions,
+    patience: Option<Duration>,
+) -> Result<Channel, BadAddress> {
     let bad = || BadAddress { address: address.to_owned() };
     let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
     if !matches!(port, Some(Ok(_))) {
@@ -73,7 +84,7 @@ pub fn connect_lazy(
     let address: Arc<str> = Arc::from(address);
     let dial = move |_: http::Uri| {
         let (tls, expect, address) = (Arc::clone(&tls), expect.clone(), Arc::clone(&address));
-        async move { tls.dial(&address, &expect).await.map(TokioIo::new) }
+        async move { tls.dial_with(&address, &expect, patience).await.map(TokioIo::new) }
     };
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(dial)))
 }

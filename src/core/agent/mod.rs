@@ -12,11 +12,13 @@
 //!   same step, so that a crash between two steps costs nothing but time.
 //! - [`pause`]: how the fencer loses its deadline under a pause, and gets it back (E5).
 //! - [`reports`]: what renewals say of it, and which of that is known to be in the log (C4).
+//! - [`calm`]: how seldom it speaks while nothing happens.
 //! - [`slots`]: which replication slots it is to have.
 //! - [`rest`]: when a primary whose disk stalls lets its lease grow old (C1).
 //! - [`room`]: whether a new copy fits on the disk, and what may go for it.
 //! - [`right`]: until when it may serve writes, lease (C1) or certificate (K), and be named (S8).
 
+pub mod calm;
 pub mod conditions;
 pub mod deeds;
 pub mod hold;

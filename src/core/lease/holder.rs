@@ -89,6 +89,9 @@ pub enum Pace {
     Soon,
     /// Not before then: the lease grows old meanwhile.
     Rest(Reading),
+    /// Less than half as often, for a session that holds nothing and expects no grant. If such a session
+    /// expires, its client only has to open another one.
+    Idle,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -123,6 +126,8 @@ pub struct HolderClock {
     /// Highest reading seen on each clock: threads may hand readings in out of order.
     latest: Reading,
     hurry: bool,
+    /// The next renewal does not wait at all.
+    is_due: bool,
     pace: Pace,
     void: Option<VoidReason>,
 }
@@ -146,6 +151,7 @@ impl HolderClock {
             given_up: BTreeSet::new(),
             latest: Reading::default(),
             hurry: true,
+            is_due: false,
             pace: Pace::Usual,
             void: None,
         }
@@ -166,7 +172,7 @@ impl HolderClock {
         }
         self.sent.push_back(sent);
         self.last_sent = Some(now);
-        self.hurry = false;
+        (self.hurry, self.is_due) = (false, false);
         Renewal {
             session: self.of.session,
             nonce: self.of.nonce,
@@ -176,20 +182,44 @@ impl HolderClock {
         }
     }
 
-    /// When the next renewal is due; `None` once the session is void. It is due sooner after a
-    /// request to resend and after a grant that no renewal has named, but never in a hot loop.
+    /// When the next renewal is due; `None` once the session is void. It is due at once after a
+    /// new grant, because the holder may not act before its answer (C8). After a request to resend it
+    /// is due soon, but never in a hot loop.
     pub fn due_at(&self) -> Option<Reading> {
         if self.void.is_some() {
             return None;
         }
-        let interval = Micros::from_ms(self.of.renew_interval_ms.max(1));
-        let hurry = self.hurry || self.pace == Pace::Soon;
-        let wait = if hurry { Micros(interval.0 / 8) } else { interval };
+        let interval = self.interval();
+        let wait = match self.pace {
+            _ if self.is_due => Micros(0),
+            _ if self.hurry => Micros(interval.0 / 8),
+            Pace::Soon => Micros(interval.0 / 8),
+            Pace::Idle => Micros(interval.0 * 9 / 4),
+            Pace::Usual | Pace::Rest(_) => interval,
+        };
         let due = self.last_sent.map_or(self.latest, |at| at.plus(wait));
         match self.pace {
             Pace::Rest(until) => Some(until.later(due)),
-            Pace::Usual | Pace::Soon => Some(due),
+            Pace::Usual | Pace::Soon | Pace::Idle => Some(due),
         }
+    }
+
+    fn interval(&self) -> Micros {
+        Micros::from_ms(self.of.renew_interval_ms.max(1))
+    }
+
+    /// The client sends another message at `now`. A renewal that is due within half an interval becomes
+    /// due at once, so that both share a packet. Returns whether it did.
+    pub fn send_along(&mut self, now: Reading) -> bool {
+        let soon = now.plus(Micros(self.interval().0 / 2));
+        let goes = self.due_at().is_some_and(|due| due.is_before(soon));
+        self.is_due |= goes;
+        goes
+    }
+
+    /// Whether it renews at [`Pace::Idle`].
+    pub fn is_idle(&self) -> bool {
+        self.pace == Pace::Idle
     }
 
     /// Renews at this pace from now on. Returns whether that is another one.
@@ -265,7 +295,7 @@ impl HolderClock {
     fn granted_revision(&mut self, grant: Revision) {
         if grant > self.known_grant {
             self.known_grant = grant;
-            self.hurry = true;
+            self.is_due = true;
         }
     }
 

@@ -71,6 +71,33 @@ fn the_pace_changes_when_a_renewal_is_due_and_never_how_long_the_lease_lasts() {
     assert_eq!(clock.if_renewed(at(2_000)), at(2_000 + LENGTH_MS));
 }
 
+#[test]
+fn a_renewal_goes_along_with_another_message_only_if_it_is_nearly_due() {
+    let mut clock = holding();
+    assert!(!clock.send_along(at(1_250)));
+    assert_eq!(clock.due_at(), Some(at(1_500)));
+    assert!(clock.send_along(at(1_251)));
+    assert_eq!(clock.due_at(), Some(at(1_000)));
+    clock.next(at(1_251));
+    assert_eq!(clock.due_at(), Some(at(1_751)));
+    clock.set_pace(Pace::Rest(at(4_000)));
+    clock.send_along(at(3_900));
+    assert_eq!(clock.due_at(), Some(at(4_000)), "a rest is not cut short");
+}
+
+#[test]
+fn an_idle_session_renews_seldom_until_it_hears_of_a_grant() {
+    let mut clock = clock();
+    clock.set_pace(Pace::Idle);
+    clock.next(at(0));
+    assert_eq!(clock.due_at(), Some(at(1_125)));
+    clock.answered(RenewalNumber(1), Answer::Resend, at(10));
+    assert_eq!(clock.due_at(), Some(Reading::at_us(62_500)));
+    clock.next(at(70));
+    clock.granted(EPOCH);
+    assert_eq!(clock.due_at(), Some(at(70)));
+}
+
 /// Found by the simulator (databases, rogue, quorum, seed 11264): an instance was granted a role under its
 /// former session, heard of it, and named it in renewals of the present one, which the log does not watch.
 #[test]
@@ -227,7 +254,7 @@ fn the_next_renewal_is_due_sooner_after_a_resend_and_after_a_new_grant() {
     clock.next(at(70));
     assert_eq!(clock.due_at(), Some(at(570)));
     clock.granted(EPOCH);
-    assert_eq!(clock.due_at(), Some(Reading::at_us(132_500)));
+    assert_eq!(clock.due_at(), Some(at(70)));
     // A resend of an old number says nothing: a newer one is under way.
     clock.next(at(140));
     clock.answered(RenewalNumber(2), Answer::Resend, at(150));

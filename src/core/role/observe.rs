@@ -37,7 +37,7 @@ impl Run {
     }
 }
 
-/// What an agent reports, every 200 ms by default and at once when it changes.
+/// What an agent reports, every 200 to 290 ms by default and at once when it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observation {
     /// What runs.

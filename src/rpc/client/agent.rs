@@ -7,40 +7,27 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use regent_core::command::Request;
-use regent_core::id::ServiceName;
 use regent_core::role::observe::Observation;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::lane::Lane;
-use super::{CallError, Client};
+use super::{CallError, Client, home};
 use crate::convert::agent::{
     Ask, FromAgent, FromCoordinator, HELLO, Hello, agent_out, coordinator_in,
 };
-use crate::convert::common::{Freshness, freshness_out};
 use crate::convert::status::Refused;
 use crate::convert::upkeep::SettingsChecked;
 use crate::limits::{MAX_AGENT_MESSAGE_BYTES, MAX_REQUEST_BYTES};
 use crate::pb::v1;
 use crate::pb::v1::agent_service_client::AgentServiceClient;
-use crate::pb::v1::topology_service_client::TopologyServiceClient;
 
 /// Messages waiting for the connection: an agent has a few asks under way and five observations a
 /// second. A full queue is a dead stream.
 const QUEUE: usize = 64;
-
-/// How long the node of the agent's stream may differ from the node that commits its renewals. A
-/// node that is cut off from the others still talks to its agents, but nothing that they say
-/// reaches the leader. Renewals leave such a node within a third of a second. After `APART` the
-/// client asks the node of the stream whether it reaches a majority. It does not ask earlier,
-/// because an election makes renewals change their node too.
-const APART: Duration = Duration::from_secs(2);
-/// A node that needs longer to confirm a read is of no use to an agent.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 
 /// The lane of an agent's asks: one stream after the other uses it, and a stream does its asks one
 /// after the other.
@@ -83,8 +70,8 @@ pub struct AgentReceiver {
     at: usize,
     endpoint: String,
     answers: Streaming<v1::CoordinatorMessage>,
-    /// Ends when the node is found to be cut off from the others.
-    lonely: JoinHandle<()>,
+    /// Ends with the reason for leaving the node.
+    leaves: JoinHandle<&'static str>,
 }
 
 impl AgentSender {
@@ -120,10 +107,10 @@ impl AgentStream {
         let status = match attached {
             Ok(Ok(answers)) => {
                 let (endpoint, answers) = (node.address.clone(), answers.into_inner());
-                let channel = node.calls.channel();
-                let lonely = tokio::spawn(lonely(client.clone(), at, channel, service));
+                client.inner.nodes.attached(at);
+                let leaves = tokio::spawn(home::watch(client.clone(), at, service));
                 let client = client.clone();
-                let receiver = AgentReceiver { client, at, endpoint, answers, lonely };
+                let receiver = AgentReceiver { client, at, endpoint, answers, leaves };
                 return Ok(Self { sender, receiver });
             }
             Ok(Err(status)) => status,
@@ -147,36 +134,9 @@ fn failed(status: Status, endpoint: &str) -> CallError {
     CallError { status, refused, endpoint: endpoint.to_owned(), attempts: 1 }
 }
 
-/// Returns once renewals are committed through another node than the one at `at`, and that one does
-/// not reach a majority.
-async fn lonely(client: Client, at: usize, channel: Channel, service: ServiceName) {
-    let mut since = None;
-    loop {
-        tokio::time::sleep(APART / 8).await;
-        if !client.inner.nodes.renews_elsewhere(at) {
-            since = None;
-        } else if since.get_or_insert_with(Instant::now).elapsed() >= APART {
-            if !reaches_majority(channel.clone(), &service).await {
-                client.inner.nodes.go_where_renewed();
-                return;
-            }
-            since = None;
-        }
-    }
-}
-
-/// Whether a node can answer a read that a majority has to confirm.
-async fn reaches_majority(channel: Channel, service: &ServiceName) -> bool {
-    let (name, read) = (service.to_string(), freshness_out(Freshness::Linearizable));
-    let mut ask = tonic::Request::new(v1::GetServiceRequest { name, read });
-    ask.set_timeout(ANSWER_WITHIN);
-    let mut api = TopologyServiceClient::new(channel);
-    matches!(tokio::time::timeout(ANSWER_WITHIN, api.get_service(ask)).await, Ok(Ok(_)))
-}
-
 impl Drop for AgentReceiver {
     fn drop(&mut self) {
-        self.lonely.abort();
+        self.leaves.abort();
     }
 }
 
@@ -222,8 +182,8 @@ impl AgentReceiver {
     pub async fn next(&mut self) -> Result<Option<FromCoordinator>, CallError> {
         let message = tokio::select! {
             message = self.answers.message() => message,
-            _ = &mut self.lonely => {
-                let why = "it does not reach a majority of the nodes";
+            why = &mut self.leaves => {
+                let why = why.unwrap_or("the client ends");
                 return Err(failed(Status::unavailable(why), &self.endpoint));
             }
         };

@@ -25,6 +25,22 @@ const LEAST_INTERVAL: Micros = Micros::from_ms(1_000);
 /// Rounds per ttl: a pause is found while most of the lease is still to come, and the questions
 /// are few beside the renewals.
 const ROUNDS_PER_TTL: u64 = 4;
+/// The same for a client that holds nothing. It is below the idle time after which both ends of a connection
+/// would ping each other.
+const IDLE_INTERVAL: Micros = Micros::from_ms(1_500);
+/// A round waits so long for renewals whose packet it can share.
+const WAITS: Micros = Micros::from_ms(400);
+
+/// What the keeper does when a round may begin.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Moment {
+    /// The shortest ttl of its sessions.
+    pub ttl_ms: u64,
+    /// Its only session idles.
+    pub is_idle: bool,
+    /// It has just sent renewals.
+    pub has_sent: bool,
+}
 
 /// What is known of this machine's clock.
 pub(super) struct Clocks {
@@ -53,13 +69,15 @@ impl Clocks {
         }
     }
 
-    /// Begins a round if one is due for sessions of this ttl; its number, for [`Clocks::ask`].
-    pub fn begin_round(&mut self, clock: &dyn Clock, ttl_ms: u64) -> Option<u64> {
+    /// Begins a round if one is due; its number, for [`Clocks::ask`].
+    pub fn begin_round(&mut self, clock: &dyn Clock, moment: Moment) -> Option<u64> {
         let now = clock.now();
         let back = now.boottime_us < self.latest.boottime_us || now.raw_us < self.latest.raw_us;
         self.changed |= back;
         self.latest = now;
-        let interval = LEAST_INTERVAL.max(Micros::from_ms(ttl_ms / ROUNDS_PER_TTL));
+        let least = if moment.is_idle { IDLE_INTERVAL } else { LEAST_INTERVAL };
+        let interval = least.max(Micros::from_ms(moment.ttl_ms / ROUNDS_PER_TTL));
+        let interval = if moment.has_sent { interval } else { Micros(interval.0 + WAITS.0) };
         if self.last_round.is_some_and(|last| now.since(last) < interval) {
             return None;
         }

@@ -106,6 +106,14 @@ impl SessionLease {
         }
     }
 
+    /// The agent is about to report. A renewal that is nearly due leaves now, in the same packet.
+    pub fn send_along(&self) {
+        let goes = self.session.kept().clock().send_along(self.session.now());
+        if goes {
+            self.session.hurry();
+        }
+    }
+
     /// Until when the session could act by a renewal that is sent at `now`.
     pub fn if_renewed(&self, now: Reading) -> Reading {
         self.session.kept().clock().if_renewed(now)

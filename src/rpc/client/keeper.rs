@@ -11,24 +11,24 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use regent_core::agent::Reports;
 use regent_core::command::FullRenewal;
-use regent_core::id::{RenewalNumber, Revision, SessionId};
+use regent_core::id::{RenewalNumber, SessionId};
 use regent_core::lease::HolderClock;
 use regent_core::lease::holder::{Answer, VoidReason};
 use regent_core::reply::RenewalOutcome;
 use regent_core::time::{Micros, Reading};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::clocks::Clocks;
+use super::clocks::{Clocks, Moment};
+use super::kept::Kept;
 use super::nodes::{Node, Nodes};
 use crate::clock::Clock;
 use crate::convert::election::{renewal_out, renewed_in};
@@ -40,65 +40,14 @@ const SILENT_AT_MOST: Duration = Duration::from_millis(300);
 /// Sessions due within this are renewed together.
 const TOGETHER: Micros = Micros::from_ms(2);
 /// The keeper looks at its sessions at least this often: tokio's timers stop in a suspend.
-const LOOK_AGAIN: Duration = Duration::from_millis(250);
+const LOOK_AGAIN: Duration = Duration::from_millis(350);
+/// Renewals return to the node of the agent's stream this long after they have left a node. By then the
+/// stream has left a node that is of no use.
+const HOME_AFTER: Duration = Duration::from_secs(5);
 /// A node whose stream broke gets another one after this.
 const REOPEN_AFTER: Duration = Duration::from_millis(250);
 /// Messages waiting for a stream. A full queue is a dead stream.
 const QUEUE: usize = 256;
-
-/// A session that is being kept.
-pub(super) struct Kept {
-    clock: Mutex<HolderClock>,
-    /// Highest grant that an acknowledgement has named.
-    grant: AtomicU64,
-    /// The renewal that the present validity counts from; written with the clock locked.
-    pub extended: AtomicU64,
-    /// What renewals are to say of the role that this session holds.
-    reports: Mutex<Reports>,
-    /// Rises at each event that a task may wait for: a grant, a confirmation, an end.
-    happened: watch::Sender<u64>,
-}
-
-impl Kept {
-    pub fn new(clock: HolderClock) -> Self {
-        let (grant, extended) = (AtomicU64::new(0), AtomicU64::new(0));
-        let reports = Mutex::default();
-        Self { clock: Mutex::new(clock), reports, grant, extended, happened: watch::Sender::new(0) }
-    }
-
-    pub fn reports(&self) -> MutexGuard<'_, Reports> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn clock(&self) -> MutexGuard<'_, HolderClock> {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Whether the cluster has ended the session, or this client has closed or abandoned it. A
-    /// session that is over only because this machine's clock cannot be trusted is not gone: other
-    /// sessions still wait for its leases.
-    pub fn is_gone(&self) -> bool {
-        self.clock().void_reason().is_some_and(|reason| match reason {
-            VoidReason::SessionGone
-            | VoidReason::NonceStale
-            | VoidReason::IncarnationChanged
-            | VoidReason::Closed => true,
-            VoidReason::ClockChanged | VoidReason::ClockDiffers => false,
-        })
-    }
-
-    pub fn grant(&self) -> Revision {
-        Revision(self.grant.load(Ordering::Acquire))
-    }
-
-    pub fn subscribe(&self) -> watch::Receiver<u64> {
-        self.happened.subscribe()
-    }
-
-    pub fn happen(&self) {
-        self.happened.send_modify(|count| *count += 1);
-    }
-}
 
 enum Order {
     Keep(Arc<Kept>),
@@ -155,6 +104,7 @@ struct Slot {
     id: u64,
     tx: mpsc::Sender<v1::KeepAliveRequest>,
     reader: JoinHandle<()>,
+    has_answered: bool,
 }
 
 impl Drop for Slot {
@@ -190,6 +140,8 @@ struct Task {
     silent_at: Option<Instant>,
     /// Changes of node since the last committed answer.
     changes: u32,
+    /// Renewals stay at their node until then.
+    stays_until: Instant,
     events: mpsc::Sender<Event>,
     inbox: mpsc::Receiver<Event>,
 }
@@ -213,6 +165,7 @@ impl Task {
             at,
             silent_at: None,
             changes: 0,
+            stays_until: Instant::now(),
             events,
             inbox,
         }
@@ -220,8 +173,9 @@ impl Task {
 
     async fn run(mut self, mut orders: mpsc::UnboundedReceiver<Order>) {
         loop {
-            self.compare_clocks();
-            self.renew_due();
+            self.go_home();
+            let has_sent = self.renew_due();
+            self.compare_clocks(has_sent);
             let wake = self.wake_at();
             tokio::select! {
                 order = orders.recv() => match order {
@@ -296,7 +250,8 @@ impl Task {
         }
     }
 
-    fn renew_due(&mut self) {
+    /// Returns whether a renewal was due.
+    fn renew_due(&mut self) -> bool {
         let now = self.clock.now();
         let limit = now.plus(TOGETHER).boottime_us;
         let mut batch = Vec::new();
@@ -310,7 +265,31 @@ impl Task {
                 self.plan(session);
             }
         }
+        let is_due = !batch.is_empty();
         self.send(batch);
+        is_due
+    }
+
+    /// Makes the node of the agent's stream the one in use: it is near, and reports and renewals then share
+    /// their packets.
+    fn go_home(&mut self) {
+        let Some((at, home)) = self.nodes.home() else { return };
+        let is_there = self.slots.first().is_none_or(|slot| slot.address == home.address);
+        if is_there || self.silent_at.is_some() || Instant::now() < self.stays_until {
+            return;
+        }
+        match self.slots.iter().position(|slot| slot.address == home.address) {
+            Some(place) if self.slots[place].has_answered => {
+                self.slots.swap(0, place);
+                self.at = at;
+            }
+            Some(_) => {}
+            None => {
+                let slot = self.open(&home);
+                self.slots.push(slot);
+                self.stays_until = Instant::now() + REOPEN_AFTER;
+            }
+        }
     }
 
     /// A new renewal of a session. `now` was read before: nothing of it can have left yet (C1).
@@ -357,6 +336,9 @@ impl Task {
         match event {
             Event::Answers(id, answers) => {
                 let now = self.clock.now();
+                if let Some(slot) = self.slots.iter_mut().find(|slot| slot.id == id) {
+                    slot.has_answered = true;
+                }
                 // First: what is answered must not extend what the clock cannot be trusted with.
                 if let Some(told) = &answers.clock {
                     self.clocks.heard(id, told, now);
@@ -426,9 +408,12 @@ impl Task {
     }
 
     /// Asks every node of the keep-alive for its clock, when it is time (C9).
-    fn compare_clocks(&mut self) {
+    fn compare_clocks(&mut self, has_sent: bool) {
         let Some(ttl_ms) = self.ttls.keys().next().copied() else { return };
-        let Some(round) = self.clocks.begin_round(self.clock.as_ref(), ttl_ms) else { return };
+        let is_idle = self.sessions.len() == 1
+            && self.sessions.values().all(|entry| entry.kept.clock().is_idle());
+        let moment = Moment { ttl_ms, is_idle, has_sent };
+        let Some(round) = self.clocks.begin_round(self.clock.as_ref(), moment) else { return };
         self.judge_clock();
         self.open_slots();
         let ask = v1::KeepAliveRequest { renewals: Vec::new(), probe: round };
@@ -478,8 +463,10 @@ impl Task {
     fn change_node(&mut self, why: &str) {
         self.silent_at = None;
         self.changes = self.changes.saturating_add(1);
+        self.stays_until = Instant::now() + HOME_AFTER;
         if !self.slots.is_empty() {
             tracing::debug!(node = %self.slots[0].address, why, "the keep-alive changes its node");
+            self.nodes.doubt(&self.slots[0].address);
             self.drop_slot(0);
         }
         self.at += 1;
@@ -548,7 +535,7 @@ impl Task {
         let id = self.next_slot;
         let (tx, rx) = mpsc::channel(QUEUE);
         let reader = tokio::spawn(read_stream(id, Arc::clone(node), rx, self.events.clone()));
-        Slot { address: node.address.clone(), id, tx, reader }
+        Slot { address: node.address.clone(), id, tx, reader, has_answered: false }
     }
 
     fn wake_at(&self) -> Instant {

@@ -38,7 +38,7 @@ use regent_core::lease::{HolderClock, Rules};
 use regent_core::time::Reading;
 use tokio::sync::oneshot;
 
-use super::keeper::Kept;
+use super::kept::Kept;
 use super::resign::Resignation;
 use super::seat::{Seat, Seats};
 use super::{CallError, CallErrorKind, Client};

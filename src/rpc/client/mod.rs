@@ -18,7 +18,9 @@ mod clocks;
 mod cluster;
 mod election;
 mod hold;
+mod home;
 mod keeper;
+mod kept;
 mod lane;
 pub mod lease;
 mod nodes;
@@ -138,8 +140,28 @@ impl Client {
         options: ClientOptions,
         clock: Arc<dyn Clock>,
     ) -> Result<Self, OpenError> {
+        Self::open(endpoints, tls, options, clock, None)
+    }
+
+    /// The client of an instance's agent. It leaves a node whose packets are lost within a second. The
+    /// kernel tells it so, which costs a node nothing; pings at that pace would double an agent's packets.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn of_agent(endpoints: &[String], tls: Arc<Tls>) -> Result<Self, OpenError> {
+        let clock = Arc::new(SystemClock);
+        Self::open(endpoints, tls, ClientOptions::default(), clock, Some(home::SILENT_AFTER))
+    }
+
+    fn open(
+        endpoints: &[String],
+        tls: Arc<Tls>,
+        options: ClientOptions,
+        clock: Arc<dyn Clock>,
+        patience: Option<Duration>,
+    ) -> Result<Self, OpenError> {
         let fresh = tls.keep_fresh();
-        let nodes = Arc::new(Nodes::new(endpoints, tls, options.channel)?);
+        let nodes = Arc::new(Nodes::new(endpoints, tls, options.channel, patience)?);
         let keeper = OnceLock::new();
         let (lanes, agent) = (Lanes::default(), agent::AgentLane::default());
         let inner = Inner { nodes, lanes, clock, keeper, agent, _fresh: fresh };

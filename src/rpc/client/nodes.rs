@@ -2,12 +2,14 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
 
+use tokio::sync::Notify;
 use tonic::transport::Channel;
 
 use super::OpenError;
 use crate::calls::Calls;
-use crate::channel::{ChannelOptions, connect_lazy};
+use crate::channel::{ChannelOptions, connect_with};
 use crate::tls::{ExpectPeer, Tls};
 
 /// Nodes remembered at most: hints of a cluster that replaces its members again and again must not
@@ -30,8 +32,14 @@ pub(super) struct Nodes {
     current: AtomicUsize,
     /// The node through which a renewal was committed last; [`NOBODY`] before the first.
     renewing: AtomicUsize,
+    /// The node of the agent's newest stream; [`NOBODY`] if this client is no agent.
+    home: AtomicUsize,
+    /// Renewals have left that node.
+    doubts: Notify,
     tls: Arc<Tls>,
     options: ChannelOptions,
+    /// How long data may stay unacknowledged.
+    patience: Option<Duration>,
 }
 
 impl Nodes {
@@ -39,9 +47,11 @@ impl Nodes {
         endpoints: &[String],
         tls: Arc<Tls>,
         options: ChannelOptions,
+        patience: Option<Duration>,
     ) -> Result<Self, OpenError> {
         let make = |address: &String| -> Result<_, OpenError> {
-            let channel = connect_lazy(address, Arc::clone(&tls), ExpectPeer::AnyNode, options)?;
+            let channel =
+                connect_with(address, Arc::clone(&tls), ExpectPeer::AnyNode, options, patience)?;
             Ok(Arc::new(Node { address: address.clone(), calls: Calls::new(channel) }))
         };
         let list = endpoints.iter().map(make).collect::<Result<Vec<_>, _>>()?;
@@ -50,8 +60,9 @@ impl Nodes {
         }
         // Clients begin at different nodes, so that not all of them hang on the first one.
         let current = AtomicUsize::new(rand::random_range(0..list.len()));
-        let renewing = AtomicUsize::new(NOBODY);
-        Ok(Self { list: RwLock::new(list), current, renewing, tls, options })
+        let (renewing, home) = (AtomicUsize::new(NOBODY), AtomicUsize::new(NOBODY));
+        let (list, doubts) = (RwLock::new(list), Notify::new());
+        Ok(Self { list, current, renewing, home, doubts, tls, options, patience })
     }
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, Vec<Arc<Node>>> {
@@ -104,6 +115,29 @@ impl Nodes {
         }
     }
 
+    /// The agent's stream goes to the node at `at`.
+    pub fn attached(&self, at: usize) {
+        self.home.store(at, Ordering::Relaxed);
+    }
+
+    /// The node of the agent's stream, and its place.
+    pub fn home(&self) -> Option<(usize, Arc<Node>)> {
+        let at = self.home.load(Ordering::Relaxed);
+        self.read().get(at).map(|node| (at, Arc::clone(node)))
+    }
+
+    /// Renewals have left the node at `address`, because it was silent or ended their stream.
+    pub fn doubt(&self, address: &str) {
+        if self.home().is_some_and(|(_, home)| home.address == address) {
+            self.doubts.notify_one();
+        }
+    }
+
+    /// Returns when renewals have left the node of the agent's stream.
+    pub async fn doubted(&self) {
+        self.doubts.notified().await;
+    }
+
     /// Asks the node at `address` from now on. Only a node with a verified certificate can name
     /// another address, and the process that answers there must show a node's certificate itself.
     pub fn follow(&self, address: &str) {
@@ -112,7 +146,7 @@ impl Nodes {
             Some(at) => at,
             None if list.len() < MAX_NODES => {
                 let tls = Arc::clone(&self.tls);
-                match connect_lazy(address, tls, ExpectPeer::AnyNode, self.options) {
+                match connect_with(address, tls, ExpectPeer::AnyNode, self.options, self.patience) {
                     Ok(channel) => {
                         let calls = Calls::new(channel);
                         list.push(Arc::new(Node { address: address.to_owned(), calls }));

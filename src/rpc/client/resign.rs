@@ -11,7 +11,7 @@ use std::time::Duration;
 use regent_core::id::{ElectionName, Epoch, Nonce, SessionId};
 use tokio::sync::oneshot;
 
-use super::keeper::Kept;
+use super::kept::Kept;
 use super::seat::Seat;
 use super::{CallError, Client};
 

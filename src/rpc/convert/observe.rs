@@ -1,4 +1,4 @@
-//! Observations. They are hot and come from every agent five times a second, so what is too long is
+//! Observations. They are hot and come from every agent several times a second, so what is too long is
 //! shortened where it is said, and refused where it is heard.
 
 use regent_core::id::Revision;

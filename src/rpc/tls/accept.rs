@@ -177,8 +177,22 @@ impl Tls {
     /// # Errors
     /// Resolution, TCP, TLS, or a peer that is not `expect`.
     pub async fn dial(&self, address: &str, expect: &ExpectPeer) -> io::Result<Connection> {
+        self.dial_with(address, expect, None).await
+    }
+
+    /// As [`Self::dial`]. The kernel ends the connection when data stays unacknowledged for `patience`.
+    pub(crate) async fn dial_with(
+        &self,
+        address: &str,
+        expect: &ExpectPeer,
+        patience: Option<Duration>,
+    ) -> io::Result<Connection> {
         let tcp = TcpStream::connect(address).await?;
         tcp.set_nodelay(true)?;
+        if let Some(patience) = patience {
+            let ms = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);
+            rustix::net::sockopt::set_tcp_user_timeout(&tcp, ms)?;
+        }
         let addr = tcp.peer_addr()?;
         let material = self.current();
         let name = addr.ip().into();

@@ -387,7 +387,7 @@ async fn a_primary_that_is_cut_off_from_its_standbys_alone_is_replaced() {
 }
 
 /// Which node an agent spoke to last, as the nodes' logs have it.
-fn attached(rig: &Rig, at: usize) -> u64 {
+pub fn attached(rig: &Rig, at: usize) -> u64 {
     let field = format!("instance={}", rig.name(at));
     let mut newest = (String::new(), 0);
     for node in &rig.cluster.lab.nodes {
@@ -421,13 +421,22 @@ async fn leaves(rig: &Rig, stays: impl Fn(&str) -> bool) -> Duration {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_leaves_a_node_whose_packets_stop_within_two_seconds() {
+async fn an_agent_leaves_a_node_whose_packets_stop_or_that_is_frozen() {
     if !can_cut() {
         return;
     }
     let rig = Rig::up_on_network("silent-node", Mode::Quorum).await;
     let took = leaves(&rig, |_| false).await;
     assert!(took < Duration::from_millis(2_500), "{took:?}");
+
+    // The kernel of a frozen node still acknowledges each packet.
+    let standby = (rig.redundant().await + 1) % 3;
+    let (node, frozen) = (attached(&rig, standby), Instant::now());
+    rig.cluster.signal(node, Fault::Freeze);
+    until("the agent at another node", async || attached(&rig, standby) != node).await;
+    let took = frozen.elapsed();
+    rig.cluster.signal(node, Fault::Thaw);
+    assert!(took < Duration::from_millis(3_500), "the pings of HTTP/2 need 4 s: {took:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use regent_lab::databases::SERVICE;
 use regent_lab::network::Cut;
 
-use super::cut::{can_cut, network};
+use super::cut::{attached, can_cut, network};
 use super::load::Load;
 use super::rig::{Layout, Rig};
 use crate::cluster::until;
@@ -42,6 +42,8 @@ async fn a_region_fails_over_by_itself_is_evacuated_and_taken_home() {
     assert_ne!(old, FAR);
     let members = rig.role().await.set.unwrap().members;
     assert_eq!(members.len(), 2, "only eu acknowledges: {members:?}");
+    let us = rig.cluster.lab.nodes.iter().find(|node| node.region == "us").unwrap().id;
+    until("agents at near nodes", async || (0..FAR).all(|at| attached(&rig, at) != us)).await;
     let load = Load::start(&rig).await;
 
     // The other region can neither help nor hinder.

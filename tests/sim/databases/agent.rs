@@ -5,18 +5,19 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use regent_core::agent::{
-    Data, Hold, Local, LogView, Naming, Notebook, OnDisk, Reports, Right, Step, may_stay_shut, next,
+    Data, Hold, Local, LogView, Naming, Notebook, OnDisk, Reports, Right, Step, calm,
+    may_stay_shut, next,
 };
 use regent_core::authz::{Principal, Role};
 use regent_core::command::Command;
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::HolderClock;
-use regent_core::lease::holder::Standing;
+use regent_core::lease::holder::{Pace, Standing};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::observe::{Run, Sight};
 use regent_core::role::{Order, Receipt};
 use regent_core::spec::Policy;
-use regent_core::time::Reading;
+use regent_core::time::{Micros, Reading};
 use regent_fencer::Arm;
 
 use super::host::{FENCE_BUDGET_MS, News, Status};
@@ -31,7 +32,8 @@ use crate::agents::machine::{MS, SECOND, Time};
 /// A disarming that the fencer has not confirmed is asked for again after this long.
 pub(super) const DISARM_AGAIN: Time = SECOND;
 pub(super) const TRY_AGAIN: Time = 100 * MS;
-pub(super) const REPORT_EVERY: Time = 200 * MS;
+/// As seldom as a calm agent, and not only when it is calm.
+pub(super) const REPORT_EVERY: Time = calm::interval(Micros::from_ms(200)).0;
 pub(super) const ASK_AGAIN: Time = 2 * SECOND;
 pub(super) const HELLO: u64 = 0;
 pub(super) const RESTART: u64 = u64::MAX;
@@ -403,10 +405,20 @@ impl World {
         Arm { epoch, number: RenewalNumber(agent.arms), until }
     }
 
+    fn set_pace(&mut self, i: usize) {
+        let agent = self.agent(i);
+        let idles = agent.book.directive.as_ref().is_some_and(|it| calm::idles(&it.order));
+        let pace = if idles && !agent.told.expected { Pace::Idle } else { Pace::Usual };
+        if agent.session.as_mut().is_some_and(|open| open.clock.set_pace(pace)) {
+            self.plan_renewal(i);
+        }
+    }
+
     /// Rights, the next step, words to the coordinators.
     pub fn turn(&mut self, i: usize) {
         self.note_refusal(i);
         self.rights(i);
+        self.set_pace(i);
         self.carry(i);
         let (now, read) = (self.now, self.hosts[i].machine.read(self.now));
         let agent = self.agent(i);

@@ -63,9 +63,9 @@ fn a_node_may_name_who_resigned_while_another_of_the_same_entrys_grants_lapses()
     assert_eq!(run(100_607, &options(20, None)).violation, None);
 }
 
-/// Seeds within which every mutant must be noticed. The slowest, when this was written, took 3, and
-/// is noticed by one seed in twelve: whatever shifts the seeds must not make this fail.
-const ENOUGH: u64 = 60;
+/// Seeds within which every mutant must be noticed. About one seed in forty notices the loose holder, and a
+/// change that shifts the seeds must not make this fail. A hunt ends at its first find.
+const ENOUGH: u64 = 500;
 
 /// Runs seeds until one notices the mutant; returns what it said.
 fn caught(mutant: Mutant) -> String {

@@ -67,7 +67,7 @@ const PROPOSE_AGAIN: Micros = Micros::from_ms(500);
 /// How often memories of services that are gone are dropped.
 const TIDY_EACH: Micros = Micros::from_ms(1_000);
 /// A leader looks at facts only after it has collected them for this long: relays repeat theirs at
-/// once, an agent reports each 200 ms, and one whose node went with the old leader has had the whole
+/// once, an agent reports each 290 ms at least, and one whose node went with the old leader has had the whole
 /// election to come back. Silence means something by then; and it is never enough by itself, another
 /// instance has to miss the primary as well.
 pub const FACTS_AFTER: Micros = Micros::from_ms(300);
@@ -140,7 +140,7 @@ struct Memory {
     repair: Option<(Revision, Reading)>,
     /// When this leader first saw the switchover that is announced.
     plan: Option<(Revision, Reading)>,
-    /// How the standbys of that switchover follow.
+    /// Where the primary's WAL ended in the last second of that switchover.
     chases: close::Chases,
     /// Since when one of them is not heard.
     unheard: Option<Reading>,

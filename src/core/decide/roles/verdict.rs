@@ -16,17 +16,17 @@ use crate::role::observe::{Observation, Probe, Run};
 use crate::spec::ServiceSpec;
 use crate::time::{Micros, Reading};
 
-/// After this long without a word an agent is silent: three reports missed. Goal of the whole
-/// failover of a silent host: 0.9 s.
+/// After this long without a word an agent is silent: even a calm one has missed two reports. Goal of
+/// the whole failover of a silent host: 0.9 s.
 pub const SILENT_AFTER: Micros = Micros::from_ms(600);
 /// A connection that broke is not reopened within this long: its agent is gone, not reconnecting.
 const LOST_AFTER: Micros = Micros::from_ms(60);
 /// A walreceiver that heard nothing for this long does not stream, whatever it says: a dead host
 /// sends no FIN, a live sender answers at least every half of its timeout.
 const RECEIVER_SILENT_MS: u64 = 900;
-/// A neighbour that did not answer for this long does not see us either. Neighbours are tried each
-/// 200 ms and what was seen is told each 200 ms: a living one looks 400 ms old, and a little more on
-/// a busy machine.
+/// A neighbour that did not answer for this long does not see us either. A calm agent tries its
+/// neighbours and reports each 290 ms, so a living one looks up to 580 ms old. Where that is exceeded, its
+/// WAL still speaks for it.
 const SIGHT_SILENT_MS: u64 = 600;
 /// A primary that answers no fresh connection for this long is stalled: longer than any fast
 /// checkpoint's hiccup on a sound disk.

@@ -371,3 +371,23 @@ async fn a_process_that_went_on_in_another_boot_or_against_a_restored_cluster_ho
     tokio::time::timeout(Duration::from_secs(10), lease.lost()).await.unwrap();
     assert_eq!(session.over(), Some(VoidReason::IncarnationChanged));
 }
+
+#[tokio::test]
+async fn renewals_move_to_the_node_of_the_agents_stream_and_tell_when_they_leave_it() {
+    let fake = Fake::start(5).await;
+    let client = fake.any();
+    let options = SessionOptions { ttl: Duration::from_secs(3), ..SessionOptions::default() };
+    let _session = Session::open(&client, options).await.unwrap();
+    let nodes = &client.inner.nodes;
+    // Three of the five nodes have a stream of renewals, and the one before the first has none.
+    let home = (nodes.current().0 + 4) % 5;
+    nodes.attached(home);
+    let renews_at_home = async {
+        while nodes.renews_elsewhere(home) || !nodes.renews_elsewhere((home + 1) % 5) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), renews_at_home).await.unwrap();
+    fake.state().modes[home] = Mode::Frozen;
+    tokio::time::timeout(Duration::from_secs(30), nodes.doubted()).await.unwrap();
+}

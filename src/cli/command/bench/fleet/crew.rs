@@ -12,7 +12,7 @@ use regent_core::command::Expect;
 use regent_core::id::ServiceName;
 use regent_lab::Lab;
 use regent_lab::played::{Instance, Shared, play};
-use regent_rpc::client::{Client, ClientOptions};
+use regent_rpc::client::Client;
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
 use tokio::task::{AbortHandle, JoinSet};
@@ -171,6 +171,6 @@ fn agent(lab: &Lab, name: &str) -> Outcome<Client> {
         trust: Some(lab.trust_domain.clone()),
     })
     .or_internal(|| "cannot use the lab's certificates".to_owned())?;
-    Client::new(&lab.endpoints(), tls, ClientOptions::default())
+    Client::of_agent(&lab.endpoints(), tls)
         .or_internal(|| "cannot use the lab's endpoints".to_owned())
 }

@@ -1,0 +1,145 @@
+//! Which node an agent speaks to: a near one that answers, and that reaches a majority.
+//!
+//! Orders, receipts and renewals of a role change follow each other, so each detour over a far node adds to
+//! the outage. Nothing here asks a node anything while that node is near and commits the agent's renewals.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use regent_core::id::ServiceName;
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::{Code, Status};
+
+use super::Client;
+use super::nodes::Node;
+use crate::convert::common::{Freshness, freshness_out};
+use crate::pb::v1;
+use crate::pb::v1::topology_service_client::TopologyServiceClient;
+
+/// A node is left when it answers nothing for so long. Until its agents speak to another one, they neither
+/// hear of a fence nor count as witnesses.
+pub(super) const SILENT_AFTER: Duration = Duration::from_millis(600);
+/// How long the node of the agent's stream may differ from the node that commits its renewals. A
+/// node that is cut off from the others still talks to its agents, but nothing that they say
+/// reaches the leader. Renewals leave such a node within a third of a second. After `APART` the
+/// client asks the node of the stream whether it reaches a majority. It does not ask earlier,
+/// because an election makes renewals change their node too.
+const APART: Duration = Duration::from_secs(2);
+/// Between two questions to a node that commits no renewals. After an election all agents of a fleet ask.
+const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// A node that needs longer to confirm a read is of no use to an agent.
+const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// A node that answers this fast is near enough.
+const NEAR: Duration = Duration::from_millis(20);
+/// Questions in a row by which distances are compared.
+const LAPS: u32 = 4;
+/// A node is far if it needs this much longer for them than the fastest one.
+const BEHIND: Duration = Duration::from_millis(100);
+/// The longest search for the nearest node.
+const SEARCH: Duration = Duration::from_secs(2);
+/// How often an agent at a far node looks for a nearer one. A near node may have come back.
+const SEARCH_AGAIN: Duration = Duration::from_secs(30);
+/// A read that a node answers by itself.
+const ANY_AGE: Freshness = Freshness::MaxAgeMs(u64::MAX);
+
+impl Client {
+    /// Asks the nearest node from now on, or one that is nearly as near. It takes at most two seconds.
+    pub async fn go_near(&self, service: &ServiceName) {
+        let (at, _) = self.inner.nodes.current();
+        if let Some(node) = nearer(self, at, service).await {
+            self.inner.nodes.follow(&node.address);
+        }
+    }
+}
+
+/// Returns why the stream to the node at `at` must end. The next stream goes to a better node.
+pub(super) async fn watch(client: Client, at: usize, service: ServiceName) -> &'static str {
+    let nodes = &client.inner.nodes;
+    let Some(node) = nodes.all().get(at).cloned() else { return "the node is not known" };
+    tokio::select! {
+        why = fails(&client, at, &node, &service) => why,
+        near = finds_nearer(&client, at, &node, &service) => {
+            nodes.follow(&near.address);
+            "another node is nearer"
+        }
+    }
+}
+
+/// Returns when the node is frozen, or cut off from the other nodes.
+async fn fails(client: &Client, at: usize, node: &Node, service: &ServiceName) -> &'static str {
+    let nodes = &client.inner.nodes;
+    let mut since = None;
+    loop {
+        let is_doubted = timeout(ASK_AGAIN, nodes.doubted()).await.is_ok();
+        if !is_doubted && !nodes.renews_elsewhere(at) {
+            since = None;
+            continue;
+        }
+        let is_long = since.get_or_insert_with(Instant::now).elapsed() >= APART;
+        if timeout(SILENT_AFTER, read(node, service, ANY_AGE)).await.is_err() {
+            nodes.leave(at);
+            return "it does not answer";
+        }
+        if is_long && nodes.renews_elsewhere(at) {
+            if !reaches_majority(node, service).await {
+                nodes.go_where_renewed();
+                return "it does not reach a majority of the nodes";
+            }
+            since = None;
+        }
+    }
+}
+
+/// Returns a node that is much nearer than `node`, once there is one that reaches a majority.
+async fn finds_nearer(client: &Client, at: usize, node: &Node, service: &ServiceName) -> Arc<Node> {
+    loop {
+        tokio::time::sleep(SEARCH_AGAIN).await;
+        if timeout(NEAR, read(node, service, ANY_AGE)).await.is_ok() {
+            return std::future::pending().await;
+        }
+        if let Some(near) = nearer(client, at, service).await
+            && reaches_majority(&near, service).await
+        {
+            return near;
+        }
+    }
+}
+
+/// The node that answers fastest, if the node at `at` is far behind it. Agents stay spread over the nodes
+/// that are about equally near.
+async fn nearer(client: &Client, at: usize, service: &ServiceName) -> Option<Arc<Node>> {
+    let laps = |(place, node): (usize, Arc<Node>)| async move {
+        for _ in 0..LAPS {
+            let answer = read(&node, service, ANY_AGE).await;
+            if answer.is_err_and(|status| status.code() != Code::NotFound) {
+                return std::future::pending().await;
+            }
+        }
+        (place, node)
+    };
+    let all = client.inner.nodes.all().into_iter().enumerate();
+    let mut race: FuturesUnordered<_> = all.map(laps).collect();
+    let (mut place, first) = timeout(SEARCH, race.next()).await.ok()??;
+    let late = Instant::now() + BEHIND;
+    while place != at {
+        match timeout_at(late, race.next()).await {
+            Ok(Some((next, _))) => place = next,
+            Ok(None) | Err(_) => return Some(first),
+        }
+    }
+    None
+}
+
+/// Whether a node can answer a read that a majority has to confirm.
+async fn reaches_majority(node: &Node, service: &ServiceName) -> bool {
+    matches!(timeout(ANSWER_WITHIN, read(node, service, Freshness::Linearizable)).await, Ok(Ok(())))
+}
+
+async fn read(node: &Node, service: &ServiceName, freshness: Freshness) -> Result<(), Status> {
+    let (name, read) = (service.to_string(), freshness_out(freshness));
+    let mut ask = tonic::Request::new(v1::GetServiceRequest { name, read });
+    ask.set_timeout(ANSWER_WITHIN);
+    TopologyServiceClient::new(node.calls.channel()).get_service(ask).await.map(drop)
+}

@@ -1,0 +1,64 @@
+//! What the handles of a session share with the task that renews it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use regent_core::agent::Reports;
+use regent_core::id::Revision;
+use regent_core::lease::HolderClock;
+use regent_core::lease::holder::VoidReason;
+use tokio::sync::watch;
+
+/// A session that is being kept.
+pub(super) struct Kept {
+    clock: Mutex<HolderClock>,
+    /// Highest grant that an acknowledgement has named.
+    pub grant: AtomicU64,
+    /// The renewal that the present validity counts from; written with the clock locked.
+    pub extended: AtomicU64,
+    /// What renewals are to say of the role that this session holds.
+    reports: Mutex<Reports>,
+    /// Rises at each event that a task may wait for: a grant, a confirmation, an end.
+    pub happened: watch::Sender<u64>,
+}
+
+impl Kept {
+    pub fn new(clock: HolderClock) -> Self {
+        let (grant, extended) = (AtomicU64::new(0), AtomicU64::new(0));
+        let reports = Mutex::default();
+        Self { clock: Mutex::new(clock), reports, grant, extended, happened: watch::Sender::new(0) }
+    }
+
+    pub fn reports(&self) -> MutexGuard<'_, Reports> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn clock(&self) -> MutexGuard<'_, HolderClock> {
+        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the cluster has ended the session, or this client has closed or abandoned it. A
+    /// session that is over only because this machine's clock cannot be trusted is not gone: other
+    /// sessions still wait for its leases.
+    pub fn is_gone(&self) -> bool {
+        self.clock().void_reason().is_some_and(|reason| match reason {
+            VoidReason::SessionGone
+            | VoidReason::NonceStale
+            | VoidReason::IncarnationChanged
+            | VoidReason::Closed => true,
+            VoidReason::ClockChanged | VoidReason::ClockDiffers => false,
+        })
+    }
+
+    pub fn grant(&self) -> Revision {
+        Revision(self.grant.load(Ordering::Acquire))
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<u64> {
+        self.happened.subscribe()
+    }
+
+    pub fn happen(&self) {
+        self.happened.send_modify(|count| *count += 1);
+    }
+}
