@@ -91,8 +91,8 @@ fn refusal(answer: Answer, error: &SqlError) -> Option<Feeling> {
     Some(Feeling::Refused(kind, error.words()))
 }
 
-/// Opens a fresh connection at the agent's short interval on a primary, even when the agent is calm: only this
-/// sense notices a frozen server. A standby is tried less often, because each connection costs it a process.
+/// Opens a fresh connection at the agent's short interval on a primary, even when the agent is calm: only
+/// this sense notices a frozen server. A standby is tried less often, as each connection costs it a process.
 pub async fn probe(
     engine: Arc<dyn Engine>,
     guard: Guard,

@@ -5,9 +5,9 @@
 //!
 //! - **Each standby** gets all WAL, however slow its line is. A standby whose stream is ended gets the rest
 //!   from the next primary.
-//! - **Each connection that came during the stop** has a process, only to be told that the server stops. Up to
-//!   version 17 the server waits for these: for the round trips of a far client, and for a minute if a client
-//!   says nothing.
+//! - **Each connection that came during the stop** has a process, only to be told that the server stops. Up
+//!   to version 17 the server waits for these: for the round trips of a far client, and for a minute if a
+//!   client says nothing.
 
 use std::time::Duration;
 
@@ -23,6 +23,8 @@ use crate::steps::Tools;
 const PATIENCE: Duration = Duration::from_millis(1_200);
 /// So much WAL is on its way to a sound standby at any time.
 const NEAR_BYTES: u64 = 1 << 20;
+/// Between two signals to a process that must end.
+const SIGNAL_AGAIN: Duration = Duration::from_millis(30);
 /// Between two looks at the processes that are left.
 const LOOK: Duration = Duration::from_millis(4);
 
@@ -59,9 +61,16 @@ async fn end_laggards(laggards: &[i32], server: &dyn Postmaster) {
     tokio::time::sleep(PATIENCE).await;
     for pid in laggards {
         tracing::warn!(pid, "the stop does not wait for a standby that is far behind");
-        if let Err(error) = server.terminate(*pid).await {
-            tracing::warn!(%error, pid, "the stream to that standby cannot be ended");
+    }
+    // After the first signal a walsender tries to tell its standby, and waits for the same full socket. The
+    // second signal ends that wait.
+    while !laggards.is_empty() {
+        for pid in laggards {
+            if let Err(error) = server.terminate(*pid).await {
+                tracing::debug!(%error, pid, "the stream to that standby was not ended");
+            }
         }
+        tokio::time::sleep(SIGNAL_AGAIN).await;
     }
 }
 

@@ -75,7 +75,7 @@ async fn frozen_receiver(rig: &Rig, primary: usize) -> tokio::process::Child {
     receiver
 }
 
-/// PostgreSQL waits for each of the two until the agent kills it, and the switchover becomes a failover.
+/// PostgreSQL waits for each of the two until its lease ends, and the switchover becomes a failover.
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_standby_far_behind_nor_a_silent_connection_holds_a_switchover_up() {
     let rig = Rig::up("laggard", Mode::Quorum).await;
