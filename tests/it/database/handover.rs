@@ -75,7 +75,7 @@ async fn frozen_receiver(rig: &Rig, primary: usize) -> tokio::process::Child {
     receiver
 }
 
-/// PostgreSQL waits for each of the two until its lease ends, and the switchover becomes a failover.
+/// PostgreSQL waits for each of the two until its lease ends.
 #[tokio::test(flavor = "multi_thread")]
 async fn neither_a_standby_far_behind_nor_a_silent_connection_holds_a_switchover_up() {
     let rig = Rig::up("laggard", Mode::Quorum).await;
@@ -96,6 +96,11 @@ async fn neither_a_standby_far_behind_nor_a_silent_connection_holds_a_switchover
     let begun = Instant::now();
     switch_over(&rig, &load, (old + 1) % 3).await;
     silent.abort();
+    let log = rig.log(old);
+    assert!(
+        log.contains("fired=false") && !log.contains("fired=true"),
+        "ended by its lease: {log}"
+    );
     let gap = load.all_kept(&rig).await.longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(10), "{gap:?}");
 }
