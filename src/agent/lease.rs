@@ -184,7 +184,7 @@ fn end_of_last_run(status: &Status, last_end: u64) -> Option<StopInstant> {
 }
 
 /// A kernel's boot id is random: its first half names the boot well enough.
-fn machine_boot(boot_id: &str) -> MachineBoot {
+pub(crate) fn machine_boot(boot_id: &str) -> MachineBoot {
     let digits: String = boot_id.chars().filter(char::is_ascii_hexdigit).take(16).collect();
     MachineBoot(u64::from_str_radix(&digits, 16).unwrap_or(0))
 }

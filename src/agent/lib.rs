@@ -47,6 +47,7 @@ mod roster;
 mod run;
 mod service_settings;
 mod settings;
+mod site;
 mod slots;
 mod start;
 mod start_error;

@@ -196,6 +196,7 @@ async fn attach(
         instance: speaker.instance.clone(),
         start,
         checks_settings: true,
+        knows_sites: true,
     };
     let stream = AgentStream::connect(client, hello, CONNECT_WITHIN).await;
     let mut stream = stream?;

@@ -137,6 +137,7 @@ impl Agent {
         let mut seen = self.local.observation(&self.cluster.view, &self.notes.book, now);
         seen.sights = self.sights.now();
         seen.struck = self.faults.struck;
+        seen.lacks_site_slot = self.tools.member.lacks_slot();
         self.page.lock().roster.saw(&seen.sights);
         seen.check.clone_from(&self.identity.check);
         seen.guard = Guarded {

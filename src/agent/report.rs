@@ -34,6 +34,8 @@ pub enum Report {
     NotReloaded(Revision),
     /// What logins, own commits and the disk are like: conditions are judged by it.
     Felt(Feeling),
+    /// The loops of a site know something new.
+    Site,
     /// A step is over.
     Done(Step, Result<Change, StepError>),
     /// What lies on disk after a step that was aborted or failed.

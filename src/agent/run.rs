@@ -190,7 +190,8 @@ impl Agent {
                     let position = pledge.position.filter(|_| pledge.proof == proof);
                     self.cluster.view.committed = Some((fence, proof, position));
                 }
-                self.outbox.asked.clear();
+                // The next instruction says whether the log has a site's report.
+                self.outbox.asked.retain(|what, _| what.starts_with(crate::site::ASKS));
             }
             Outcome::Refused(refused) => {
                 if number == HELLO {
@@ -282,6 +283,8 @@ impl Agent {
             tracing::error!(%error, "the notebook cannot be written: no certificate counts");
         }
         self.tools.declared.clone_from(&told.spec.instances);
+        self.cluster.view.is_site = told.site.is_some();
+        self.tools.site.clone_from(&told.site);
         self.take_upkeep(&told);
         self.faults.take(&told, &self.guard, &mut self.cluster.sender);
         self.cluster.view.addresses =
@@ -387,6 +390,7 @@ impl Agent {
                 let detail = service_settings::pending_text(&pending);
                 self.condition(ConditionKind::RestartPending, detail, now);
             }
+            Report::Site => {}
             Report::NotReloaded(id) => self.not_reloaded(id),
             Report::Felt(feeling) => self.feel(feeling, now),
             Report::Done(step, outcome) => self.done(&step, outcome),
@@ -484,6 +488,7 @@ impl Agent {
         self.tasks.canary.send_if_modified(|now| std::mem::replace(now, wants) != wants);
         self.prepare();
         self.look_after();
+        self.look_after_site();
         self.reload();
         self.say_end();
         self.publish();

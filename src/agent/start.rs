@@ -29,6 +29,7 @@ use crate::probes;
 use crate::run::Agent;
 use crate::service_settings;
 use crate::settings;
+use crate::site::Member;
 use crate::start_error::StartError;
 use crate::status::{Page, Status};
 use crate::steady::Steady;
@@ -114,6 +115,7 @@ pub async fn run(
     if let Some(running) = postgres.running().await?.filter(|_| !guard.is_running()) {
         return Err(StartError::Foreign { pid: running.pid });
     }
+    let site = postgres.site();
     let engine: Arc<dyn Engine> = Arc::new(postgres);
     let mut known = Local::new(config.instance.clone());
     known.discovered(local::found(&engine.check().await?));
@@ -198,6 +200,9 @@ pub async fn run(
         looked_after,
         reports.clone(),
     ));
+    let log = config.postgres.data_dir.with_extension("log");
+    let member = Arc::new(Member::new(site, config.service.clone(), log.clone(), reports.clone()));
+    tasks.spawn(Arc::clone(&member).work());
     let port = Arc::clone(&page);
     let address = config.http.address.clone();
     let listener = tokio::net::TcpListener::bind(&address)
@@ -224,11 +229,13 @@ pub async fn run(
             discard: false,
             clone_sources: Vec::new(),
             reports: reports.clone(),
-            log: postgres.data_dir.with_extension("log"),
+            log,
             dir: postgres.data_dir.parent().map(Into::into).unwrap_or_else(|| "/".into()),
             turn: Arc::default(),
             checkpointed: None,
             laggards: Vec::new(),
+            member,
+            site: None,
         },
         identity: Identity {
             check: config.http.told_on(bound.port()),

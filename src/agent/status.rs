@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::guard::Guard;
 use crate::roster::Roster;
+use crate::site::Partitions;
 
 /// What the agent says of itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -85,6 +86,8 @@ pub struct Page {
     pub naming: Naming,
     /// All instances of the service.
     pub roster: Roster,
+    /// What it may be used for as a member of a site.
+    pub partitions: Partitions,
     /// Until when its session lasts.
     pub renewed_until: Option<Reading>,
 }
@@ -97,6 +100,16 @@ impl Page {
         told.open &= named;
         told.held &= named;
         told.is_current = self.renewed_until.is_some_and(|until| now.is_before(until));
+        told
+    }
+
+    /// The same for a router that asks about one partition, if it names one.
+    pub fn of_partition(&self, now: Reading, partition: Option<&str>) -> Published {
+        let mut told = self.at(now);
+        if let Some(wanted) = partition {
+            told.open &= self.partitions.writes.iter().any(|it| it.as_str() == wanted);
+            told.takes_reads &= self.partitions.reads.iter().any(|it| it.as_str() == wanted);
+        }
         told
     }
 }

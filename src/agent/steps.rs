@@ -9,6 +9,7 @@ use std::time::Duration;
 use regent_core::agent::{Local, Step, Wanted};
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::role::{Lsn, Position, SyncSet};
+use regent_core::site::SiteOrder;
 use regent_core::spec::InstanceSpec;
 use regent_core::time::{Micros, Reading};
 use regent_engine::{
@@ -21,6 +22,7 @@ use tokio::sync::mpsc;
 
 use crate::guard::Guard;
 use crate::report::Report;
+use crate::site::Member;
 
 /// Bound on a small change; a hung server must not hold the agent up for longer.
 pub(crate) const SOON: Duration = Duration::from_millis(1_500);
@@ -92,6 +94,10 @@ pub struct Tools {
     pub checkpointed: Option<Reading>,
     /// The walsenders that an orderly stop does not wait for, as of the last look.
     pub laggards: Vec<i32>,
+    /// This instance as a member of a site.
+    pub(crate) member: Arc<Member>,
+    /// The order for that site; `None`: the service is none.
+    pub site: Option<SiteOrder>,
 }
 
 #[async_trait::async_trait]
@@ -182,6 +188,7 @@ impl Tools {
             Step::StartPrimary => self.start_primary(arm).await,
             Step::Promote(timeline) => self.promote(*timeline, arm).await,
             Step::WriteEpoch(epoch) => self.write_epoch(*epoch).await,
+            Step::SetGates(epoch) => self.set_gates(*epoch).await,
             Step::Open => self.open().await,
             Step::Greet => self.greet().await,
             Step::Close => self.close().await,
@@ -433,6 +440,14 @@ impl Tools {
         let written = self.engine.write_epoch(epoch, &self.guard, COMMIT).await;
         written.map_err(failed("writing the epoch"))?;
         Ok(Box::new(move |local| local.wrote(epoch)))
+    }
+
+    async fn set_gates(&self, epoch: Epoch) -> Result<Change, StepError> {
+        if let Some(order) = &self.site {
+            let set = self.member.set_gates(order).await;
+            set.map_err(|error| StepError { doing: "setting the gates", why: error.to_string() })?;
+        }
+        Ok(Box::new(move |local| local.gated = epoch))
     }
 
     async fn open(&self) -> Result<Change, StepError> {

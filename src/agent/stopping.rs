@@ -1,10 +1,11 @@
 //! An orderly stop of a primary that waits only for what the next primary needs. Clients are refused
 //! meanwhile, and a stop that takes too long ends in a kill and a failover.
 //!
-//! PostgreSQL by itself waits for two more things:
+//! PostgreSQL by itself waits for three more things:
 //!
 //! - **Each standby** gets all WAL, however slow its line is. A standby whose stream is ended gets the rest
 //!   from the next primary.
+//! - **The other site of a pair** confirms each commit, an ocean away. The next primary sends the rest.
 //! - **Each connection that came during the stop** has a process, only to be told that the server stops. Up
 //!   to version 17 the server waits for these: for the round trips of a far client, and for a minute if a
 //!   client says nothing.
@@ -12,6 +13,7 @@
 use std::time::Duration;
 
 use regent_engine::postgres::REPLICATION;
+use regent_engine::postgres::site::LINK;
 use regent_engine::{Child, Postmaster, Sender};
 use regent_fencer::wire::StopMode;
 
@@ -36,7 +38,8 @@ impl Tools {
         let helps = async {
             tokio::join!(
                 end_laggards(&self.laggards, &self.guard),
-                end_latecomers(postmaster, &before, &self.guard)
+                end_latecomers(postmaster, &before, &self.guard),
+                end_links(self.site.is_some(), &self.guard)
             );
             std::future::pending().await
         };
@@ -68,6 +71,22 @@ async fn end_laggards(laggards: &[i32], server: &dyn Postmaster) {
         for pid in laggards {
             if let Err(error) = server.terminate(*pid).await {
                 tracing::debug!(%error, pid, "the stream to that standby was not ended");
+            }
+        }
+        tokio::time::sleep(SIGNAL_AGAIN).await;
+    }
+}
+
+/// Ends the streams to the other site, as long as the stop lasts.
+async fn end_links(is_site: bool, server: &dyn Postmaster) {
+    if !is_site {
+        return;
+    }
+    let title = format!("walsender {LINK} ");
+    loop {
+        for child in server.children().await.unwrap_or_default() {
+            if child.title.contains(&title) {
+                let _ = server.terminate(child.pid).await;
             }
         }
         tokio::time::sleep(SIGNAL_AGAIN).await;

@@ -19,6 +19,7 @@ use crate::role::{
 use crate::spec::{ServiceSpec, Settings};
 use crate::state::drills;
 use crate::state::moves::{Steer, Wish};
+use crate::state::pair::PairChange;
 use crate::state::recovery::{Outage, TierTargets};
 use crate::state::role::question::{Question, Say};
 use crate::state::version::{REGIONS_LEVEL, REPORTS_LEVEL};
@@ -31,7 +32,7 @@ use crate::timing::Timing;
 /// ones stay readable (N and N-1 run together); a higher one than the replicated feature level is
 /// refused by every binary alike, and a binary that is too old for the level stops before it
 /// misreads anything (see [`crate::state::version`]).
-pub const ENTRY_VERSION: u16 = 12;
+pub const ENTRY_VERSION: u16 = 13;
 
 /// One log entry's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -295,6 +296,9 @@ pub enum Command {
     SetTargets { tier: u32, targets: TierTargets },
     /// The leader records a time without writes that is over.
     RecordOutage { service: ServiceName, outage: Box<Outage> },
+
+    /// Anything about a pair of sites.
+    ChangePair { pair: ServiceName, change: Box<PairChange> },
 }
 
 /// One session's renewal (C4).
@@ -481,6 +485,7 @@ impl Command {
             | Self::AbortDrill { .. }
             | Self::SetTargets { .. }
             | Self::RecordOutage { .. } => 12,
+            Self::ChangePair { .. } => 13,
             _ => 1,
         }
     }
@@ -525,6 +530,7 @@ impl Command {
             | Self::StepMove { service, .. }
             | Self::HoldBack { service, .. }
             | Self::RecordOutage { service, .. }
+            | Self::ChangePair { pair: service, .. }
             | Self::ReplaceInstance { service, .. } => Scope::Service(service.clone()),
             Self::Campaign { election, .. }
             | Self::Resign { election, .. }

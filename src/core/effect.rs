@@ -10,6 +10,7 @@ use crate::reply::Reply;
 use crate::state::audit::AuditRecord;
 use crate::state::drills::Drill;
 use crate::state::election::Election;
+use crate::state::pair::row::Pair;
 use crate::state::partition::Partition;
 use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
@@ -51,6 +52,8 @@ pub enum Change {
     Cluster,
     /// A new incarnation: every watch, session and lease of before is void.
     Incarnation,
+    /// A pair. Where it is gone, its last row says which sites it had.
+    Pair(Arc<Pair>),
 }
 
 /// What a node's lease clocks must know (C2, C3).

@@ -193,7 +193,7 @@ name!(
     ElectionName
 );
 name!(
-    /// A share of an active-active service that one instance owns at a time.
+    /// A share of an active-active database that one site, or one instance, owns at a time.
     PartitionName
 );
 

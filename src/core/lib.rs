@@ -16,6 +16,7 @@
 //! - [`role`]: the words of a role change: positions, sets, directives, receipts, observations.
 //! - [`decide`]: what the leader proposes by itself: the expiry of leases (C4, C8), role changes.
 //! - [`agent`]: the sidecar of an instance: the next step, as a function of what it knows.
+//! - [`site`]: the words between the log and the two sites of an active-active database.
 //! - [`route`]: where clients are sent: configurations for routers.
 //!
 //! # Invariants kept here (numbers of protocol.md)
@@ -38,6 +39,7 @@ pub mod mutant;
 pub mod reply;
 pub mod role;
 pub mod route;
+pub mod site;
 pub mod spec;
 pub mod state;
 pub mod time;

@@ -99,3 +99,9 @@ pub const MAX_DRILLS: usize = 256;
 pub const MAX_DRILL_STEPS: usize = 32;
 /// Outages that are kept of one service: a year of weekly drills.
 pub const MAX_OUTAGES: usize = 128;
+/// Pairs in a cluster. A site's pair is found by a search through all of them.
+pub const MAX_PAIRS: usize = 256;
+/// Partitions of one pair. Each order names all of them.
+pub const MAX_PAIR_PARTITIONS: usize = 256;
+/// Tables that a pair names as shared, or as local.
+pub const MAX_PAIR_TABLES: usize = 1_024;

@@ -5,6 +5,7 @@
 //! `spec/validate.rs` and `spec/survival.rs`, the words of each choice in `spec/words.rs`.
 
 mod approvals;
+mod pair;
 mod placement;
 mod safer;
 mod settings;
@@ -15,6 +16,7 @@ mod weights;
 mod words;
 
 pub use approvals::Approvals;
+pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
 pub use settings::{InstanceSettings, Parameters, Settings};
 pub use weights::ReadWeights;

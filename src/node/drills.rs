@@ -1,4 +1,5 @@
-//! The leader's duty for what runs by the clock: drills, scheduled switchovers, and the record of outages.
+//! The leader's duty for what runs by the clock: drills, scheduled switchovers, the record of outages, and
+//! the deadlines and questions of pairs.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use regent_core::command::Command;
 use regent_core::decide::Decision;
 use regent_core::decide::drills::Drills;
 use regent_core::decide::outages::Outages;
+use regent_core::decide::pairs::Pairs;
 use regent_core::decide::roles::View;
 use regent_core::decide::schedule::Schedule;
 use regent_core::state::drills::Turn;
@@ -23,12 +25,17 @@ impl NodeContext {
         loop {
             self.leadership.other_than_term(None).await;
             let term = self.leadership.status().term;
-            let (mut drills, mut schedule, mut outages) =
-                (Drills::default(), Schedule::default(), Outages::default());
+            let (mut drills, mut schedule, mut outages, mut pairs) =
+                (Drills::default(), Schedule::default(), Outages::default(), Pairs::default());
             let look = async {
                 loop {
                     let all = self.with_view(term, |view| {
-                        [drills.decide(view), schedule.decide(view), outages.decide(view)]
+                        [
+                            drills.decide(view),
+                            schedule.decide(view),
+                            outages.decide(view),
+                            pairs.decide(view),
+                        ]
                     });
                     join_all(all.map(|decision| self.carry_out(decision))).await;
                     tokio::time::sleep(LOOK).await;
@@ -56,7 +63,9 @@ impl NodeContext {
                 Command::AdvanceDrill { turn: Turn::Arrive(Some(_)), .. } => {
                     tracing::error!("{line}")
                 }
-                Command::AdvanceDrill { turn: Turn::Stop(..), .. } | Command::EndWindow { .. } => {
+                Command::AdvanceDrill { turn: Turn::Stop(..), .. }
+                | Command::EndWindow { .. }
+                | Command::ChangePair { .. } => {
                     tracing::warn!("{line}")
                 }
                 _ => tracing::info!("{line}"),

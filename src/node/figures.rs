@@ -2,13 +2,14 @@
 //! take long, kept by a task of their own.
 
 mod drills;
+mod pairs;
 mod roles;
 
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use regent_core::id::{ElectionName, Epoch, ServiceName};
+use regent_core::id::{ElectionName, ServiceName};
 use regent_core::state::State;
 use tokio::time::MissedTickBehavior;
 
@@ -48,6 +49,7 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     metrics.services_quarantined.set(gauge(quarantined as u64));
     roles::fill(metrics, &context, &state);
     drills::fill(metrics, &state, context.clock.wall());
+    pairs::fill(metrics, &state);
     fill_routes(metrics, &context, &state);
     metrics.audit_records.set(gauge(state.audit().head().number));
 }
@@ -57,7 +59,7 @@ fn fill_routes(metrics: &Metrics, context: &NodeContext, state: &State) {
     for (kind, count) in [("open", open), ("closed", closed), ("held", held)] {
         metrics.routes.get_or_create(&Kind { kind }).set(gauge(count));
     }
-    let newest = |name: &ServiceName| state.roles().get(name).map_or(Epoch::NONE, |it| it.epoch);
+    let newest = |name: &ServiceName| state.route_epoch(name);
     let counts = context.routers.count(newest);
     for kind in ["watch", "ads"] {
         let Count { all, behind } = counts.get(kind).copied().unwrap_or_default();

@@ -18,6 +18,7 @@ use regent_rpc::pb::v1::drill_service_server::{self, DrillServiceServer};
 use regent_rpc::pb::v1::election_service_server::{self, ElectionServiceServer};
 use regent_rpc::pb::v1::move_service_server::{self, MoveServiceServer};
 use regent_rpc::pb::v1::operation_service_server::{self, OperationServiceServer};
+use regent_rpc::pb::v1::partition_service_server::{self, PartitionServiceServer};
 use regent_rpc::pb::v1::routing_service_server::{self, RoutingServiceServer};
 use regent_rpc::pb::v1::topology_service_server::{self, TopologyServiceServer};
 use regent_rpc::pb::v1::window_service_server::{self, WindowServiceServer};
@@ -41,6 +42,7 @@ use crate::rpc::election::ElectionHandler;
 use crate::rpc::gate::GateLayer;
 use crate::rpc::moves::MoveHandler;
 use crate::rpc::operation::OperationHandler;
+use crate::rpc::pairs::PairHandler;
 use crate::rpc::peer::PeerHandler;
 use crate::rpc::raft::RaftHandler;
 use crate::rpc::routing::RoutingHandler;
@@ -57,7 +59,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 12] = [
+pub const SERVICES: [&str; 13] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -68,6 +70,7 @@ pub const SERVICES: [&str; 12] = [
     operation_service_server::SERVICE_NAME,
     move_service_server::SERVICE_NAME,
     window_service_server::SERVICE_NAME,
+    partition_service_server::SERVICE_NAME,
     drill_service_server::SERVICE_NAME,
     routing_service_server::SERVICE_NAME,
 ];
@@ -131,6 +134,9 @@ pub async fn serve(
     let windows = WindowServiceServer::new(WindowHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let pairs = PartitionServiceServer::new(PairHandler(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
     let drills = DrillServiceServer::new(DrillHandler::new(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
@@ -175,6 +181,7 @@ pub async fn serve(
         .add_service(Calls::of(agent, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(operation, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(windows, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(pairs, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(drills, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(routing, Pace::Rare, context.metrics.clone()))

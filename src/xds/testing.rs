@@ -40,6 +40,7 @@ pub fn routes(service: &str, epoch: u64, write: Write) -> Routes {
         former: None,
         reads: Vec::new(),
         reads_unknown: false,
+        partition: None,
         all: Vec::new(),
     }
 }

@@ -60,6 +60,11 @@ async fn start(cluster: &Cluster, config: &Path, endpoint: String) -> Alone {
 
 /// A configuration for a node the old cluster never knew: other id, ports, data, certificate.
 fn new_config(cluster: &Cluster, id: u64) -> (PathBuf, String) {
+    config_at(cluster, id, &regent_lab::ports::free(2).unwrap())
+}
+
+/// The same with these ports, for gRPC and HTTP.
+pub fn config_at(cluster: &Cluster, id: u64, ports: &[u16]) -> (PathBuf, String) {
     let pki = cluster.lab.pki_dir();
     let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
     let request = regent_rpc::pki::Request {
@@ -67,7 +72,6 @@ fn new_config(cluster: &Cluster, id: u64) -> (PathBuf, String) {
         ..regent_rpc::pki::Request::new(Role::Node, id.to_string())
     };
     regent_rpc::pki::issue(&pki, &request).unwrap();
-    let ports = regent_lab::ports::free(2).unwrap();
     let endpoint = format!("127.0.0.1:{}", ports[0]);
     let dir = cluster.scratch.path().join(format!("restored-{id}"));
     std::fs::create_dir_all(&dir).unwrap();

@@ -5,6 +5,7 @@ mod agents;
 mod databases;
 mod nodes;
 mod resource;
+mod sites;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -23,6 +24,8 @@ enum Depth {
     Agents,
     /// Failover of PostgreSQL: the core with agents, fencers, and a model of servers.
     Databases,
+    /// Active-active: the core with a model of two sites' databases and agents.
+    Sites,
 }
 
 /// Runs seeds of the deterministic simulator.
@@ -38,7 +41,7 @@ struct Args {
     /// How much of the product is simulated.
     #[arg(long, value_enum, default_value_t = Depth::Nodes)]
     depth: Depth,
-    /// Virtual seconds with faults, per seed; by default 20, at depth agents 1200, at depth databases 60.
+    /// Virtual seconds with faults, per seed; by default 20, at depth agents 1200, at the others 60.
     #[arg(long)]
     seconds: Option<u64>,
     /// At depths agents and databases: clocks within the assumptions of protocol.md A1, or beyond them.
@@ -96,6 +99,9 @@ fn main() -> ExitCode {
     }
     if args.depth == Depth::Databases {
         return run_databases(&args);
+    }
+    if args.depth == Depth::Sites {
+        return run_sites(&args);
     }
     let mutant = match args.mutant.as_deref() {
         None => None,
@@ -205,6 +211,22 @@ fn run_databases(args: &Args) -> ExitCode {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = if args.trace { 1 } else { args.jobs.unwrap_or(cores) };
     databases::run_many(args.from, args.seeds, jobs, &options, &said)
+}
+
+fn run_sites(args: &Args) -> ExitCode {
+    let mutant = match args.mutant.as_deref().map(str::parse).transpose() {
+        Ok(mutant) => mutant,
+        Err(why) => {
+            eprintln!("{why}");
+            return ExitCode::from(2);
+        }
+    };
+    let usual = sites::Options::default();
+    let duration_ms = args.seconds.map_or(usual.duration_ms, |seconds| seconds * 1_000);
+    let options = sites::Options { duration_ms, mutant, trace: args.trace };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let jobs = if args.trace { 1 } else { args.jobs.unwrap_or(cores) };
+    sites::run_many(args.from, args.seeds, jobs, &options)
 }
 
 /// Runs one seed and adds it up. A panic in the product is a failure of the seed.

@@ -31,8 +31,8 @@ const CHECK_WITHIN: Duration = Duration::from_secs(1);
 const MAX_LIFE: Duration = Duration::from_secs(300);
 /// How often a lasting trouble is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
-/// Longest line of an agent-check.
-const MAX_LINE: u64 = 16;
+/// Longest line of an agent-check: a side, and the name of a partition.
+const MAX_LINE: u64 = 16 + regent_core::limits::MAX_NAME_BYTES as u64;
 
 /// The connections that speak HTTP.
 pub struct Accepted {
@@ -109,10 +109,12 @@ async fn answer(stream: TcpStream, page: &Shared) -> io::Result<()> {
     let mut line = String::new();
     reader.read_line(&mut line).await?;
     // An unknown question gets no answer. The load balancer then changes nothing.
-    let Some(side) = check::Side::parse(&line) else { return Ok(()) };
+    let (side, partition) =
+        line.trim().split_once(' ').map_or((&*line, None), |(side, it)| (side, Some(it)));
+    let Some(side) = check::Side::parse(side) else { return Ok(()) };
     // Read last: what is said is true when it is sent.
     let mut stream = reader.into_inner().into_inner();
-    let now = page.lock().at(regent_fencer::clock::now());
+    let now = page.lock().of_partition(regent_fencer::clock::now(), partition);
     stream.write_all(check::answer(side, &now).as_bytes()).await?;
     stream.shutdown().await
 }

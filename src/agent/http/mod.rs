@@ -33,6 +33,8 @@ struct Wanted {
     /// writes it (`16MB`).
     #[serde(default, deserialize_with = "bytes")]
     lag: Option<u64>,
+    /// The partition of a pair that the client writes or reads.
+    partition: Option<String>,
     /// `tag_zone=a`, as Patroni has it: the instance must have this tag with this value.
     #[serde(flatten)]
     others: BTreeMap<String, String>,
@@ -80,7 +82,7 @@ pub async fn serve(listener: TcpListener, shared: Shared) -> std::io::Result<()>
 fn asked(yes: fn(&Published, &Wanted) -> bool) -> MethodRouter<Shared> {
     let answer = move |State(page): State<Shared>, Query(wanted): Query<Wanted>| async move {
         let page = page.lock();
-        let now = page.at(regent_fencer::clock::now());
+        let now = page.of_partition(regent_fencer::clock::now(), wanted.partition.as_deref());
         let code = match yes(&now, &wanted) && wanted.is_tagged(&page.roster) {
             true => StatusCode::OK,
             false => StatusCode::SERVICE_UNAVAILABLE,

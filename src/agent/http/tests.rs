@@ -1,12 +1,14 @@
 //! The port for health checks over real connections.
 #![allow(clippy::unwrap_used)]
 use regent_core::agent::Naming;
+use regent_core::id::PartitionName;
 use regent_core::time::Micros;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::*;
 use crate::roster::Member;
+use crate::site::Partitions;
 
 fn page(published: Published) -> Shared {
     let tags = vec![("zone", "a".to_owned()), ("nofailover", "false".to_owned())];
@@ -20,7 +22,15 @@ fn page(published: Published) -> Shared {
     let members = vec![member("pg1", true), member("pg2", false)];
     let roster = Roster { service: "orders".into(), me: "pg1".into(), members, tags };
     let renewed_until = Some(regent_fencer::clock::now().plus(Micros::from_ms(60_000)));
-    Arc::new(Mutex::new(Page { published, naming: Naming::Paused, roster, renewed_until }))
+    let [own, other] = ["emea", "amer"].map(|name| name.parse::<PartitionName>().unwrap());
+    let partitions = Partitions { writes: vec![own.clone()], reads: vec![own, other] };
+    Arc::new(Mutex::new(Page {
+        published,
+        naming: Naming::Paused,
+        roster,
+        renewed_until,
+        partitions,
+    }))
 }
 
 async fn served(published: Published) -> std::net::SocketAddr {
@@ -61,6 +71,16 @@ fn standby(is_sync: bool) -> Published {
         lag_bytes: 2 << 20,
         is_sync,
         ..Published::default()
+    }
+}
+
+#[tokio::test]
+async fn a_primary_says_yes_only_for_the_partitions_that_it_writes() {
+    let (primary, standby) = (served(primary()).await, served(standby(true)).await);
+    for (partition, codes) in [("emea", [200, 200]), ("amer", [503, 200]), ("apac", [503, 503])] {
+        let write = code(primary, "GET", &format!("/primary?partition={partition}")).await;
+        let read = code(standby, "GET", &format!("/replica?partition={partition}")).await;
+        assert_eq!([write, read], codes, "{partition}");
     }
 }
 

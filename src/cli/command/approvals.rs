@@ -9,7 +9,7 @@ use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
 
 use super::election::Read;
-use super::{explain, services};
+use super::{explain, partitions, services};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -109,6 +109,9 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
+    if let [pair] = &partitions::find(cluster, service, None).await[..] {
+        return partitions::show::question(context, pair);
+    }
     let seen = explain::ask(cluster, service).await?;
     let open = seen.operation.as_ref().filter(|row| !row.over && row.to.is_empty());
     let Some(asked) = open.and_then(|row| row.approval.clone()) else {

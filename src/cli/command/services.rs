@@ -15,7 +15,7 @@ use regent_rpc::pb::v1::watch_services_response::Event;
 use serde_json::{Value, json};
 
 use super::election::Read;
-use super::operations;
+use super::{operations, partitions};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::{self, Declaration};
@@ -126,20 +126,34 @@ fn expect(revision: Option<u64>) -> Option<v1::Expect> {
 
 /// Reads a declaration from a file, or with `-` from the standard input.
 pub fn declaration(file: &std::path::Path) -> Outcome<Declaration> {
-    let name = file.display().to_string();
-    let text = if file.as_os_str() == "-" {
+    declare::parse(&file.display().to_string(), &text_of(file)?)
+}
+
+fn text_of(file: &std::path::Path) -> Outcome<String> {
+    let name = file.display();
+    if file.as_os_str() == "-" {
         let mut bytes = Vec::new();
         let read = std::io::stdin().read_to_end(&mut bytes);
         read.and_then(|_| regent_rpc::text::decode(bytes))
-            .or_usage(|| "cannot read stdin".to_owned())?
+            .or_usage(|| "cannot read stdin".to_owned())
     } else {
-        regent_rpc::text::read(file).or_usage(|| format!("cannot read {name}"))?
-    };
-    declare::parse(&name, &text)
+        regent_rpc::text::read(file).or_usage(|| format!("cannot read {name}"))
+    }
 }
 
 async fn apply(context: &Context, args: Apply) -> Outcome {
-    let Declaration { spec, settings } = declaration(&args.file)?;
+    let (file, text) = (args.file.display().to_string(), text_of(&args.file)?);
+    match declare::pair::parse(&file, &text)? {
+        Some(pair) => {
+            partitions::declared::apply(context, &pair, expect(args.expect_revision), args.dry_run)
+                .await
+        }
+        None => apply_service(context, args, declare::parse(&file, &text)?).await,
+    }
+}
+
+async fn apply_service(context: &Context, args: Apply, declared: Declaration) -> Outcome {
+    let Declaration { spec, settings } = declared;
     for warning in spec.warnings() {
         context.out.note(&format!("warning: {warning}"));
     }
@@ -301,6 +315,10 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
         })
         .await?;
     let Some(row) = answer.service else {
+        if let pairs @ [_] = &partitions::find(&cluster, &name, read.to_wire()).await[..] {
+            partitions::show::pairs(context, pairs);
+            return Ok(());
+        }
         return Err(CliError::refused(format!("cannot {what}"))
             .because("there is no such service")
             .hint("`regent services list` shows those there are"));
@@ -383,6 +401,10 @@ fn settings_lines(settings: &Value) -> Vec<(String, String)> {
 
 async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
+    if !name.is_empty() && !partitions::find(&cluster, &name, None).await.is_empty() {
+        return partitions::declared::delete(context, &cluster, name, expect(expect_revision))
+            .await;
+    }
     let request = v1::DeleteServiceRequest {
         request: cluster.request(),
         name: name.clone(),

@@ -19,6 +19,7 @@
 //! keys that do not exist and values of another type.
 
 pub mod drill;
+pub mod pair;
 mod reader;
 mod service;
 mod settings;

@@ -125,7 +125,7 @@ fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<Declaration>
     Some(Declaration { spec, settings })
 }
 
-fn name<'t, T>(
+pub(super) fn name<'t, T>(
     reader: &mut Reader<'t>,
     part: &Part<'_, 't>,
     key: &str,

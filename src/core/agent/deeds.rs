@@ -19,6 +19,7 @@ impl Step {
             | Self::Rewind(_)
             | Self::SetNames(_)
             | Self::WriteEpoch(_)
+            | Self::SetGates(_)
             | Self::Replay
             | Self::Restart(_)
             | Self::Compare(_) => true,
@@ -112,7 +113,7 @@ impl Local {
         (self.names, self.in_force, self.replayed) = (None, None, None);
         (self.probe, self.streamless) = (Probe::Unknown, None);
         (self.announced, self.prepared) = (None, None);
-        (self.has_slots, self.low) = (false, false);
+        (self.has_slots, self.low, self.gated) = (false, false, Epoch::NONE);
         (self.lowered, self.refused) = (Lowered::default(), None);
         self.conditions.ended();
         self.proven = proven;

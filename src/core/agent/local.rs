@@ -113,6 +113,8 @@ pub struct LogView {
     pub addresses: BTreeMap<String, InstanceName>,
     /// The work that operators asked for, if it is this instance's turn.
     pub work: Option<(Revision, WorkKind)>,
+    /// The service is a site of a pair.
+    pub is_site: bool,
 }
 
 /// Everything local.
@@ -147,6 +149,8 @@ pub struct Local {
     pub canary: Option<(Reading, bool)>,
     /// The others have slots here.
     pub has_slots: bool,
+    /// The epoch under which this run has set its gates.
+    pub gated: Epoch,
     /// The set whose names are on disk and loaded.
     pub names: Option<Revision>,
     /// Those names, as PostgreSQL shows them.
@@ -231,6 +235,7 @@ impl Local {
             works: false,
             canary: None,
             has_slots: false,
+            gated: Epoch::NONE,
             names: None,
             names_text: String::new(),
             strange_names: None,
@@ -507,6 +512,7 @@ impl Local {
             },
             received: self.position(),
             has_slots: self.has_slots,
+            gated: told.is_site.then_some(self.gated),
             names: self.names,
             in_force: self.in_force,
             written: self.written,
@@ -576,6 +582,7 @@ impl Local {
             worked: self.worked,
             lowers: self.lowers,
             struck: Revision(0),
+            lacks_site_slot: false,
         }
     }
 }

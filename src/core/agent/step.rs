@@ -66,6 +66,8 @@ pub enum Step {
     ReportCovered(Revision),
     /// Say that the promotion is verified.
     ReportPromoted(Epoch),
+    /// Set the gates of the partitions as the log has them.
+    SetGates(Epoch),
     /// Let clients in.
     Open,
     /// Standby that must not be read: let clients log in all the same, since a client with a list of hosts
@@ -175,6 +177,10 @@ fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
     }
     if world.in_force != Some(set.revision) {
         return Step::ConfirmSet(set.revision);
+    }
+    // P3: the disk may say that this site owns what the other one owns by now.
+    if !world.open && world.gated.is_some_and(|gated| gated < epoch) {
+        return Step::SetGates(epoch);
     }
     // The epoch is written and a commit has returned under the set: clients need not wait for the log
     // to hear of it.

@@ -51,6 +51,7 @@ pub(crate) fn standby() -> World {
         names: None,
         in_force: None,
         written: epoch(2),
+        gated: None,
         open: false,
         greets: false,
         shut_long: false,
@@ -153,6 +154,7 @@ pub(crate) fn does(step: &Step, notebook: &mut Notebook, world: &mut World) {
         }
         Step::NoteLead(epoch) => notebook.led = *epoch,
         Step::EnsureSlots => world.has_slots = true,
+        Step::SetGates(epoch) => world.gated = Some(*epoch),
         Step::SetNames(set) => world.names = Some(set.revision),
         Step::StartPrimary | Step::Promote(_) => {
             (world.run, world.answers) = (Run::Primary, true);

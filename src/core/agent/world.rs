@@ -49,6 +49,8 @@ pub struct World {
     pub in_force: Option<Revision>,
     /// Highest epoch written into the WAL.
     pub written: Epoch,
+    /// The epoch under which this run has set its gates; `None`: the service is no site.
+    pub gated: Option<Epoch>,
     /// Clients may connect.
     pub open: bool,
     /// They may log in, and are refused whatever they ask.

@@ -13,6 +13,7 @@ pub mod forecast;
 mod health;
 pub mod moves;
 pub mod outages;
+pub mod pairs;
 pub mod roles;
 pub mod schedule;
 pub mod voters;

@@ -92,6 +92,8 @@ pub struct Observation {
     pub lowers: bool,
     /// The newest fault of a drill that the agent has caused.
     pub struck: Revision,
+    /// A standby of a site has no copy of the slot for the other site. Its promotion would cost a refill.
+    pub lacks_site_slot: bool,
 }
 
 /// A fencer, as its agent knows it; for people.

@@ -21,7 +21,8 @@ use std::fmt::Write as _;
 
 use super::distance::{self, RoundTrip};
 use super::fitness::MAX_READ_LAG_BYTES;
-use crate::id::{InstanceName, ServiceName};
+use super::partition::check_path;
+use crate::id::{InstanceName, PartitionName, ServiceName};
 use crate::spec::ReadWeights;
 
 /// Failed checks in a row that mark a server as down, which cuts every session. With one packet of 200
@@ -41,6 +42,8 @@ const READ_SLOWER: u64 = 5;
 pub struct Plan {
     /// The service; names the two ports in what HAProxy says.
     pub service: ServiceName,
+    /// The partition that these routes are for.
+    pub partition: Option<PartitionName>,
     /// `host:port` where clients write.
     pub write: String,
     /// `host:port` where clients read.
@@ -125,7 +128,7 @@ pub fn render(plan: &Plan) -> String {
             .to_owned(),
     );
     line(format!("    tcp-request connection reject unless {{ nbsrv({service}-write) eq 1 }}"));
-    line(format!("    http-check send meth GET uri {}", asked(plan.ask, "/primary")));
+    line(format!("    http-check send meth GET uri {}", asked(plan, "/primary")));
     line(default_server(plan, every));
     plan.servers.iter().for_each(|one| line(server(one, plan, "write", every)));
     line(String::new());
@@ -133,7 +136,7 @@ pub fn render(plan: &Plan) -> String {
     line(format!("    bind {}", plan.read));
     line("    balance roundrobin".to_owned());
     let replica = format!("/replica?lag={MAX_READ_LAG_BYTES}");
-    line(format!("    http-check send meth GET uri {}", asked(plan.ask, &replica)));
+    line(format!("    http-check send meth GET uri {}", asked(plan, &replica)));
     let slower = every.saturating_mul(READ_SLOWER);
     line(format!("{} weight {}", default_server(plan, slower), ReadWeights::FULL));
     plan.servers.iter().for_each(|one| line(server(one, plan, "read", slower)));
@@ -142,10 +145,10 @@ pub fn render(plan: &Plan) -> String {
 
 /// What is asked by HTTP. Beside agent-check only whether the agent answers at all: a server is up when
 /// both say so, and the slower one would delay each flip.
-fn asked(ask: Ask, path: &str) -> &str {
-    match ask {
-        Ask::Http => path,
-        Ask::AgentCheck => "/liveness",
+fn asked(plan: &Plan, path: &str) -> String {
+    match plan.ask {
+        Ask::Http => check_path(path, plan.partition.as_ref()),
+        Ask::AgentCheck => "/liveness".to_owned(),
     }
 }
 
@@ -177,6 +180,7 @@ fn server(server: &Server, plan: &Plan, side: &str, every: u64) -> String {
         Ask::Http => String::new(),
         Ask::AgentCheck => {
             let every = every.max(plan.round_trip.connect_ms());
+            let side = plan.partition.as_ref().map_or(side.to_owned(), |it| format!("{side} {it}"));
             let host = elsewhere.map(|host| format!(" agent-addr {host}")).unwrap_or_default();
             format!(
                 " agent-check{host} agent-port {port} agent-inter {every}ms agent-send \"{side}\\n\""
@@ -208,6 +212,7 @@ mod tests {
         let plan = Plan {
             ask: Ask::Http,
             socket: None,
+            partition: None,
             service: ServiceName::parse("orders").expect("a name"),
             write: "127.0.0.1:6432".into(),
             read: "127.0.0.1:6433".into(),

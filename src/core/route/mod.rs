@@ -15,5 +15,6 @@ pub mod fitness;
 pub mod haproxy;
 pub mod libpq;
 pub mod near;
+pub mod partition;
 pub mod pgbouncer;
 pub mod table;

@@ -92,6 +92,7 @@ mod tests {
             former: None,
             reads,
             reads_unknown: false,
+            partition: None,
             all: Vec::new(),
         }
     }

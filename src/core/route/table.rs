@@ -11,7 +11,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use super::fitness::Fitness;
-use crate::id::{Epoch, Incarnation, InstanceName, Locality, Revision, ServiceName, SessionId};
+use crate::id::{
+    Epoch, Incarnation, InstanceName, Locality, PartitionName, Revision, ServiceName, SessionId,
+};
 use crate::mutant::{Mutant, leaves_out};
 use crate::spec::{CoordinatorLoss, InstanceSpec, Mode, ReadWeights, TopologyKind};
 use crate::state::role::plan;
@@ -36,6 +38,8 @@ pub struct Heard<'a> {
 pub struct Routes {
     /// Whose.
     pub service: ServiceName,
+    /// The partition that they are for; health checks name it.
+    pub partition: Option<PartitionName>,
     /// Of the role; routers are told, and acknowledge it.
     pub epoch: Epoch,
     /// The revision of the newest change of the rows: the newer of two tables has the higher one.
@@ -178,7 +182,7 @@ impl Routes {
         let former = all.iter().find(|one| Some(&one.instance) == former).cloned();
         let epoch = role.map_or(Epoch::NONE, |role| role.epoch);
         let service = service.spec.name.clone();
-        Self { service, epoch, at, write, former, reads, reads_unknown, all }
+        Self { service, partition: None, epoch, at, write, former, reads, reads_unknown, all }
     }
 
     /// Whether a router that has applied `other` need not be told of this.

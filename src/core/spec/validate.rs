@@ -31,6 +31,10 @@ const MAX_HOST_BYTES: usize = 253;
 pub(super) struct Problems(Vec<Problem>);
 
 impl Problems {
+    pub(super) fn into_list(self) -> Vec<Problem> {
+        self.0
+    }
+
     pub(super) fn add(
         &mut self,
         field: impl Into<String>,

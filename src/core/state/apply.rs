@@ -23,7 +23,7 @@ use super::invariants;
 use super::journal::{Draft, Journal};
 use super::version;
 use super::{
-    State, allowance, describe, drills, moves, partition, recovery, refusals, role, service,
+    State, allowance, describe, drills, moves, pair, partition, recovery, refusals, role, service,
     session, upkeep, windows,
 };
 use crate::authz::Principal;
@@ -380,6 +380,7 @@ fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
         Command::AbortDrill { id, stays, reason } => drills::abort(draft, id, stays, &reason),
         Command::SetTargets { tier, targets } => recovery::set_targets(draft, tier, targets),
         Command::RecordOutage { service, outage } => recovery::record(draft, &service, *outage),
+        Command::ChangePair { pair, change } => pair::run(draft, &pair, *change),
         Command::AcceptStart { .. }
         | Command::PlanFailover { .. }
         | Command::AskPeople { .. }

@@ -161,6 +161,7 @@ pub(super) fn begin_incarnation(
     let (boots, changed) = (BTreeMap::new(), draft.revision);
     let name = row.name.clone();
     draft.set_cluster(ClusterRow { incarnation, boots, changed, grants_held_ms, ..row });
+    super::pair::begin_anew(draft);
     draft.clock(ClockEffect::Reset);
     let outcome = format!(
         "from {was} to {incarnation}; void: {sessions} sessions, {leaderships} leaderships, \

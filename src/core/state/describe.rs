@@ -81,6 +81,7 @@ pub(super) fn attempt(command: &Command) -> &'static str {
         Command::AbortDrill { .. } => "drill.abort",
         Command::SetTargets { .. } => "targets.set",
         Command::RecordOutage { .. } => "outage.record",
+        Command::ChangePair { change, .. } => change.attempt(),
     }
 }
 

@@ -432,3 +432,16 @@ fn check_value(value: &[u8]) -> Result<(), Rejection> {
 fn quota(what: &str, limit: usize) -> Rejection {
     Rejection::Quota { what: what.to_owned(), limit: limit as u64 }
 }
+
+/// The sessions that have a place in one of the two rows only, each once, in order.
+pub(super) fn moved(old: Option<&Election>, new: Option<&Election>) -> Vec<SessionId> {
+    if let (Some(old), Some(new)) = (old, new)
+        && old.same_places(new)
+    {
+        return Vec::new();
+    }
+    let sessions = |row: Option<&Election>| -> BTreeSet<SessionId> {
+        row.map(|row| row.sessions().collect()).unwrap_or_default()
+    };
+    sessions(old).symmetric_difference(&sessions(new)).copied().collect()
+}

@@ -17,7 +17,7 @@ use crate::spec::TopologyKind;
 
 use super::PartitionKey;
 use super::election::Election;
-use super::role;
+use super::{pair, role};
 
 /// A broken invariant: which, and of which row.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -84,6 +84,11 @@ pub(super) fn check_touched(
         }
         partition(tables, key)?;
     }
+    for (name, old) in &journal.pairs {
+        if let Some(new) = tables.pairs().get(name) {
+            pair::invariants::check(tables, old.as_deref(), new)?;
+        }
+    }
     roles(tables, journal, now)
 }
 
@@ -121,6 +126,9 @@ pub(super) fn check_all(tables: &Tables) -> Result<(), Broken> {
     }
     for name in tables.roles().keys() {
         role::invariants::role(tables, name)?;
+    }
+    for row in tables.pairs().values() {
+        pair::invariants::check(tables, None, row)?;
     }
     let strays = tables.operations().keys().any(|(name, _)| !tables.roles().contains_key(name));
     must(!strays, "an operation outlived its service's role", String::new)?;

@@ -14,6 +14,7 @@ use super::cluster::ClusterRow;
 use super::drills::Drill;
 use super::election::Election;
 use super::moves::Move;
+use super::pair::row::Pair;
 use super::partition::Partition;
 use super::recovery::{Record, TierTargets};
 use super::role::holder::HolderRow;
@@ -51,6 +52,7 @@ pub(super) struct Journal {
     pub drills: BTreeMap<Revision, Option<Arc<Drill>>>,
     pub tiers: BTreeMap<u32, Option<Arc<TierTargets>>>,
     pub records: BTreeMap<ServiceName, Option<Arc<Record>>>,
+    pub pairs: BTreeMap<ServiceName, Option<Arc<Pair>>>,
     /// In the order of the writes; a session may stand here several times.
     pub sessions: Vec<SessionWas>,
     /// All sessions of before, when they were made void together.
@@ -97,6 +99,7 @@ impl Journal {
             && self.drills.is_empty()
             && self.tiers.is_empty()
             && self.records.is_empty()
+            && self.pairs.is_empty()
             && self.sessions.is_empty()
             && self.voided.is_none()
     }
@@ -144,6 +147,9 @@ impl Journal {
         }
         for (key, row) in self.records {
             tables.set_record(&key, row);
+        }
+        for (key, row) in self.pairs {
+            tables.set_pair(&key, row);
         }
         for (key, row) in self.moves {
             tables.set_move(&key, row);
@@ -194,6 +200,9 @@ impl Journal {
             if was.running() != row.running() {
                 changes.push(Change::Drill(row.plan.service.clone(), row.clone()));
             }
+        }
+        for (name, was) in &self.pairs {
+            changes.extend(tables.pairs().get(name).or(was.as_ref()).cloned().map(Change::Pair));
         }
         for name in self.elections.keys() {
             changes.push(Change::Election(name.clone(), tables.elections().get(name).cloned()));
@@ -340,6 +349,11 @@ impl<'a> Draft<'a> {
     pub fn set_record(&mut self, key: &ServiceName, row: Option<Record>) {
         let old = self.tables.set_record(key, row.map(Arc::new));
         self.journal.records.entry(key.clone()).or_insert(old);
+    }
+
+    pub fn set_pair(&mut self, key: &ServiceName, row: Option<Pair>) {
+        let old = self.tables.set_pair(key, row.map(Arc::new));
+        self.journal.pairs.entry(key.clone()).or_insert(old);
     }
 
     /// Writes an election and counts the places of the sessions that joined or left it.

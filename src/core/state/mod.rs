@@ -15,7 +15,7 @@
 //! # Map
 //!
 //! - `tables` the rows and their indexes; `journal` the only way to write them, and to undo.
-//! - [`cluster`], [`service`], [`partition`], [`session`], [`election`]: a row each, and its
+//! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`], [`election`]: a row each, and its
 //!   handlers.
 //! - `apply` the way of one entry; [`invariants`] what must be true after it; `hash` the rolling
 //!   hash.
@@ -34,6 +34,7 @@ mod hash;
 pub mod invariants;
 mod journal;
 pub mod moves;
+pub mod pair;
 pub mod partition;
 pub mod recovery;
 mod refusals;
@@ -62,6 +63,7 @@ use self::dedup::Lanes;
 use self::election::Election;
 use self::hash::Mixer;
 use self::invariants::Broken;
+use self::pair::row::Pair;
 use self::partition::Partition;
 use self::refusals::Refusals;
 use self::role::holder::HolderRow;
@@ -147,6 +149,11 @@ impl State {
     /// The outages and the last drill of each service.
     pub fn records(&self) -> &BTreeMap<ServiceName, Arc<recovery::Record>> {
         self.tables.records()
+    }
+
+    /// Active-active databases of two sites.
+    pub fn pairs(&self) -> &BTreeMap<ServiceName, Arc<Pair>> {
+        self.tables.pairs()
     }
 
     /// Open sessions.

@@ -1,5 +1,5 @@
-//! The partitions table of active-active services: which instance owns which partition, under which
-//! epoch. Their orchestration (claims, drains, failback) is not here yet.
+//! The partitions of active-active services without sites: which instance owns which partition, under which
+//! epoch. The caller does the hand-over itself. [`super::pair`] has the partitions that Regent runs.
 
 use serde::{Deserialize, Serialize};
 

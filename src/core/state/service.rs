@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::describe::{check_expect, check_text};
 use super::journal::Draft;
 use super::partition::Partition;
-use super::{allowance, role, upkeep};
+use super::{allowance, pair, role, upkeep};
 use crate::authz::Role;
 use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
@@ -96,6 +96,7 @@ pub(super) fn put(
     check_owners(draft, &spec)?;
     allowance::check(draft.rows(), draft.by, draft.at, &spec)?;
     role::life::may_change(draft, &spec)?;
+    pair::may_put_service(draft.rows(), &spec)?;
 
     align_partitions(draft, &name, spec.partitions.iter().collect());
     role::life::change(draft, &spec);
@@ -130,8 +131,11 @@ pub(super) fn delete(
         let by = format!("instance {owner} owns partition {partition}");
         return Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by });
     }
-    role::life::may_delete(draft, name)?;
     allowance::may_delete(&row.spec)?;
+    // The fence of a site that never returns stays open for good.
+    if !pair::forget_site(draft, name)? {
+        role::life::may_delete(draft, name)?;
+    }
     allowance::forget(draft, name);
     align_partitions(draft, name, BTreeSet::new());
     role::life::forget(draft, name);

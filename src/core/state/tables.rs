@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use super::allowance::Allowance;
 use super::cluster::ClusterRow;
 use super::drills::Drill;
-use super::election::Election;
+use super::election::{Election, moved};
 use super::moves::Move;
+use super::pair::row::Pair;
 use super::partition::Partition;
 use super::recovery::{Record, TierTargets};
 use super::role::holder::HolderRow;
@@ -54,6 +55,8 @@ pub(super) struct Tables {
     sixth: Sixth,
     #[serde(skip)]
     seventh: Seventh,
+    #[serde(skip)]
+    eighth: Eighth,
     #[serde(skip)]
     index: Index,
 }
@@ -143,6 +146,13 @@ pub(super) struct Seventh {
     tiers: BTreeMap<u32, Arc<TierTargets>>,
     #[serde(with = "shared_map")]
     records: BTreeMap<ServiceName, Arc<Record>>,
+}
+
+/// The table of the eighth layout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Eighth {
+    #[serde(with = "shared_map")]
+    pairs: BTreeMap<ServiceName, Arc<Pair>>,
 }
 
 /// What can be derived from the rows, kept because searching for it would be too slow.
@@ -364,6 +374,22 @@ impl Tables {
         put(&mut self.seventh.records, key, row)
     }
 
+    pub fn pairs(&self) -> &BTreeMap<ServiceName, Arc<Pair>> {
+        &self.eighth.pairs
+    }
+
+    pub(super) fn set_pair(&mut self, key: &ServiceName, row: Slot<Pair>) -> Slot<Pair> {
+        put(&mut self.eighth.pairs, key, row)
+    }
+
+    pub(super) fn set_eighth(&mut self, eighth: Eighth) {
+        self.eighth = eighth;
+    }
+
+    pub(super) fn eighth(&self) -> &Eighth {
+        &self.eighth
+    }
+
     pub(super) fn set_seventh(&mut self, seventh: Seventh) {
         self.seventh = seventh;
     }
@@ -563,17 +589,4 @@ fn put<K: Ord + Clone, V>(map: &mut BTreeMap<K, V>, key: &K, row: Option<V>) -> 
         (Some(row), Some(slot)) => Some(std::mem::replace(slot, row)),
         (Some(row), None) => map.insert(key.clone(), row),
     }
-}
-
-/// The sessions that have a place in one of the two rows only, each once, in order.
-fn moved(old: Option<&Election>, new: Option<&Election>) -> Vec<SessionId> {
-    if let (Some(old), Some(new)) = (old, new)
-        && old.same_places(new)
-    {
-        return Vec::new();
-    }
-    let sessions = |row: Option<&Election>| -> BTreeSet<SessionId> {
-        row.map(|row| row.sessions().collect()).unwrap_or_default()
-    };
-    sessions(old).symmetric_difference(&sessions(new)).copied().collect()
 }

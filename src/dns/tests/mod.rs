@@ -60,6 +60,7 @@ fn routes(all: &[Endpoint], closed: Option<Closed>) -> Routes {
     let write = closed.map_or_else(|| Write::To(all[0].clone()), Write::Nobody);
     Routes {
         service: "orders".parse().unwrap(),
+        partition: None,
         epoch: Epoch { incarnation: 1, revision: Revision(1) },
         at: (Incarnation::default(), Revision(1)),
         write,

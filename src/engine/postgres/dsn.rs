@@ -83,6 +83,13 @@ impl Login {
         self
     }
 
+    /// The same login for one database of a primary.
+    pub(super) fn for_database(mut self, application: &str, database: &str) -> Self {
+        let config = self.config.application_name(application).dbname(database);
+        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
+        self
+    }
+
     /// Connects to `address` (`host:port`), or else where the string says.
     pub(super) async fn connect(&self, address: &str) -> Result<(Client, Connection), SqlError> {
         let (mut config, mut connection) = (self.config.clone(), JoinSet::new());

@@ -26,10 +26,11 @@ fn closed_text(options: &Options, rules: &Rules) -> String {
         text += &format!("host replication {stream} {loopback} scram-sha-256\n");
     }
     if options.logical_wal {
-        // A logical slot belongs to a database, and a standby copies it from there.
-        text += &format!("host all {stream} 127.0.0.1/32 scram-sha-256\n");
+        // A logical slot belongs to a database, and a standby copies it from there. The agent of a site
+        // sets the gates in the application's database.
+        text += &format!("host all {agent},{stream} 127.0.0.1/32 scram-sha-256\n");
         if options.socket_dir.is_some() {
-            text += &format!("local all {stream} scram-sha-256\n");
+            text += &format!("local all {agent},{stream} scram-sha-256\n");
         }
     }
     // `samehost` has loopback in it, which is the agent's own way in above.

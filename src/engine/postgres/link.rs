@@ -21,12 +21,15 @@ use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket, Statement
 use super::options::Options;
 use super::{REWIND, control, hba, passfile};
 use crate::error::SqlError;
-use crate::orders::Source;
+use crate::orders::{Secret, Source};
 
 /// Nothing that Regent asks takes longer; a server that hangs must not keep sessions busy.
 const STATEMENT: Duration = Duration::from_secs(2);
 /// The most time that the end of a session with another instance takes.
 const GOODBYE: Duration = Duration::from_secs(1);
+
+/// After so long without a packet, the kernel asks whether another host is still there.
+const SILENT: Duration = Duration::from_secs(10);
 
 /// What every session sets for itself. The server takes these from the connection before those of role
 /// and database. Only settings that each of the versions 13 to 18 knows, and that a role without
@@ -165,15 +168,28 @@ impl Link {
         by: Instant,
     ) -> Result<Self, SqlError> {
         let password = passfile::password(&options.passfile, REWIND)?;
+        Self::reach_as(options, source, (REWIND, &password, "postgres"), patience, by).await
+    }
+
+    /// The same as this role, with this password and this database.
+    pub(super) async fn reach_as(
+        options: &Options,
+        source: &Source,
+        (role, password, database): (&str, &Secret, &str),
+        patience: Duration,
+        by: Instant,
+    ) -> Result<Self, SqlError> {
         // Data that it streams, or streamed, is of the source's version.
         let version = control::data_version(&options.data_dir)?.unwrap_or(0);
         let mut config = Config::new();
         config
             .host(&source.host)
             .port(source.port)
-            .user(REWIND)
+            .user(role)
             .password(password.reveal())
-            .dbname("postgres")
+            .dbname(database)
+            .keepalives_idle(SILENT)
+            .keepalives_interval(SILENT / 10)
             .application_name("regent")
             .options(format!("{}-c statement_timeout=0", settings(version)))
             .connect_timeout(patience);
@@ -215,6 +231,11 @@ impl Link {
         let prepared = Mutex::default();
         let driver = driver.abort_handle();
         Ok(Self { client, warnings, prepared, driver, is_polite: false })
+    }
+
+    /// For `COPY`, and for answers that do not fit into memory.
+    pub(super) fn client(&self) -> &Client {
+        &self.client
     }
 
     pub(super) fn is_closed(&self) -> bool {

@@ -17,6 +17,7 @@
 //! | `standby`, `sync_names`, `clients`, `checkpoint` | changes of a running server |
 //! | `replay`, `turn` | standbys that stand still, and their restarts one after the other |
 //! | `slots`, `logical`, `stream` | replication slots, also at another instance |
+//! | `site` | one site of a pair: gates, the stream from the other site, refills |
 //! | `sessions`, `memory` | whose commits wait for less than they should |
 //! | `dsn`, `probe_table`, `partitions` | commands as clients: a drill's probe, the check of a schema |
 //! | `history`, `wal`, `shutdown` | timelines, records, and the end of an orderly stop |
@@ -66,6 +67,7 @@ mod secure;
 mod sessions;
 mod setup;
 mod shutdown;
+pub mod site;
 mod slots;
 mod source;
 mod standby;

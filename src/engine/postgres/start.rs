@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use super::managed::Managed;
 use super::options::Options;
 use super::programs::Programs;
-use super::{control, copy, durable, hba, history, marker};
+use super::{control, copy, durable, hba, history, marker, site};
 use crate::error::DiskError;
 use crate::orders::{StartAs, StartCommand, SyncNames};
 
@@ -51,6 +51,7 @@ pub(super) fn prepare(
     }
     hba::put(options, None, programs.owner)?;
     durable::remove(&dir.join("recovery.signal"))?;
+    durable::remove(&dir.join(site::PASSFILE))?;
     if matches!(start, StartAs::Primary { .. }) {
         durable::remove(&signal)?;
     }

@@ -15,16 +15,16 @@ use tokio::net::TcpStream;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 
 use super::options::Options;
-use super::{REPLICATION, passfile};
-use crate::orders::Source;
+use super::{REPLICATION, control, link, passfile};
+use crate::orders::{Secret, Source};
 
 const PROTOCOL: i32 = 3 << 16;
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// Longer than any answer here; WAL comes in messages of 128 KiB.
 const LONGEST: usize = 1 << 20;
 
-trait Bytes: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Bytes for T {}
+trait Bytes: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Bytes for T {}
 
 /// One session.
 pub(super) struct Stream(Box<dyn Bytes>);
@@ -59,7 +59,31 @@ impl Stream {
     pub(super) async fn open(options: &Options, source: &Source) -> io::Result<Self> {
         let password =
             passfile::password(&options.passfile, REPLICATION).map_err(io::Error::other)?;
+        let words = ["replication", "true", "options", "-c default_transaction_read_only=off"];
+        Self::log_in(options, source, (REPLICATION, &password), &words).await
+    }
+
+    /// The same for one database: such a session takes SQL too, and the commands for logical slots.
+    pub(super) async fn open_database(
+        options: &Options,
+        source: &Source,
+        login: (&str, &Secret),
+        database: &str,
+    ) -> io::Result<Self> {
+        let version = control::data_version(&options.data_dir).map_err(io::Error::other)?;
+        let settings = link::settings(version.unwrap_or(0)) + "-c statement_timeout=0";
+        let words = ["replication", "database", "database", database, "options", &settings];
+        Self::log_in(options, source, login, &words).await
+    }
+
+    async fn log_in(
+        options: &Options,
+        source: &Source,
+        (role, password): (&str, &Secret),
+        words: &[&str],
+    ) -> io::Result<Self> {
         let mut tcp = TcpStream::connect((source.host.as_str(), source.port)).await?;
+        tcp.set_nodelay(true)?;
         let mut stream = match &options.tls {
             None => Self(Box::new(tcp)),
             Some(files) => {
@@ -73,8 +97,7 @@ impl Stream {
                 Self(Box::new(shake.connect(tcp).await?))
             }
         };
-        let words = ["user", REPLICATION, "replication", "true", "application_name", "regent"];
-        let words = [&words[..], &["options", "-c default_transaction_read_only=off", ""]].concat();
+        let words = [&["user", role, "application_name", "regent"], words, &[""]].concat();
         let words: Vec<u8> = words.iter().flat_map(|word| word.bytes().chain([0])).collect();
         let length = i32::try_from(8 + words.len()).map_err(io::Error::other)?;
         let head = [length.to_be_bytes(), PROTOCOL.to_be_bytes()].concat();
@@ -87,6 +110,12 @@ impl Stream {
         let length = i32::try_from(4 + body.len()).map_err(io::Error::other)?;
         self.0.write_all(&[&[tag], &length.to_be_bytes()[..], body].concat()).await?;
         self.0.flush().await
+    }
+
+    /// Says goodbye: the server logs an error for each session that just ends.
+    pub(super) async fn leave(mut self) {
+        // The session is over in either case.
+        let _ = self.send(b'X', &[]).await;
     }
 
     /// The next message; an error of the server is one here.

@@ -48,6 +48,8 @@ struct Postgres {
     bin_dir: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
     run_as: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    wal_level: Option<&'static str>,
 }
 
 #[derive(Serialize)]
@@ -99,6 +101,7 @@ pub fn text(
             },
             bin_dir: databases.bin_dir.clone(),
             run_as: databases.run_as.clone(),
+            wal_level: instance.site.as_ref().map(|_| "logical"),
         },
     })
 }

@@ -264,6 +264,19 @@ pub async fn redundant(lab: &Lab) -> Result<DatabasesView, String> {
     if !states.is_empty() {
         return Err(format!("not ready: {}", states.join(", ")));
     }
+    for service in databases.services() {
+        let instances = seen.instances.iter().filter(|one| service.instance(&one.id).is_some());
+        all_stream(
+            &service,
+            &DatabasesView { instances: instances.cloned().collect(), ..seen.clone() },
+        )
+        .await?;
+    }
+    Ok(seen)
+}
+
+/// The same for one service whose instances are all healthy.
+async fn all_stream(databases: &Databases, seen: &DatabasesView) -> Result<(), String> {
     let Some(primary) = seen.primary() else {
         return Err("not exactly one of them is primary".to_owned());
     };
@@ -289,7 +302,7 @@ pub async fn redundant(lab: &Lab) -> Result<DatabasesView, String> {
     if databases.mode == Mode::Quorum && !missing.is_empty() {
         return Err(format!("not in the sync set ({names}): {}", missing.join(", ")));
     }
-    Ok(seen)
+    Ok(())
 }
 
 #[cfg(test)]

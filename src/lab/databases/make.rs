@@ -24,7 +24,7 @@ use super::ground::Owner;
 use super::look::redundant;
 use super::proxy::Kind;
 use super::{
-    APP, DatabaseError, Databases, DatabasesView, Ground, HOST, LabInstance, Proxy, SERVICE,
+    ADMIN, APP, DatabaseError, Databases, DatabasesView, Ground, HOST, LabInstance, Proxy, SERVICE,
     Wanted, file, instance_dir, owned, proxy, system,
 };
 use crate::layout::Lab;
@@ -41,6 +41,8 @@ const TELL: Duration = Duration::from_secs(1);
 const INIT: Duration = Duration::from_secs(120);
 /// A process that was killed is gone by then, or hangs in the kernel.
 const KILLED: Duration = Duration::from_secs(5);
+/// The hold limit of a site, in leases.
+const SITE_HOLDS: u64 = 2;
 /// Zones are letters, as with nodes.
 const MOST: u64 = 9;
 /// The password has letters and digits only, so that it needs no quotes.
@@ -59,9 +61,11 @@ pub async fn make(
 ) -> Result<(), DatabaseError> {
     lay_out(lab, wanted, &ground, say).await?;
     let databases = lab.databases.clone().ok_or_else(|| size(wanted))?;
-    let first = databases.instances.first().ok_or_else(|| size(wanted))?;
-    say(format!("making the first data directory, of {}", first.id));
-    init(lab, &databases, first).await?;
+    for service in databases.services() {
+        let first = service.instances.first().ok_or_else(|| size(wanted))?;
+        say(format!("making the first data directory, of {}", first.id));
+        init(lab, &service, first).await?;
+    }
     begin(lab, &ground, say).await
 }
 
@@ -77,15 +81,19 @@ pub async fn lay_out(
 ) -> Result<(), DatabaseError> {
     let mut databases = plan(lab, wanted, ground)?;
     join(lab, &mut databases)?;
-    let spec = spec(&databases)?;
+    let services = databases.services();
+    let specs = services.iter().map(spec).collect::<Result<Vec<_>, _>>()?;
     lab.databases = Some(databases.clone());
     save(lab)?;
     open_way(lab, ground)?;
-    for instance in &databases.instances {
-        lay(lab, &databases, instance, ground.owner.as_ref())?;
+    for (service, spec) in services.iter().zip(&specs) {
+        for instance in &service.instances {
+            lay(lab, service, instance, ground.owner.as_ref())?;
+        }
+        say(format!("declaring service {} in mode {}", service.service, service.policy().mode));
+        declare(lab, spec).await?;
     }
-    say(format!("declaring service {} in mode {}", databases.service, databases.policy().mode));
-    declare(lab, &spec).await
+    Ok(())
 }
 
 /// Starts the agents of what was laid out, the first of which has its data and the passwords, and
@@ -100,7 +108,9 @@ pub async fn begin(
 ) -> Result<(), DatabaseError> {
     let instances = lab.databases.iter().flat_map(|all| &all.instances).cloned();
     let instances: Vec<_> = instances.collect();
-    if let Some((first, others)) = instances.split_first() {
+    for (first, others) in
+        instances.chunk_by(|one, next| one.site == next.site).filter_map(<[_]>::split_first)
+    {
         for other in others.iter().filter(|other| !other.passfile().exists()) {
             copy_passfile(first, other, ground.owner.as_ref())?;
         }
@@ -126,6 +136,12 @@ fn plan(lab: &Lab, wanted: &Wanted, ground: &Ground) -> Result<Databases, Databa
         return Err(size(wanted));
     }
     let places = wanted.instances.places();
+    let regions = places.chunk_by(|one, next| one.0 == next.0);
+    if wanted.sites && !regions.map(|it| it.len() >= 2).eq([true, true]) {
+        let why =
+            "two sites need two regions with two instances or more, such as --instances eu:3,us:3";
+        return Err(DatabaseError::Spec(why.to_owned()));
+    }
     let count = places.len();
     let found = ports::free(2 * count + 4).ok_or(DatabaseError::Ports)?;
     let (front, found) = found.split_at(4);
@@ -133,6 +149,7 @@ fn plan(lab: &Lab, wanted: &Wanted, ground: &Ground) -> Result<Databases, Databa
     let instances = instances.map(|(at, (ports, (region, zone)))| {
         let id = format!("pg{}", at + 1);
         LabInstance {
+            site: wanted.sites.then(|| format!("{SERVICE}-{region}")),
             region,
             zone,
             host: HOST.to_owned(),
@@ -209,6 +226,7 @@ fn spec(databases: &Databases) -> Result<ServiceSpec, DatabaseError> {
             priority: 100,
         })
     });
+    let is_site = databases.instances.iter().any(|one| one.site.is_some());
     Ok(ServiceSpec {
         name: ServiceName::parse(&databases.service).map_err(|error| bad(&error))?,
         description: "The lab's database".to_owned(),
@@ -226,6 +244,7 @@ fn spec(databases: &Databases) -> Result<ServiceSpec, DatabaseError> {
                     Mode::Quorum if is_spread(databases) => SyncScope::Region,
                     _ => SyncScope::Everywhere,
                 },
+                hold_limit_ms: if is_site { SITE_HOLDS * databases.ttl_ms } else { 0 },
                 ..Placement::default()
             },
             ..Policy::default_for(databases.mode)
@@ -319,12 +338,19 @@ async fn init(lab: &Lab, databases: &Databases, first: &LabInstance) -> Result<(
     // The password is in a file, because every user of the machine can read arguments.
     let secret = lab.dir.join("app-password");
     write_secret(&secret, databases.password.as_bytes())?;
+    let admin: [OsString; 4] = [
+        "--admin-user".into(),
+        ADMIN.into(),
+        "--admin-password-file".into(),
+        secret.clone().into(),
+    ];
     let child = tokio::process::Command::new(&lab.binary)
         .args(["agent", "init", "--config"])
         .arg(first.config())
         .args(["--app-user", &databases.user, "--app-database", &databases.dbname])
         .arg("--app-password-file")
         .arg(&secret)
+        .args(admin.iter().filter(|_| first.site.is_some()))
         .env_remove("REGENT_CONFIG")
         .current_dir(&lab.dir)
         .stdin(Stdio::null())
@@ -505,6 +531,7 @@ mod tests {
             haproxy: Front::Require,
             envoy: None,
             keep: false,
+            sites: false,
         }
     }
 

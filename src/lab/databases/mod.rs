@@ -38,6 +38,8 @@ use crate::regions::Counts;
 pub const SERVICE: &str = "orders";
 /// The client's role and its database.
 pub const APP: &str = "app";
+/// The superuser in a lab with sites. It has the password of the client's role.
+pub const ADMIN: &str = "admin";
 /// Only ever on this machine.
 pub const HOST: &str = "127.0.0.1";
 
@@ -56,6 +58,8 @@ pub struct Wanted {
     pub envoy: Option<PathBuf>,
     /// Leave everything as it is when something fails, to look at it.
     pub keep: bool,
+    /// The instances of each region are a service of their own, fit to be a site of a pair.
+    pub sites: bool,
 }
 
 /// The databases of a lab, as kept in its directory.
@@ -95,6 +99,9 @@ pub struct LabInstance {
     /// Its region.
     #[serde(default = "crate::layout::only_region")]
     pub region: String,
+    /// Its service, where each region has one: `orders-eu`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// Its zone.
     pub zone: String,
     /// Where clients reach it.
@@ -107,6 +114,18 @@ pub struct LabInstance {
     pub dir: PathBuf,
     /// The agent that was started last; `None` before the first.
     pub process: Option<Process>,
+}
+
+impl Databases {
+    /// Each service with its own instances: the one service, or the sites.
+    pub fn services(&self) -> Vec<Self> {
+        let one = |instances: &[LabInstance]| Self {
+            service: instances[0].site.clone().unwrap_or_else(|| self.service.clone()),
+            instances: instances.to_vec(),
+            ..self.clone()
+        };
+        self.instances.chunk_by(|one, next| one.site == next.site).map(one).collect()
+    }
 }
 
 impl LabInstance {
@@ -298,6 +317,7 @@ pub(crate) mod tests {
         };
         let instance = |at: u16| LabInstance {
             id: format!("pg{at}"),
+            site: None,
             region: "lab".into(),
             zone: "a".into(),
             host: HOST.into(),

@@ -198,6 +198,7 @@ fn haproxy_text(databases: &Databases, proxy: &Proxy) -> Result<String, Database
         })
     });
     Ok(haproxy::render(&haproxy::Plan {
+        partition: None,
         service: ServiceName::parse(&databases.service).map_err(|error| bad(&error))?,
         write: proxy.write.to_string(),
         read: proxy.read.to_string(),

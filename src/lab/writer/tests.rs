@@ -31,6 +31,7 @@ impl Server {
             haproxy: Front::Off,
             envoy: None,
             keep: false,
+            sites: false,
         };
         let ground = Ground::survey(&wanted).expect("PostgreSQL: scripts/setup installs it");
         let dir = std::env::temp_dir().join(format!("regent-writer-{}-{what}", std::process::id()));

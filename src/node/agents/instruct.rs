@@ -49,6 +49,7 @@ pub fn instruction(
         policy: service.changed,
         settings,
         work: work.map(|work| (work.id, work.kind)),
+        site: rows.site.clone(),
         fault: rows
             .drill
             .as_ref()

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use parking_lot::Mutex;
 use regent_core::effect::{Applied, Change};
 use regent_core::id::{Incarnation, Revision, ServiceName};
+use regent_core::site::SiteOrder;
 use regent_core::state::State;
 use regent_core::state::drills::Drill;
 use regent_core::state::role::row::{Operation, ServiceRole};
@@ -40,6 +41,8 @@ pub struct Rows {
     pub upkeep: Option<Arc<Upkeep>>,
     /// The drill whose step has begun or ended last.
     pub drill: Option<Arc<Drill>>,
+    /// Its order as a site of a pair.
+    pub site: Option<SiteOrder>,
 }
 
 /// The rows that are followed on this node.
@@ -71,6 +74,7 @@ fn rows_of(state: &State, service: &ServiceName) -> Rows {
         role,
         feature_level: state.cluster().feature_level,
         operation,
+        site: state.site_order(service),
         upkeep: state.upkeep().get(service).cloned(),
         drill: state
             .drills()
@@ -88,9 +92,11 @@ fn service_of(change: &Change) -> Option<&ServiceName> {
         | Change::Operation(name, _, _)
         | Change::Drill(name, _)
         | Change::Upkeep(name, _) => Some(name),
-        Change::Partition(..) | Change::Election(..) | Change::Cluster | Change::Incarnation => {
-            None
-        }
+        Change::Pair(..)
+        | Change::Partition(..)
+        | Change::Election(..)
+        | Change::Cluster
+        | Change::Incarnation => None,
     }
 }
 
@@ -100,6 +106,14 @@ impl ServiceRows {
         // What is told of a row depends on the cluster's level.
         if [Change::Incarnation, Change::Cluster].iter().any(|it| applied.changes.contains(it)) {
             return self.installed(state);
+        }
+        // P3: a new primary gets the order for its site together with its role.
+        let sites =
+            state.pairs_touched(&applied.changes).into_iter().flat_map(|pair| &pair.spec.sites);
+        for site in sites {
+            self.inner.lock().change(site, |rows| {
+                *rows = Rows { drill: rows.drill.take(), ..rows_of(state, site) }
+            });
         }
         if !applied.changes.iter().any(|change| service_of(change).is_some()) {
             return;
@@ -187,7 +201,8 @@ impl Rows {
                     Some(_) | None => {}
                 }
             }
-            Change::Partition(..)
+            Change::Pair(..)
+            | Change::Partition(..)
             | Change::Election(..)
             | Change::Cluster
             | Change::Incarnation => {}

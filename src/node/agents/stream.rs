@@ -16,7 +16,9 @@ use regent_core::command::{Command, Request};
 use regent_core::id::{InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::role::AgentStart;
+use regent_core::site::SiteReport;
 use regent_core::state::State;
+use regent_core::state::pair::PairChange;
 use regent_core::state::role::row::InstanceRow;
 use regent_core::state::version::REPORTS_LEVEL;
 use regent_rpc::clock::Clock;
@@ -120,6 +122,7 @@ where
         told: None,
         news: false,
         checks_settings: hello.checks_settings,
+        knows_sites: hello.knows_sites,
         questions: None,
         asked: BTreeMap::new(),
         questions_asked: 0,
@@ -149,6 +152,8 @@ struct Serving {
     news: bool,
     /// The agent answers questions about settings.
     checks_settings: bool,
+    /// The agent obeys the order for a site.
+    knows_sites: bool,
     /// Questions that come, once its start is accepted.
     questions: Option<mpsc::Receiver<Question>>,
     /// Questions that it has not answered yet, by their numbers.
@@ -296,6 +301,11 @@ impl Serving {
                     None => Command::RecordReceipt { service, receipt },
                 }
             }
+            Ask::Site(report) => {
+                let pair = self.rows.borrow().site.as_ref().map(|order| order.pair.clone());
+                let change = Box::new(PairChange::Report(SiteReport::clone(report)));
+                Command::ChangePair { pair: pair.unwrap_or(service), change }
+            }
             Ask::Covered { epoch, set } => {
                 Command::ConfirmCovered { service, epoch: *epoch, set: *set }
             }
@@ -375,6 +385,11 @@ impl Serving {
             let name = format!("{}/{}", self.agent.service, self.agent.instance);
             return Err(Some(status::not_found("instance", &name)));
         };
+        if !self.knows_sites && told.site.as_ref().is_some_and(|order| order.has_no_copy()) {
+            let why =
+                "this site was given up, and an agent of this release would not shut its gates";
+            return Err(Some(status::refused("agent_too_old", why, "upgrade this agent")));
+        }
         if self.told.as_ref().is_some_and(|before| same(before, &told)) {
             return Ok(());
         }
@@ -405,7 +420,7 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
     let start = match ask {
         Ask::Start(start) => start,
         Ask::Receipt(receipt, _) => return committed(reply, Some((receipt.fence, receipt.proof))),
-        Ask::Covered { .. } | Ask::Promoted { .. } => return committed(reply, None),
+        Ask::Covered { .. } | Ask::Promoted { .. } | Ask::Site(_) => return committed(reply, None),
     };
     let incarnation = state.incarnation();
     if let Reply::StartAccepted { boot, lease_revision, revision } = reply {

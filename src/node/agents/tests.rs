@@ -131,6 +131,7 @@ impl Rig {
             instance: name("a"),
             start: start(7),
             checks_settings: false,
+            knows_sites: false,
         };
         let (says, incoming) = mpsc::channel(64);
         let hears = serve(parts, agent, hello, None, ReceiverStream::new(incoming)).unwrap();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use regent_core::command::Command;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::role::Phase;
+use regent_core::state::role::row::Approval;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -69,21 +70,35 @@ impl NodeContext {
         let open = state.operations().iter().filter_map(|((service, _), row)| {
             let waits = matches!(row.phase, Phase::Prepare | Phase::Fence | Phase::Approval);
             let asked = row.approval.as_ref().filter(|asked| waits && asked.answer.is_none())?;
-            let terms = asked.terms.as_deref();
-            let facts = json!({
-                "cluster": self.config.cluster,
-                "service": service.as_str(),
-                "approval": asked.id.0,
-                "question": asked.question,
-                "from": row.from.as_ref().map(|name| name.as_str()),
-                "candidate": asked.candidate.as_str(),
-                "loss_ms": asked.loss.ms,
-                "likely_ms": terms.and_then(|terms| terms.likely_ms),
-                "needed": terms.map_or(1, |terms| terms.rules.needed),
-            });
-            Some((asked.id, facts))
+            Some(self.facts_of(service, row.from.as_ref().map(|name| name.as_str()), asked))
         });
-        open.collect()
+        let sites = state.pairs().iter().filter_map(|(name, pair)| {
+            let open = pair.question().filter(|it| it.asked.answer.is_none())?;
+            Some(self.facts_of(name, Some(pair.spec.sites[open.lost].as_str()), &open.asked))
+        });
+        open.chain(sites).collect()
+    }
+
+    /// What the hook is told of a question. `from` is the primary or the site that would be replaced.
+    fn facts_of(
+        &self,
+        service: &ServiceName,
+        from: Option<&str>,
+        asked: &Approval,
+    ) -> (Revision, Value) {
+        let terms = asked.terms.as_deref();
+        let facts = json!({
+            "cluster": self.config.cluster,
+            "service": service.as_str(),
+            "approval": asked.id.0,
+            "question": asked.question,
+            "from": from,
+            "candidate": asked.candidate.as_str(),
+            "loss_ms": asked.loss.ms,
+            "likely_ms": terms.and_then(|terms| terms.likely_ms),
+            "needed": terms.map_or(1, |terms| terms.rules.needed),
+        });
+        (asked.id, facts)
     }
 
     /// Runs the fence hook for a call that this node has put into the log, and records its end (D14).

@@ -92,6 +92,7 @@ mod tests {
             former: None,
             reads: Vec::new(),
             reads_unknown: false,
+            partition: None,
             all: Vec::new(),
         })
     }

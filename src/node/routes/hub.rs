@@ -7,12 +7,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use regent_core::decide::facts::Fact;
 use regent_core::effect::{Applied, Change};
-use regent_core::id::{Incarnation, InstanceName, Revision, ServiceName, SessionId};
+use regent_core::id::{InstanceName, ServiceName};
 use regent_core::role::Lsn;
 use regent_core::route::fitness::Judge;
-use regent_core::route::table::{Belief, Closed, Fitnesses, Heard, Routes, Write};
+use regent_core::route::table::{Closed, Routes, Write};
 use regent_core::state::State;
-use regent_core::state::role::row::{Operation, ServiceRole};
 use regent_core::state::service::Service;
 use regent_core::time::Reading;
 use regent_rpc::convert::status::{quota, rule, unavailable};
@@ -22,15 +21,13 @@ use tonic::Status;
 
 use super::encoded::Audiences;
 use super::fits::{Early, Fits, Row};
+use super::followed::Followed;
 use crate::watch::Believes;
 
 /// How often belief is looked at. A table may name a primary this much longer than belief lasts.
 const SWEEP_EVERY: Duration = Duration::from_millis(20);
 /// How long it may take until this node first believes a lease live: two renewal intervals at most.
 pub const LOOK_FIRST: Duration = Duration::from_secs(1);
-/// How long a former primary stays in the table. The checks of a far router, or of a silent host, fail
-/// only after some seconds. A router keeps the sessions of a host that leaves the table before that.
-const CUT_WITHIN: Duration = Duration::from_secs(15);
 /// Followers of all services on one node at most.
 pub(super) const MAX_FOLLOWERS: usize = 65_536;
 
@@ -55,6 +52,8 @@ pub struct RouteHub {
 #[derive(Default)]
 struct Inner {
     followed: HashMap<ServiceName, Followed>,
+    /// The followed names that can be those of partitions.
+    partitions: BTreeSet<ServiceName>,
     fits: Fits,
     early: Early,
     /// While this node leads.
@@ -73,23 +72,6 @@ pub struct Writable {
     pub closed: u64,
     /// This node cannot say, and does not take back what it said before.
     pub held: u64,
-}
-
-struct Followed {
-    at: (Incarnation, Revision),
-    service: Option<Arc<Service>>,
-    role: Option<Arc<ServiceRole>>,
-    /// The newest operation.
-    newest: Option<(Revision, Arc<Operation>)>,
-    /// What was believed of the session of the role's lease when the table was made.
-    believed: Option<(SessionId, Belief)>,
-    /// Until when a lease that was never believed live here may still come to be.
-    looks_until: Option<Instant>,
-    /// The former primary, and until when it stays in the table.
-    former: Option<(InstanceName, Instant)>,
-    sender: watch::Sender<NewestTable>,
-    /// When the table last changed.
-    changed: Instant,
 }
 
 /// The service whose routes a change may change.
@@ -131,6 +113,9 @@ impl RouteHub {
             return Err(quota("max_followers", text));
         }
         inner.followers += 1;
+        if service.as_str().contains('/') {
+            inner.partitions.insert(service.clone());
+        }
         let Inner { followed, fits, .. } = &mut *inner;
         // A table that is here is as new as the state, even if its last follower has gone.
         let it = followed.entry(service.clone()).or_insert_with(|| {
@@ -176,23 +161,22 @@ impl RouteHub {
         }
         let mut inner = self.inner.lock();
         for change in &applied.changes {
-            let Some(name) = of_routes(change) else { continue };
-            if let Change::Service(_, row) = change {
+            if let Change::Service(name, row) = change {
                 inner.declared(name, row.as_deref());
                 self.declared.send_replace(());
             }
-            let Inner { followed, fits, .. } = &mut *inner;
-            let Some(it) = followed.get_mut(name) else { continue };
-            match change {
-                Change::Service(_, row) => it.service.clone_from(row),
-                Change::Role(_, row) => it.role.clone_from(row),
-                Change::Operation(_, id, row) => it.operation(*id, row.as_ref()),
-                _ => {}
-            }
-            it.at = (state.incarnation(), it.changed_at());
-            // The table is made once, when the whole entry is in: no follower must see half of it.
-            let last = applied.changes.iter().rfind(|it| of_routes(it) == Some(name));
-            if last.is_some_and(|last| std::ptr::eq(last, change)) {
+        }
+        // Each table is made once, when the whole entry is in: no follower must see half of it.
+        let mut names: BTreeSet<_> =
+            applied.changes.iter().filter_map(of_routes).cloned().collect();
+        let Inner { followed, fits, partitions, .. } = &mut *inner;
+        if !state.pairs_touched(&applied.changes).is_empty() {
+            // A name may be followed before its partition is declared, and after that is gone.
+            names.extend(partitions.iter().cloned());
+        }
+        for name in &names {
+            if let Some(it) = followed.get_mut(name) {
+                it.take(state, name);
                 it.make(name, fits, self.believes.as_ref());
             }
         }
@@ -267,10 +251,15 @@ impl RouteHub {
         services: impl IntoIterator<Item = &'a ServiceName>,
     ) {
         self.said.send_replace(inner.fits.last());
-        let Inner { followed, fits, .. } = inner;
+        let Inner { followed, fits, partitions, .. } = inner;
         for service in services {
             if let Some(it) = followed.get_mut(service) {
                 it.make(service, fits, self.believes.as_ref());
+            }
+            for name in partitions.iter() {
+                if let Some(it) = followed.get_mut(name).filter(|it| it.has_site(service)) {
+                    it.make(name, fits, self.believes.as_ref());
+                }
             }
         }
     }
@@ -311,8 +300,9 @@ impl RouteHub {
     pub(super) fn sweep(&self) -> bool {
         let mut inner = self.inner.lock();
         let settles = inner.fits.settles();
-        let Inner { followed, fits, followers, .. } = &mut *inner;
+        let Inner { followed, fits, followers, partitions, .. } = &mut *inner;
         followed.retain(|_, it| it.sender.receiver_count() > 0);
+        partitions.retain(|name| followed.contains_key(name));
         *followers = followed.values().map(|it| it.sender.receiver_count()).sum();
         for (name, it) in followed.iter_mut() {
             if settles {
@@ -351,24 +341,6 @@ impl RouteHub {
     }
 }
 
-/// Logs where writes go, once for each change. The first table is no change, so a mere question
-/// logs nothing.
-fn say(before: Option<&Routes>, now: Option<&Routes>) {
-    let (Some(before), Some(now)) = (before, now) else { return };
-    if before.write == now.write {
-        return;
-    }
-    let Routes { service, epoch, at, write, .. } = now;
-    match write {
-        Write::To(to) => {
-            tracing::info!(%service, %epoch, revision = at.1.0, to = %to.instance, "writes are routed");
-        }
-        Write::Nobody(why) => {
-            tracing::info!(%service, %epoch, revision = at.1.0, %why, "writes are routed nowhere");
-        }
-    }
-}
-
 fn is_declared(service: Option<&Service>, instance: &InstanceName) -> bool {
     service.is_some_and(|row| row.spec.instances.iter().any(|one| one.name == *instance))
 }
@@ -386,112 +358,5 @@ impl Inner {
         if let Some(judges) = self.judges.get_mut(name) {
             judges.retain(|instance, _| is_declared(service, instance));
         }
-    }
-}
-
-impl Followed {
-    fn of(state: &State, name: &ServiceName) -> Self {
-        let at = (state.incarnation(), Revision::default());
-        let sender = watch::Sender::new(None);
-        let (service, role, newest, believed) = (None, None, None, None);
-        let (looks_until, former, changed) = (None, None, Instant::now());
-        let mut it =
-            Self { at, service, role, newest, believed, looks_until, former, sender, changed };
-        it.take(state, name);
-        it
-    }
-
-    fn take(&mut self, state: &State, name: &ServiceName) {
-        self.service = state.services().get(name).cloned();
-        self.role = state.roles().get(name).cloned();
-        self.newest = self
-            .role
-            .as_ref()
-            .and_then(|role| role.operation)
-            .and_then(|id| Some((id, state.operations().get(&(name.clone(), id))?.clone())));
-        self.at = (state.incarnation(), self.changed_at());
-    }
-
-    /// The revision of the newest change among the rows that the table is made from. All nodes that
-    /// have applied that change give the same revision, whenever they began to look. Routers
-    /// compare tables of different nodes by it.
-    fn changed_at(&self) -> Revision {
-        let service = self.service.as_ref().map(|row| row.changed);
-        let role = self.role.as_ref().map(|row| row.changed);
-        let newest = self.newest.as_ref().and_then(|(_, row)| Some(row.history.last()?.1));
-        service.max(role).max(newest).unwrap_or_default()
-    }
-
-    fn belief(&self, session: SessionId, believes: &dyn Believes) -> Belief {
-        match self.looks_until {
-            _ if believes.believed_live(session) => Belief::Live,
-            Some(until) if Instant::now() < until => Belief::NotYet,
-            _ => Belief::Over,
-        }
-    }
-
-    fn operation(&mut self, id: Revision, row: Option<&Arc<Operation>>) {
-        let newest = self.newest.as_ref().map(|(newest, _)| *newest);
-        match row {
-            Some(row) if newest <= Some(id) => self.newest = Some((id, row.clone())),
-            None if newest == Some(id) => self.newest = None,
-            Some(_) | None => {}
-        }
-    }
-
-    /// Makes the table anew if belief has changed since it was made.
-    fn look(&mut self, name: &ServiceName, fits: &Fits, believes: &dyn Believes) {
-        let is_left = self.former.as_ref().is_some_and(|(_, until)| Instant::now() >= *until);
-        let differs =
-            self.believed.is_some_and(|(session, told)| self.belief(session, believes) != told);
-        if is_left || differs {
-            self.make(name, fits, believes);
-        }
-    }
-
-    /// Keeps the former primary in the table for a while after its change is over.
-    fn keep_former(&mut self, table: &mut Routes) {
-        let now = Instant::now();
-        if let Some(former) = &table.former {
-            self.former = Some((former.instance.clone(), now + CUT_WITHIN));
-            return;
-        }
-        let primary = table.write.primary().map(|one| &one.instance);
-        self.former.take_if(|(name, until)| now >= *until || Some(&*name) == primary);
-        let kept = self.former.as_ref().map(|(name, _)| name);
-        table.former = table.all.iter().find(|one| Some(&one.instance) == kept).cloned();
-    }
-
-    /// Makes the table anew, and tells followers if it says something else.
-    fn make(&mut self, name: &ServiceName, fits: &Fits, believes: &dyn Believes) {
-        let lease = self.role.as_ref().and_then(|role| role.lease.as_ref());
-        self.believed = lease.map(|lease| (lease.session, self.belief(lease.session, believes)));
-        let believed = self.believed.map_or(Belief::Over, |(_, believed)| believed);
-        if believed == Belief::Live {
-            self.looks_until = None;
-        }
-        let none = Fitnesses::new();
-        let rows = fits.of(name).unwrap_or(&none);
-        let heard = Heard { rows, settled: fits.is_settled() };
-        let table = self.service.as_ref().map(|service| {
-            let newest = self.newest.as_ref().map(|(_, row)| row.as_ref());
-            Routes::of(self.at, service, self.role.as_deref(), newest, heard, |_| believed)
-        });
-        let table = table.map(|mut table| {
-            self.keep_former(&mut table);
-            Arc::new(table)
-        });
-        self.sender.send_if_modified(|told| {
-            let same = match (told.as_ref(), table.as_ref()) {
-                (Some(told), Some(table)) => table.says_the_same(told),
-                (None, None) => true,
-                _ => false,
-            };
-            if !same {
-                say(told.as_deref(), table.as_deref());
-                (*told, self.changed) = (table, Instant::now());
-            }
-            !same
-        });
     }
 }

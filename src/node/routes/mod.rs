@@ -14,6 +14,7 @@
 mod awaited;
 pub mod encoded;
 mod fits;
+mod followed;
 mod hub;
 mod routers;
 pub mod spread;

@@ -4,6 +4,7 @@ use regent_core::authz::Verb;
 use regent_core::command::Command;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reply::{Rejection, Reply};
+use regent_core::state::pair::PairChange;
 use regent_core::state::role::question::Say;
 use regent_core::state::version::REGIONS_LEVEL;
 use regent_rpc::convert::common::{positive, service_name};
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use tonic::{Request, Status};
 
 use super::operation::{OperationHandler, reason};
+use super::pairs;
 use crate::context::NodeContext;
 
 impl NodeContext {
@@ -36,8 +38,14 @@ impl OperationHandler {
         let (request, until) = (request.into_inner(), caller.until);
         let (name, reason) = (service_name("service", &request.service)?, reason(&request.reason)?);
         let (service, approval) = (name.clone(), Revision(positive("approval", request.approval)?));
+        self.0.reads.linearizable(until).await?;
         // Below that level each yes stands in for the proof, if the question lacks it.
         let command = match request.granted {
+            granted if self.is_pair(&name) => {
+                let yes = if request.unproven_fence { Say::YesUnproven } else { Say::Yes };
+                let say = if granted { yes } else { Say::No };
+                pairs::command(&name, PairChange::Vote { question: approval, say, reason })
+            }
             true if request.unproven_fence && self.0.knows_regions().is_ok() => {
                 Command::CastVote { service, approval, say: Say::YesUnproven, reason }
             }
@@ -55,9 +63,18 @@ impl OperationHandler {
         let (request, until) = (request.into_inner(), caller.until);
         let (name, reason) = (service_name("service", &request.service)?, reason(&request.reason)?);
         let (service, approval) = (name.clone(), Revision(positive("approval", request.approval)?));
-        let command = Command::CastVote { service, approval, say: Say::Withdraw, reason };
+        self.0.reads.linearizable(until).await?;
+        let say = Say::Withdraw;
+        let command = match self.is_pair(&name) {
+            true => pairs::command(&name, PairChange::Vote { question: approval, say, reason }),
+            false => Command::CastVote { service, approval, say, reason },
+        };
         let reply = self.0.write(caller, request.request, &command).await?;
         self.answered(&name, approval, &reply, until).await
+    }
+
+    fn is_pair(&self, name: &ServiceName) -> bool {
+        self.0.state.read().pairs().contains_key(name)
     }
 
     async fn answered(
@@ -70,8 +87,10 @@ impl OperationHandler {
         self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         let state = self.0.state.read();
-        let mut asked = state.operations_of(service).filter_map(|(_, row)| row.approval.as_ref());
-        let approval = asked.find(|asked| asked.id == id).map(approval_out);
+        let asked = state.operations_of(service).filter_map(|(_, row)| row.approval.as_ref());
+        let of_pair =
+            state.pairs().get(service).and_then(|pair| Some(&pair.takeover.as_ref()?.asked));
+        let approval = asked.chain(of_pair).find(|asked| asked.id == id).map(approval_out);
         Ok(v1::AnswerApprovalResponse { stamp, approval })
     }
 

@@ -18,6 +18,7 @@ pub mod moves;
 pub mod mux;
 pub mod operation;
 pub mod page;
+pub mod pairs;
 pub mod peer;
 pub mod raft;
 pub mod rights;

@@ -17,6 +17,7 @@ use regent_core::state::version::PREPARE_LEVEL;
 use regent_core::state::windows::Freeze;
 use regent_rpc::convert::common::{epoch_in, freshness, instance_name, service_name, text};
 use regent_rpc::convert::operation::{instance_view, operation_out, role_out, said_out};
+use regent_rpc::convert::pairs::takeover_out;
 use regent_rpc::convert::topology::life_text;
 use regent_rpc::convert::upkeep::kind_in;
 use regent_rpc::convert::{Invalid, status};
@@ -502,7 +503,14 @@ impl OperationService for OperationHandler {
             };
             row.approval.as_ref().is_some_and(|approval| request.all || open(approval))
         };
-        let (operations, more) = Self::operations(&state, service.as_ref(), None, wanted);
+        let (mut operations, more) = Self::operations(&state, service.as_ref(), None, wanted);
+        let pairs = state
+            .pairs()
+            .values()
+            .filter(|it| service.as_ref().is_none_or(|one| *one == it.spec.name));
+        let takeovers =
+            pairs.filter_map(|pair| Some(takeover_out(&state, pair, pair.takeover.as_ref()?)));
+        operations.extend(takeovers.filter(wanted));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListApprovalsResponse { stamp, operations, more }))
     }

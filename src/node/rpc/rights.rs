@@ -43,6 +43,11 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             "SetTargets" => Verb::ServicesWrite,
             _ => Verb::OperationsRun,
         },
+        "regent.v1.PartitionService" => match method {
+            "ListPairs" => Verb::ServicesRead,
+            "ApplyPair" | "DeletePair" => Verb::ServicesWrite,
+            _ => Verb::OperationsRun,
+        },
         "regent.v1.TopologyService" => match method {
             "GetService" | "ListServices" | "WatchServices" => Verb::ServicesRead,
             _ => Verb::ServicesWrite,

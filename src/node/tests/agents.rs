@@ -34,6 +34,7 @@ pub(super) fn hello(instance: &str, session: SessionId) -> Hello {
         instance: instance.parse().unwrap(),
         start,
         checks_settings: false,
+        knows_sites: false,
     }
 }
 

@@ -184,6 +184,7 @@ fn events_of(state: &State, applied: &Applied) -> Vec<Arc<Event>> {
             | Change::Operation(..)
             | Change::Upkeep(..)
             | Change::Drill(..)
+            | Change::Pair(..)
             | Change::Cluster
             | Change::Incarnation => {}
         }

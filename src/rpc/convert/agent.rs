@@ -8,6 +8,7 @@ use regent_core::role::{
     AgentStart, Directive, HolderInstant, Lsn, MachineBoot, Proof, Receipt, StopInstant, SyncSet,
     WorkKind,
 };
+use regent_core::site::{SiteOrder, SiteReport};
 use regent_core::spec::{InstanceSpec, ServiceSpec};
 use tonic::{Code, Status};
 
@@ -39,6 +40,8 @@ pub struct Hello {
     pub start: AgentStart,
     /// Whether it answers questions about settings.
     pub checks_settings: bool,
+    /// Whether it obeys the order for a site.
+    pub knows_sites: bool,
 }
 
 /// What an agent wants to have in the log.
@@ -65,6 +68,8 @@ pub enum Ask {
         /// Where that timeline left the one before.
         switch: Lsn,
     },
+    /// What the primary of a site has done or found.
+    Site(Box<SiteReport>),
 }
 
 /// One message of an agent.
@@ -161,6 +166,8 @@ pub struct Instruction {
     pub work: Option<(Revision, WorkKind)>,
     /// The fault of a drill that the agent must cause once.
     pub fault: Option<(Revision, Fault)>,
+    /// The order for the service as a site; `None`: it is none.
+    pub site: Option<SiteOrder>,
 }
 
 /// One message of a node.
@@ -216,6 +223,7 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
             start: Some(start_out(&hello.start)),
             request: request.map(request_out),
             checks_settings: hello.checks_settings,
+            knows_sites: hello.knows_sites,
         }),
         FromAgent::Checked(checked) => M::Checked(upkeep::checked_out(checked)),
         FromAgent::Ask(number, ask, request) => {
@@ -225,6 +233,7 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
                     stopped: stopped.map(stop_out),
                     ..receipt_out(receipt)
                 }),
+                Ask::Site(report) => What::Site(report.encode().into()),
                 Ask::Covered { epoch, set } => {
                     What::Covered(v1::Covered { epoch: Some(epoch_out(*epoch)), set: set.0 })
                 }
@@ -257,6 +266,7 @@ pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<Fr
                 instance: instance_name("hello.instance", &hello.instance)?,
                 start: start_in("hello.start", hello.start)?,
                 checks_settings: hello.checks_settings,
+                knows_sites: hello.knows_sites,
             };
             Ok(FromAgent::Hello(Box::new(hello), id))
         }
@@ -284,6 +294,10 @@ fn ask_in(instance: &InstanceName, what: Option<v1::ask::What>) -> Result<Ask, I
             let stopped = receipt.stopped.map(stop_in);
             Ask::Receipt(Box::new(receipt_in("ask.receipt", instance, receipt)?), stopped)
         }
+        Some(What::Site(bytes)) => Ask::Site(Box::new(
+            SiteReport::decode(&bytes)
+                .map_err(|_| Invalid::new("ask.site", "it cannot be read", "run a newer node"))?,
+        )),
         Some(What::Covered(covered)) => {
             let (epoch, set) = covered_in("ask.covered", covered)?;
             Ask::Covered { epoch, set }
@@ -362,6 +376,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         settings: told.settings.as_ref().map(upkeep::instructed_out),
         work: upkeep::instructed_work_out(told.work),
         fault: told.fault.map(super::drills::fault_out),
+        site: told.site.as_ref().map(SiteOrder::encode).unwrap_or_default().into(),
     };
     let message = v1::coordinator_message::Message::Instruction(instruction);
     v1::CoordinatorMessage { message: Some(message) }
@@ -419,6 +434,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         holder => Some(instance_name("holder", holder)?),
     };
     let spec = spec_in(told.spec.ok_or_else(|| not_set("spec"))?);
+    let site = (!told.site.is_empty()).then(|| SiteOrder::decode(&told.site));
     Ok(Instruction {
         at: told.stamp.as_ref().map(stamp_in).unwrap_or_default(),
         directive: directive_in("directive", told.directive.ok_or_else(|| not_set("directive"))?)?,
@@ -439,5 +455,8 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         settings: told.settings.map(upkeep::instructed_in).transpose()?,
         work: upkeep::instructed_work_in(told.work),
         fault: told.fault.and_then(super::drills::fault_in),
+        site: site
+            .transpose()
+            .map_err(|_| Invalid::new("site", "it cannot be read", "run a newer agent"))?,
     })
 }

@@ -14,6 +14,7 @@ pub mod moves;
 pub mod observe;
 pub mod operation;
 pub mod page;
+pub mod pairs;
 pub mod role;
 #[cfg(test)]
 mod role_tests;

@@ -79,6 +79,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         worked: seen.worked.0,
         lowers: seen.lowers,
         struck: seen.struck.0,
+        lacks_site_slot: seen.lacks_site_slot,
     }
 }
 
@@ -173,6 +174,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         worked: Revision(seen.worked),
         lowers: seen.lowers,
         struck: Revision(seen.struck),
+        lacks_site_slot: seen.lacks_site_slot,
     })
 }
 

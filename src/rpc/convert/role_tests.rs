@@ -194,6 +194,7 @@ fn observation() -> impl Strategy<Value = Observation> {
         check: ["", ":8008", "db1.example.org:8008"][(texts.3[0] % 3) as usize].into(),
         worked: Revision(texts.3[1]),
         struck: Revision(texts.3[0]),
+        lacks_site_slot: texts.3[0] % 2 == 0,
         lowers: texts.3[1] % 2 == 0,
     })
 }
@@ -206,7 +207,7 @@ fn from_agent() -> impl Strategy<Value = FromAgent> {
     let hello = start().prop_map(|start| {
         let (service, instance) = ("orders".parse().unwrap(), "pg1".parse().unwrap());
         let checks_settings = start.boot % 2 == 0;
-        Box::new(Hello { service, instance, start, checks_settings })
+        Box::new(Hello { service, instance, start, checks_settings, knows_sites: !checks_settings })
     });
     let ask = prop_oneof![
         start().prop_map(|start| Ask::Start(Box::new(start))),
@@ -284,6 +285,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 access: flags[2].then(|| vec!["host all all all scram-sha-256".to_owned()]),
                 clone_sources: vec!["pg2".parse().unwrap()],
             }),
+            site: None,
             fault: flags[3].then_some((
                 Revision(4),
                 if flags[0] { Fault::Kill } else { Fault::Cut { seconds: 3 } },

@@ -25,6 +25,7 @@ pub fn routes_out(routes: &Routes, client: &Locality) -> v1::Routes {
         unproven: matches!(routes.write, Write::Nobody(Closed::Unproven { .. })),
         drains: matches!(routes.write, Write::Nobody(Closed::Draining)),
         reads_unknown: routes.reads_unknown,
+        partition: routes.partition.as_ref().map(ToString::to_string).unwrap_or_default(),
         reads: near::reads(routes, client).iter().map(tier_out).collect(),
         instances: routes.all.iter().map(endpoint_out).collect(),
     }

@@ -3,7 +3,9 @@
 use envoy_types::pb::envoy::config::cluster::v3 as cds;
 use envoy_types::pb::envoy::config::core::v3 as base;
 use envoy_types::pb::envoy::r#type::v3::Percent;
+use regent_core::id::PartitionName;
 use regent_core::route::distance::RoundTrip;
+use regent_core::route::partition::check_path;
 
 use super::{Resource, here, keepalive, lasts, number};
 use crate::client::{Client, Flavour};
@@ -14,7 +16,7 @@ use crate::tuning::{
 };
 
 /// The cluster; its endpoints come on the same stream.
-pub(super) fn cluster(name: &Name, client: &Client) -> Resource {
+pub(super) fn cluster(name: &Name, partition: Option<&PartitionName>, client: &Client) -> Resource {
     let plain = cds::Cluster {
         name: name.to_string(),
         cluster_discovery_type: Some(cds::cluster::ClusterDiscoveryType::Type(
@@ -36,7 +38,7 @@ pub(super) fn cluster(name: &Name, client: &Client) -> Resource {
                 update_merge_window: Some(lasts(UPDATE_MERGE_WINDOW)),
                 ..Default::default()
             }),
-            health_checks: vec![check(name.side, client.round_trip)],
+            health_checks: vec![check(name.side, partition, client.round_trip)],
             circuit_breakers: Some(no_limit()),
             upstream_connection_options: Some(cds::UpstreamConnectionOptions {
                 tcp_keepalive: Some(keepalive()),
@@ -63,11 +65,12 @@ fn no_limit() -> cds::CircuitBreakers {
     }
 }
 
-fn check(side: Side, far: RoundTrip) -> base::HealthCheck {
+fn check(side: Side, partition: Option<&PartitionName>, far: RoundTrip) -> base::HealthCheck {
     use base::health_check::{HealthChecker, HttpHealthCheck};
     let check = Check::of(side, far);
     let interval = Some(lasts(check.interval));
-    let http = HttpHealthCheck { path: check.path.into(), ..Default::default() };
+    let path = check_path(check.path, partition.filter(|_| side == Side::Write));
+    let http = HttpHealthCheck { path, ..Default::default() };
     base::HealthCheck {
         timeout: Some(lasts(check.timeout)),
         // Envoy's default without traffic is a minute, in which a fence would not be noticed.

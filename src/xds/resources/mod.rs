@@ -18,7 +18,7 @@ use envoy_types::pb::envoy::config::core::v3 as base;
 use envoy_types::pb::google::protobuf as proto;
 use envoy_types::pb::google::protobuf::Any;
 use prost::Message;
-use regent_core::id::{Epoch, Revision};
+use regent_core::id::{Epoch, PartitionName, Revision};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use crate::client::Client;
@@ -61,8 +61,18 @@ impl Resource {
 /// A resource that stays as long as its service does; [`endpoints`] makes the endpoints. `None`:
 /// this client has no resource of this name.
 pub fn lasting(kind: Kind, name: &Name, client: &Client) -> Option<Resource> {
+    lasting_for(kind, name, None, client)
+}
+
+/// The same where the routes may be those of a partition.
+pub fn lasting_for(
+    kind: Kind,
+    name: &Name,
+    partition: Option<&PartitionName>,
+    client: &Client,
+) -> Option<Resource> {
     match kind {
-        Kind::Cluster => Some(cluster::cluster(name, client)),
+        Kind::Cluster => Some(cluster::cluster(name, partition, client)),
         Kind::Endpoints => None,
         Kind::Listener => listener::listener(name, client),
         Kind::Route => Some(listener::route(name)),

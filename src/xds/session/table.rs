@@ -8,7 +8,7 @@ use regent_core::route::table::{Closed, Routes, Write};
 
 use crate::client::Client;
 use crate::names::{Kind, Name, Side};
-use crate::resources::{Resource, Unroutable, endpoints, lasting};
+use crate::resources::{Resource, Unroutable, endpoints, lasting_for};
 
 /// What can be said of a resource.
 #[derive(Clone, Debug)]
@@ -165,7 +165,7 @@ impl Here {
             }
             assigned.resource
         } else {
-            lasting(kind, name, client)
+            lasting_for(kind, name, self.routes.partition.as_ref(), client)
         };
         let made = made.map(Arc::new);
         self.made.insert((kind, name.side), made.clone());

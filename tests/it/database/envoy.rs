@@ -25,17 +25,22 @@ pub fn program() -> PathBuf {
 }
 
 /// An Envoy with a certificate of a router.
-struct Envoy {
+pub(super) struct Envoy {
     child: Child,
-    write: u16,
+    pub write: u16,
     read: u16,
 }
 
 impl Envoy {
     fn start(rig: &Rig) -> Self {
+        Self::of(rig, SERVICE)
+    }
+
+    /// For the routes of this name.
+    pub fn of(rig: &Rig, route: &str) -> Self {
         let [write, read] = ports::free(2).unwrap()[..] else { panic!("two ports") };
         let (write_at, read_at) = (format!("127.0.0.1:{write}"), format!("127.0.0.1:{read}"));
-        let mut args = vec!["routes", "export", SERVICE, "--format", "envoy", "--id", "envoy-1"];
+        let mut args = vec!["routes", "export", route, "--format", "envoy", "--id", "envoy-1"];
         args.extend(["--write", &write_at, "--read", &read_at]);
         let out = rig.cluster.verb_as("router", &args);
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));

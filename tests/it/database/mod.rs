@@ -12,6 +12,7 @@
 //!   clients find the primary by name.
 //! - [`degraded`]: no standby is left. [`regions`]: an ocean lies between the instances.
 //!   [`ocean`]: how long writes stop there, with five nodes and five instances.
+//! - [`sites`]: two services write one database.
 //! - [`drills`]: rehearsals, freezes and forecasts.
 //! - [`asks`]: a loss that people must allow. [`strange`]: what must be refused.
 //! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
@@ -55,6 +56,7 @@ pub mod rig;
 mod routes;
 mod scarce;
 mod settings;
+mod sites;
 mod stalled;
 mod strange;
 mod tamper;

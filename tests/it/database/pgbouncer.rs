@@ -21,7 +21,7 @@ const CLIENTS: usize = 8;
 const NO_LONGER: Duration = Duration::from_secs(4);
 
 /// Ends the process when dropped.
-struct Running(Child);
+pub(super) struct Running(pub Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -30,9 +30,9 @@ impl Drop for Running {
     }
 }
 
-struct Pool {
+pub(super) struct Pool {
     dir: PathBuf,
-    port: u16,
+    pub port: u16,
     _sync: Running,
     _pgbouncer: Running,
 }
@@ -61,6 +61,11 @@ fn give(path: &Path) {
 
 impl Pool {
     async fn start(rig: &Rig) -> Self {
+        Self::of(rig, SERVICE).await
+    }
+
+    /// For the routes of this name.
+    pub async fn of(rig: &Rig, route: &str) -> Self {
         let dir = rig.cluster.scratch.path().join("pool");
         std::fs::create_dir(&dir).unwrap();
         let port = ports::free(1).unwrap()[0];
@@ -72,7 +77,7 @@ impl Pool {
         let sync = Command::new(REGENT)
             .args(["lab", "exec", "--as", "router", "--dir"])
             .arg(rig.dir())
-            .args(["--", "pgbouncer-sync", SERVICE, "--database", &access.dbname])
+            .args(["--", "pgbouncer-sync", route, "--database", &access.dbname])
             .args(["--read-ending", "_ro", "--admin", &admin, "--pause-limit", "10s"])
             .arg("--databases-file")
             .arg(&databases)
@@ -86,7 +91,7 @@ impl Pool {
         let printed = rig.cluster.verb(&[
             "routes",
             "export",
-            SERVICE,
+            route,
             "--format",
             "pgbouncer",
             "--write",

@@ -100,11 +100,23 @@ impl Rig {
             haproxy: Front::Off,
             envoy: None,
             keep: false,
+            sites: false,
         };
         let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
             .await
             .unwrap_or_else(|error| panic!("lab up: {error}"));
         Self::of(lab, scratch, turn)
+    }
+
+    /// Two services of three instances each, on the PostgreSQL in `programs`. `more` are further options of
+    /// `regent lab up`.
+    pub async fn up_with_sites(what: &str, programs: &str, more: &[&str]) -> Self {
+        let (turn, scratch) = (turn().await, Scratch::new(what));
+        let (mut up, dir) = (std::process::Command::new(REGENT), scratch.path().join("lab"));
+        up.args(["lab", "up", "--sites", "--instances", "eu:3,us:3", "--dir"]).arg(&dir).args(more);
+        let out = up.env("REGENT_POSTGRES_BIN", programs).output().unwrap();
+        assert!(out.status.success(), "lab up: {}", String::from_utf8_lossy(&out.stderr));
+        Self::of(Lab::open(&dir).unwrap(), scratch, turn)
     }
 
     /// The same on one machine, with HAProxy in front.
@@ -124,6 +136,7 @@ impl Rig {
             haproxy: Front::Off,
             envoy: None,
             keep: false,
+            sites: false,
         };
         let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
             .await
@@ -135,8 +148,15 @@ impl Rig {
         let turn = ONE_AT_A_TIME.lock().await;
         let scratch = Scratch::new(what);
         let plan = plan(&scratch, network);
-        let wanted =
-            Wanted { instances: 3.into(), mode, ttl: TTL, haproxy, envoy: None, keep: false };
+        let wanted = Wanted {
+            instances: 3.into(),
+            mode,
+            ttl: TTL,
+            haproxy,
+            envoy: None,
+            keep: false,
+            sites: false,
+        };
         let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
             .await
             .unwrap_or_else(|error| panic!("lab up: {error}"));
@@ -155,6 +175,7 @@ impl Rig {
             haproxy: Front::Off,
             envoy: None,
             keep: false,
+            sites: false,
         };
         let ground = Ground::survey(&wanted).unwrap();
         let (mut lab, _) = regent_lab::up(&plan(&scratch, false)).await.unwrap();
@@ -325,8 +346,10 @@ impl Rig {
             let from = lines.len().saturating_sub(25);
             eprintln!("--- agent of {} ---\n{}", instance.id, lines[from..].join("\n"));
         }
-        for args in [&["operations", "show", SERVICE][..], &["explain", SERVICE]] {
-            let out = self.cluster.verb(args);
+        let sites = self.instances().iter().map(|one| one.site.as_deref().unwrap_or(SERVICE));
+        let services = std::collections::BTreeSet::from_iter(sites).into_iter();
+        for args in services.flat_map(|it| [vec!["operations", "show", it], vec!["explain", it]]) {
+            let out = self.cluster.verb(&args);
             let (said, why) = (&out.stdout, &out.stderr);
             eprintln!("--- {args:?} ---\n{}", String::from_utf8_lossy(said));
             eprintln!("{}", String::from_utf8_lossy(why));

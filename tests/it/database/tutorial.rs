@@ -11,7 +11,7 @@ const PAGE: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/tutor
 const REGIONS: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/regions.md"));
 
 /// A shell with the program on its path, as the page asks for.
-fn shell(line: &str, scratch: &Path) -> Output {
+pub fn shell(line: &str, scratch: &Path) -> Output {
     let programs = Path::new(REGENT).parent().unwrap().display();
     let path = format!("{programs}:{}", std::env::var("PATH").unwrap());
     let line = line.replace("/tmp/", &format!("{}/", scratch.display()));
@@ -19,7 +19,7 @@ fn shell(line: &str, scratch: &Path) -> Output {
 }
 
 /// Ends the labs of a test that failed half-way.
-struct Labs(Scratch);
+pub struct Labs(pub Scratch);
 
 impl Drop for Labs {
     fn drop(&mut self) {
@@ -32,7 +32,7 @@ impl Drop for Labs {
 }
 
 /// The commands of the blocks that are marked so.
-fn commands(page: &'static str, mark: &str) -> Vec<&'static str> {
+pub fn commands(page: &'static str, mark: &str) -> Vec<&'static str> {
     let begin = format!("```{mark}\n");
     let blocks = page.split(&begin).skip(1).filter_map(|rest| rest.split("```").next());
     blocks.flat_map(str::lines).collect()

@@ -3,9 +3,9 @@
 //! A partition is one row, whose value is the set of the writes that it reflects. Replication overwrites that
 //! value, as it overwrites a row. Agents act on what the log said when they last heard it.
 //!
-//! The model assumes what the others show: a site has one primary, keeps its acknowledged commits through a
-//! role change, and has stopped when the log calls it lost. It also assumes that a site sends only
-//! acknowledged commits. A refill is one step, and the backup of the log is its first state.
+//! The model assumes what the others show: a site has one primary, keeps its own acknowledged commits
+//! through a role change, and has stopped when the log calls it lost. It also assumes that a site sends
+//! only acknowledged commits. A refill is one step, and the backup of the log is its first state.
 
 mod state;
 mod steps;
@@ -46,11 +46,13 @@ pub enum Rule {
     SitesNameOwner,
     /// The survivor keeps its pledge in its database, and a restored log takes it from there.
     PledgeOutlivesLog,
+    /// A new owner that has lost the barrier in a failover keeps the gate shut until it has the rows again.
+    OwnerHasBarrier,
 }
 
 impl Rule {
     /// Each rule, the bounds in which its absence shows, and the invariant that breaks.
-    pub const ALL: [(Self, Bounds, &str); 11] = [
+    pub const ALL: [(Self, Bounds, &str); 12] = [
         (Self::WritersDrain, Bounds::ROLE_CHANGE, ONE_WRITER),
         (Self::NewOwnerHolds, Bounds::ROLE_CHANGE, KEPT),
         (Self::BarrierNamesHandOver, Bounds::ROLE_CHANGE, KEPT),
@@ -62,6 +64,7 @@ impl Rule {
         (Self::ReturnRefills, Bounds::LOSS, KEPT),
         (Self::SitesNameOwner, Bounds::RESTORE, KEPT),
         (Self::PledgeOutlivesLog, Bounds::DISASTER, KEPT),
+        (Self::OwnerHasBarrier, Bounds::REWIND, KEPT),
     ];
 }
 
@@ -73,19 +76,28 @@ pub struct Bounds {
     role_changes: u8,
     losses: u8,
     restores: u8,
+    rewinds: u8,
 }
 
 impl Bounds {
-    const CALM: Self = Self { writes: 1, hand_overs: 2, role_changes: 0, losses: 0, restores: 0 };
+    const CALM: Self =
+        Self { writes: 1, hand_overs: 2, role_changes: 0, losses: 0, restores: 0, rewinds: 0 };
+    const REWIND: Self = Self { rewinds: 1, ..Self::CALM };
     const ROLE_CHANGE: Self = Self { role_changes: 1, ..Self::CALM };
     const RESTORE: Self = Self { restores: 1, ..Self::CALM };
     const LOSS: Self = Self { writes: 2, hand_overs: 1, losses: 1, ..Self::CALM };
     const DISASTER: Self = Self { hand_overs: 0, restores: 1, ..Self::LOSS };
     const EACH_ONCE: Self =
-        Self { writes: 1, hand_overs: 1, role_changes: 1, losses: 1, restores: 1 };
+        Self { writes: 1, hand_overs: 1, role_changes: 1, losses: 1, restores: 1, rewinds: 0 };
     /// All that are checked.
-    pub const ALL: [Self; 5] =
-        [Self::ROLE_CHANGE, Self::RESTORE, Self::LOSS, Self::DISASTER, Self::EACH_ONCE];
+    pub const ALL: [Self; 6] = [
+        Self::ROLE_CHANGE,
+        Self::RESTORE,
+        Self::LOSS,
+        Self::DISASTER,
+        Self::REWIND,
+        Self::EACH_ONCE,
+    ];
 }
 
 /// The model.

@@ -12,6 +12,8 @@ pub struct Grant {
     pub epoch: Epoch,
     pub owner: u8,
     pub hands_over: bool,
+    /// The barrier that the owner must have.
+    pub barrier: Option<Epoch>,
 }
 
 /// What the log tells agents.
@@ -100,6 +102,10 @@ impl Site {
         let Log { grants, lost, is_restored } = self.told;
         self.is_open =
             grants.map(|it| it.owner == me && !it.hands_over && !is_restored && lost != Some(me));
+        for (part, grant) in grants.iter().enumerate() {
+            self.is_open[part] &=
+                grant.barrier.is_none_or(|it| self.data.barriers[part] == Some(it));
+        }
         self.seen = [0, 1].map(|part| self.seen[part].max(grants[part]));
     }
 }
@@ -122,7 +128,9 @@ impl State {
     /// Gives a partition a new epoch, which voids the receipts.
     pub(super) fn grant(&mut self, part: usize, owner: u8, hands_over: bool) {
         self.newest.1 += 1;
-        self.log.grants[part] = Grant { epoch: self.newest, owner, hands_over };
+        let old = self.log.grants[part];
+        let barrier = old.barrier.filter(|_| old.owner == owner);
+        self.log.grants[part] = Grant { epoch: self.newest, owner, hands_over, barrier };
         (self.shut, self.holds) = (false, false);
     }
 }

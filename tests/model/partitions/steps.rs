@@ -36,6 +36,8 @@ pub enum Step {
     Pledge,
     Report,
     ChangeRole,
+    /// A failover with an approved loss takes all that the site has received.
+    Rewind,
     Lose,
     Start,
 }
@@ -43,11 +45,12 @@ pub enum Step {
 impl Action {
     pub(super) fn all() -> impl Iterator<Item = Self> {
         use Step::{
-            Apply, Begin, ChangeRole, Commit, Hear, Holds, Lose, Pledge, Report, SetGates, Shut,
-            Start,
+            Apply, Begin, ChangeRole, Commit, Hear, Holds, Lose, Pledge, Report, Rewind, SetGates,
+            Shut, Start,
         };
         let clients = [Begin(0), Begin(1), Commit(0), Commit(1)];
-        let steps = [Hear, SetGates, Apply, Shut, Holds, Pledge, Report, ChangeRole, Lose, Start];
+        let steps =
+            [Hear, SetGates, Apply, Shut, Holds, Pledge, Report, ChangeRole, Rewind, Lose, Start];
         let sites =
             clients.into_iter().chain(steps).flat_map(|step| [0, 1].map(|me| Self::Site(me, step)));
         sites.chain([Self::HandOver(0), Self::HandOver(1), Self::Assign, Self::GiveUp]).chain([
@@ -75,9 +78,10 @@ impl Partitions {
     pub(super) fn take(&self, state: &mut State, action: Action) -> Option<()> {
         let log = state.log;
         match action {
-            Action::Site(me, step @ (Step::ChangeRole | Step::Lose | Step::Start)) => {
-                self.fate(state, me, step)?
-            }
+            Action::Site(
+                me,
+                step @ (Step::ChangeRole | Step::Rewind | Step::Lose | Step::Start),
+            ) => self.fate(state, me, step)?,
             Action::Site(me, step) => self.site(state, me, step)?,
             Action::HandOver(part) => {
                 only(log.moving().is_none() && log.lost.is_none() && !log.is_restored)?;
@@ -88,6 +92,10 @@ impl Partitions {
                 let part = log.moving()?;
                 only(state.shut && (state.holds || !self.keeps(Rule::NewOwnerHolds)))?;
                 state.grant(part, 1 - log.grants[part].owner, false);
+                // Only a rewind can take the barrier away. Elsewhere it would hide the other rules.
+                if self.bounds.rewinds > 0 && self.keeps(Rule::OwnerHasBarrier) {
+                    state.log.grants[part].barrier = Some(log.grants[part].epoch);
+                }
             }
             Action::GiveUp => state.grant(log.moving()?, log.grants[log.moving()?].owner, false),
             Action::TakeOver => {
@@ -107,12 +115,18 @@ impl Partitions {
                 (state.shut, state.holds) = (false, false);
             }
             Action::Reopen => {
-                only(log.is_restored && state.reported == [true; 2])?;
+                // The report of a pledged survivor is enough: the lost site may never return.
+                let heir = (0..2).find(|it| state.reported[*it] && state.sites[*it].is_pledged);
+                only(log.is_restored && (state.reported == [true; 2] || heir.is_some()))?;
                 // One entry grants both, so a later hand-over can get a revision that was used before.
                 for (part, grant) in state.log.grants.iter_mut().enumerate() {
                     if self.keeps(Rule::SitesNameOwner) {
                         grant.owner =
                             state.sites[0].seen[part].max(state.sites[1].seen[part]).owner;
+                    }
+                    if let Some(heir) = heir {
+                        grant.owner = heir as u8;
+                        state.acked[part] &= state.sites[heir].data.rows[part];
                     }
                     grant.epoch = state.newest;
                 }
@@ -160,6 +174,12 @@ impl Partitions {
             only(me == 0 && log.lost.is_none() && !log.is_restored)?;
             spend(&mut state.left.losses)?;
             state.log.lost = Some(me);
+        } else if step == Step::Rewind {
+            // The loss of its own commits is what people have approved, and is not modelled.
+            only(site.sent[0].is_none())?;
+            spend(&mut state.left.rewinds)?;
+            (site.data, site.safe, site.seen) =
+                (Data::default(), Data::default(), Log::first().grants);
         } else {
             spend(&mut state.left.role_changes)?;
         }

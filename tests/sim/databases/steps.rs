@@ -131,6 +131,7 @@ impl World {
             Step::Rewind(name) => self.rebuild(at, index_of(&name), true),
             Step::Clone(name) => self.rebuild(at, index_of(&name), false),
             Step::EnsureSlots => self.ensure_slots(at),
+            Step::SetGates(_) => unreachable!("no service of this depth is a site"),
             Step::SetNames(set) => self.set_names(at, &set),
             Step::Promote(timeline) => self.promote(at, timeline, arm),
             Step::WriteEpoch(epoch) => self.write_epoch(at, epoch),

@@ -137,6 +137,7 @@ async fn set_up(dir: &Path, timeline: &Arc<Timeline>) -> Outcome<Scene> {
         haproxy: Front::Auto,
         envoy: None,
         keep: false,
+        sites: false,
     };
     let say = |step: String| timeline.say(step);
     let (lab, view) = regent_lab::up_with(&plan, &wanted, &say)

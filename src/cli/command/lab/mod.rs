@@ -93,6 +93,10 @@ pub struct Up {
     /// How many database instances, each in its own zone; or how many in each region: eu:3,us:2
     #[arg(long, default_value = "3", value_name = "INSTANCES", conflicts_with = "nodes_only")]
     pub instances: Counts,
+    /// Make the instances of each region a service of their own, with an empty database and a superuser
+    /// `admin`: the two sites for a pair. It needs PostgreSQL 17
+    #[arg(long, conflicts_with_all = ["nodes_only", "mode", "haproxy", "envoy"])]
+    pub sites: bool,
     /// How the database replicates
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only")]
     pub mode: ModeName,
@@ -257,9 +261,10 @@ async fn up(context: &Context, args: Up) -> Outcome {
             instances: args.instances,
             mode: args.mode.into(),
             ttl: args.ttl,
-            haproxy: args.haproxy.into(),
+            haproxy: if args.sites { Front::Off } else { args.haproxy.into() },
             envoy: args.envoy.map(|program| std::path::absolute(&program).unwrap_or(program)),
             keep: args.keep,
+            sites: args.sites,
         };
         // One line that changes on a terminal, a line for each step elsewhere.
         let turning = progress::turning(context.out, "making the lab");

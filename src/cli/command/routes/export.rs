@@ -140,7 +140,14 @@ impl Format {
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let answer = resolve(&cluster, &args.service, None).await?;
-    let instances = answer.routes.unwrap_or_default().instances;
+    let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
+    if !partition.is_empty() && args.format.dialect().is_some() && !args.reads {
+        return Err(CliError::refused("a connection string cannot follow a partition")
+            .because(
+                "a driver asks whether a server takes writes, and the primaries of both sites do",
+            )
+            .hint("use a load balancer, or export the string of the partition's home site"));
+    }
     let round_trip = match args.round_trip_ms {
         Some(ms) => RoundTrip(ms),
         None if matches!(args.format, Format::Haproxy | Format::Envoy) => {
@@ -172,6 +179,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             let servers = instances.iter().map(|one| server(one, args.check_port));
             haproxy::render(&haproxy::Plan {
                 service: service_name("service", &args.service).or_internal(odd)?,
+                partition: partition.parse().ok(),
                 write: args.write,
                 read: args.read,
                 check_interval_ms: args.check_interval_ms,

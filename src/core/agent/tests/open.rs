@@ -21,3 +21,12 @@ fn clients_who_were_in_at_a_new_start_of_the_agent_stay_in_though_the_server_ref
     let heard = World { written: Epoch::NONE, answers: true, ..refused };
     assert_eq!(run(lead(), heard), ["WriteEpoch", "Open"]);
 }
+
+#[test]
+fn the_primary_of_a_site_sets_its_gates_before_it_lets_clients_in() {
+    let closed = World { open: false, gated: Some(Epoch::NONE), ..primary() };
+    assert_eq!(next(&lead(), &closed), Step::SetGates(epoch(5)));
+    for gated in [Some(epoch(5)), None] {
+        assert_eq!(next(&lead(), &World { gated, ..closed.clone() }), Step::Open);
+    }
+}

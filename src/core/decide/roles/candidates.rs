@@ -151,8 +151,8 @@ impl<'l> Look<'l> {
     }
 
     /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one that
-    /// people asked for (at whatever distance), one outside of an evacuated area, the one that holds most,
-    /// then by the holder's zone, by priority and by name.
+    /// people asked for (at whatever distance), one outside of an evacuated area, one with the slot for the
+    /// other site of a pair, the one that holds most, then by the holder's zone, by priority and by name.
     pub(super) fn candidates(&self, asked: Option<&InstanceName>) -> Vec<Candidate<'l>> {
         let Some(fence) = &self.role.fence else { return Vec::new() };
         let home = home(self.spec, self.role);
@@ -170,6 +170,11 @@ impl<'l> Look<'l> {
                 asked_for,
                 !self.view.state.is_closed(&it.spec.locality)
                     || leaves_out(Mutant::FailoverAvoidsClosed),
+                !self
+                    .view
+                    .facts
+                    .of(self.name, &it.spec.name)
+                    .is_some_and(|it| it.observation.lacks_site_slot),
                 it.position,
                 preference(self.spec, home, it.spec),
             ))

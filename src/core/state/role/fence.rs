@@ -18,7 +18,7 @@ use crate::state::describe::check_text;
 use crate::state::journal::Draft;
 use crate::state::version::REGIONS_LEVEL;
 
-pub(super) fn open(
+pub(in crate::state) fn open(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     kind: FenceKind,
@@ -301,6 +301,7 @@ pub(super) fn close(
         return plan::give_up(draft, name, role, reason);
     }
     let open = this_fence(&role, fence)?;
+    crate::state::pair::may_close_fence(draft.rows(), name)?;
     if let Some(proof) = holder_proof(&role) {
         let why = format!("the primary has {proof}: grant it again, or another");
         return Err(rule(RoleRule::TooLate, why));

@@ -18,7 +18,7 @@
 //! - `life` what the rest of the state does to roles: sessions end, services change, a new life of
 //!   the cluster begins.
 
-mod fence;
+pub(super) mod fence;
 mod first;
 pub(super) mod frozen;
 mod grant;
@@ -37,7 +37,7 @@ mod replace;
 pub mod row;
 mod set;
 mod start;
-mod vote;
+pub(super) mod vote;
 
 use std::sync::Arc;
 

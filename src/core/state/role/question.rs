@@ -114,7 +114,7 @@ pub struct Terms {
 }
 
 impl Terms {
-    pub(super) fn new(rules: &Approvals, now: WallMs) -> Self {
+    pub(in crate::state) fn new(rules: &Approvals, now: WallMs) -> Self {
         let mut terms = Self { rules: rules.clone(), asked_at: now, ..Self::default() };
         terms.counts_from(now);
         terms

@@ -12,6 +12,7 @@ use crate::limits::{MAX_APPROVERS, MAX_PHASES, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::Phase;
+use crate::spec::Approvals;
 use crate::state::describe::check_text;
 use crate::state::journal::Draft;
 use crate::state::version::DRILLS_LEVEL;
@@ -30,24 +31,7 @@ pub(super) fn cast(
     if let Some(why) = asked.why_stale(rules, draft.at) {
         return Err(too_late(format!("approval {id} is void: {why}")));
     }
-    admitted(rules, draft.by)?;
-    let is_yes = matches!(say, Say::Yes | Say::YesUnproven);
-    if is_yes && rules.two_person && !leaves_out(Mutant::TwoPerson) {
-        not_requester(&row, draft.by)?;
-    }
-    in_turn(&asked, say)?;
-    let say = if is_yes && asked.is_about_freeze() { Say::Yes } else { say };
-    let mut terms = asked.terms.take().unwrap_or_else(|| {
-        let overrides = asked.without_out.then_some(Override::UnprovenFence).into_iter().collect();
-        Box::new(Terms { overrides, ..Terms::new(rules, draft.at) })
-    });
-    note(&mut terms, draft.by, say, &reason)?;
-    let was_granted = asked.is_granted();
-    let outcome = count(&mut asked, &terms, (draft.by, say, &reason));
-    if asked.is_granted() && !was_granted {
-        terms.counts_from(draft.at);
-    }
-    asked.terms = Some(terms);
+    let outcome = add(draft, &mut asked, (rules, (&row.by, row.kind.name())), say, &reason)?;
     let opens = asked.is_granted() && role.fence.is_none();
     if opens {
         fence::check_kind(&service.spec, &role, &row.kind)?;
@@ -66,6 +50,36 @@ pub(super) fn cast(
         fence::open(draft, name, kind, epoch, reason)?;
     }
     Ok(Reply::Done { revision: draft.revision })
+}
+
+/// Adds the word of the caller to a question. `requester` is the principal that caused it, with what it asked
+/// for. Returns the outcome for the audit chain.
+pub(in crate::state) fn add(
+    draft: &Draft<'_>,
+    asked: &mut Approval,
+    (rules, requester): (&Approvals, (&str, &str)),
+    say: Say,
+    reason: &str,
+) -> Result<String, Rejection> {
+    admitted(rules, draft.by)?;
+    let is_yes = matches!(say, Say::Yes | Say::YesUnproven);
+    if is_yes && rules.two_person && !leaves_out(Mutant::TwoPerson) {
+        not_requester(requester, draft.by)?;
+    }
+    in_turn(asked, say)?;
+    let say = if is_yes && asked.is_about_freeze() { Say::Yes } else { say };
+    let mut terms = asked.terms.take().unwrap_or_else(|| {
+        let overrides = asked.without_out.then_some(Override::UnprovenFence).into_iter().collect();
+        Box::new(Terms { overrides, ..Terms::new(rules, draft.at) })
+    });
+    note(&mut terms, draft.by, say, reason)?;
+    let was_granted = asked.is_granted();
+    let outcome = count(asked, &terms, (draft.by, say, reason));
+    if asked.is_granted() && !was_granted {
+        terms.counts_from(draft.at);
+    }
+    asked.terms = Some(terms);
+    Ok(outcome)
 }
 
 fn too_late(why: String) -> Rejection {
@@ -112,18 +126,14 @@ fn find(
     Err(not_found("approval", format!("{name}/{id}")))
 }
 
-fn not_requester(row: &Operation, by: &Principal) -> Result<(), Rejection> {
-    let requester = row.by.split_once('/').map(|(_, person)| person);
-    if row.is_automatic() || requester != Some(by.name.as_str()) {
+fn not_requester((requester, kind): (&str, &str), by: &Principal) -> Result<(), Rejection> {
+    let person = requester.split_once('/').filter(|(role, _)| *role != "node");
+    if person.is_none_or(|(_, person)| person != by.name) {
         return Ok(());
     }
     Err(Rejection::Invalid {
         field: "policy.approvals.two_person".to_owned(),
-        problem: format!(
-            "{} asked for this {}, and cannot approve it too",
-            by.name,
-            row.kind.name()
-        ),
+        problem: format!("{} asked for this {kind}, and cannot approve it too", by.name),
         fix: "ask another approver".to_owned(),
     })
 }

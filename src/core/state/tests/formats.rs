@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer};
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Entry};
 use crate::id::Revision;
+use crate::site::{SiteOrder, SiteReport};
 use crate::state::State;
 use crate::state::audit::AuditLog;
 use crate::state::dedup::Lanes;
@@ -99,6 +100,14 @@ impl<'de, const VERSION: u16> Deserialize<'de> for Kept<VERSION> {
                 let (base, roles, holders, owed) = Deserialize::deserialize(from)?;
                 Base::state(base, 8, Some(roles), Some(holders), Some(owed))
             }
+            8 => {
+                let (Kept::<7>(mut state), eighth) = Deserialize::deserialize(from)?;
+                let mut cluster = state.cluster().clone();
+                cluster.feature_level = 13;
+                state.tables.set_cluster(cluster);
+                state.tables.set_eighth(eighth);
+                state
+            }
             7 => {
                 let (Kept::<6>(mut state), seventh) = Deserialize::deserialize(from)?;
                 let mut cluster = state.cluster().clone();
@@ -170,4 +179,21 @@ fn snapshots_of_layout_6_are_read_and_written_as_each_release_did() {
 #[test]
 fn snapshots_of_layout_7_are_read_and_written_as_each_release_did() {
     check::<7>();
+}
+
+#[test]
+fn snapshots_of_layout_8_are_read_and_written_as_each_release_did() {
+    check::<8>();
+}
+
+#[test]
+fn orders_of_sites_are_read_and_written_as_each_release_did() {
+    let decode = |bytes: &[u8]| SiteOrder::decode(bytes).map_err(|why| why.to_string());
+    Format::new(HOME, "site-order", &SiteOrder::encode, &decode).check();
+}
+
+#[test]
+fn reports_of_sites_are_read_and_written_as_each_release_did() {
+    let decode = |bytes: &[u8]| SiteReport::decode(bytes).map_err(|why| why.to_string());
+    Format::new(HOME, "site-report", &SiteReport::encode, &decode).check();
 }

@@ -2,7 +2,7 @@
 //!
 //! Names are quoted by the server and ready for a statement, unless their field says otherwise.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row};
@@ -31,7 +31,7 @@ const SERVER: &str = "SELECT quote_ident($1) AS col, current_setting('wal_level'
     AND NOT EXISTS (SELECT FROM pg_depend WHERE (classid, objid) = (c.tableoid, c.oid) AND deptype = 'e')
     ORDER BY 1) AS unstrided,
   ARRAY(SELECT subname::text FROM pg_subscription JOIN pg_database d ON d.oid = subdbid
-        WHERE datname = current_database() ORDER BY 1) AS subscriptions";
+        WHERE datname = current_database() AND subname <> 'regent_in' ORDER BY 1) AS subscriptions";
 
 const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind IN ('r', 'p')
     AND relreplident IN ('n', 'i') AND oid NOT IN (SELECT indrelid FROM pg_index WHERE indisreplident)),
@@ -40,6 +40,8 @@ const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind I
   SELECT c.oid::regclass::text AS name, relname::text AS bare,
   quote_ident(nspname) AS schema, relkind = 'p' AS has_leaves,
   c.oid IN (SELECT oid FROM nameless) AS lacks_identity,
+  relrowsecurity AND relforcerowsecurity
+    AND relowner NOT IN (SELECT oid FROM pg_roles WHERE rolbypassrls OR rolsuper) AS forces_policies,
   c.oid IN (SELECT coalesce(pg_partition_root(oid), oid) FROM published) AS is_published,
   EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate AND indisvalid)
     AS has_primary_key,
@@ -146,6 +148,8 @@ record! {
         /// It is declared with `PARTITION BY`.
         has_leaves: bool,
         lacks_identity: bool,
+        /// Row security holds for its owner too.
+        forces_policies: bool,
         has_primary_key: bool,
         /// A leaf that is unlogged, or has no replica identity.
         odd_leaf: Option<String>,
@@ -271,16 +275,29 @@ impl Catalog {
     pub async fn read(login: Login, column: &str) -> Result<Self, SqlError> {
         let (client, _connection) =
             login.for_reading("regent partitions check").connect("").await?;
+        Self::read_with(&client, column).await
+    }
+
+    /// The columns of a table, each with its type.
+    pub(in crate::postgres) fn columns(&self, table: &str) -> BTreeSet<String> {
+        let all = self.tables.get(table).into_iter().flat_map(|table| &table.columns);
+        all.map(|column| format!("{} {}", column.name, column.type_name)).collect()
+    }
+
+    pub(in crate::postgres) async fn read_with(
+        client: &Client,
+        column: &str,
+    ) -> Result<Self, SqlError> {
         client.batch_execute(BEGIN).await.map_err(failed)?;
         let rows = client
             .query_typed(SERVER, &[(&column, Type::TEXT), (&STRIDE, Type::INT8)])
             .await
             .map_err(failed)?;
         let server = Server::of(rows.first().expect("a SELECT without FROM has one row"))?;
-        let mut columns = grouped(&client, COLUMNS, Column::of).await?;
-        let mut keys = grouped(&client, KEYS, Key::of).await?;
-        let mut references = grouped(&client, REFERENCES, Reference::of).await?;
-        let mut triggers = grouped(&client, TRIGGERS, Trigger::of).await?;
+        let mut columns = grouped(client, COLUMNS, Column::of).await?;
+        let mut keys = grouped(client, KEYS, Key::of).await?;
+        let mut references = grouped(client, REFERENCES, Reference::of).await?;
+        let mut triggers = grouped(client, TRIGGERS, Trigger::of).await?;
         let mut tables = BTreeMap::new();
         for row in client.query_typed(TABLES, &[]).await.map_err(failed)? {
             let it = Relation::of(&row)?;

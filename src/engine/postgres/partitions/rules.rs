@@ -193,6 +193,13 @@ fn replication(table: &Table) -> Vec<Finding> {
                 .then(Stage::Columns, statement),
         );
     }
+    if table.it.forces_policies {
+        found.push(Finding::new(
+            "row_security",
+            "PostgreSQL applies no changes to a table with FORCE ROW LEVEL SECURITY",
+            "give it to an owner with BYPASSRLS that the application does not log in as",
+        ));
+    }
     if let Some(leaf) = &table.it.odd_leaf {
         found.push(Finding::new(
             "replica_identity",

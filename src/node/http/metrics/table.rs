@@ -161,6 +161,8 @@ metrics! {
         "Services by kind: running a drill, due for one by their tier, stranded away from home by one";
     windows: Family<Kind, Gauge> = "window_open", "count",
         "Windows that are open now, by kind: freeze, maintenance";
+    sites: Family<Kind, Gauge> = "pair_sites", "count",
+        "Sites of pairs by their state; also those with a problem, and those that people are asked about";
     agent_lag: Gauge = "agent_worst_replay_lag", "bytes",
         "On the leader: most WAL that a standby has received and not replayed";
 
@@ -319,7 +321,7 @@ mod tests {
         {
             family.get_or_create(&Kind { kind: "any" }).set(0);
         }
-        for family in [&metrics.drills, &metrics.windows] {
+        for family in [&metrics.drills, &metrics.windows, &metrics.sites] {
             family.get_or_create(&Kind { kind: "any" }).set(0);
         }
         metrics.drill_age.get_or_create(&OfService { service: "any".to_owned() }).set(0);

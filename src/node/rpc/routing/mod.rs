@@ -71,7 +71,7 @@ impl RoutingService for RoutingHandler {
         let applied = (epoch, Revision(request.revision));
         let who = (caller.principal.to_string(), text("router", &request.router)?);
         let state = self.0.state.read();
-        let newest = state.roles().get(&service).map_or(Epoch::NONE, |role| role.epoch);
+        let newest = state.route_epoch(&service);
         if epoch > newest || applied.1 > state.revision() {
             let fix = "acknowledge what this node sent";
             return Err(Invalid::new("revision", "this node has not seen it", fix).into());
@@ -94,10 +94,10 @@ impl RoutingService for RoutingHandler {
         // Before the state is locked: the age is read from it, too.
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let state = self.0.state.read();
-        let role = state.roles().get(&service);
+        let routes = self.0.routes.resolve(&state, &service).filter(|it| it.epoch != Epoch::NONE);
         Ok(Response::new(v1::ListRoutersResponse {
             stamp: Some(self.0.stamp(&state, age_ms)),
-            epoch: role.map(|role| epoch_out(role.epoch)),
+            epoch: routes.map(|it| epoch_out(it.epoch)),
             routers,
             silent_nodes,
         }))

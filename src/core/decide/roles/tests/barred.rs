@@ -23,8 +23,22 @@ fn failover(barred: &[&str]) -> Bench {
 }
 
 #[test]
-fn who_would_keep_clients_out_is_granted_only_when_nobody_else_can_be() {
+fn an_instance_that_keeps_clients_out_is_the_last_choice() {
     assert_eq!(failover(&[]).holder(), "b");
     assert_eq!(failover(&["b"]).holder(), "c", "though b was asked for");
-    assert_eq!(failover(&["b", "c"]).holder(), "b", "somebody has to keep the data");
+    assert_eq!(failover(&["b", "c"]).holder(), "b", "one has to keep the data");
+}
+
+#[test]
+fn an_instance_without_the_slot_for_the_other_site_is_the_last_choice() {
+    for (lacks, holder) in [("b", "c"), ("c", "b")] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
+        bench.says(lacks, |seen| seen.lacks_site_slot = true);
+        for who in OTHERS {
+            bench.receipt(who, Proof::Recruited, Some(100_000), true);
+        }
+        bench.decide_for(&OTHERS, TICK);
+        assert_eq!(bench.holder(), holder);
+    }
 }

@@ -18,13 +18,6 @@ const SCRIPT_HEAD: &str = "\
 SET client_encoding = 'UTF8'; SET standard_conforming_strings = on;
 ";
 
-/// The verbs of `partitions`.
-#[derive(Debug, clap::Subcommand)]
-pub enum Verb {
-    /// Read a schema, and print what each table lacks, with the statements that mend it
-    Check(CheckArgs),
-}
-
 /// Options of `partitions check`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -59,8 +52,7 @@ fn column(text: &str) -> Result<String, &'static str> {
     (1..=63).contains(&text.len()).then(|| text.to_owned()).ok_or("a name has 1 to 63 bytes")
 }
 
-/// Runs `partitions`.
-pub async fn run(context: &Context, Verb::Check(args): Verb) -> Outcome {
+pub(super) async fn run(context: &Context, args: CheckArgs) -> Outcome {
     let report = check(&read(&args).await?, &args.shared, &args.local)
         .or_usage(|| "cannot check the schema".to_owned())?;
     if report.tables.is_empty() {

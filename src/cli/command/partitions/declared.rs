@@ -1,0 +1,74 @@
+//! What `regent services apply` and `delete` do for a pair.
+
+use regent_core::spec::PairSpec;
+use regent_rpc::convert::pairs::pair_spec_out;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::partition_service_client::PartitionServiceClient;
+use serde_json::json;
+
+use super::{open, show};
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::Outcome;
+use crate::render::json;
+
+/// Declares a pair.
+pub async fn apply(
+    context: &Context,
+    spec: &PairSpec,
+    expect: Option<v1::Expect>,
+    dry_run: bool,
+) -> Outcome {
+    let (cluster, name) = (open(context).await?, &spec.name);
+    let request = v1::ApplyPairRequest {
+        request: cluster.request(),
+        spec: Some(pair_spec_out(spec)),
+        expect,
+        dry_run,
+    };
+    let what = format!("declare pair {name}");
+    let answer = cluster.ask(&what, |channel| {
+        let request = request.clone();
+        async move { PartitionServiceClient::new(channel).apply_pair(request).await }
+    });
+    let v1::PairsResponse { stamp, pairs, changed, revision } = answer.await?;
+    let pair = pairs.first().map(show::as_json);
+    context.out.value(
+        || json!({ "stamp": json::stamp(&stamp), "dry_run": dry_run, "changed": changed, "pair": pair }),
+        || match (dry_run, changed) {
+            (true, true) => format!("{name} would change; nothing was changed"),
+            (false, true) => format!("{name} is declared at revision {revision}"),
+            (_, false) => format!("{name} was declared so already (revision {revision})"),
+        },
+    );
+    if !dry_run && pairs.iter().flat_map(|pair| &pair.partitions).any(|it| it.owner.is_empty()) {
+        context.out.note(&format!(
+            "next: `regent partitions add {name}` guards and replicates its tables"
+        ));
+    }
+    Ok(())
+}
+
+/// Removes the declaration of a pair.
+pub async fn delete(
+    context: &Context,
+    cluster: &Cluster,
+    name: String,
+    expect: Option<v1::Expect>,
+) -> Outcome {
+    let request = v1::DeletePairRequest { request: cluster.request(), name: name.clone(), expect };
+    let what = format!("delete pair {name:?}");
+    let answer = cluster.ask(&what, |channel| {
+        let request = request.clone();
+        async move { PartitionServiceClient::new(channel).delete_pair(request).await }
+    });
+    let stamp = answer.await?.stamp;
+    context.out.value(
+        || json!({ "deleted": name, "stamp": json::stamp(&stamp) }),
+        || format!("{name} is deleted"),
+    );
+    context
+        .out
+        .note("the sites keep their guards and slots: remove them as docs/two-sites.md says");
+    Ok(())
+}

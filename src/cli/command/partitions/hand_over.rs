@@ -1,0 +1,110 @@
+//! `regent partitions move`: hand-overs, one after the other, each followed to its end.
+
+use std::time::{Duration, Instant};
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::partition_service_client::PartitionServiceClient;
+use serde_json::json;
+
+use super::get;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// The leader gives a hand-over up long before this. Only a new owner that fails can take longer.
+const ENDS_WITHIN: Duration = Duration::from_secs(60);
+
+/// Options of `partitions move`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent partitions move shop/emea --to shop-us --reason maintenance
+  regent partitions move shop --to shop-us --reason evacuation
+  regent partitions move shop --home --reason done
+
+A hand-over that cannot succeed is given up, and the owner stays.
+")]
+pub struct Args {
+    /// PAIR/PARTITION, or PAIR for all its partitions
+    what: String,
+    /// The next owner
+    #[arg(long, value_name = "SITE", required_unless_present = "home")]
+    to: Option<String>,
+    /// Move each partition to its home
+    #[arg(long, conflicts_with = "to")]
+    home: bool,
+    /// Reason, for the audit chain
+    #[arg(long)]
+    reason: String,
+}
+
+pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Outcome {
+    // The name of a pair may have a slash too.
+    let (pair, only) = match (get(cluster, &args.what).await, args.what.rsplit_once('/')) {
+        (Err(_), Some((pair, partition))) => (get(cluster, pair).await?, Some(partition)),
+        (pair, _) => (pair?, None),
+    };
+    let spec = pair.spec.unwrap_or_default();
+    let wanted: Vec<_> =
+        spec.partitions.iter().filter(|it| only.is_none_or(|only| only == it.name)).collect();
+    if wanted.is_empty() {
+        return Err(CliError::refused(format!("there is no partition {}", args.what))
+            .hint(format!("see `regent partitions list {}`", spec.name)));
+    }
+    let mut moved = Vec::new();
+    for one in wanted {
+        let (route, to) =
+            (format!("{}/{}", spec.name, one.name), args.to.as_ref().unwrap_or(&one.home));
+        let request = v1::MovePartitionRequest {
+            request: cluster.request(),
+            pair: spec.name.clone(),
+            partition: one.name.clone(),
+            to: to.clone(),
+            reason: args.reason.clone(),
+        };
+        let began = Instant::now();
+        let changed = hand_over(cluster, &route, &request).await?;
+        let ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if !context.out.is_json() {
+            let when = if changed { format!("now, after {ms} ms") } else { "already".to_owned() };
+            println!("{to} writes {route} {when}");
+        }
+        moved
+            .push(json!({ "partition": one.name, "owner": to, "changed": changed, "took_ms": ms }));
+    }
+    if context.out.is_json() {
+        context.out.value(|| json!({ "pair": spec.name, "partitions": moved }), String::new);
+    }
+    Ok(())
+}
+
+/// Returns whether the owner has changed.
+async fn hand_over(
+    cluster: &Cluster,
+    route: &str,
+    request: &v1::MovePartitionRequest,
+) -> Outcome<bool> {
+    let (what, until) = (format!("move {route} to {}", request.to), Instant::now() + ENDS_WITHIN);
+    let answer = cluster.ask(&what, |channel| {
+        let request = request.clone();
+        async move { PartitionServiceClient::new(channel).move_partition(request).await }
+    });
+    let v1::PairsResponse { changed, revision, .. } = answer.await?;
+    while Instant::now() < until {
+        let pair = get(cluster, &request.pair).await?;
+        let open = pair.hand_over.filter(|it| it.id == revision);
+        let owner = pair.partitions.iter().find(|it| it.name == request.partition);
+        match (open, owner) {
+            (_, Some(it)) if it.owner == request.to && it.open => return Ok(changed),
+            (Some(open), _) if open.stage == "given-up" => {
+                let error = CliError::refused(format!("cannot {what}")).because(open.why);
+                return Err(error.hint("the owner has stayed, and nothing is lost"));
+            }
+            (None, Some(it)) if it.owner != request.to => break,
+            _ => tokio::time::sleep(LOOK_EVERY).await,
+        }
+    }
+    Err(CliError::refused(format!("the hand-over of {route} was not seen to end"))
+        .hint(format!("see `regent partitions list {}`", request.pair)))
+}

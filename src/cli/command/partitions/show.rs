@@ -1,0 +1,150 @@
+//! Pairs and their questions, for people and for programs.
+
+use regent_rpc::pb::v1;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::duration;
+use crate::error::{CliError, Outcome};
+use crate::render::table::Table;
+use crate::render::{question, role, text};
+
+/// A pair for programs.
+pub fn as_json(pair: &v1::Pair) -> Value {
+    let spec = pair.spec.clone().unwrap_or_default();
+    let partitions = spec.partitions.iter().zip(&pair.partitions).map(|(one, now)| {
+        let epoch = now.epoch.as_ref().map(text::epoch);
+        json!({ "name": one.name, "value": one.value, "home": one.home, "owner": now.owner,
+            "epoch": epoch, "open": now.open })
+    });
+    let sites = pair.sites.iter().map(|it| {
+        json!({ "name": it.name, "state": it.state, "why": it.why, "problem": it.problem,
+            "primary": it.primary })
+    });
+    json!({
+        "name": spec.name,
+        "description": spec.description,
+        "database": spec.database,
+        "column": spec.column,
+        "shared": spec.shared,
+        "local": spec.local,
+        "drain_ms": spec.drain_ms,
+        "routers_ms": spec.routers_ms,
+        "declared": pair.declared,
+        "partitions": Value::from_iter(partitions),
+        "sites": Value::from_iter(sites),
+        "busy": pair.busy,
+        "hand_over": pair.hand_over.as_ref().map(|it| {
+            json!({ "id": it.id, "partition": it.partition, "to": it.to, "stage": it.stage, "why": it.why })
+        }),
+        "takeover": pair.takeover.as_ref().map(role::operation),
+        "lost": pair.lost.as_ref().map(|it| {
+            json!({ "site": it.site, "takeover": it.takeover,
+                "transaction_count": it.transaction_count, "row_count": it.row_count, "file": it.file })
+        }),
+    })
+}
+
+/// The state of a site, with its reason and its problem.
+pub fn state_text(site: &v1::PairSite) -> String {
+    let more = [&site.why, &site.problem].into_iter().filter(|it| !it.is_empty());
+    more.fold(site.state.clone(), |text, more| format!("{text} ({more})"))
+}
+
+/// What a takeover waits for, or what it has cost.
+pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
+    let open = pair.takeover.as_ref()?;
+    let v1::Operation { service, id, from, wanted, out, .. } = open;
+    Some(match (open.phase.as_str(), &pair.lost) {
+        ("approval", _) if !open.over => {
+            format!("approval {id} is asked: see `regent approvals show {service}`")
+        }
+        ("fence", _) => {
+            format!("{from} is given up; {wanted} waits for the proof of its end: {out}")
+        }
+        ("pledge", _) => format!("{from} is given up; {wanted} is ending its stream"),
+        ("return", _) => format!(
+            "{from} is given up. When it is back, it exports what was lost, and is refilled"
+        ),
+        (_, Some(v1::LostTransactions { transaction_count, row_count, file, site, takeover })) => {
+            format!(
+                "{site} lost {transaction_count} transactions with {row_count} rows in \
+                 takeover {takeover}: {file}"
+            )
+        }
+        _ => return None,
+    })
+}
+
+fn as_text(pair: &v1::Pair) -> String {
+    let spec = pair.spec.clone().unwrap_or_default();
+    let mut partitions = Table::new(["partition", "value", "home", "owner", "epoch", "writes"]);
+    for (one, now) in spec.partitions.iter().zip(&pair.partitions) {
+        let has_primary =
+            pair.sites.iter().any(|site| site.name == now.owner && !site.primary.is_empty());
+        partitions.row([
+            format!("{}/{}", spec.name, one.name),
+            one.value.to_string(),
+            one.home.clone(),
+            now.owner.clone(),
+            now.epoch.as_ref().map(text::epoch).unwrap_or_default(),
+            if now.open && has_primary { "open" } else { "closed" }.to_owned(),
+        ]);
+    }
+    let mut sites = Table::new(["site", "primary", "state"]);
+    for site in &pair.sites {
+        sites.row([site.name.clone(), site.primary.clone(), state_text(site)]);
+    }
+    let takeover = takeover_text(pair).map(|text| format!("\n{text}\n")).unwrap_or_default();
+    format!("{partitions}\n{sites}{takeover}")
+}
+
+/// Prints pairs.
+pub fn pairs(context: &Context, pairs: &[v1::Pair]) {
+    context.out.value(
+        || json!({ "pairs": Value::from_iter(pairs.iter().map(as_json)) }),
+        || match pairs {
+            [] => "no pair is declared".to_owned(),
+            pairs => pairs.iter().map(as_text).collect::<Vec<_>>().join("\n").trim_end().to_owned(),
+        },
+    );
+}
+
+/// Prints what approvers are asked about a pair.
+pub fn question(context: &Context, pair: &v1::Pair) -> Outcome {
+    let open = pair.takeover.as_ref().filter(|it| !it.over && it.to.is_empty());
+    let Some((open, asked)) = open.and_then(|it| Some((it, it.approval.as_ref()?))) else {
+        return Err(CliError::refused("nothing is asked about this pair")
+            .hint("see `regent partitions list`"));
+    };
+    context.out.value(|| as_json(pair), || screen(pair, open, asked));
+    Ok(())
+}
+
+fn screen(pair: &v1::Pair, open: &v1::Operation, asked: &v1::Approval) -> String {
+    let v1::Operation { service, id, from, wanted, .. } = open;
+    let terms = asked.terms.clone().unwrap_or_default();
+    let moves = pair.partitions.iter().filter(|it| it.owner != *wanted).map(|it| it.name.as_str());
+    let human = |ms: Option<u64>| ms.map_or("not known".to_owned(), duration::human);
+    let mut table = Table::pairs();
+    table.pair("question", &asked.question);
+    table.pair("why", format!("{} (asked by {})", open.reason, open.by));
+    table.pair("partitions", moves.collect::<Vec<_>>().join(", "));
+    table.pair("loss at most", human(asked.loss.and_then(|it| it.ms)));
+    table.pair(
+        "likely loss",
+        format!("{}, if {from} ended when it was heard last", human(terms.likely_ms)),
+    );
+    table.pair("if it still runs", question::goes_on(&terms));
+    table.pair("needs", question::needs(&terms));
+    table.pair("yes", format!("{from} is fenced; {wanted} takes over when its end is proved"));
+    table.pair("", format!("regent approve {service} {id} --reason ..."));
+    table.pair(
+        "yes, now",
+        format!("{wanted} takes over at once; both sites may write until {from} has ended"),
+    );
+    table.pair("", format!("regent approve {service} {id} --unproven-fence --reason ..."));
+    table.pair("no", format!("the partitions wait for {from}, and nothing is lost"));
+    table.pair("", format!("regent deny {service} {id} --reason ..."));
+    table.to_string().trim_end().to_owned()
+}

@@ -1,0 +1,146 @@
+//! The declaration of a pair: a file with the key `sites`.
+
+use regent_core::id::{PartitionName, ServiceName};
+use regent_core::spec::{PairSpec, PartitionSpec, TopologyKind};
+use toml::de::{DeTable, DeValue};
+
+use super::reader::{Part, Reader};
+use super::service::name;
+use crate::error::{CliError, Outcome};
+
+const TOP: [&str; 11] = [
+    "name",
+    "description",
+    "topology",
+    "sites",
+    "database",
+    "column",
+    "shared",
+    "local",
+    "partitions",
+    "drain_ms",
+    "routers_ms",
+];
+
+/// Reads and judges the declaration of a pair; `None`: the file declares none. `file` is its name for people.
+///
+/// # Errors
+/// Every problem, each with line, field and fix.
+pub fn parse(file: &str, text: &str) -> Outcome<Option<PairSpec>> {
+    let document = DeTable::parse(text).ok().filter(|it| it.get_ref().get("sites").is_some());
+    let Some(document) = document else { return Ok(None) };
+    let mut reader = Reader::new(text);
+    if let Some(spec) = read(&mut reader, document.get_ref()).filter(|_| reader.is_clean()) {
+        reader.problems(spec.validate());
+        if reader.is_clean() {
+            return Ok(Some(spec));
+        }
+    }
+    let failed = CliError::usage(format!("{file} declares no pair that can be run"));
+    Err(reader
+        .report(file)
+        .into_iter()
+        .fold(failed, CliError::because)
+        .hint("docs/two-sites.md has an example"))
+}
+
+/// `None` only together with a problem.
+fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<PairSpec> {
+    let top = reader.enter("", table, &TOP);
+    let pair = name(reader, &top, "name", ServiceName::parse, "shop");
+    if reader.choice(&top, "topology", TopologyKind::WORDS) != Some(TopologyKind::ActiveActive) {
+        reader.problem(
+            "topology",
+            "a service with sites is active-active",
+            "write topology = \"active-active\"",
+        );
+    }
+    let sites = reader.texts(&top, "sites", "the name of a service").unwrap_or_default();
+    let sites = sites.iter().map(|site| site.parse().ok()).collect::<Option<Vec<_>>>();
+    let sites = sites.and_then(|all| all.try_into().ok());
+    if sites.is_none() {
+        reader.problem(
+            "sites",
+            "these are not the names of two services",
+            "write sites = [\"shop-eu\", \"shop-us\"]",
+        );
+    }
+    Some(PairSpec {
+        description: reader.text(&top, "description").unwrap_or_default(),
+        database: reader.text(&top, "database").unwrap_or_default(),
+        column: reader.text(&top, "column").unwrap_or_else(|| "part".to_owned()),
+        shared: reader.texts(&top, "shared", "the name of a table").unwrap_or_default(),
+        local: reader.texts(&top, "local", "the name of a table").unwrap_or_default(),
+        partitions: partitions(reader, &top),
+        drain_ms: reader.number(&top, "drain_ms").unwrap_or(PairSpec::USUAL_DRAIN_MS),
+        routers_ms: reader.number(&top, "routers_ms").unwrap_or(0),
+        name: pair?,
+        sites: sites?,
+    })
+}
+
+fn partitions<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Vec<PartitionSpec> {
+    let mut all = Vec::new();
+    for (at, item) in reader.list(top, "partitions").into_iter().flatten().enumerate() {
+        let path = format!("partitions[{at}]");
+        reader.place(path.clone(), item.span().start);
+        let DeValue::Table(table) = item.get_ref() else {
+            reader.wrong_type::<()>(
+                path,
+                item.get_ref(),
+                "{ name = \"emea\", value = 1, home = \"shop-eu\" }",
+            );
+            continue;
+        };
+        let part = reader.enter(path, table, &["name", "value", "home"]);
+        let (partition, value) = (
+            name(reader, &part, "name", PartitionName::parse, "emea"),
+            reader.small(&part, "value"),
+        );
+        let home = name(reader, &part, "home", ServiceName::parse, "shop-eu");
+        if table.get("value").is_none() {
+            reader.problem(
+                part.field("value"),
+                "it is missing",
+                "write what its rows have in the column",
+            );
+        }
+        if let (Some(name), Some(value), Some(home)) = (partition, value, home) {
+            all.push(PartitionSpec { name, value, home });
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse;
+
+    const GOOD: &str = r#"name = "shop"
+topology = "active-active"
+sites = ["eu", "us"]
+database = "app"
+partitions = [
+  { name = "emea", value = 1, home = "eu" },
+  { name = "amer", value = 2, home = "us" },
+]
+"#;
+
+    #[test]
+    fn each_problem_of_a_pair_names_its_line() {
+        assert!(parse("f", GOOD).is_ok_and(|spec| spec.is_some_and(|it| it.column == "part")));
+        assert_eq!(parse("f", "name = \"orders\""), Ok(None));
+        for (from, to, said) in [
+            ("value = 2", "value = 1", "f:7: partitions[1].value: another partition has it"),
+            ("home = \"us\"", "home = \"ap\"", "f:7: partitions[1].home: ap is no site"),
+            ("value = 1, ", "", "f:6: partitions[0].value: it is missing"),
+            ("\"eu\", \"us\"]", "\"eu\"]", "f:3: sites: these are not"),
+            ("\"app\"", "\"postgres\"", "f:4: database: Regent keeps"),
+            ("database", "shared = [\"currencies\"]\ndatabase", "f:4: shared: no partition"),
+            ("active-active", "active-passive", "f:2: topology"),
+        ] {
+            let causes = parse("f", &GOOD.replace(from, to)).expect_err(said).causes;
+            assert!(causes.iter().any(|it| it.starts_with(said)), "{said}: {causes:?}");
+        }
+    }
+}

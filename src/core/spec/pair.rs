@@ -1,0 +1,154 @@
+//! The declaration of a pair: one database that two sites write, each in its own partitions.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::validate::Problems;
+use super::{Engine, Mode, Problem, ServiceSpec, TopologyKind};
+use crate::id::{PartitionName, ServiceName};
+use crate::limits::{MAX_NAME_BYTES, MAX_PAIR_PARTITIONS, MAX_PAIR_TABLES, MAX_TEXT_BYTES};
+use crate::site::Side;
+
+/// PostgreSQL cuts longer names.
+const MAX_SQL_NAME_BYTES: usize = 63;
+/// No partition stays without a writer for longer because of these waits.
+const MAX_WAIT_MS: u64 = 10_000;
+
+/// A pair as declared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PairSpec {
+    /// Its name. No service has it.
+    pub name: ServiceName,
+    /// Free text for people.
+    pub description: String,
+    /// Two active-passive services. The first one has the data at the beginning.
+    pub sites: [ServiceName; 2],
+    /// The database in both sites.
+    pub database: String,
+    /// The integer column that names the partition of a row.
+    pub column: String,
+    /// Tables without that column. Their rows belong to the partition with the value [`Self::SHARED`].
+    pub shared: Vec<String>,
+    /// Tables that are not replicated.
+    pub local: Vec<String>,
+    /// Its partitions.
+    pub partitions: Vec<PartitionSpec>,
+    /// How long a hand-over waits for open transactions before it ends them.
+    pub drain_ms: u64,
+    /// How long a hand-over keeps the gate open after the route has closed.
+    pub routers_ms: u64,
+}
+
+/// One partition as declared.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionSpec {
+    /// Its name. `PAIR/NAME` names its routes.
+    pub name: PartitionName,
+    /// What its rows have in the column.
+    pub value: u32,
+    /// The site that usually owns it.
+    pub home: ServiceName,
+}
+
+impl PairSpec {
+    /// The value of the partition that the shared tables belong to.
+    pub const SHARED: u32 = 0;
+    /// The default of `drain_ms`.
+    pub const USUAL_DRAIN_MS: u64 = 1_000;
+
+    /// Which of the two sites a service is.
+    pub fn side_of(&self, site: &ServiceName) -> Option<Side> {
+        Side::BOTH.into_iter().find(|side| self.sites[*side] == *site)
+    }
+
+    /// The partition with this name.
+    pub fn partition(&self, name: &str) -> Option<&PartitionSpec> {
+        self.partitions.iter().find(|one| one.name.as_str() == name)
+    }
+
+    /// The names of the routes of all partitions.
+    pub fn routes(&self) -> impl Iterator<Item = ServiceName> {
+        self.partitions.iter().filter_map(|one| format!("{}/{}", self.name, one.name).parse().ok())
+    }
+
+    /// Everything that forbids this declaration, whatever its sites are.
+    pub fn validate(&self) -> Vec<Problem> {
+        let mut problems = Problems::default();
+        problems.text("description", &self.description, MAX_TEXT_BYTES);
+        if self.sites[0] == self.sites[1] || self.sites.contains(&self.name) {
+            problems.add("sites", "a name is used twice", "name two other services");
+        }
+        for (field, name) in [("database", &self.database), ("column", &self.column)] {
+            problems.text(field, name, MAX_SQL_NAME_BYTES);
+            if name.is_empty() {
+                problems.add(field, "it is missing", "write its name as PostgreSQL has it");
+            }
+        }
+        if self.database == "postgres" {
+            let problem = "Regent keeps its own tables in the database postgres";
+            problems.add("database", problem, "give the application another one");
+        }
+        for (field, tables) in [("shared", &self.shared), ("local", &self.local)] {
+            if tables.len() > MAX_PAIR_TABLES {
+                problems.add(field, "it is too long", format!("name at most {MAX_PAIR_TABLES}"));
+            }
+            tables.iter().for_each(|name| problems.text(field, name, MAX_NAME_BYTES));
+        }
+        if !(1..=MAX_WAIT_MS).contains(&self.drain_ms) {
+            problems.add("drain_ms", "it is out of range", format!("use 1 to {MAX_WAIT_MS}"));
+        }
+        if self.routers_ms > MAX_WAIT_MS {
+            problems.add("routers_ms", "it is out of range", format!("use 0 to {MAX_WAIT_MS}"));
+        }
+        self.check_partitions(&mut problems);
+        problems.into_list()
+    }
+
+    fn check_partitions(&self, problems: &mut Problems) {
+        let count = self.partitions.len();
+        if !(1..=MAX_PAIR_PARTITIONS).contains(&count) {
+            let fix = format!("declare 1 to {MAX_PAIR_PARTITIONS}");
+            return problems.add("partitions", format!("there are {count}"), fix);
+        }
+        let (mut names, mut values) = (BTreeSet::new(), BTreeSet::new());
+        for (at, one) in self.partitions.iter().enumerate() {
+            let field = |key: &str| format!("partitions[{at}].{key}");
+            let (name, most) = (one.name.as_str(), MAX_NAME_BYTES);
+            if name.contains('/') || self.name.as_str().len() + name.len() >= most {
+                let fix = format!("use no slash, and at most {most} bytes for PAIR/PARTITION");
+                problems.add(field("name"), "it cannot be part of a route's name", fix);
+            } else if !names.insert(name) {
+                problems.add(field("name"), format!("{name} is declared twice"), "remove one");
+            }
+            if i32::try_from(one.value).is_err() {
+                problems.add(field("value"), "it is no integer of PostgreSQL", "use a smaller one");
+            } else if !values.insert(one.value) {
+                problems.add(field("value"), "another partition has it", "give each its own");
+            }
+            if self.side_of(&one.home).is_none() {
+                let fix = format!("use {} or {}", self.sites[0], self.sites[1]);
+                problems.add(field("home"), format!("{} is no site", one.home), fix);
+            }
+        }
+        if !self.shared.is_empty() && !values.contains(&Self::SHARED) {
+            let fix = "add a partition with value = 0: its owner writes them";
+            problems.add("shared", "no partition stands for these tables", fix);
+        }
+    }
+}
+
+impl ServiceSpec {
+    /// Why this service cannot be a site, and what to change.
+    pub fn unfit_as_site(&self) -> Option<(&'static str, &'static str)> {
+        if self.topology != TopologyKind::ActivePassive || self.engine != Engine::Postgres {
+            Some(("is no active-passive service of PostgreSQL", "declare it as one"))
+        } else if self.policy.mode != Mode::Quorum {
+            Some(("could lose rows that the other site has", "use mode = \"quorum\""))
+        } else if self.policy.placement.hold_limit_ms == 0 {
+            Some(("would write on without an end if it is cut off", "set policy.hold_limit_ms"))
+        } else {
+            None
+        }
+    }
+}

@@ -1,0 +1,217 @@
+//! Declarations of pairs, and what pairs demand of services and of a new life of the cluster.
+
+use std::collections::BTreeMap;
+
+use super::row::{Pair, Site, TakeoverStage};
+use super::{not_now, save};
+use crate::command::Expect;
+use crate::id::ServiceName;
+use crate::limits::MAX_PAIRS;
+use crate::reply::{Rejection, Reply};
+use crate::site::Side;
+use crate::spec::{PairSpec, ServiceSpec, TopologyKind};
+use crate::state::describe::{check_expect, invalid, not_found};
+use crate::state::journal::Draft;
+use crate::state::service;
+use crate::state::tables::Tables;
+
+fn in_use(what: &str, name: &ServiceName, by: String) -> Rejection {
+    Rejection::InUse { what: what.to_owned(), name: name.to_string(), by }
+}
+
+pub(super) fn put(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    spec: PairSpec,
+    expect: Expect,
+) -> Result<Reply, Rejection> {
+    draft.bootstrapped()?;
+    if spec.name != *name {
+        return Err(invalid("name", "the entry is for another pair", "send it again"));
+    }
+    let old = draft.rows().pairs().get(name).cloned();
+    check_expect("pair", name.as_str(), old.as_ref().map(|row| row.declared), expect)?;
+    if let Some(old) = old.as_ref().filter(|old| old.spec == spec) {
+        return Ok(Reply::Unchanged { revision: old.declared });
+    }
+    if old.is_none() && draft.rows().pairs().len() >= MAX_PAIRS {
+        return Err(Rejection::Quota { what: "pairs".to_owned(), limit: MAX_PAIRS as u64 });
+    }
+    service::first_problem(spec.validate(), "")?;
+    check_names(draft.rows(), &spec)?;
+    let outcome =
+        format!("{} partitions in {} and {}", spec.partitions.len(), spec.sites[0], spec.sites[1]);
+    let mut pair = match old.as_deref() {
+        Some(old) if !old.is_surveying() || old.closed().is_some() => changed(draft, old, spec)?,
+        _ => new(draft, spec),
+    };
+    // An active-active service of instances becomes a pair, once no instance owns a partition.
+    if draft.rows().services().contains_key(name) {
+        service::delete(draft, name, Expect::Any)?;
+    }
+    pair.declared = draft.revision;
+    draft.note(
+        if old.is_some() { "pair.changed" } else { "pair.declared" },
+        name.as_str(),
+        "",
+        &outcome,
+    );
+    Ok(save(draft, pair))
+}
+
+/// A pair without owners: the sites' databases may remember an earlier declaration (P4).
+fn new(draft: &Draft<'_>, spec: PairSpec) -> Pair {
+    Pair {
+        spec,
+        declared: draft.revision,
+        changed: draft.revision,
+        epoch: draft.epoch(),
+        grants: BTreeMap::new(),
+        sites: [Site::default(), Site::default()],
+        hand_over: None,
+        takeover: None,
+        exported: None,
+    }
+}
+
+fn check_names(rows: &Tables, spec: &PairSpec) -> Result<(), Rejection> {
+    for site in &spec.sites {
+        let row = rows.services().get(site).ok_or_else(|| not_found("service", site))?;
+        if let Some((problem, fix)) = row.spec.unfit_as_site() {
+            return Err(invalid("sites", format!("{site} {problem}"), fix));
+        }
+        if let Some((other, _)) = rows.pair_of(site).filter(|(it, _)| it.spec.name != spec.name) {
+            return Err(in_use("service", site, format!("it is a site of {}", other.spec.name)));
+        }
+    }
+    let namesake = rows.services().get(&spec.name);
+    let is_plain = namesake.is_some_and(|row| row.spec.topology == TopologyKind::ActivePassive);
+    let taken = spec.routes().find(|route| rows.services().contains_key(route));
+    match taken.or(is_plain.then(|| spec.name.clone())) {
+        Some(name) => Err(in_use("name", &name, "a service has it".to_owned())),
+        None => Ok(()),
+    }
+}
+
+/// Rows depend on the sites, the database, the column and each partition's value, so these stay.
+fn changed(draft: &Draft<'_>, old: &Pair, spec: PairSpec) -> Result<Pair, Rejection> {
+    let was = &old.spec;
+    let fixed = [
+        ("sites", was.sites != spec.sites),
+        ("database", was.database != spec.database),
+        ("column", was.column != spec.column),
+    ];
+    if let Some((field, _)) = fixed.into_iter().find(|(_, differs)| *differs) {
+        return Err(invalid(field, "it cannot change while partitions have owners", "keep it"));
+    }
+    let stays = |name: &str, value| spec.partition(name).is_some_and(|now| now.value == value);
+    if let Some(gone) = was.partitions.iter().find(|it| !stays(it.name.as_str(), it.value)) {
+        let problem = format!("the rows of {} would have no owner", gone.name);
+        return Err(invalid("partitions", problem, "keep its name and its value"));
+    }
+    let added: Vec<_> = spec
+        .partitions
+        .iter()
+        .filter(|it| was.partition(it.name.as_str()).is_none())
+        .cloned()
+        .collect();
+    // A refill that runs would leave the new partition out.
+    let refills = old.sites.iter().any(|site| site.refill.is_some());
+    if old.moving().is_some() || !added.is_empty() && (refills || old.is_surveying()) {
+        return Err(not_now("a hand-over, a refill or a takeover is under way"));
+    }
+    let mut pair = Pair { spec, ..old.clone() };
+    for one in added {
+        let owner = pair.first_owner(&one.home);
+        pair.assign(&one.name, owner, draft.epoch());
+    }
+    Ok(pair)
+}
+
+impl Pair {
+    /// Whether a site was taken over, and has not been refilled since.
+    fn is_given_up(&self, side: Side) -> bool {
+        let is_lost = self.takeover.as_ref().is_some_and(|it| it.lost == side);
+        self.closed() == Some(side) || is_lost && !self.sites[side].is_whole
+    }
+
+    /// The owner of a partition that never had one.
+    pub(super) fn first_owner(&self, home: &ServiceName) -> Side {
+        let home = self.spec.side_of(home).unwrap_or(Side::First);
+        if self.sites[home].is_whole && self.closed() != Some(home) { home } else { home.other() }
+    }
+}
+
+/// Without the declaration no stream is looked after, so one site must have everything.
+pub(super) fn delete(
+    draft: &mut Draft<'_>,
+    pair: &Pair,
+    expect: Expect,
+) -> Result<Reply, Rejection> {
+    let name = &pair.spec.name;
+    check_expect("pair", name.as_str(), Some(pair.declared), expect)?;
+    if Side::BOTH.into_iter().all(|side| pair.owns_any(side)) {
+        return Err(in_use("pair", name, "both sites own partitions: move all to one".to_owned()));
+    }
+    let is_settled = |name| pair.writer(name).is_some() && pair.grants[name].is_confirmed;
+    if pair.moving().is_some() || !pair.grants.keys().all(is_settled) {
+        return Err(not_now("a hand-over or a takeover is under way"));
+    }
+    // Only the orders of a pair shut the gates that such a site has on its disk (P3).
+    if let Some(side) = Side::BOTH.into_iter().find(|side| pair.is_given_up(*side)) {
+        let site = &pair.spec.sites[side];
+        return Err(not_now(format!("{site} has no copy: let it return, or delete that service")));
+    }
+    if pair.is_surveying() && pair.declared < pair.epoch.revision {
+        return Err(not_now("the sites have not reported their records since the restore"));
+    }
+    draft.set_pair(name, None);
+    draft.note("pair.deleted", name.as_str(), "", "deleted");
+    Ok(Reply::Done { revision: draft.revision })
+}
+
+/// Whether the pairs allow a service to be declared so.
+pub(in crate::state) fn may_put_service(
+    rows: &Tables,
+    spec: &ServiceSpec,
+) -> Result<(), Rejection> {
+    if rows.pairs().contains_key(&spec.name) || rows.partition_named(&spec.name).is_some() {
+        return Err(in_use(
+            "name",
+            &spec.name,
+            "a pair, or one of its partitions, has it".to_owned(),
+        ));
+    }
+    match rows.pair_of(&spec.name).zip(spec.unfit_as_site()) {
+        Some(((pair, _), (problem, fix))) => {
+            Err(invalid("policy", format!("this site of {} {problem}", pair.spec.name), fix))
+        }
+        None => Ok(()),
+    }
+}
+
+/// A site may be deleted only after a takeover, when it is gone for good. The pair ends with it.
+pub(in crate::state) fn forget_site(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+) -> Result<bool, Rejection> {
+    let Some((pair, _)) = draft.rows().pair_of(name) else { return Ok(false) };
+    let is_out = pair.takeover.as_ref().is_some_and(|it| it.stage != TakeoverStage::Fenced);
+    let is_split = is_out && Side::BOTH.into_iter().any(|side| pair.is_given_up(side));
+    let pair = pair.spec.name.clone();
+    if !is_split || draft.rows().is_serving(name) {
+        return Err(in_use("service", name, format!("it is a site of {pair}")));
+    }
+    draft.set_pair(&pair, None);
+    draft.note("pair.deleted", pair.as_str(), &format!("its site {name} is deleted"), "deleted");
+    Ok(true)
+}
+
+/// A restored log does not know what happened after its backup, so it asks the sites (P4).
+pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>) {
+    let pairs: Vec<_> = draft.rows().pairs().values().cloned().collect();
+    for old in pairs {
+        let pair = Pair { declared: old.declared, ..new(draft, old.spec.clone()) };
+        save(draft, pair);
+    }
+}

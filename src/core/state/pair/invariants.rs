@@ -1,0 +1,45 @@
+//! What must be true of the row of a pair, and of each change of it.
+
+use super::row::{HandOverStage, Pair, TakeoverStage};
+use crate::state::invariants::{Broken, must};
+use crate::state::tables::Tables;
+
+/// `old` is the row before the entry.
+pub(in crate::state) fn check(
+    tables: &Tables,
+    old: Option<&Pair>,
+    pair: &Pair,
+) -> Result<(), Broken> {
+    let at = || format!("pair {}", pair.spec.name);
+    let has_sites = pair.spec.sites.iter().all(|site| tables.services().contains_key(site));
+    must(has_sites, "a site is not declared", at)?;
+    let is_declared = |name: &str| pair.spec.partition(name).is_some();
+    let is_complete = pair.grants.len() == pair.spec.partitions.len()
+        && pair.grants.keys().all(|name| is_declared(name.as_str()));
+    must(
+        is_complete || pair.is_surveying(),
+        "the owners are not those of the declared partitions",
+        at,
+    )?;
+    let is_busy = pair.closed().is_some() || pair.sites.iter().any(|site| site.refill.is_some());
+    must(!is_busy || pair.moving().is_none(), "a hand-over beside a refill or a takeover", at)?;
+    let Some(old) = old else { return Ok(()) };
+    must(pair.epoch >= old.epoch, "S3: the epoch of the orders went back", at)?;
+    let is_handed = |name| {
+        let is_assigned =
+            pair.hand_over.as_ref().is_some_and(|it| it.stage == HandOverStage::Assigned);
+        old.is_shutting(name) && is_assigned
+    };
+    let was_out = old.takeover.as_ref().is_some_and(|it| it.stage == TakeoverStage::Out);
+    for (name, grant) in &pair.grants {
+        let Some(was) = old.grants.get(name) else { continue };
+        must(grant.epoch >= was.epoch, "S3: a partition's epoch went back", at)?;
+        let is_earned = grant.epoch > was.epoch && (is_handed(name) || was_out);
+        must(
+            grant.owner == was.owner || is_earned,
+            "P2: an owner without a hand-over or a takeover",
+            at,
+        )?;
+    }
+    Ok(())
+}

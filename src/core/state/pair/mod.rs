@@ -1,0 +1,154 @@
+//! The pairs table: which site owns each partition, and the one hand-over or takeover that may be open
+//! (protocol.md P).
+//!
+//! ```text
+//! hand-over   Checks ──Ready──> Shuts ──Shut and Holds──> Assigned
+//!                └───────────────┴──> GivenUp: the owner stays, under a new epoch
+//! takeover    Asked ──yes──> Fenced ──proof──> Out ──Pledged──> Taken ──Exported──> Returned
+//!                └─────────────┴──> Withdrawn
+//! ```
+//! `tests/model/partitions` is the checked model of these rules. A handler changes a copy of the row, and
+//! the copy is written when nothing can refuse the entry any more.
+//!
+//! - [`row`] the row; `order` what each site is told; `invariants` what must be true of it.
+//! - `declare`, `hand_over`, `takeover`: what people and the leader ask for. `report`: what sites answer.
+
+mod declare;
+mod hand_over;
+pub(super) mod invariants;
+mod order;
+mod report;
+pub mod row;
+mod takeover;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+pub(super) use declare::{begin_anew, forget_site, may_put_service};
+pub(super) use takeover::may_close_fence;
+
+use self::row::Pair;
+use super::describe::{check_text, not_found};
+use super::journal::Draft;
+use super::role::question::Say;
+use crate::command::Expect;
+use crate::id::{PartitionName, Revision, ServiceName};
+use crate::limits::MAX_TEXT_BYTES;
+use crate::reply::{Rejection, Reply, RoleRule};
+use crate::site::{Side, SiteReport};
+use crate::spec::PairSpec;
+
+/// What can be asked of a pair. A new variant goes to the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PairChange {
+    /// Declares it, or changes its declaration.
+    Declare { spec: PairSpec, expect: Expect },
+    /// Removes the declaration. The databases stay as they are.
+    Delete { expect: Expect },
+    /// The primary of a site reports.
+    Report(SiteReport),
+    /// Opens a hand-over.
+    Move { partition: PartitionName, to: ServiceName, reason: String },
+    /// The leader ends a hand-over before its assignment.
+    GiveUp { hand_over: Revision, reason: String },
+    /// Operators have a site load the other one's partitions again. A lost site then exports nothing.
+    Refill { site: ServiceName, reason: String },
+    /// Asks people whether the other site is to take over from `lost`.
+    Ask { lost: ServiceName, reason: String },
+    /// The leader ends a question that is out of date.
+    Withdraw { question: Revision, reason: String },
+    /// One person's answer.
+    Vote { question: Revision, say: Say, reason: String },
+    /// The leader has found the proof that the lost site's primary has ended.
+    ConfirmOut { question: Revision },
+}
+
+impl PairChange {
+    /// Its name in the audit record of a refused attempt.
+    pub(super) const fn attempt(&self) -> &'static str {
+        match self {
+            Self::Declare { .. } => "pair.put",
+            Self::Delete { .. } => "pair.delete",
+            Self::Report(_) => "site.report",
+            Self::Move { .. } | Self::GiveUp { .. } => "partition.move",
+            Self::Refill { .. } => "site.refill",
+            Self::Ask { .. } | Self::Withdraw { .. } | Self::ConfirmOut { .. } => "site.takeover",
+            Self::Vote { .. } => "approval.answer",
+        }
+    }
+
+    /// Why it is asked for; empty: it does not say.
+    pub fn reason(&self) -> &str {
+        match self {
+            Self::Move { reason, .. }
+            | Self::GiveUp { reason, .. }
+            | Self::Refill { reason, .. }
+            | Self::Ask { reason, .. }
+            | Self::Withdraw { reason, .. }
+            | Self::Vote { reason, .. } => reason,
+            _ => "",
+        }
+    }
+}
+
+pub(super) fn run(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    change: PairChange,
+) -> Result<Reply, Rejection> {
+    check_text("reason", change.reason(), MAX_TEXT_BYTES)?;
+    let was = match (draft.rows().pairs().get(name).cloned(), &change) {
+        (_, PairChange::Declare { spec, expect }) => {
+            return declare::put(draft, name, spec.clone(), *expect);
+        }
+        (Some(was), _) => was,
+        (None, _) => return Err(not_found("pair", name)),
+    };
+    let mut pair = Pair::clone(&was);
+    let row = &mut pair;
+    match change {
+        PairChange::Declare { .. } => unreachable!("it has returned above"),
+        PairChange::Delete { expect } => return declare::delete(draft, row, expect),
+        PairChange::Report(report) => report::take(draft, row, report)?,
+        PairChange::Move { partition, to, reason } => {
+            hand_over::open(draft, row, &partition, side(&was, &to)?, &reason)?;
+        }
+        PairChange::GiveUp { hand_over, reason } => {
+            super::role::by_cluster(draft)?;
+            if row.moving().is_some_and(|open| open.id == hand_over) {
+                hand_over::give_up(draft, row, &reason);
+            }
+        }
+        PairChange::Refill { site, reason } => {
+            report::refill_by_hand(draft, row, side(&was, &site)?, &reason)?;
+        }
+        PairChange::Ask { lost, reason } => takeover::ask(draft, row, side(&was, &lost)?, reason)?,
+        PairChange::Withdraw { question, reason } => {
+            takeover::withdraw(draft, row, question, reason)?;
+        }
+        PairChange::Vote { question, say, reason } => {
+            takeover::vote(draft, row, question, say, reason)?;
+        }
+        PairChange::ConfirmOut { question } => takeover::confirm_out(draft, row, question)?,
+    }
+    if pair == *was {
+        return Ok(Reply::Unchanged { revision: was.changed });
+    }
+    Ok(save(draft, pair))
+}
+
+fn save(draft: &mut Draft<'_>, mut pair: Pair) -> Reply {
+    pair.changed = draft.revision;
+    let name = pair.spec.name.clone();
+    draft.set_pair(&name, Some(pair));
+    Reply::Done { revision: draft.revision }
+}
+
+fn side(pair: &Pair, site: &ServiceName) -> Result<Side, Rejection> {
+    pair.spec.side_of(site).ok_or_else(|| not_found("site", format!("{}/{site}", pair.spec.name)))
+}
+
+fn not_now(why: impl Into<String>) -> Rejection {
+    Rejection::RoleRule { rule: RoleRule::WrongPhase, why: why.into() }
+}

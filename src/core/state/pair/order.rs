@@ -1,0 +1,166 @@
+//! What follows from the row of a pair and the roles of its sites: orders, and the names of routes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::row::{HandOverStage, Pair, TakeoverStage};
+use crate::effect::Change;
+use crate::id::{Epoch, PartitionName, ServiceName};
+use crate::site::{Gate, Hearing, Side, SiteOrder, Source, Stream, Task};
+use crate::state::State;
+use crate::state::tables::Tables;
+
+impl State {
+    /// The pair that a service is a site of.
+    pub fn pair_of(&self, site: &ServiceName) -> Option<(&Arc<Pair>, Side)> {
+        self.tables.pair_of(site)
+    }
+
+    /// The pairs whose own row, or a row of one of their sites, is among these changes.
+    pub fn pairs_touched<'a>(&'a self, changes: &'a [Change]) -> Vec<&'a Pair> {
+        let pairs = changes.iter().filter_map(|change| match change {
+            Change::Pair(pair) => Some(&**pair),
+            Change::Service(name, _) | Change::Role(name, _) | Change::Operation(name, ..) => {
+                self.pair_of(name).map(|(pair, _)| &**pair)
+            }
+            _ => None,
+        });
+        let by_name: BTreeMap<_, _> = pairs.map(|pair| (&pair.spec.name, pair)).collect();
+        by_name.into_values().collect()
+    }
+
+    /// The partition whose routes have this name, `PAIR/PARTITION`.
+    pub fn partition_named(&self, route: &ServiceName) -> Option<(&Arc<Pair>, &PartitionName)> {
+        self.tables.partition_named(route)
+    }
+
+    /// The newest epoch that the routes of a service or a partition can have.
+    pub fn route_epoch(&self, route: &ServiceName) -> Epoch {
+        let of = |name| self.tables.role_epoch(name);
+        match self.partition_named(route) {
+            Some((pair, _)) => pair.spec.sites.iter().map(of).fold(pair.epoch, Epoch::max),
+            None => of(route),
+        }
+    }
+
+    /// Whether a service has a promoted primary with a lease, and no role change.
+    pub fn is_serving(&self, site: &ServiceName) -> bool {
+        self.tables.is_serving(site)
+    }
+
+    /// What the primary of a service is to do as a site; `None`: the service is no site.
+    pub fn site_order(&self, site: &ServiceName) -> Option<SiteOrder> {
+        let ((pair, me), rows) = (self.pair_of(site)?, &self.tables);
+        let gates = pair.spec.partitions.iter().map(|one| Gate {
+            name: one.name.clone(),
+            value: one.value,
+            owner: pair
+                .grants
+                .get(&one.name)
+                .map(|it| (pair.spec.sites[it.owner].clone(), it.epoch)),
+            barrier: pair.grants.get(&one.name).map_or(Epoch::NONE, |it| it.barrier),
+            is_open: pair.writer(&one.name) == Some(me),
+        });
+        Some(SiteOrder {
+            pair: pair.spec.name.clone(),
+            database: pair.spec.database.clone(),
+            epoch: pair.epoch,
+            gates: gates.collect(),
+            task: pair.task(me),
+            hearing: hearing(rows, pair, me).unwrap_or(Hearing::Nothing),
+            is_closed: pair.closed() == Some(me),
+            is_alone: !rows.is_serving(&pair.spec.sites[me.other()]),
+            is_current: pair.is_current(me),
+            stream: rows.stream_of(pair, me).cloned(),
+            problem: pair.sites[me].problem.clone(),
+        })
+    }
+
+    /// What the present primary of a site has reported of its stream.
+    pub fn stream_of<'p>(&self, pair: &'p Pair, side: Side) -> Option<&'p Stream> {
+        self.tables.stream_of(pair, side)
+    }
+}
+
+impl Tables {
+    pub(in crate::state) fn pair_of(&self, site: &ServiceName) -> Option<(&Arc<Pair>, Side)> {
+        self.pairs().values().find_map(|pair| Some((pair, pair.spec.side_of(site)?)))
+    }
+
+    pub(super) fn partition_named(
+        &self,
+        route: &ServiceName,
+    ) -> Option<(&Arc<Pair>, &PartitionName)> {
+        let (pair, partition) = route.as_str().rsplit_once('/')?;
+        let pair = self.pairs().get(pair)?;
+        Some((pair, &pair.spec.partition(partition)?.name))
+    }
+
+    pub(super) fn role_epoch(&self, site: &ServiceName) -> Epoch {
+        self.roles().get(site).map_or(Epoch::NONE, |role| role.epoch)
+    }
+
+    pub(super) fn is_serving(&self, site: &ServiceName) -> bool {
+        let role = self.roles().get(site);
+        role.is_some_and(|it| it.lease.is_some() && it.fence.is_none() && it.promoted.is_some())
+    }
+
+    pub(super) fn stream_of<'p>(&self, pair: &'p Pair, side: Side) -> Option<&'p Stream> {
+        let (role, stream) = pair.sites[side].stream.as_ref()?;
+        (*role == self.role_epoch(&pair.spec.sites[side])).then_some(stream)
+    }
+}
+
+/// P6: the log decides which server is heard. A site that was given up is heard until it is out, so that
+/// as little as possible is lost.
+fn hearing(rows: &Tables, pair: &Pair, me: Side) -> Option<Hearing> {
+    let stage = pair.takeover.as_ref().map(|it| &it.stage);
+    let is_cut = matches!(stage, Some(TakeoverStage::Out | TakeoverStage::Taken(_)));
+    if pair.is_surveying() || is_cut {
+        return None;
+    }
+    let other = &pair.spec.sites[me.other()];
+    let role = rows.roles().get(other)?;
+    let primary = rows.services().get(other)?.spec.instance(role.holder.as_ref()?)?;
+    let source = Source { epoch: role.epoch, address: primary.address.clone() };
+    let Some(id) = pair.sites[me].refill else { return Some(Hearing::From(source)) };
+    // After a waived proof, a fenced primary may still write what the other site owns by now.
+    let own = rows.roles().get(&pair.spec.sites[me]);
+    if role.fence.is_some() || own.is_some_and(|own| own.fence.is_some()) {
+        return None;
+    }
+    let is_theirs = |name| pair.grants.get(name).is_some_and(|grant| grant.owner != me);
+    let theirs = pair.spec.partitions.iter().filter(|one| is_theirs(&one.name));
+    let values = pair.owns_any(me).then(|| theirs.map(|one| one.value).collect());
+    Some(Hearing::Refill { id, source, values })
+}
+
+impl Pair {
+    /// The work that the log waits for from one site.
+    pub fn task(&self, me: Side) -> Task {
+        match self.takeover.as_ref().map(|it| (&it.stage, it.lost == me)) {
+            Some((TakeoverStage::Fenced, true)) => return Task::Close,
+            Some((TakeoverStage::Out, true)) => return Task::Rest,
+            Some((TakeoverStage::Out, false)) => return Task::Pledge,
+            Some((TakeoverStage::Taken(after), true)) => return Task::Export { after: *after },
+            _ => {}
+        }
+        if self.is_surveying() && self.sites[me].survey.is_none() {
+            return Task::Survey;
+        }
+        if self.grants.values().any(|grant| grant.owner == me && !grant.is_confirmed) {
+            return Task::Confirm;
+        }
+        let Some(open) = self.moving() else { return Task::Rest };
+        let Some(one) = self.spec.partition(open.partition.as_str()) else { return Task::Rest };
+        let (value, drain_ms, routers_ms) = (one.value, self.spec.drain_ms, self.spec.routers_ms);
+        match (&open.stage, open.to == me) {
+            (HandOverStage::Checks, false) => Task::Check { value, drain_ms },
+            (HandOverStage::Shuts { is_shut: false, .. }, false) => {
+                Task::Shut { value, drain_ms, routers_ms }
+            }
+            (HandOverStage::Shuts { is_held: false, .. }, true) => Task::Hold,
+            _ => Task::Rest,
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! The row of a pair.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Epoch, PartitionName, Revision};
+use crate::site::{Export, Heard, Side, Stream, Survey};
+use crate::spec::PairSpec;
+use crate::state::role::row::Approval;
+
+/// Everything that the log knows of one pair.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Pair {
+    /// As declared.
+    pub spec: PairSpec,
+    /// The revision of that declaration.
+    pub declared: Revision,
+    /// The revision of the last change.
+    pub changed: Revision,
+    /// The epoch of the sites' orders. A report of a task counts only under this one.
+    pub epoch: Epoch,
+    /// One for each declared partition; none at all until the sites have reported their records (P4).
+    pub grants: BTreeMap<PartitionName, Grant>,
+    /// In the order of the declaration.
+    pub sites: [Site; 2],
+    /// The newest hand-over.
+    pub hand_over: Option<HandOver>,
+    /// The newest takeover.
+    pub takeover: Option<Takeover>,
+    /// The newest export, with its site and the number of its takeover. A later question does not hide it.
+    pub exported: Option<(Side, Revision, Export)>,
+}
+
+/// The owner of one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The site that may write it.
+    pub owner: Side,
+    /// The epoch of the assignment. It only rises (S3).
+    pub epoch: Epoch,
+    /// The barrier of the hand-over that made it the owner; [`Epoch::NONE`]: it needs none.
+    pub barrier: Epoch,
+    /// The owner has opened the gate, so clients are sent there.
+    pub is_confirmed: bool,
+}
+
+/// What is known of one site.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Site {
+    /// Its records, while the log waits for those of the other site.
+    pub survey: Option<Survey>,
+    /// It has been filled, and has not been given up since. Only such a site gets a partition.
+    pub is_whole: bool,
+    /// The refill that it owes.
+    pub refill: Option<Epoch>,
+    /// Its stream from the other site, with the epoch of the primary that said so.
+    pub stream: Option<(Epoch, Stream)>,
+    /// What people have to mend; empty: nothing.
+    pub problem: String,
+}
+
+/// A planned change of a partition's owner.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HandOver {
+    /// The revision that opened it.
+    pub id: Revision,
+    /// The partition.
+    pub partition: PartitionName,
+    /// The next owner.
+    pub to: Side,
+    /// The epochs of the two primaries. It is void under any others.
+    pub roles: [Epoch; 2],
+    /// Where it stands.
+    pub stage: HandOverStage,
+}
+
+/// Where a hand-over stands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HandOverStage {
+    /// The owner writes on, and checks whether the gap would be short.
+    Checks,
+    /// Route and gate are closed. The two flags are the receipts.
+    Shuts { is_shut: bool, is_held: bool },
+    /// The other site is the owner.
+    Assigned,
+    /// The owner has stayed, for this reason.
+    GivenUp(String),
+}
+
+/// The loss of a site, from the question to its return.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Takeover {
+    /// The site that is given up.
+    pub lost: Side,
+    /// The epoch of its primary when people were asked.
+    pub role: Epoch,
+    /// The principal that asked.
+    pub by: String,
+    /// Why.
+    pub reason: String,
+    /// The question. Its candidate is the other site.
+    pub asked: Approval,
+    /// Where it stands.
+    pub stage: TakeoverStage,
+}
+
+/// Where a takeover stands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TakeoverStage {
+    /// People are asked, or have said no.
+    Asked,
+    /// People have said yes. The site's gates are ordered shut, and its primary is fenced.
+    Fenced,
+    /// Its primary has ended, or people have waived the proof. The other site is to pledge.
+    Out,
+    /// The other site owns everything. It has the lost site's commits up to this position.
+    Taken(Heard),
+    /// The site is back. `None`: operators had it refilled without an export.
+    Returned(Option<Export>),
+    /// It ended before anything was taken over, for this reason.
+    Withdrawn(String),
+}
+
+impl Takeover {
+    /// Whether the cluster asked by itself.
+    pub fn is_automatic(&self) -> bool {
+        self.by.starts_with("node/")
+    }
+}
+
+impl Pair {
+    /// Whether the log waits for the sites' records.
+    pub fn is_surveying(&self) -> bool {
+        self.grants.is_empty()
+    }
+
+    /// The hand-over that is open.
+    pub fn moving(&self) -> Option<&HandOver> {
+        use HandOverStage::{Checks, Shuts};
+        self.hand_over.as_ref().filter(|it| matches!(it.stage, Checks | Shuts { .. }))
+    }
+
+    /// Whether a hand-over has closed the route of this partition, and ordered its gate shut.
+    pub fn is_shutting(&self, partition: &PartitionName) -> bool {
+        self.moving()
+            .is_some_and(|it| it.partition == *partition && it.stage != HandOverStage::Checks)
+    }
+
+    /// The site that people have given up, until it has returned.
+    pub fn closed(&self) -> Option<Side> {
+        use TakeoverStage::{Fenced, Out, Taken};
+        self.takeover
+            .as_ref()
+            .filter(|it| matches!(it.stage, Fenced | Out | Taken(_)))
+            .map(|it| it.lost)
+    }
+
+    /// The takeover that waits for answers, or that people have denied.
+    pub fn question(&self) -> Option<&Takeover> {
+        self.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Asked)
+    }
+
+    /// The site that may write a partition now. This is the only place that opens a gate (P2).
+    pub fn writer(&self, partition: &PartitionName) -> Option<Side> {
+        let owner = self.grants.get(partition)?.owner;
+        (!self.is_shutting(partition) && self.closed() != Some(owner)).then_some(owner)
+    }
+
+    /// Whether a site owns any partition.
+    pub fn owns_any(&self, side: Side) -> bool {
+        self.grants.values().any(|grant| grant.owner == side)
+    }
+
+    /// Whether a site's copy of the other one's partitions is fit for reads. It stays so through a failover
+    /// inside a site, until the stream is reported as stalled.
+    pub fn is_current(&self, side: Side) -> bool {
+        let site = &self.sites[side];
+        site.is_whole
+            && site.refill.is_none()
+            && self.closed() != Some(side)
+            && !matches!(site.stream, Some((_, Stream::Stalled { .. })))
+    }
+
+    /// Gives a partition to a site under `epoch`, which becomes the epoch of the orders.
+    pub(super) fn assign(&mut self, partition: &PartitionName, owner: Side, epoch: Epoch) {
+        let same = self.grants.get(partition).filter(|old| old.owner == owner);
+        let barrier = same.map_or(Epoch::NONE, |old| old.barrier);
+        self.grants.insert(partition.clone(), Grant { owner, epoch, barrier, is_confirmed: false });
+        self.epoch = epoch;
+    }
+
+    /// The names of all declared partitions.
+    pub(super) fn names(&self) -> Vec<PartitionName> {
+        self.spec.partitions.iter().map(|one| one.name.clone()).collect()
+    }
+}

@@ -1,0 +1,176 @@
+//! A partition changes its owner only by both receipts of the present order and the present primaries.
+
+use super::bench::{Bench, EU, US, done, refused, site, unchanged};
+use crate::decide::pairs::Pairs;
+use crate::role::FenceKind;
+use crate::site::{Fact, Hearing, Side, SiteReport, Stream, Task};
+use crate::state::pair::PairChange;
+use crate::state::pair::row::HandOverStage;
+
+/// The leader's own 3 s, with `drain_ms` and `routers_ms` of the bench.
+const STAGE_MS: u64 = 3_700;
+
+#[track_caller]
+fn is_given_up(bench: &Bench, words: &str) {
+    let stage = &bench.pair().hand_over.as_ref().unwrap().stage;
+    assert!(matches!(stage, HandOverStage::GivenUp(why) if why.contains(words)), "{stage:?}");
+    assert_eq!((bench.open(EU), bench.open(US)), (vec!["emea".into()], vec!["amer".into()]));
+}
+
+#[test]
+fn the_owner_writes_on_until_it_is_ready() {
+    let mut bench = Bench::calm();
+    done(bench.ask_to_move("emea", US));
+    assert_eq!(bench.order(EU).task, Task::Check { value: 1, drain_ms: 500 });
+    assert_eq!(bench.open(EU), ["emea"]);
+    unchanged(bench.report(US, Fact::Ready));
+    done(bench.report(EU, Fact::Ready));
+    assert_eq!(bench.order(EU).task, Task::Shut { value: 1, drain_ms: 500, routers_ms: 200 });
+    assert_eq!(bench.order(US).task, Task::Hold);
+    assert!(bench.open(EU).is_empty());
+}
+
+#[test]
+fn one_receipt_assigns_nothing_and_the_second_one_assigns_under_a_new_epoch() {
+    let (shut, holds) = ((EU, Fact::Shut), (US, Fact::Holds));
+    for [first, second] in [[shut.clone(), holds.clone()], [holds, shut]] {
+        let mut bench = Bench::shutting();
+        let barrier = bench.pair().epoch;
+        done(bench.report(first.0, first.1.clone()));
+        unchanged(bench.report(first.0, first.1));
+        assert_eq!((bench.owner("emea"), bench.open(US)), (EU, vec!["amer".into()]));
+        done(bench.report(second.0, second.1));
+        assert_eq!(bench.open(US), ["emea", "amer"]);
+        assert_eq!(bench.order(US).gates[0].barrier, barrier);
+        assert!(bench.open(EU).is_empty() && bench.pair().grants["emea"].epoch > barrier);
+    }
+}
+
+#[test]
+fn a_site_cannot_give_the_receipt_of_the_other_one() {
+    let mut bench = Bench::shutting();
+    unchanged(bench.report(US, Fact::Shut));
+    unchanged(bench.report(EU, Fact::Holds));
+}
+
+#[test]
+fn a_receipt_for_an_old_order_does_not_count_for_the_next_hand_over() {
+    let mut bench = Bench::shutting();
+    let late = bench.answer(EU, Fact::Shut);
+    done(bench.report(US, Fact::Refused("no subscription".into())));
+    done(bench.report(EU, Fact::Confirmed));
+    done(bench.ask_to_move("emea", US));
+    done(bench.report(EU, Fact::Ready));
+    done(bench.report(US, Fact::Holds));
+    unchanged(bench.send(EU, "a", late));
+    assert_eq!(bench.owner("emea"), EU);
+}
+
+#[test]
+fn a_receipt_of_a_standby_or_of_a_person_is_refused() {
+    let mut bench = Bench::shutting();
+    done(bench.report(US, Fact::Holds));
+    let shut = bench.answer(EU, Fact::Shut);
+    refused(bench.send(EU, "b", shut.clone()), "is not the primary");
+    refused(bench.change(PairChange::Report(shut)), "is not the primary");
+    assert_eq!(bench.owner("emea"), EU);
+}
+
+#[test]
+fn a_role_change_in_either_site_voids_the_receipt_that_is_there() {
+    for changes in Side::BOTH {
+        let mut bench = Bench::shutting();
+        done(bench.report(EU, Fact::Shut));
+        bench.fail_over(changes);
+        done(bench.report(US, Fact::Holds));
+        is_given_up(&bench, &format!("the primary of {} changes", site(changes)));
+    }
+}
+
+#[test]
+fn a_receipt_of_the_former_primary_is_refused_under_either_epoch() {
+    let mut bench = Bench::shutting();
+    let late = bench.answer(US, Fact::Holds);
+    bench.fail_over(US);
+    refused(bench.send(US, "a", late.clone()), "is not the primary");
+    let role = bench.role(US).epoch;
+    refused(bench.send(US, "a", SiteReport { role, ..late }), "is not the primary");
+}
+
+#[test]
+fn the_owner_opens_again_under_a_new_epoch_when_a_hand_over_is_refused() {
+    let mut bench = Bench::shutting();
+    let barrier = bench.pair().epoch;
+    done(bench.report(EU, Fact::Refused("a prepared transaction".into())));
+    is_given_up(&bench, "a prepared transaction");
+    assert!(bench.pair().grants["emea"].epoch > barrier);
+    refused(bench.ask_to_move("emea", US), "has not opened its gate yet");
+}
+
+#[test]
+fn no_hand_over_opens_until_each_site_hears_the_present_primary_of_the_other() {
+    let mut bench = Bench::calm();
+    bench.fail_over(EU);
+    refused(bench.ask_to_move("emea", US), "eu does not hear the primary of us");
+    bench.flows(EU);
+    refused(bench.ask_to_move("emea", US), "us does not hear the primary of eu");
+    done(bench.report(US, Fact::Stream(Stream::Stalled { beat: None, why: "a lock".into() })));
+    refused(bench.ask_to_move("emea", US), "a lock");
+    bench.flows(US);
+    done(bench.ask_to_move("emea", US));
+    refused(bench.ask_to_move("amer", EU), "emea is being handed over");
+}
+
+#[test]
+fn a_move_to_the_owner_changes_nothing() {
+    unchanged(Bench::calm().ask_to_move("emea", EU));
+}
+
+#[test]
+fn a_broken_stream_ends_the_hand_over_and_orders_a_refill_of_the_foreign_partitions() {
+    for both in [false, true] {
+        let mut bench = Bench::shutting();
+        done(bench.report(US, Fact::Broken { why: "no slot".into(), both }));
+        is_given_up(&bench, "must be refilled");
+        refused(bench.ask_to_move("emea", US), "is not filled yet");
+        assert_eq!(bench.refill(US), Some(vec![1]));
+        assert_eq!(matches!(bench.order(EU).hearing, Hearing::Refill { .. }), both);
+    }
+}
+
+#[test]
+fn the_leader_gives_each_stage_its_own_time_and_then_gives_the_hand_over_up() {
+    let mut bench = Bench::calm();
+    done(bench.ask_to_move("emea", US));
+    assert_eq!((bench.lead_after(0), bench.lead_after(STAGE_MS - 1)), (0, 0));
+    done(bench.report(EU, Fact::Ready));
+    assert_eq!(
+        (bench.lead_after(1), bench.lead_after(STAGE_MS - 1), bench.lead_after(1)),
+        (0, 0, 1)
+    );
+    is_given_up(&bench, "has not answered");
+}
+
+#[test]
+fn a_new_leader_waits_anew() {
+    let mut bench = Bench::shutting();
+    assert_eq!((bench.lead_after(0), bench.lead_after(STAGE_MS - 1)), (0, 0));
+    bench.leader = Pairs::default();
+    assert_eq!((bench.lead_after(1), bench.lead_after(STAGE_MS)), (0, 1));
+}
+
+#[test]
+fn the_leader_gives_a_hand_over_up_as_soon_as_a_site_is_fenced() {
+    let mut bench = Bench::shutting();
+    bench.open_fence(US, FenceKind::Switchover { to: None });
+    assert_eq!(bench.lead_after(0), 1);
+    is_given_up(&bench, "the primary of us changes");
+}
+
+#[test]
+fn only_the_cluster_gives_a_hand_over_up() {
+    let mut bench = Bench::shutting();
+    let hand_over = bench.pair().moving().unwrap().id;
+    refused(bench.change(PairChange::GiveUp { hand_over, reason: "a test".into() }), "");
+    assert!(bench.pair().moving().is_some());
+}

@@ -1,0 +1,153 @@
+//! The commands that drive the role of a site, without agents and without a decider.
+
+use super::bench::{Bench, HOLD_MS, INSTANCES, agent, done, name, site};
+use crate::authz::Principal;
+use crate::command::{Command, FullRenewal, Lapsed, Renewal};
+use crate::id::{Epoch, Nonce, RenewalNumber, Revision};
+use crate::reply::{RenewalOutcome, Reply};
+use crate::role::{
+    AgentStart, Armed, DataIdentity, FenceKind, HolderInstant, HolderReport, Loss, Lsn,
+    MachineBoot, Position, Proof, Receipt,
+};
+use crate::site::Side;
+use crate::state::role::row::ServiceRole;
+use crate::state::version::FEATURE_LEVEL;
+
+/// Of every machine.
+pub const BOOT: MachineBoot = MachineBoot(9);
+const NONCE: Nonce = Nonce(1);
+
+impl Bench {
+    pub fn role(&self, side: Side) -> ServiceRole {
+        ServiceRole::clone(&self.state.roles()[&site(side)])
+    }
+
+    pub fn fence(&self, side: Side) -> Revision {
+        self.role(side).fence.unwrap().fence
+    }
+
+    fn as_cluster(&mut self, command: Command) -> Reply {
+        self.apply_as(&Principal::cluster(), command)
+    }
+
+    /// A new session of an instance's agent. For the holder it becomes the lease.
+    pub fn start(&mut self, side: Side, instance: &str) {
+        let (by, service) = (agent(side, instance), site(side));
+        let open = Command::OpenSession {
+            ttl_ms: 3_000,
+            renew_interval_ms: 300,
+            fence_budget_ms: 250,
+            nonce: NONCE,
+            label: String::new(),
+        };
+        let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
+        let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
+        let (boot, seen) = row.map(|it| (it.boot, it.pledged)).unwrap_or_default();
+        let (epoch, out_of_recovery) = (Epoch::NONE, instance == "a");
+        let data =
+            Some(DataIdentity { system: 1, generation: 1, epoch, position: None, out_of_recovery });
+        let (nonce, fencer, run) = (NONCE, Armed::Armed, Nonce(0));
+        let start = Box::new(AgentStart { session, nonce, boot, disk: 1, seen, data, fencer, run });
+        done(self.apply_as(&by, Command::AcceptStart { service, instance: name(instance), start }));
+    }
+
+    /// Instance `a` becomes the first primary, and serves.
+    pub fn adopt(&mut self, side: Side) {
+        INSTANCES.into_iter().for_each(|it| self.start(side, it));
+        done(self.as_cluster(Command::GrantFirst { service: site(side), candidate: name("a") }));
+        self.serve(side);
+    }
+
+    fn serve(&mut self, side: Side) {
+        assert!(self.renew(side));
+        let ServiceRole { epoch, timeline, .. } = self.role(side);
+        done(self.as_cluster(Command::RecordPromotion {
+            service: site(side),
+            epoch,
+            timeline,
+            switch: Lsn(1),
+        }));
+    }
+
+    /// Whether the lease was extended.
+    pub fn renew(&mut self, side: Side) -> bool {
+        let role = self.role(side);
+        let lease = role.lease.unwrap();
+        let (session, known_grant) = (lease.session, lease.lease_revision);
+        let acked = self.state.sessions()[&session].renewed;
+        let renewal = Renewal {
+            session,
+            nonce: NONCE,
+            number: RenewalNumber(acked.0 + 1),
+            acked,
+            known_grant,
+        };
+        let report = Some(Box::new(HolderReport {
+            armed: Armed::Armed,
+            boot: BOOT,
+            sent: HolderInstant(self.now * 1_000),
+            watermark: None,
+            pause: None,
+            policy: self.state.services()[&site(side)].changed,
+            set: role.set.map(|set| set.revision),
+            hold_limit_ms: HOLD_MS,
+        }));
+        let reply =
+            self.as_cluster(Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL));
+        let Reply::Renewed { outcomes, .. } = reply else { panic!("{reply:?}") };
+        matches!(outcomes[0], RenewalOutcome::Extended { .. })
+    }
+
+    fn last_renewal(&self, side: Side) -> Lapsed {
+        let last = self.state.holders()[&site(side)].renewal.as_ref().unwrap();
+        Lapsed { session: last.session, seen: last.number }
+    }
+
+    pub fn expire(&mut self, side: Side) {
+        self.as_cluster(Command::ExpireSessions { lapsed: vec![self.last_renewal(side)] });
+        assert_eq!(self.role(side).lease, None);
+    }
+
+    pub fn lapse_hold(&mut self, side: Side) {
+        let (service, fence, last) = (site(side), self.fence(side), self.last_renewal(side));
+        done(self.as_cluster(Command::LapseHold { service, fence, last, limit_ms: HOLD_MS }));
+    }
+
+    pub fn open_fence(&mut self, side: Side, kind: FenceKind) {
+        let (service, seen) = (site(side), self.role(side).epoch);
+        done(self.apply(Command::OpenFence { service, kind, seen, reason: "a test".into() }));
+    }
+
+    /// Instance `b` takes the role from `a`, under the open fence or a new one.
+    pub fn fail_over(&mut self, side: Side) {
+        if self.role(side).fence.is_none() {
+            self.open_fence(side, FenceKind::Failover { verdict: "dead".into(), to: None });
+        }
+        let (role, fence) = (self.role(side), self.fence(side));
+        for instance in ["b", "c"] {
+            let receipt = Box::new(Receipt {
+                instance: name(instance),
+                fence,
+                proof: Proof::Recruited,
+                position: Some(Position { epoch: role.epoch, end: Lsn(1), timeline: 1 }),
+                boot: role.instances[instance].boot,
+                nonce: NONCE,
+                generation: 1,
+                is_proven: true,
+            });
+            done(self.apply_as(
+                &agent(side, instance),
+                Command::RecordReceipt { service: site(side), receipt },
+            ));
+        }
+        let (service, candidate, loss) = (site(side), name("b"), Loss::NOTHING);
+        done(self.as_cluster(Command::GrantRole {
+            service,
+            fence,
+            candidate,
+            loss,
+            approval: None,
+        }));
+        self.serve(side);
+    }
+}

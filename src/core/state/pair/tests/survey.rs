@@ -1,0 +1,83 @@
+//! A new pair, and one in a restored log, learns its owners from the sites' databases (P4).
+
+use super::bench::{Bench, EU, HEARD, US, done, refused, unchanged};
+use crate::id::{Epoch, Revision};
+use crate::site::{Fact, Hearing, Recorded, Side, Survey, Task};
+
+/// The records of a whole site: value, revision, and whether the partition went to that site.
+fn records(grants: &[(u32, u64, bool)]) -> Fact {
+    let recorded = |&(value, at, is_own): &(u32, u64, bool)| Recorded {
+        value,
+        epoch: Epoch { incarnation: 1, revision: Revision(at) },
+        is_own,
+    };
+    Fact::Surveyed(Survey {
+        grants: grants.iter().map(recorded).collect(),
+        is_whole: true,
+        pledged: None,
+    })
+}
+
+fn restored() -> Bench {
+    let mut bench = Bench::calm();
+    bench.restore();
+    Side::BOTH.into_iter().for_each(|side| bench.adopt(side));
+    bench
+}
+
+#[test]
+fn no_gate_opens_and_no_site_is_heard_before_both_sites_have_reported() {
+    let mut bench = restored();
+    done(bench.report(EU, records(&[(1, 30, true), (2, 30, true)])));
+    assert_eq!((bench.order(EU).task, bench.order(US).task), (Task::Rest, Task::Survey));
+    for side in Side::BOTH {
+        assert!(bench.open(side).is_empty() && bench.order(side).hearing == Hearing::Nothing);
+    }
+    refused(bench.ask_to_move("emea", US), "have not reported");
+}
+
+#[test]
+fn the_highest_recorded_epoch_names_the_owner_whichever_site_has_it() {
+    let mut bench = restored();
+    done(bench.report(EU, records(&[(1, 900, false), (2, 30, false)])));
+    done(bench.report(US, records(&[(1, 30, false), (2, 800, false)])));
+    assert_eq!((bench.owner("emea"), bench.owner("amer")), (US, EU));
+    assert!(bench.pair().grants.values().all(|it| it.epoch.incarnation == 2 && !it.is_confirmed));
+}
+
+#[test]
+fn a_site_without_a_copy_gets_no_partition_and_loads_everything() {
+    let mut bench = Bench::surveying();
+    done(bench.report(US, Fact::Surveyed(Survey::default())));
+    done(bench.report(EU, records(&[])));
+    assert_eq!(bench.open(EU), ["emea", "amer"]);
+    assert!(!bench.order(US).is_current);
+    assert_eq!(bench.refill(US), None);
+    assert!(bench.order(US).is_current && matches!(bench.order(US).hearing, Hearing::From(_)));
+}
+
+#[test]
+fn a_survey_with_a_partition_that_the_backup_lacks_is_refused() {
+    refused(restored().report(EU, records(&[(3, 900, true)])), "is not declared");
+}
+
+#[test]
+fn a_survey_counts_only_while_the_log_waits_for_it() {
+    unchanged(Bench::calm().report(EU, records(&[(2, 900, true)])));
+}
+
+#[test]
+fn a_recorded_pledge_resumes_the_takeover_without_the_lost_site() {
+    let mut bench = Bench::calm();
+    bench.restore();
+    bench.adopt(US);
+    done(bench.report(
+        US,
+        Fact::Surveyed(Survey { is_whole: true, pledged: Some(HEARD), grants: Vec::new() }),
+    ));
+    assert_eq!(bench.open(US), ["emea", "amer"]);
+    assert_eq!(
+        (bench.order(EU).task, bench.order(EU).is_closed),
+        (Task::Export { after: HEARD }, true)
+    );
+}

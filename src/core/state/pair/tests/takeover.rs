@@ -1,0 +1,297 @@
+//! The loss of `eu`: the question, its bound, the answers, the proof, the pledge and the return.
+
+use super::bench::{
+    Bench, EU, HEARD, HOLD_MS, US, done, person, refused, service, site, unchanged,
+};
+use super::roles::BOOT;
+use crate::authz::Principal;
+use crate::command::{Command, Expect};
+use crate::lease::Rules;
+use crate::reply::Reply;
+use crate::role::{FenceKind, HolderInstant, MachineBoot};
+use crate::site::{Beat, Export, Fact, Hearing, Side, Stream, Survey, Task};
+use crate::state::pair::PairChange;
+use crate::state::pair::row::{Takeover, TakeoverStage};
+use crate::state::role::question::Say;
+
+/// The newest beat that `us` has. The last renewal of `eu` is 400 ms younger.
+const BEAT: Beat = Beat { boot: BOOT, at: HolderInstant(600_000) };
+
+impl Bench {
+    fn stalls(&mut self, beat: Option<Beat>) {
+        done(self.report(US, Fact::Stream(Stream::Stalled { beat, why: "no beat".into() })));
+    }
+
+    fn ask(&mut self) -> Reply {
+        self.change(PairChange::Ask { lost: site(EU), reason: "it burns".into() })
+    }
+
+    fn takeover(&self) -> Takeover {
+        self.pair().takeover.clone().unwrap()
+    }
+
+    pub fn vote(&mut self, by: &str, say: Say) -> Reply {
+        let question = self.takeover().asked.id;
+        self.change_as(&person(by), PairChange::Vote { question, say, reason: "a test".into() })
+    }
+
+    /// `eu` is silent, and the leader has asked people.
+    pub fn asked(mut self) -> Self {
+        self.expire(EU);
+        self.stalls(Some(BEAT));
+        assert_eq!((self.lead_after(0), self.lead_after(2_999), self.lead_after(1)), (0, 0, 1));
+        self
+    }
+
+    pub fn pledge(&mut self) -> Reply {
+        self.report(US, Fact::Pledged { heard: HEARD, beat: Some(BEAT) })
+    }
+}
+
+fn fenced() -> Bench {
+    let mut bench = Bench::calm().asked();
+    done(bench.vote("ann", Say::Yes));
+    bench
+}
+
+fn taken() -> Bench {
+    let mut bench = fenced();
+    bench.lapse_hold(EU);
+    assert_eq!(bench.lead_after(0), 1);
+    done(bench.pledge());
+    bench
+}
+
+fn with_two_approvers() -> Bench {
+    let (mut bench, mut spec) = (Bench::calm(), service("eu"));
+    (spec.policy.approvals.needed, spec.policy.approvals.two_person) = (2, true);
+    done(bench.put(spec));
+    bench
+}
+
+#[test]
+fn the_leader_asks_about_a_silent_site_and_moves_nothing_by_itself() {
+    let mut bench = Bench::calm().asked();
+    assert!(bench.takeover().is_automatic());
+    assert_eq!((bench.lead_after(60_000), bench.takeover().stage), (0, TakeoverStage::Asked));
+    assert_eq!(bench.open(EU), ["emea"]);
+}
+
+#[test]
+fn the_leader_leaves_a_site_alone_that_has_a_lease_or_still_sends_changes() {
+    let (mut stalled, mut lapsed) = (Bench::calm(), Bench::calm());
+    stalled.stalls(Some(BEAT));
+    lapsed.expire(EU);
+    for mut bench in [stalled, lapsed] {
+        assert_eq!((bench.lead_after(0), bench.lead_after(60_000)), (0, 0));
+    }
+}
+
+#[test]
+fn the_bound_reaches_from_the_newest_beat_to_the_end_of_the_hold() {
+    let bound_ms = 400 + Rules::LAW.short(HOLD_MS).0.div_ceil(1_000);
+    assert_eq!(Bench::calm().asked().takeover().asked.loss.ms, Some(bound_ms));
+}
+
+#[test]
+fn the_loss_has_no_bound_without_a_beat_of_this_boot_or_while_the_primary_renews() {
+    let of_before = Beat { boot: MachineBoot(1), ..BEAT };
+    for (beat, is_lapsed) in [(None, true), (Some(of_before), true), (Some(BEAT), false)] {
+        let mut bench = Bench::calm();
+        bench.stalls(beat);
+        if is_lapsed {
+            bench.expire(EU);
+        }
+        done(bench.ask());
+        assert_eq!(bench.takeover().asked.loss.ms, None);
+    }
+}
+
+#[test]
+fn people_are_not_asked_unless_the_other_site_is_whole_and_has_a_primary() {
+    let mut bench = Bench::calm();
+    bench.expire(US);
+    refused(bench.ask(), "us has no primary");
+    let mut bench = Bench::surveying();
+    done(bench.report(US, Fact::Surveyed(Survey::default())));
+    refused(bench.ask(), "us has no whole copy");
+}
+
+#[test]
+fn a_renewal_outdates_the_question_and_the_leader_withdraws_it() {
+    let mut bench = Bench::calm().asked();
+    bench.start(EU, "a");
+    assert!(bench.renew(EU));
+    refused(bench.vote("ann", Say::Yes), "eu has a primary again");
+    assert_eq!(bench.lead_after(0), 1);
+    assert!(matches!(bench.takeover().stage, TakeoverStage::Withdrawn(_)));
+}
+
+#[test]
+fn a_larger_bound_outdates_the_question_and_a_smaller_one_does_not() {
+    let mut bench = Bench::calm().asked();
+    bench.stalls(Some(Beat { at: HolderInstant(500_000), ..BEAT }));
+    refused(bench.vote("ann", Say::Yes), "above what was shown");
+    bench.stalls(Some(Beat { at: HolderInstant(700_000), ..BEAT }));
+    done(bench.vote("ann", Say::Yes));
+}
+
+#[test]
+fn the_yes_fences_the_primary_for_good_and_shuts_its_gates() {
+    let mut bench = Bench::calm();
+    done(bench.ask());
+    done(bench.vote("ann", Say::Yes));
+    assert!(!bench.renew(EU) && bench.open(EU).is_empty());
+    assert_eq!(bench.order(EU).task, Task::Close);
+    let (service, fence) = (site(EU), bench.fence(EU));
+    refused(
+        bench.apply(Command::CloseFence { service, fence, reason: "a test".into() }),
+        "has given this site up",
+    );
+}
+
+#[test]
+fn the_yes_ends_an_open_hand_over_and_waits_for_a_switchover() {
+    let mut bench = Bench::shutting();
+    done(bench.ask());
+    done(bench.vote("ann", Say::Yes));
+    assert!(bench.pair().moving().is_none() && bench.owner("emea") == EU);
+    let mut bench = Bench::calm();
+    done(bench.ask());
+    bench.open_fence(EU, FenceKind::Switchover { to: None });
+    refused(bench.vote("ann", Say::Yes), "a switchover of eu is under way");
+}
+
+#[test]
+fn two_approvers_are_two_people_and_neither_is_the_one_who_asked() {
+    let mut bench = with_two_approvers();
+    done(bench.ask());
+    refused(bench.vote("ann", Say::Yes), "cannot approve it too");
+    done(bench.vote("bob", Say::Yes));
+    unchanged(bench.vote("bob", Say::Yes));
+    assert_eq!((bench.takeover().stage, bench.role(EU).fence), (TakeoverStage::Asked, None));
+    done(bench.vote("eve", Say::Yes));
+    assert_eq!(bench.takeover().stage, TakeoverStage::Fenced);
+}
+
+#[test]
+fn a_denial_is_final_and_only_people_ask_again() {
+    let mut bench = Bench::calm().asked();
+    done(bench.vote("ann", Say::No));
+    refused(bench.vote("bob", Say::Yes), "denied it already");
+    assert_eq!(bench.lead_after(600_000), 0);
+    done(bench.ask());
+    done(bench.vote("bob", Say::Yes));
+}
+
+#[test]
+fn a_yes_that_is_withdrawn_before_the_proof_gives_the_site_its_partitions_back() {
+    let mut bench = fenced();
+    let closed = bench.pair().epoch;
+    done(bench.vote("ann", Say::Withdraw));
+    assert_eq!((bench.open(EU), bench.order(EU).task), (vec!["emea".into()], Task::Confirm));
+    assert!(bench.order(EU).epoch > closed);
+    refused(taken().vote("ann", Say::Withdraw), "the takeover has begun");
+}
+
+#[test]
+fn nothing_is_taken_over_before_the_proof_and_the_lost_site_is_heard_until_then() {
+    let mut bench = fenced();
+    let confirm = PairChange::ConfirmOut { question: bench.takeover().asked.id };
+    refused(bench.change_as(&Principal::cluster(), confirm), "has not said that it stopped");
+    unchanged(bench.pledge());
+    assert_eq!((bench.lead_after(60_000), bench.owner("emea")), (0, EU));
+    assert!(matches!(bench.order(US).hearing, Hearing::From(_)));
+}
+
+#[test]
+fn a_lapsed_hold_a_next_primary_or_shut_gates_prove_that_the_site_is_out() {
+    let closes = |bench: &mut Bench, side| done(bench.report(side, Fact::Closed));
+    for prove in [Bench::lapse_hold, Bench::fail_over, closes] {
+        let mut bench = fenced();
+        prove(&mut bench, EU);
+        bench.lead_after(0);
+        assert_eq!(
+            (bench.order(US).task, bench.order(US).hearing),
+            (Task::Pledge, Hearing::Nothing)
+        );
+        assert_eq!(bench.open(US), ["amer"], "the pledge comes first");
+    }
+}
+
+#[test]
+fn the_proof_is_waived_only_by_all_the_approvers_that_are_needed() {
+    let mut bench = with_two_approvers().asked();
+    done(bench.vote("ann", Say::YesUnproven));
+    done(bench.vote("bob", Say::Yes));
+    assert_eq!(bench.takeover().stage, TakeoverStage::Fenced);
+    done(bench.vote("bob", Say::YesUnproven));
+    assert_eq!(bench.takeover().stage, TakeoverStage::Out);
+}
+
+#[test]
+fn after_a_restore_nothing_proves_the_end_of_a_primary_that_has_not_reported() {
+    let mut bench = Bench::calm();
+    bench.restore();
+    bench.adopt(US);
+    done(bench.report(US, Fact::Surveyed(Survey { is_whole: true, ..Survey::default() })));
+    done(bench.ask());
+    done(bench.vote("ann", Say::Yes));
+    assert_eq!(bench.lead_after(600_000), 0);
+    done(bench.vote("ann", Say::YesUnproven));
+    done(bench.pledge());
+    assert_eq!(bench.open(US), ["emea", "amer"]);
+}
+
+#[test]
+fn the_pledge_gives_the_other_site_everything_and_no_later_primary_of_the_lost_one_opens() {
+    let mut bench = taken();
+    bench.fail_over(EU);
+    assert_eq!(bench.open(US), ["emea", "amer"]);
+    assert!(bench.open(EU).is_empty());
+    assert!(Side::BOTH.into_iter().all(|side| bench.order(side).hearing == Hearing::Nothing));
+    refused(bench.ask_to_move("emea", EU), "has not returned");
+}
+
+#[test]
+fn a_lost_site_exports_and_is_refilled_before_a_partition_comes_home() {
+    let mut bench = taken();
+    bench.fail_over(EU);
+    assert_eq!(bench.order(EU).task, Task::Export { after: HEARD });
+    let export = Export { transaction_count: 2, row_count: 3, file: "lost.jsonl".into() };
+    done(bench.report(EU, Fact::Exported(export.clone())));
+    assert_eq!(bench.takeover().stage, TakeoverStage::Returned(Some(export)));
+    refused(bench.ask_to_move("emea", EU), "eu is not filled yet");
+    assert_eq!((bench.refill(US), bench.refill(EU)), (Some(Vec::new()), None));
+    done(bench.report(US, Fact::Confirmed));
+    Side::BOTH.into_iter().for_each(|side| bench.flows(side));
+    done(bench.ask_to_move("emea", EU));
+}
+
+#[test]
+fn operators_can_refill_a_lost_site_without_an_export_once_it_is_taken_over() {
+    let refill = |side| PairChange::Refill { site: site(side), reason: "no slot".into() };
+    refused(fenced().change(refill(EU)), "a takeover is under way");
+    let mut bench = taken();
+    refused(bench.change(refill(US)), "a takeover is under way");
+    done(bench.change(refill(EU)));
+    assert_eq!(bench.takeover().stage, TakeoverStage::Returned(None));
+}
+
+#[test]
+fn a_lost_site_that_never_returns_is_deleted_together_with_its_pair() {
+    let delete = Command::DeleteService { service: site(EU), expect: Expect::Any };
+    refused(fenced().apply(delete.clone()), "it is a site of shop");
+    let mut bench = taken();
+    done(bench.report(US, Fact::Confirmed));
+    refused(bench.change(PairChange::Delete { expect: Expect::Any }), "eu has no copy");
+    done(bench.apply(delete));
+    assert!(bench.state.pairs().is_empty());
+}
+
+#[test]
+fn the_loss_has_no_bound_while_the_other_site_owes_a_refill() {
+    let mut bench = Bench::calm();
+    done(bench.change(PairChange::Refill { site: site(US), reason: "a test".into() }));
+    assert_eq!(bench.asked().takeover().asked.loss.ms, None);
+}

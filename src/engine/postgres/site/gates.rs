@@ -1,0 +1,240 @@
+//! What the agent does in its site's own database: gates, barriers, beats and records.
+
+use regent_core::id::{Epoch, Revision, ServiceName};
+use regent_core::role::{HolderInstant, MachineBoot};
+use regent_core::site::judge::BeforeShut;
+use regent_core::site::{Beat, Gate, Heard, Recorded, SiteOrder, Survey};
+use tokio::time::Instant;
+use tokio_postgres::Row;
+
+use super::{Session, SiteError, WITHIN, literal};
+use crate::postgres::link::get;
+
+const OWN: &str = "number = (SELECT number FROM regent.site)";
+const OTHER: &str = "number <> (SELECT number FROM regent.site)";
+
+/// How the gates are after an order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gates {
+    /// As ordered.
+    Set,
+    /// Some stay shut until a refill: the site has lost the barrier of their hand-over.
+    Lacking,
+    /// All stay shut: the database is not whole, or is another site's.
+    Unfit,
+}
+
+/// What a site has of the other one's beats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pulse {
+    /// The newest beat of the other site.
+    pub beat: Option<Beat>,
+    /// The newest beat of this site that the other one had then.
+    pub echo: Option<Beat>,
+}
+
+/// `bigint` holds the bits of an unsigned number.
+fn beat_in(row: &Row, boot: &'static str, at: &'static str) -> Result<Option<Beat>, SiteError> {
+    let both = get::<Option<i64>>(row, boot)?.zip(get::<Option<i64>>(row, at)?);
+    Ok(both.map(|(boot, at)| Beat {
+        boot: MachineBoot(boot.cast_unsigned()),
+        at: HolderInstant(at.cast_unsigned()),
+    }))
+}
+
+fn gate_out(gate: &Gate) -> String {
+    let owner = match &gate.owner {
+        Some((site, Epoch { incarnation, revision })) => {
+            format!("{}, {incarnation}, {revision}", literal(site.as_str()))
+        }
+        None => "NULL, NULL, NULL".to_owned(),
+    };
+    let Gate { value, name, barrier: Epoch { incarnation, revision }, is_open, .. } = gate;
+    let name = literal(name.as_str());
+    format!("({value}, {name}, {owner}, {is_open}, '{{{incarnation}, {revision}}}')")
+}
+
+/// Each function returns a [`SiteError`] if the server refuses, or does not answer in time.
+#[allow(clippy::missing_errors_doc)]
+impl Session {
+    /// Records the order, and sets the gates.
+    pub async fn obey(&self, me: &ServiceName, order: &SiteOrder) -> Result<Gates, SiteError> {
+        let Epoch { incarnation, revision } = order.epoch;
+        let gates: Vec<_> = order.gates.iter().map(gate_out).collect();
+        let (me, gates) = (literal(me.as_str()), gates.join(", "));
+        let sql = format!(
+            "SELECT regent.obey({me}, {incarnation}, {revision}, {}, ARRAY[{gates}]::regent.gate[]) AS gates",
+            order.is_closed
+        );
+        let rows = self.acknowledged("set the gates", &sql).await?;
+        if order.gates.iter().any(|gate| gate.is_open) {
+            let sql = format!("SELECT regent.open_gates({incarnation}, {revision})::text");
+            self.rows("open the gates", &sql).await?;
+        }
+        Ok(match rows.first().map(|row| get(row, "gates")).transpose()? {
+            Some("set") => Gates::Set,
+            Some("lacking") => Gates::Lacking,
+            _ => Gates::Unfit,
+        })
+    }
+
+    /// The partitions that have this flag in `regent.partition`.
+    pub(super) async fn partitions(&self, flag: &str) -> Result<Vec<u32>, SiteError> {
+        let sql =
+            format!("SELECT ARRAY(SELECT value FROM regent.partition WHERE {flag}) AS values");
+        let values: Vec<i32> = get(&self.row("read the owners", &sql).await?, "values")?;
+        Ok(values.into_iter().map(i32::cast_unsigned).collect())
+    }
+
+    /// Refuses a database that was installed as another site, or that knows partitions which the order lacks.
+    pub async fn belongs_to(&self, me: &ServiceName, order: &SiteOrder) -> Result<(), SiteError> {
+        let sql = "SELECT pair, name, ARRAY(SELECT value FROM regent.partition) AS values FROM regent.site";
+        let row = self.row("read the site", sql).await?;
+        let (pair, name): (String, String) = (get(&row, "pair")?, get(&row, "name")?);
+        let is_declared =
+            |value: &i32| order.gates.iter().any(|it| it.value == value.cast_unsigned());
+        let why =
+            match get::<Vec<i32>>(&row, "values")?.into_iter().find(|value| !is_declared(value)) {
+                _ if (pair.as_str(), name.as_str()) != (order.pair.as_str(), me.as_str()) => {
+                    format!("the database was installed as site {name} of {pair}")
+                }
+                Some(value) => {
+                    format!("partition value {value} is not declared: apply the newest declaration")
+                }
+                None => return Ok(()),
+            };
+        Err(SiteError::Unfit(why))
+    }
+
+    /// What is wrong with the tables; empty: nothing.
+    pub async fn unguarded(&self) -> Result<String, SiteError> {
+        let sql = "SELECT name, why, count(*) OVER () AS count FROM regent.unguarded ORDER BY 1, 2 LIMIT 1";
+        let Some(row) = self.rows("look at the guards", sql).await?.pop() else {
+            return Ok(String::new());
+        };
+        let (name, why): (String, String) = (get(&row, "name")?, get(&row, "why")?);
+        let more = match get::<i64>(&row, "count")? - 1 {
+            0 => String::new(),
+            more => format!(" ({more} more in regent.unguarded)"),
+        };
+        Ok(format!("table {name}: {why}{more}; run `regent partitions add`"))
+    }
+
+    /// What the database has recorded.
+    pub async fn survey(&self) -> Result<Survey, SiteError> {
+        let sql = "SELECT value, p.incarnation, p.revision, owner = s.name AS is_own
+          FROM regent.partition p, regent.site s";
+        let mut grants = Vec::new();
+        for row in self.rows("read the owners", sql).await? {
+            let number = |column| get::<i64>(&row, column).map(i64::cast_unsigned);
+            grants.push(Recorded {
+                value: get::<i32>(&row, "value")?.cast_unsigned(),
+                epoch: Epoch {
+                    incarnation: number("incarnation")?,
+                    revision: Revision(number("revision")?),
+                },
+                is_own: get(&row, "is_own")?,
+            });
+        }
+        let row = self.row("read the site", "SELECT is_whole, is_pledged FROM regent.site").await?;
+        let pledged = get::<bool>(&row, "is_pledged")?.then_some(self.heard().await?);
+        self.commit().await?;
+        Ok(Survey { grants, is_whole: get(&row, "is_whole")?, pledged })
+    }
+
+    /// The writers of a partition, and the guards. The caller adds the echo.
+    pub async fn before_shut(&self, value: u32) -> Result<BeforeShut, SiteError> {
+        let sql = format!(
+            "SELECT coalesce(bool_or(pid IS NULL), false) AS has_prepared,
+               coalesce(max(extract(epoch FROM clock_timestamp() - xact_start) * 1000), 0)::bigint AS ms
+             FROM regent.writers({value}) LEFT JOIN pg_stat_activity USING (pid)"
+        );
+        let problem = self.unguarded().await?;
+        let row = self.row("look at the writers", &sql).await?;
+        let oldest_writer_ms = u64::try_from(get::<i64>(&row, "ms")?).unwrap_or(0);
+        Ok(BeforeShut {
+            oldest_writer_ms,
+            has_prepared: get(&row, "has_prepared")?,
+            echo_ms: None,
+            problem,
+        })
+    }
+
+    /// Returns when a partition with a shut gate has no writer. It ends those that take longer than `ms`, and
+    /// returns their number.
+    pub async fn drain(&self, value: u32, ms: u64) -> Result<i64, SiteError> {
+        let sql = format!("SELECT regent.drain({value}, {ms}) AS ended");
+        Ok(get(&self.row("wait for the writers", &sql).await?, "ended")?)
+    }
+
+    /// Commits the barrier of a hand-over.
+    pub async fn put_barrier(
+        &self,
+        Epoch { incarnation, revision }: Epoch,
+    ) -> Result<(), SiteError> {
+        let sql = format!(
+            "UPDATE regent.beat SET barrier_incarnation = {incarnation}, barrier_revision = {revision}
+              WHERE {OWN}"
+        );
+        self.acknowledged("commit the barrier", &sql).await.map(drop)
+    }
+
+    /// Whether this barrier of the other site has arrived, and with it all of that site's earlier commits.
+    pub async fn has_barrier(&self, epoch: Epoch) -> Result<bool, SiteError> {
+        let sql =
+            "SELECT coalesce(barrier_incarnation, 0) AS incarnation, coalesce(barrier_revision,
+          0) AS revision
+          FROM regent.beat WHERE number <> (SELECT number FROM regent.site)";
+        let row = self.link.row_again("look for the barrier", sql, Instant::now() + WITHIN).await?;
+        let number = |column| get::<i64>(&row, column).map(i64::cast_unsigned);
+        Ok((number("incarnation")?, number("revision")?) == (epoch.incarnation, epoch.revision.0))
+    }
+
+    /// A barrier says nothing of a table that the subscription does not have.
+    pub async fn receives_all(&self) -> Result<(), SiteError> {
+        let sql = "SELECT (SELECT array_to_string(lacks, ', ') FROM regent.subscription) AS lacks";
+        match get::<Option<String>>(&self.row("look at the subscription", sql).await?, "lacks")? {
+            Some(lacks) if lacks.is_empty() => Ok(()),
+            Some(lacks) => {
+                Err(SiteError::Unfit(format!("the next owner does not receive {lacks}")))
+            }
+            None => Err(SiteError::Unfit("the next owner has no subscription".to_owned())),
+        }
+    }
+
+    /// Commits a beat, which the caller has read from its clock before.
+    pub async fn beat(&self, Beat { boot, at }: Beat) -> Result<Pulse, SiteError> {
+        let sql = format!(
+            "UPDATE regent.beat own SET boot = {}, at = {}, echo_boot = other.boot, echo_at = other.at
+             FROM regent.beat other WHERE own.{OWN} AND other.{OTHER}
+             RETURNING other.boot, other.at, other.echo_boot, other.echo_at",
+            boot.0.cast_signed(),
+            at.0.cast_signed()
+        );
+        let Some(row) = self.acknowledged("commit a beat", &sql).await?.pop() else {
+            return Err(SiteError::Unfit("a row of regent.beat is missing".to_owned()));
+        };
+        Ok(Pulse {
+            beat: beat_in(&row, "boot", "at")?,
+            echo: beat_in(&row, "echo_boot", "echo_at")?,
+        })
+    }
+
+    /// Ends the stream from the other site for good, and drops the slots that this site kept for it. Returns
+    /// how far the stream had come.
+    pub async fn pledge(&self) -> Result<(Heard, Option<Beat>), SiteError> {
+        // An approved loss can undo the refill that the log knows of.
+        let row = self.row("read the site", "SELECT is_whole FROM regent.site").await?;
+        if !get::<bool>(&row, "is_whole")? {
+            let why = "the database has no whole copy, so it takes nothing over";
+            return Err(SiteError::Unfit(why.to_owned()));
+        }
+        self.forget().await?;
+        let sql = format!("SELECT regent.drop_slots({0}, {0}, true)::text", i64::MAX);
+        self.rows("drop the slots for the lost site", &sql).await?;
+        self.acknowledged("record the pledge", "UPDATE regent.site SET is_pledged = true").await?;
+        let sql = format!("SELECT boot, at FROM regent.beat WHERE {OTHER}");
+        let row = self.row("read the newest beat", &sql).await?;
+        Ok((self.heard().await?, beat_in(&row, "boot", "at")?))
+    }
+}

@@ -1,0 +1,461 @@
+//! `regent partitions add`: makes two databases the sites of a pair, and guards and replicates the tables
+//! that are new. It runs as a superuser, and may be repeated after any interruption.
+//!
+//! - **Empty tables** refuse writes until both subscriptions know them. No refill is needed.
+//! - **Tables with rows** need one site that owns everything. The other site is refilled from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use regent_core::site::Side;
+use regent_core::spec::PairSpec;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::{Client, Row};
+
+use super::{FORMAT, LINK, SiteError, literal};
+use crate::error::SqlError;
+use crate::orders::Secret;
+use crate::postgres::dsn::{Connection, Login};
+use crate::postgres::link::get;
+use crate::postgres::partitions::{Catalog, Kind, check};
+use crate::postgres::scram;
+
+const SCHEMA: &str = include_str!("schema.sql");
+/// Clients queue behind a statement that waits for a table's lock, so it gives up soon and tries again.
+const SETTINGS: &str = "SET search_path = pg_catalog; SET standard_conforming_strings = on;
+  SET lock_timeout = '200ms'; SET statement_timeout = 0; SET row_security = off; SET synchronous_commit = on;
+  SET default_transaction_isolation = 'read committed'; SET password_encryption = 'scram-sha-256'";
+const LOCK_TRIES: u32 = 40;
+const LOCK_AGAIN: Duration = Duration::from_millis(300);
+
+/// What the command is asked to do.
+pub struct Wish<'a> {
+    /// The declaration.
+    pub spec: &'a PairSpec,
+    /// A superuser of each site, and the address of its primary; `None`: the site is lost.
+    pub sites: [Option<(Login, String)>; 2],
+    /// The site that owns all partitions, if one does.
+    pub sole_owner: Option<Side>,
+    /// Rows of the other site in new tables may be replaced.
+    pub discard: bool,
+}
+
+/// What it has done.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Added {
+    /// The tables that are replicated from now on.
+    pub tables: Vec<String>,
+    /// The tables whose guards were put back.
+    pub mended: Vec<String>,
+    /// The site that is refilled for it.
+    pub refills: Option<Side>,
+}
+
+/// One site's database as it was found.
+struct Found {
+    side: Side,
+    name: String,
+    client: Client,
+    _connection: Connection,
+    /// Whether each table that must be replicated is shared, and its columns.
+    wanted: BTreeMap<String, (bool, BTreeSet<String>)>,
+    locals: Vec<String>,
+    /// `None`: the schema `regent` is missing.
+    installed: Option<Installed>,
+}
+
+struct Installed {
+    password: String,
+    is_ready: bool,
+    /// It has the data, and has never had an order.
+    is_first: bool,
+    listens: bool,
+    published: BTreeMap<String, bool>,
+    /// Published tables that the subscription lacks, or that still refuse all writes.
+    unfinished: BTreeSet<String>,
+    unguarded: BTreeSet<String>,
+}
+
+fn unfit<T>(why: String) -> Result<T, SiteError> {
+    Err(SiteError::Unfit(why))
+}
+
+impl Found {
+    async fn read(
+        spec: &PairSpec,
+        side: Side,
+        login: Login,
+        address: &str,
+    ) -> Result<Self, SiteError> {
+        let (name, login) = (
+            spec.sites[side].to_string(),
+            login.for_database("regent partitions add", &spec.database),
+        );
+        let (client, _connection) = match login.connect(address).await {
+            Ok(connected) => connected,
+            Err(error) => return unfit(format!("{name}, at {address}: {}", error.words())),
+        };
+        let catalog = Catalog::read_with(&client, &spec.column).await?;
+        let report = check(&catalog, &spec.shared, &spec.local)
+            .or_else(|why| unfit(format!("{name}: {why}")))?;
+        let tables = report.findings().map(|(table, it)| format!("{table}: {}", it.problem));
+        let lacks: Vec<_> = report
+            .server
+            .iter()
+            .map(|it| format!("{}; {}", it.problem, it.advice))
+            .chain(tables)
+            .collect();
+        if let Some(first) = lacks.first() {
+            let count = lacks.len();
+            return unfit(format!(
+                "{name} is not ready: {first} (`regent partitions check` shows all {count})"
+            ));
+        }
+        let (mut wanted, mut locals) = (BTreeMap::new(), Vec::new());
+        for (table, (kind, _)) in report.tables {
+            match kind {
+                Kind::Local => locals.push(table),
+                kind => drop(
+                    wanted.insert(table.clone(), (kind == Kind::Shared, catalog.columns(&table))),
+                ),
+            }
+        }
+        let mut found = Self { side, name, client, _connection, wanted, locals, installed: None };
+        found.run("set the session up", SETTINGS).await?;
+        found.installed = found.installed(spec).await?;
+        Ok(found)
+    }
+
+    async fn installed(&self, spec: &PairSpec) -> Result<Option<Installed>, SiteError> {
+        let sql = "SELECT current_setting('is_superuser') = 'on' AS may,
+          to_regrole('regent_agent') IS NOT NULL AS is_run,
+          to_regnamespace('regent') IS NOT NULL AS has_schema,
+            to_regclass('regent.secret') IS NOT NULL AS is_there";
+        let (row, name) = (self.row(sql).await?, &self.name);
+        match (
+            get(&row, "may")?,
+            get(&row, "is_run")?,
+            get(&row, "has_schema")?,
+            get(&row, "is_there")?,
+        ) {
+            (false, ..) => return unfit(format!("the user is no superuser in {name}")),
+            (_, false, ..) => return unfit(format!("the server of {name} is not run by Regent")),
+            (.., true, false) => {
+                return unfit(format!("{name} has a schema regent of its own: rename it"));
+            }
+            (.., false) => return Ok(None),
+            _ => {}
+        }
+        let sql =
+            "SELECT format, pair, name, password, is_ready, is_whole AND revision = 0 AS is_first,
+            EXISTS (SELECT FROM regent.subscription WHERE is_enabled) AS listens,
+            ARRAY(SELECT id::text FROM regent.tables) AS published,
+            ARRAY(SELECT id::text FROM regent.tables WHERE is_shared) AS shared,
+            ARRAY(SELECT unnest(lacks) FROM regent.subscription UNION SELECT tgrelid::regclass::text
+              FROM pg_trigger WHERE tgfoid = 'regent.guard_new'::regproc) AS unfinished,
+            ARRAY(SELECT name FROM regent.unguarded) AS unguarded
+          FROM regent.site, regent.secret";
+        let row = self.row(sql).await?;
+        let (pair, site): (&str, &str) = (get(&row, "pair")?, get(&row, "name")?);
+        if (pair, site, get(&row, "format")?) != (spec.name.as_str(), name.as_str(), FORMAT) {
+            return unfit(format!(
+                "{name} was installed as site {site} of {pair}, or by a newer release"
+            ));
+        }
+        let set = |column| get::<Vec<String>>(&row, column).map(BTreeSet::from_iter);
+        let shared = set("shared")?;
+        Ok(Some(Installed {
+            password: get(&row, "password")?,
+            is_ready: get(&row, "is_ready")?,
+            is_first: get(&row, "is_first")?,
+            listens: get(&row, "listens")?,
+            published: set("published")?
+                .into_iter()
+                .map(|it| (it.clone(), shared.contains(&it)))
+                .collect(),
+            unfinished: set("unfinished")?,
+            unguarded: set("unguarded")?,
+        }))
+    }
+
+    async fn row(&self, sql: &str) -> Result<Row, SqlError> {
+        self.client
+            .query_one(sql, &[])
+            .await
+            .map_err(|source| SqlError::Statement { what: "read the site", source })
+    }
+
+    /// Runs statements as one transaction, and again if a lock was not free.
+    async fn run(&self, what: &'static str, sql: &str) -> Result<(), SiteError> {
+        let mut tries = 0;
+        loop {
+            tries += 1;
+            match self.client.batch_execute(sql).await {
+                Ok(()) => return Ok(()),
+                Err(error)
+                    if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)
+                        && tries < LOCK_TRIES =>
+                {
+                    tokio::time::sleep(LOCK_AGAIN).await;
+                }
+                Err(source) => {
+                    return unfit(format!(
+                        "{}: {}",
+                        self.name,
+                        SiteError::from(SqlError::Statement { what, source })
+                    ));
+                }
+            }
+        }
+    }
+
+    fn publishes(&self, table: &str) -> bool {
+        self.installed.as_ref().is_some_and(|it| it.published.contains_key(table))
+    }
+
+    /// The first of these tables that has a row.
+    async fn with_rows<'t>(
+        &self,
+        tables: impl Iterator<Item = &'t String>,
+    ) -> Result<Option<&'t String>, SqlError> {
+        for table in tables {
+            if get(&self.row(&format!("SELECT EXISTS (SELECT FROM {table}) AS any")).await?, "any")?
+            {
+                return Ok(Some(table));
+            }
+        }
+        Ok(None)
+    }
+
+    /// With `has_data`, all gates are open from the start, so that the application goes on writing.
+    async fn install(
+        &self,
+        spec: &PairSpec,
+        password: &str,
+        has_data: bool,
+    ) -> Result<(), SiteError> {
+        let (column, name) =
+            (format!("\"{}\"", spec.column.replace('"', "\"\"")), literal(&self.name));
+        let mut sql = SCHEMA.replace(":column", &column);
+        sql += &format!(
+            "INSERT INTO regent.site (pair, name, number, part_column, is_whole) VALUES ({}, {name},
+              {}, quote_ident({}), {has_data});
+             ALTER ROLE {LINK} PASSWORD '{}';",
+            literal(spec.name.as_str()),
+            self.side as usize + 1,
+            literal(&spec.column),
+            scram::verifier(&Secret::of(password))
+        );
+        for one in spec.partitions.iter().filter(|_| has_data) {
+            let partition = literal(one.name.as_str());
+            sql += &format!(
+                "INSERT INTO regent.partition VALUES ({}, {partition}, {name}, 0, 0, true);",
+                one.value
+            );
+        }
+        self.run(
+            "install the schema regent",
+            &format!("BEGIN; {sql} SELECT regent.set_gates(true)"),
+        )
+        .await?;
+        // COPY keeps the password out of the server's log.
+        let copy = async {
+            let sink = self.client.copy_in("COPY regent.secret FROM STDIN").await?;
+            tokio::pin!(sink);
+            futures::SinkExt::send(
+                &mut sink,
+                std::io::Cursor::new(password.to_owned().into_bytes()),
+            )
+            .await?;
+            sink.finish().await
+        };
+        copy.await.map_err(|source| SqlError::Statement { what: "store the password", source })?;
+        self.run("install the schema regent", "COMMIT").await
+    }
+
+    /// Guards these tables, and then the shared ones: their guards depend on the tables that refer to them.
+    async fn guard(
+        &self,
+        spec: &PairSpec,
+        tables: &BTreeSet<String>,
+        is_new: bool,
+    ) -> Result<(), SiteError> {
+        let homes = spec
+            .partitions
+            .iter()
+            .filter(|it| it.home == spec.sites[self.side] && it.value != PairSpec::SHARED);
+        let homes: Vec<_> = homes.map(|it| it.value).collect();
+        let home =
+            homes.first().filter(|_| !homes.contains(&1)).map_or("NULL".to_owned(), u32::to_string);
+        let mut all: Vec<_> =
+            self.wanted.iter().map(|(table, (is_shared, _))| (*is_shared, table)).collect();
+        all.retain(|(is_shared, table)| {
+            tables.contains(*table) || *is_shared && !is_new && !tables.is_empty()
+        });
+        all.sort();
+        for (is_shared, table) in all {
+            let sql = format!(
+                "SELECT regent.guard_table({}, {is_shared}, {is_new}, {home})",
+                literal(table)
+            );
+            self.run("guard a table", &sql).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Refuses schemas that differ, and tables that would change their kind.
+fn compare(sites: &[Found]) -> Result<(), SiteError> {
+    for (one, other) in sites.iter().zip(sites.iter().rev()) {
+        for (table, (_, columns)) in &one.wanted {
+            let Some((_, theirs)) = other.wanted.get(table) else {
+                return unfit(format!(
+                    "{} has no table {table}: migrate both sites first",
+                    other.name
+                ));
+            };
+            if let Some(column) = columns.difference(theirs).next() {
+                return unfit(format!(
+                    "table {table} has no column {column} in {}: migrate both sites first",
+                    other.name
+                ));
+            }
+        }
+        let published = one.installed.iter().flat_map(|it| &it.published);
+        for (table, is_shared) in published {
+            if one.wanted.get(table).is_none_or(|(wanted, _)| wanted != is_shared) {
+                return unfit(format!(
+                    "table {table} is replicated as another kind: keep it as it was declared"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Does it. `say` hears of each step.
+///
+/// # Errors
+/// [`SiteError`]. What was done stays, and a second run does the rest.
+pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added, SiteError> {
+    let (spec, mut sites) = (wish.spec, Vec::new());
+    for (side, site) in Side::BOTH.into_iter().zip(wish.sites) {
+        let Some((login, address)) = site else { continue };
+        say(format!("checking the schema in {}", spec.sites[side]));
+        sites.push(Found::read(spec, side, login, &address).await?);
+    }
+    compare(&sites)?;
+    let is_done = |site: &Found, table: &String| {
+        site.publishes(table)
+            && site
+                .installed
+                .as_ref()
+                .is_some_and(|it| it.is_ready && !it.unfinished.contains(table))
+    };
+    let all = sites.iter().flat_map(|site| site.wanted.keys());
+    let new: BTreeSet<_> =
+        all.filter(|table| !sites.iter().all(|site| is_done(site, table))).cloned().collect();
+    let mut are_empty = sites.len() == 2
+        && sites.iter().all(|site| site.installed.as_ref().is_some_and(|it| it.listens));
+    for site in &sites {
+        are_empty &= site.with_rows(new.iter()).await?.is_none();
+    }
+    let mut added = Added { tables: new.iter().cloned().collect(), ..Added::default() };
+    if !new.is_empty() && are_empty {
+        say(format!("adding {} empty tables", new.len()));
+        add_empty(spec, &sites, &new).await?;
+    } else if !new.is_empty() {
+        say(format!("guarding {} tables", new.len()));
+        added.refills =
+            Some(add_with_rows(spec, &sites, &new, (wish.sole_owner, wish.discard)).await?.other());
+    } else if sites.iter().any(|site| site.installed.is_none()) {
+        return unfit(format!("database {} has no table to replicate", spec.database));
+    }
+    for site in &sites {
+        let unguarded = site.installed.iter().flat_map(|it| &it.unguarded);
+        let mended: BTreeSet<_> =
+            unguarded.filter(|it| site.publishes(it) && !new.contains(*it)).cloned().collect();
+        site.guard(spec, &mended, false).await?;
+        added.mended.extend(mended.into_iter().map(|table| format!("{table} in {}", site.name)));
+        let locals: Vec<_> = site.locals.iter().map(|table| literal(table)).collect();
+        let sql = format!(
+            "UPDATE regent.site SET is_ready = true, locals = ARRAY[{}]::text[]",
+            locals.join(", ")
+        );
+        site.run("finish", &sql).await?;
+    }
+    Ok(added)
+}
+
+async fn add_empty(
+    spec: &PairSpec,
+    sites: &[Found],
+    new: &BTreeSet<String>,
+) -> Result<(), SiteError> {
+    for site in sites {
+        site.guard(spec, new, true).await?;
+    }
+    for site in sites {
+        let sql = "ALTER SUBSCRIPTION regent_in REFRESH PUBLICATION WITH (copy_data = false)";
+        site.run("refresh the subscription", sql).await?;
+    }
+    for site in sites {
+        site.guard(spec, new, false).await?;
+    }
+    Ok(())
+}
+
+/// Returns the site whose rows count.
+async fn add_with_rows(
+    spec: &PairSpec,
+    sites: &[Found],
+    new: &BTreeSet<String>,
+    (sole_owner, discard): (Option<Side>, bool),
+) -> Result<Side, SiteError> {
+    let first = sites.iter().find(|site| site.installed.as_ref().is_some_and(|it| it.is_first));
+    let is_fresh = sites.len() == 2 && sites.iter().all(|site| site.installed.is_none());
+    let side = sole_owner.or(first.map(|site| site.side)).or(is_fresh.then_some(Side::First));
+    let source = sites
+        .iter()
+        .find(|site| Some(site.side) == side && (site.installed.is_some() || sole_owner.is_none()));
+    let Some(source) = source else {
+        let tables = new.iter().cloned().collect::<Vec<_>>().join(", ");
+        return unfit(format!(
+            "one site must own all partitions, because {tables} cannot be added as empty \
+             tables to two running streams"
+        ));
+    };
+    let other = sites.iter().find(|site| site.side != source.side);
+    if let Some(other) = other.filter(|_| !discard)
+        && let Some(table) = other.with_rows(new.iter().filter(|it| !other.publishes(it))).await?
+    {
+        let (name, source) = (&other.name, &source.name);
+        return unfit(format!(
+            "table {table} has rows in {name}, which those of {source} would replace: allow it with --discard"
+        ));
+    }
+    let known = sites.iter().find_map(|site| site.installed.as_ref()).map(|it| it.password.clone());
+    let password = known.unwrap_or_else(|| {
+        format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>())
+    });
+    for site in [Some(source), other].into_iter().flatten().filter(|site| site.installed.is_none())
+    {
+        site.install(spec, &password, site.side == source.side).await?;
+    }
+    // From here on the other site refuses hand-overs, because it does not receive these tables.
+    if let Some(other) = other {
+        other.guard(spec, new, false).await?;
+    }
+    if !get::<bool>(
+        &source.row("SELECT bool_and(is_open) AS owns_all FROM regent.partition").await?,
+        "owns_all",
+    )? {
+        return unfit(format!("{} does not write all partitions any more", source.name));
+    }
+    source.guard(spec, new, false).await?;
+    // An agent that finds no subscription asks for a refill.
+    for site in sites {
+        site.run("drop the subscription", "SELECT regent.forget()").await?;
+    }
+    Ok(source.side)
+}

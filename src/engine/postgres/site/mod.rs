@@ -1,0 +1,245 @@
+//! One site of a pair in PostgreSQL 17 or newer (protocol.md P). `schema.sql` has what lies in the database.
+//!
+//! | file | what it has |
+//! |---|---|
+//! | `install` | what `regent partitions add` does, as a superuser |
+//! | `gates` | gates, barriers, beats and records, in the site's own database |
+//! | `stream` | the subscription, and its slots at the other site |
+//! | `refill` | a new copy of the other site's partitions |
+//! | `export` | the transactions that a lost site never sent |
+//!
+//! A function that backs a report returns only after a commit under the sync set.
+
+mod export;
+mod gates;
+pub mod install;
+mod refill;
+mod stream;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
+
+pub use gates::{Gates, Pulse};
+
+use super::durable::Owner;
+use super::kept::Kept;
+use super::link::{For, Link, config, get};
+use super::options::Options;
+use super::{AGENT, Postgres, REPLICATION};
+use crate::error::{DiskError, SqlError};
+
+/// The role with which a site reads from the other one.
+pub const LINK: &str = "regent_link";
+/// The file in the data directory with the password of [`LINK`]. Each start removes it.
+pub(super) const PASSFILE: &str = "regent.link";
+/// The slot that keeps what the other site's sync set may lack.
+const TRAILING: &str = "regent_site_trailing";
+/// The version of `schema.sql`.
+const FORMAT: i32 = 1;
+/// Bounds each step but a refill and an export. It is longer than any `drain_ms`.
+const WITHIN: Duration = Duration::from_secs(15);
+
+/// Why work of a site failed.
+#[derive(Debug, thiserror::Error)]
+pub enum SiteError {
+    /// The site's own server, or a session with the other site.
+    #[error("{}", with_words(.0))]
+    Sql(#[from] SqlError),
+    /// A file.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// The other site's primary.
+    #[error("the other site, at {address}: {why}")]
+    Source {
+        /// Where it is.
+        address: String,
+        /// What it said, or why it said nothing.
+        why: io::Error,
+    },
+    /// The wait for the sync set was cut short, so the commit proves nothing.
+    #[error("a commit returned with a warning: {0}")]
+    Warned(String),
+    /// People have to mend something first.
+    #[error("{0}")]
+    Unfit(String),
+}
+
+fn with_words(error: &SqlError) -> String {
+    match error {
+        SqlError::Connect(_) | SqlError::Statement { .. } => format!("{error}: {}", error.words()),
+        other => other.words(),
+    }
+}
+
+/// A text as an SQL literal. All sessions here have `standard_conforming_strings`.
+fn literal(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "''"))
+}
+
+/// What a session is for. Each has its own, so that none waits for another's statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// The gates, before clients are let in.
+    Start,
+    /// Orders and their tasks.
+    Orders,
+    /// Beats.
+    Beats,
+    /// The stream and its refills.
+    Stream,
+}
+
+impl Lane {
+    const fn application(self) -> &'static str {
+        match self {
+            Self::Start => "regent start",
+            Self::Orders => "regent orders",
+            Self::Beats => "regent beats",
+            Self::Stream => "regent stream",
+        }
+    }
+}
+
+/// An instance as a member of a site.
+pub struct Site {
+    options: Arc<Options>,
+    owner: Owner,
+    slots: Kept,
+}
+
+/// A session with the application's database, on a primary.
+pub struct Session {
+    link: Link,
+    options: Arc<Options>,
+    owner: Owner,
+    database: String,
+}
+
+impl Postgres {
+    /// This instance as a member of a site.
+    pub fn site(&self) -> Site {
+        let slots = Kept::new(REPLICATION, For::Facts);
+        Site { options: Arc::clone(&self.options), owner: self.programs().owner, slots }
+    }
+}
+
+impl Site {
+    /// Opens a session, and ends the earlier ones of its lane: their statements may still run. `None`: the
+    /// database is no site yet.
+    ///
+    /// # Errors
+    /// [`SiteError`], also for a schema of a newer release.
+    pub async fn open(&self, database: &str, lane: Lane) -> Result<Option<Session>, SiteError> {
+        let mut config = config(&self.options, AGENT, For::Commits)?;
+        let config = config.dbname(database).application_name(lane.application());
+        let link = match Link::connect(config, Instant::now() + WITHIN).await {
+            Err(SqlError::Connect(error))
+                if error.code() == Some(&SqlState::UNDEFINED_DATABASE) =>
+            {
+                return Ok(None);
+            }
+            // Before `partitions add` the agent may have no right to connect to that database.
+            Err(_) if !self.was_installed().await? => return Ok(None),
+            link => link?,
+        };
+        // A setting of the database or the role must not weaken a receipt.
+        link.execute("set the session up", "SET synchronous_commit = on").await?;
+        let (options, database) = (Arc::clone(&self.options), database.to_owned());
+        let session = Session { link, options, owner: self.owner, database };
+        session.end_lane(lane).await?;
+        let sql = "SELECT to_regclass('regent.site') IS NOT NULL AS is_there";
+        if !get::<bool>(&session.row("look for the site", sql).await?, "is_there")? {
+            return Ok(None);
+        }
+        let row = session.row("read the site", "SELECT format, is_ready FROM regent.site").await?;
+        match get::<i32>(&row, "format")? {
+            FORMAT => Ok(get::<bool>(&row, "is_ready")?.then_some(session)),
+            other => Err(SiteError::Unfit(format!(
+                "the schema regent has format {other}: upgrade this agent"
+            ))),
+        }
+    }
+
+    async fn was_installed(&self) -> Result<bool, SqlError> {
+        let by = Instant::now() + WITHIN;
+        let sql = "SELECT to_regrole('regent_link') IS NOT NULL AS is_there";
+        let link = Link::open(&self.options, AGENT, For::Facts, by).await?;
+        get(&link.row("look for the site", sql, by).await?, "is_there")
+    }
+
+    /// Whether the server has the settings that a site needs.
+    pub fn is_logical(&self) -> bool {
+        self.options.logical_wal
+    }
+
+    /// On a standby: whether it could serve the other site after a promotion. It also drops the slots that
+    /// are left from its time as the primary, because they would keep WAL for good.
+    ///
+    /// # Errors
+    /// The server's.
+    pub async fn has_trailing_slot(&self) -> Result<bool, SiteError> {
+        let by = Instant::now() + WITHIN;
+        let link = self.slots.link(&self.options, by).await?;
+        let sql = r"SELECT (SELECT count(pg_drop_replication_slot(slot_name)::text) FROM pg_replication_slots
+            WHERE slot_name ~ '^regent_site_\d' AND NOT synced AND NOT active
+              AND pg_is_in_recovery()) AS dropped,
+          EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = 'regent_site_trailing'
+            AND NOT temporary AND invalidation_reason IS NULL) AS is_there";
+        Ok(get(&link.row_again("look at the site's slots", sql, by).await?, "is_there")?)
+    }
+}
+
+impl Session {
+    async fn rows(&self, what: &'static str, sql: &str) -> Result<Vec<Row>, SiteError> {
+        Ok(self.link.rows(what, sql, Instant::now() + WITHIN).await?)
+    }
+
+    async fn row(&self, what: &'static str, sql: &str) -> Result<Row, SiteError> {
+        Ok(self.link.row(what, sql, Instant::now() + WITHIN).await?)
+    }
+
+    /// Runs a statement that commits. A commit whose wait was cancelled tells of that only by a warning.
+    async fn acknowledged(&self, what: &'static str, sql: &str) -> Result<Vec<Row>, SiteError> {
+        self.link.take_warnings();
+        let rows = self.rows(what, sql).await?;
+        self.unwarned().map(|()| rows)
+    }
+
+    fn unwarned(&self) -> Result<(), SiteError> {
+        self.link.take_warnings().pop().map_or(Ok(()), |(_, text)| Err(SiteError::Warned(text)))
+    }
+
+    /// Returns when the sync set has all that this session has seen.
+    ///
+    /// # Errors
+    /// [`SiteError`].
+    pub async fn commit(&self) -> Result<(), SiteError> {
+        let sql = "UPDATE regent.beat SET commits = commits + 1 WHERE number = (SELECT number
+          FROM regent.site)";
+        self.acknowledged("commit under the sync set", sql).await.map(drop)
+    }
+
+    async fn end_lane(&self, lane: Lane) -> Result<(), SiteError> {
+        let sql = format!(
+            "SELECT count(pg_terminate_backend(pid)) AS ended FROM pg_stat_activity
+             WHERE usename = '{AGENT}' AND application_name = '{}' AND pid <> pg_backend_pid()",
+            lane.application()
+        );
+        self.until_none("end earlier sessions", &format!("SELECT ended > 0 AS any FROM ({sql}) it"))
+            .await
+    }
+
+    /// Repeats a statement that ends processes, until its column `any` says that none is left.
+    async fn until_none(&self, what: &'static str, sql: &str) -> Result<(), SiteError> {
+        let by = Instant::now() + WITHIN;
+        while get(&self.link.row(what, sql, by).await?, "any")? {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+        Ok(())
+    }
+}

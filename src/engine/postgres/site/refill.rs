@@ -1,0 +1,187 @@
+//! A refill (protocol.md P11): the site replaces its copy of the other site's partitions, under the
+//! snapshot of a new slot there.
+//!
+//! Deletes, rows and the new subscription are one transaction. So readers see the old copy or the new one,
+//! and an interrupted refill changes no row. Both sites go on writing their own partitions.
+
+use std::time::Duration;
+
+use futures::{SinkExt as _, TryStreamExt as _};
+use regent_core::id::Epoch;
+use regent_core::role::Lsn;
+use regent_core::site::Source;
+use tokio::time::Instant;
+
+use super::stream::{REACH_WITHIN, slot_name};
+use super::{LINK, Session, SiteError, WITHIN, literal};
+use crate::error::SqlError;
+use crate::postgres::link::{Link, get};
+
+/// A new slot waits for all transactions that are open at the other site.
+const SLOT_WITHIN: Duration = Duration::from_secs(3_600);
+/// Shared tables come last: writers that refer to a replaced row wait until the commit.
+const TABLES: &str = "SELECT id::text AS name, is_shared, array_to_string(columns, ', ') AS columns
+  FROM regent.tables ORDER BY is_shared, 1";
+
+/// A replicated table.
+struct Table {
+    name: String,
+    is_shared: bool,
+    columns: String,
+}
+
+async fn tables(link: &Link) -> Result<Vec<Table>, SqlError> {
+    let rows = link.rows("read the replicated tables", TABLES, Instant::now() + WITHIN).await?;
+    let table = |row| {
+        Ok(Table {
+            name: get(row, "name")?,
+            is_shared: get(row, "is_shared")?,
+            columns: get(row, "columns")?,
+        })
+    };
+    rows.iter().map(table).collect()
+}
+
+/// Keeps migrations away from the tables. One that was rewritten since the snapshot would look empty.
+async fn pin(reader: &Link, tables: &[Table]) -> Result<(), SiteError> {
+    for Table { name, .. } in tables {
+        reader.execute("lock a table", &format!("LOCK {name} IN ACCESS SHARE MODE")).await?;
+    }
+    let sql = "SELECT id::text AS name FROM regent.tables
+      JOIN pg_class c ON id = coalesce(pg_partition_root(c.oid), c.oid)
+      WHERE relkind = 'r' AND relfilenode IS DISTINCT FROM pg_relation_filenode(c.oid)";
+    let Some(row) = reader.rows("look for rewrites", sql, Instant::now() + WITHIN).await?.pop()
+    else {
+        return Ok(());
+    };
+    Err(SiteError::Unfit(format!("table {} was rewritten meanwhile", get::<&str>(&row, "name")?)))
+}
+
+/// The rows of `table` that belong to these partitions; `None`: it has none.
+fn condition(table: &Table, column: &str, values: Option<&[u32]>) -> Option<String> {
+    match values {
+        None => Some("true".to_owned()),
+        Some([]) => None,
+        Some(values) if table.is_shared => values.contains(&0).then(|| "true".to_owned()),
+        Some(values) => Some(format!("{column} IN ({})", list(values))),
+    }
+}
+
+fn list(values: &[u32]) -> String {
+    values.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")
+}
+
+impl Session {
+    /// Loads these partitions, or with `None` everything, and subscribes. Returns the number of rows.
+    /// `progress` hears of each table with the rows before it.
+    ///
+    /// The session is used up, because its commits are not replicated from here on.
+    ///
+    /// # Errors
+    /// [`SiteError`]. The site then has its old rows, and no subscription.
+    pub async fn refill(
+        self,
+        role: Epoch,
+        source: &Source,
+        values: Option<&[u32]>,
+        progress: &(dyn Fn(&str, u64) + Sync),
+    ) -> Result<u64, SiteError> {
+        self.forget().await?;
+        let lacking = self.partitions("is_lacking").await?;
+        let values = values.map(|values| [values, &lacking].concat());
+        let values = values.as_deref();
+        let (mut there, slot) = (self.reach(source).await?, slot_name(role, source));
+        if !there.is_whole && values != Some(&[]) {
+            return Err(SiteError::Unfit("the other site has no whole copy to load".to_owned()));
+        }
+        // A site that was given up without a proof may not have heard of it yet.
+        if there.writes_any(&list(&self.partitions("is_open").await?)).await? {
+            return Err(SiteError::Unfit("the other site has not shut its gates yet".to_owned()));
+        }
+        let login = (LINK, &there.password, self.database.as_str());
+        let reader =
+            Link::reach_as(&self.options, &there.at, login, REACH_WITHIN, Instant::now() + WITHIN)
+                .await?;
+        there.drop_slots(role, true).await?;
+        let create = format!(
+            "CREATE_REPLICATION_SLOT {slot} LOGICAL pgoutput (SNAPSHOT 'export', FAILOVER true)"
+        );
+        let made = there.row(SLOT_WITHIN, &create).await?;
+        let Some((point, snapshot)) =
+            made.get(1).and_then(|it| it.parse::<Lsn>().ok()).zip(made.get(2))
+        else {
+            return Err(SiteError::Unfit("the other site has made no slot".to_owned()));
+        };
+        let begin = format!(
+            "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY; SET TRANSACTION SNAPSHOT {}",
+            literal(snapshot)
+        );
+        reader.execute("take the snapshot of the slot", &begin).await?;
+        there.trail(&slot, point).await?;
+
+        let theirs = tables(&reader).await?;
+        self.has_the_same(&theirs).await?;
+        pin(&reader, &theirs).await?;
+        let column: String = get(
+            &self.row("read the site", "SELECT part_column FROM regent.site").await?,
+            "part_column",
+        )?;
+        self.link.execute("begin the refill", "SELECT regent.begin_refill()").await?;
+        let begin =
+            "BEGIN; SET LOCAL ROLE regent_refill; SET LOCAL session_replication_role = replica";
+        self.link.execute("begin the refill", begin).await?;
+        let mut row_count = 0;
+        for table in &theirs {
+            let Some(condition) = condition(table, &column, values) else { continue };
+            progress(&table.name, row_count);
+            row_count += self.load(&reader, table, &condition).await?;
+        }
+        drop(reader);
+        self.link.execute("end the refill", "SET LOCAL ROLE NONE").await?;
+        // A table that was added meanwhile would count as received, and lack its rows.
+        self.has_the_same(&theirs).await?;
+        let arguments = self.admit(&there, &slot).await?;
+        let loaded = values.map_or("NULL".to_owned(), |values| format!("'{{{}}}'", list(values)));
+        let end = format!("SELECT regent.end_refill({arguments}, '{point}', {loaded})");
+        self.link.execute("subscribe", &end).await?;
+        self.link.take_warnings();
+        self.link.execute("commit the refill", "COMMIT").await?;
+        self.unwarned().map(|()| row_count)
+    }
+
+    async fn has_the_same(&self, theirs: &[Table]) -> Result<(), SiteError> {
+        let own = tables(&self.link).await?;
+        let lacks = |all: &[Table], one: &Table| {
+            !all.iter().any(|it| (&it.name, it.is_shared) == (&one.name, one.is_shared))
+        };
+        match theirs
+            .iter()
+            .find(|it| lacks(&own, it))
+            .or_else(|| own.iter().find(|it| lacks(theirs, it)))
+        {
+            None => Ok(()),
+            Some(Table { name, .. }) => Err(SiteError::Unfit(format!(
+                "only one site replicates table {name}: migrate both, and run `regent partitions add`"
+            ))),
+        }
+    }
+
+    async fn load(&self, reader: &Link, table: &Table, condition: &str) -> Result<u64, SqlError> {
+        let Table { name, columns, .. } = table;
+        self.link
+            .execute("delete the old copy", &format!("DELETE FROM {name} WHERE {condition}"))
+            .await?;
+        let copy = async {
+            let select = format!("COPY (SELECT {columns} FROM {name} WHERE {condition}) TO STDOUT");
+            let rows = reader.client().copy_out(&select).await?;
+            let sink =
+                self.link.client().copy_in(&format!("COPY {name} ({columns}) FROM STDIN")).await?;
+            tokio::pin!(rows, sink);
+            while let Some(bytes) = rows.try_next().await? {
+                sink.feed(bytes).await?;
+            }
+            sink.finish().await
+        };
+        copy.await.map_err(|source| SqlError::Statement { what: "copy a table", source })
+    }
+}

@@ -1,0 +1,207 @@
+//! The table of one followed name: a service, or a partition with the two services that are its sites.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_core::id::{Incarnation, InstanceName, PartitionName, Revision, ServiceName, SessionId};
+use regent_core::route::table::{Belief, Fitnesses, Heard, Routes, Write};
+use regent_core::state::State;
+use regent_core::state::pair::row::Pair;
+use regent_core::state::role::row::{Operation, ServiceRole};
+use regent_core::state::service::Service;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::fits::Fits;
+use super::hub::NewestTable;
+use crate::watch::Believes;
+
+/// How long a former primary stays in the table. The checks of a far router, or of a silent host, fail
+/// only after some seconds. A router keeps the sessions of a host that leaves the table before that.
+const CUT_WITHIN: Duration = Duration::from_secs(15);
+
+/// The rows of one service.
+struct Rows {
+    service: Arc<Service>,
+    role: Option<Arc<ServiceRole>>,
+    /// The newest operation.
+    newest: Option<Arc<Operation>>,
+}
+
+/// What a table is made from.
+enum Source {
+    Nothing,
+    Service(Rows),
+    Partition(Arc<Pair>, PartitionName, [Rows; 2]),
+}
+
+/// One table, and the channel to its followers.
+pub(super) struct Followed {
+    incarnation: Incarnation,
+    source: Source,
+    /// What was believed of the session of the writer's lease when the table was made.
+    believed: Option<(SessionId, Belief)>,
+    /// Until when a lease that was never believed live here may still come to be.
+    pub looks_until: Option<Instant>,
+    /// The former primary, and until when it stays in the table.
+    former: Option<(InstanceName, Instant)>,
+    pub sender: watch::Sender<NewestTable>,
+    /// When the table last changed.
+    pub changed: Instant,
+}
+
+impl Rows {
+    fn of(state: &State, name: &ServiceName) -> Option<Self> {
+        let role = state.roles().get(name).cloned();
+        let id = role.as_ref().and_then(|role| role.operation);
+        let newest = id.and_then(|id| state.operations().get(&(name.clone(), id))).cloned();
+        Some(Self { service: state.services().get(name)?.clone(), role, newest })
+    }
+
+    /// The revision of the newest change among the rows. All nodes that have applied that change give the
+    /// same revision, whenever they began to look. Routers compare tables of different nodes by it.
+    fn changed_at(&self) -> Revision {
+        let role = self.role.as_ref().map(|row| row.changed);
+        let newest = self.newest.as_ref().and_then(|row| Some(row.history.last()?.1));
+        role.max(newest).unwrap_or_default().max(self.service.changed)
+    }
+
+    fn session(&self) -> Option<SessionId> {
+        Some(self.role.as_ref()?.lease.as_ref()?.session)
+    }
+
+    fn routes(&self, incarnation: Incarnation, fits: &Fits, believed: Belief) -> Routes {
+        let none = Fitnesses::new();
+        let heard = Heard {
+            rows: fits.of(&self.service.spec.name).unwrap_or(&none),
+            settled: fits.is_settled(),
+        };
+        let (at, role, newest) =
+            ((incarnation, self.changed_at()), self.role.as_deref(), self.newest.as_deref());
+        Routes::of(at, &self.service, role, newest, heard, |_| believed)
+    }
+}
+
+impl Followed {
+    pub fn of(state: &State, name: &ServiceName) -> Self {
+        let mut it = Self {
+            incarnation: state.incarnation(),
+            source: Source::Nothing,
+            believed: None,
+            looks_until: None,
+            former: None,
+            sender: watch::Sender::new(None),
+            changed: Instant::now(),
+        };
+        it.take(state, name);
+        it
+    }
+
+    /// Takes the rows as they are in `state`.
+    pub fn take(&mut self, state: &State, name: &ServiceName) {
+        let partition = || {
+            let (pair, partition) = state.partition_named(name)?;
+            let [first, second] = pair.spec.sites.each_ref().map(|site| Rows::of(state, site));
+            Some(Source::Partition(pair.clone(), partition.clone(), [first?, second?]))
+        };
+        self.source = Rows::of(state, name)
+            .map(Source::Service)
+            .or_else(partition)
+            .unwrap_or(Source::Nothing);
+        self.incarnation = state.incarnation();
+    }
+
+    /// Whether the table is that of a partition with this site.
+    pub fn has_site(&self, site: &ServiceName) -> bool {
+        matches!(&self.source, Source::Partition(pair, ..) if pair.spec.sites.contains(site))
+    }
+
+    fn belief(&self, session: SessionId, believes: &dyn Believes) -> Belief {
+        match self.looks_until {
+            _ if believes.believed_live(session) => Belief::Live,
+            Some(until) if Instant::now() < until => Belief::NotYet,
+            _ => Belief::Over,
+        }
+    }
+
+    /// Makes the table anew if belief has changed since it was made.
+    pub fn look(&mut self, name: &ServiceName, fits: &Fits, believes: &dyn Believes) {
+        let is_left = self.former.as_ref().is_some_and(|(_, until)| Instant::now() >= *until);
+        let differs =
+            self.believed.is_some_and(|(session, told)| self.belief(session, believes) != told);
+        if is_left || differs {
+            self.make(name, fits, believes);
+        }
+    }
+
+    /// Keeps the former primary in the table for a while after its change is over.
+    fn keep_former(&mut self, table: &mut Routes) {
+        let now = Instant::now();
+        if let Some(former) = &table.former {
+            self.former = Some((former.instance.clone(), now + CUT_WITHIN));
+            return;
+        }
+        let primary = table.write.primary().map(|one| &one.instance);
+        self.former.take_if(|(name, until)| now >= *until || Some(&*name) == primary);
+        let kept = self.former.as_ref().map(|(name, _)| name);
+        table.former = table.all.iter().find(|one| Some(&one.instance) == kept).cloned();
+    }
+
+    /// Makes the table anew, and tells followers if it says something else.
+    pub fn make(&mut self, name: &ServiceName, fits: &Fits, believes: &dyn Believes) {
+        let session = match &self.source {
+            Source::Nothing => None,
+            Source::Service(rows) => rows.session(),
+            Source::Partition(pair, partition, sites) => {
+                pair.grants.get(partition).and_then(|grant| sites[grant.owner].session())
+            }
+        };
+        self.believed = session.map(|session| (session, self.belief(session, believes)));
+        let believed = self.believed.map_or(Belief::Over, |(_, believed)| believed);
+        if believed == Belief::Live {
+            self.looks_until = None;
+        }
+        let routes = |rows: &Rows| rows.routes(self.incarnation, fits, believed);
+        let table = match &self.source {
+            Source::Nothing => None,
+            Source::Service(rows) => Some(routes(rows)),
+            Source::Partition(pair, partition, sites) => {
+                Some(Routes::of_partition(name, pair, partition, &sites.each_ref().map(routes)))
+            }
+        };
+        let table = table.map(|mut table| {
+            self.keep_former(&mut table);
+            Arc::new(table)
+        });
+        self.sender.send_if_modified(|told| {
+            let same = match (told.as_ref(), table.as_ref()) {
+                (Some(told), Some(table)) => table.says_the_same(told),
+                (None, None) => true,
+                _ => false,
+            };
+            if !same {
+                say(told.as_deref(), table.as_deref());
+                (*told, self.changed) = (table, Instant::now());
+            }
+            !same
+        });
+    }
+}
+
+/// Logs where writes go, once for each change. The first table is no change, so a mere question
+/// logs nothing.
+fn say(before: Option<&Routes>, now: Option<&Routes>) {
+    let (Some(before), Some(now)) = (before, now) else { return };
+    if before.write == now.write {
+        return;
+    }
+    let Routes { service, epoch, at, write, .. } = now;
+    match write {
+        Write::To(to) => {
+            tracing::info!(%service, %epoch, revision = at.1.0, to = %to.instance, "writes are routed");
+        }
+        Write::Nobody(why) => {
+            tracing::info!(%service, %epoch, revision = at.1.0, %why, "writes are routed nowhere");
+        }
+    }
+}

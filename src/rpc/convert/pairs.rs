@@ -1,0 +1,169 @@
+//! Pairs, for the wire.
+
+use regent_core::id::ServiceName;
+use regent_core::site::{Export, Side, Stream};
+use regent_core::spec::{PairSpec, PartitionSpec};
+use regent_core::state::State;
+use regent_core::state::pair::row::{HandOver, HandOverStage, Pair, Takeover, TakeoverStage};
+
+use super::Invalid;
+use super::common::{epoch_out, partition_name, service_name};
+use super::operation::approval_out;
+use crate::pb::v1;
+
+/// A declaration from the wire. The core judges whether it makes sense.
+///
+/// # Errors
+/// [`Invalid`] names the field.
+pub fn pair_spec_in(spec: v1::PairSpec) -> Result<PairSpec, Invalid> {
+    let [first, second] = &spec.sites[..] else {
+        return Err(Invalid::new("spec.sites", "there are not two", "name two services"));
+    };
+    let partition = |one: &v1::PartitionSpec| {
+        Ok(PartitionSpec {
+            name: partition_name("spec.partitions.name", &one.name)?,
+            value: one.value,
+            home: service_name("spec.partitions.home", &one.home)?,
+        })
+    };
+    Ok(PairSpec {
+        name: service_name("spec.name", &spec.name)?,
+        sites: [service_name("spec.sites", first)?, service_name("spec.sites", second)?],
+        partitions: spec.partitions.iter().map(partition).collect::<Result<_, Invalid>>()?,
+        description: spec.description,
+        database: spec.database,
+        column: spec.column,
+        shared: spec.shared,
+        local: spec.local,
+        drain_ms: if spec.drain_ms == 0 { PairSpec::USUAL_DRAIN_MS } else { spec.drain_ms },
+        routers_ms: spec.routers_ms,
+    })
+}
+
+/// A declaration for the wire.
+pub fn pair_spec_out(spec: &PairSpec) -> v1::PairSpec {
+    let partition = |one: &PartitionSpec| v1::PartitionSpec {
+        name: one.name.to_string(),
+        value: one.value,
+        home: one.home.to_string(),
+    };
+    v1::PairSpec {
+        name: spec.name.to_string(),
+        description: spec.description.clone(),
+        sites: spec.sites.iter().map(ServiceName::to_string).collect(),
+        database: spec.database.clone(),
+        column: spec.column.clone(),
+        shared: spec.shared.clone(),
+        local: spec.local.clone(),
+        partitions: spec.partitions.iter().map(partition).collect(),
+        drain_ms: spec.drain_ms,
+        routers_ms: spec.routers_ms,
+    }
+}
+
+/// A pair as it stands in `state`.
+pub fn pair_out(state: &State, pair: &Pair) -> v1::Pair {
+    let owner = |one: &PartitionSpec| {
+        let grant = pair.grants.get(&one.name);
+        v1::PartitionOwner {
+            name: one.name.to_string(),
+            owner: grant.map(|it| pair.spec.sites[it.owner].to_string()).unwrap_or_default(),
+            epoch: grant.map(|it| epoch_out(it.epoch)),
+            open: grant.is_some_and(|it| it.is_confirmed) && pair.writer(&one.name).is_some(),
+        }
+    };
+    let lost = pair.exported.clone().map(|(side, takeover, export)| {
+        let Export { transaction_count, row_count, file } = export;
+        let (site, takeover) = (pair.spec.sites[side].to_string(), takeover.0);
+        v1::LostTransactions { transaction_count, row_count, file, site, takeover }
+    });
+    v1::Pair {
+        spec: Some(pair_spec_out(&pair.spec)),
+        declared: pair.declared.0,
+        partitions: pair.spec.partitions.iter().map(owner).collect(),
+        sites: Side::BOTH.map(|side| site_out(state, pair, side)).to_vec(),
+        hand_over: pair.hand_over.as_ref().map(|open| hand_over_out(pair, open)),
+        takeover: pair.takeover.as_ref().map(|open| takeover_out(state, pair, open)),
+        lost,
+        busy: state.why_no_hand_over(pair).unwrap_or_default(),
+    }
+}
+
+/// One site of a pair.
+pub fn site_out(state: &State, pair: &Pair, side: Side) -> v1::PairSite {
+    let (name, site) = (&pair.spec.sites[side], &pair.sites[side]);
+    let other = state.roles().get(&pair.spec.sites[side.other()]).map(|role| role.epoch);
+    let (word, why) = match state.stream_of(pair, side) {
+        _ if pair.closed() == Some(side) => ("lost", ""),
+        _ if pair.is_surveying() && site.survey.is_none() => ("unreported", ""),
+        Some(Stream::Stalled { why, .. }) if site.refill.is_some() => ("refilling", why.as_str()),
+        _ if site.refill.is_some() => ("refilling", ""),
+        _ if pair.closed().is_some() => ("alone", ""),
+        Some(Stream::Stalled { why, .. }) => ("stalled", why.as_str()),
+        Some(Stream::Flows { source }) if Some(*source) == other => ("streaming", ""),
+        _ => ("attaching", ""),
+    };
+    let primary = || {
+        let holder = state.roles().get(name)?.holder.as_ref().filter(|_| state.is_serving(name))?;
+        Some(state.services().get(name)?.spec.instance(holder)?.address.clone())
+    };
+    v1::PairSite {
+        name: name.to_string(),
+        state: word.to_owned(),
+        why: why.to_owned(),
+        problem: site.problem.clone(),
+        primary: primary().unwrap_or_default(),
+    }
+}
+
+fn hand_over_out(pair: &Pair, open: &HandOver) -> v1::HandOver {
+    let (stage, why) = match &open.stage {
+        HandOverStage::Checks => ("checks", ""),
+        HandOverStage::Shuts { .. } => ("shuts", ""),
+        HandOverStage::Assigned => ("assigned", ""),
+        HandOverStage::GivenUp(why) => ("given-up", why.as_str()),
+    };
+    v1::HandOver {
+        id: open.id.0,
+        partition: open.partition.to_string(),
+        to: pair.spec.sites[open.to].to_string(),
+        stage: stage.to_owned(),
+        why: why.to_owned(),
+    }
+}
+
+/// A takeover, in the form of an operation with a question. `out` has the proof, or what it lacks.
+pub fn takeover_out(state: &State, pair: &Pair, open: &Takeover) -> v1::Operation {
+    let (phase, is_taken, over) = match &open.stage {
+        TakeoverStage::Asked => ("approval", false, open.asked.is_denied()),
+        TakeoverStage::Fenced => ("fence", false, false),
+        TakeoverStage::Out => ("pledge", false, false),
+        TakeoverStage::Taken(_) => ("return", true, false),
+        TakeoverStage::Returned(_) => ("done", true, true),
+        TakeoverStage::Withdrawn(_) => ("given-up", false, true),
+    };
+    let (heir, mut approval) =
+        (pair.spec.sites[open.lost.other()].to_string(), approval_out(&open.asked));
+    if let (TakeoverStage::Withdrawn(why), Some(terms)) = (&open.stage, &mut approval.terms) {
+        terms.withdrawn.clone_from(why);
+    }
+    v1::Operation {
+        service: pair.spec.name.to_string(),
+        id: open.asked.id.0,
+        kind: "takeover".to_owned(),
+        by: open.by.clone(),
+        reason: open.reason.clone(),
+        from: pair.spec.sites[open.lost].to_string(),
+        to: if is_taken { heir.clone() } else { String::new() },
+        wanted: heir,
+        out: state
+            .proof_of_takeover(pair)
+            .map(|it| it.unwrap_or_else(|why| why))
+            .unwrap_or_default(),
+        loss: approval.loss,
+        phase: phase.to_owned(),
+        over,
+        approval: Some(approval),
+        ..Default::default()
+    }
+}

@@ -1,0 +1,16 @@
+//! Two sites that write one database, on PostgreSQL 17 or newer. Writers run in both all the while, and
+//! follow no route: they learn of a new owner from the error of the old one.
+//!
+//! - [`pair`]: the lab. [`writers`]: its application.
+//! - [`hand_overs`], [`failovers`] inside a site, [`losses`] of a site or of the log, [`routers`],
+//!   [`tables`].
+
+mod cost;
+mod failovers;
+mod guide;
+mod hand_overs;
+mod losses;
+pub mod pair;
+mod routers;
+mod tables;
+mod writers;

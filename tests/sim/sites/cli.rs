@@ -1,0 +1,51 @@
+//! Many seeds of this depth, on all cores, added up; a failing one with the command that replays it.
+
+use std::process::ExitCode;
+use std::time::Instant;
+
+use super::{Mutant, Options, Outcome, Stats, run};
+
+/// Runs `seeds` seeds from `from` on.
+pub fn run_many(from: u64, seeds: u64, jobs: usize, options: &Options) -> ExitCode {
+    let (started, jobs) = (Instant::now(), jobs.max(1));
+    let outcomes: Vec<Outcome> = std::thread::scope(|scope| {
+        let share = |job| (from..from + seeds).skip(job).step_by(jobs);
+        let work =
+            |job| scope.spawn(move || share(job).map(|it| one(it, options)).collect::<Vec<_>>());
+        let threads: Vec<_> = (0..jobs).map(work).collect();
+        threads.into_iter().flat_map(|it| it.join().expect("each seed catches its panic")).collect()
+    });
+    let mut stats = Stats::new();
+    for (name, count) in outcomes.iter().flat_map(|it| &it.stats) {
+        *stats.entry(name).or_default() += count;
+    }
+    // Added up without regard to order, so that the number of threads does not matter.
+    let hash = outcomes.iter().map(|it| it.hash).fold(0, u64::wrapping_add);
+    let failed = outcomes.iter().filter(|it| it.violation.is_some()).count();
+    let sim_s = outcomes.iter().map(|it| it.sim_ms).sum::<u64>() / 1_000;
+    let wall = started.elapsed().as_secs_f64();
+    println!(
+        "{seeds} seeds, {failed} failed, {sim_s} simulated s in {wall:.1} s, hash {hash:016x}"
+    );
+    println!("{stats:?}");
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn one(seed: u64, options: &Options) -> Outcome {
+    let outcome = std::panic::catch_unwind(|| run(seed, options)).unwrap_or_else(|_| Outcome {
+        hash: 0,
+        sim_ms: 0,
+        violation: Some("it panicked".to_owned()),
+        stats: Stats::new(),
+    });
+    if let Some(why) = &outcome.violation {
+        let mutant = Mutant::ALL.into_iter().find(|(it, _)| Some(*it) == options.mutant);
+        let mutant = mutant.map_or(String::new(), |(_, name)| format!(" --mutant {name}"));
+        println!(
+            "seed {seed} FAILED: {why}\n  replay: cargo run -p regent-sim -- --depth sites --seeds 1 \
+             --from {seed} --seconds {}{mutant} --trace",
+            options.duration_ms / 1_000
+        );
+    }
+    outcome
+}

@@ -1,0 +1,324 @@
+//! The real state behind a log that commits at once, and the commands that drive the role of a site.
+
+use std::sync::Arc;
+
+use regent_core::authz::{Principal, Role};
+use regent_core::command::{Command, Entry, Expect, FullRenewal, Lapsed, Renewal};
+use regent_core::id::{
+    Epoch, Incarnation, InstanceName, Locality, Nonce, RenewalNumber, ServiceName,
+};
+use regent_core::reply::{Rejection, RenewalOutcome, Reply};
+use regent_core::role::{
+    AgentStart, Armed, DataIdentity, FenceKind, HolderInstant, HolderReport, Loss, Lsn,
+    MachineBoot, Position, Proof, Receipt,
+};
+use regent_core::site::Side;
+use regent_core::spec::{
+    Engine, InstanceSpec, Mode, PairSpec, PartitionSpec, Policy, ServiceSpec, TopologyKind,
+};
+use regent_core::state::State;
+use regent_core::state::pair::PairChange;
+use regent_core::state::pair::row::Pair;
+use regent_core::state::role::row::ServiceRole;
+use regent_core::state::version::FEATURE_LEVEL;
+use regent_core::time::WallMs;
+use regent_core::timing::Timing;
+
+/// The names of the partitions. The value of each is its place here.
+pub const PARTITIONS: [&str; 3] = ["p0", "p1", "p2"];
+pub const TTL_MS: u64 = 3_000;
+pub const HOLD_MS: u64 = 8_000;
+const INSTANCES: [&str; 3] = ["a", "b", "c"];
+
+pub fn name<T: std::str::FromStr<Err: std::fmt::Debug>>(text: &str) -> T {
+    text.parse().expect("the simulator's names are valid")
+}
+
+pub fn site(side: Side) -> ServiceName {
+    name(["eu", "us"][side])
+}
+
+pub fn agent(side: Side, instance: &InstanceName) -> Principal {
+    Principal::new(Role::Agent, format!("{}/{instance}", site(side)))
+}
+
+pub fn person() -> Principal {
+    Principal::new(Role::Admin, "ann")
+}
+
+fn service(side: Side) -> ServiceSpec {
+    let site = site(side);
+    let instance = |it: &str| InstanceSpec {
+        name: name(it),
+        locality: Locality {
+            region: site.to_string(),
+            zone: it.into(),
+            host: format!("{site}-{it}"),
+        },
+        address: format!("{site}-{it}:5432"),
+        priority: 1,
+    };
+    let mut policy = Policy::default_for(Mode::Quorum);
+    policy.placement.hold_limit_ms = HOLD_MS;
+    ServiceSpec {
+        instances: INSTANCES.map(instance).into(),
+        name: site,
+        description: String::new(),
+        engine: Engine::Postgres,
+        topology: TopologyKind::ActivePassive,
+        partitions: Vec::new(),
+        policy,
+    }
+}
+
+fn pair() -> PairSpec {
+    let partition = |(it, value): (&str, u32)| PartitionSpec {
+        name: name(it),
+        value,
+        home: site(Side::BOTH[value as usize % 2]),
+    };
+    PairSpec {
+        name: name("shop"),
+        description: String::new(),
+        sites: Side::BOTH.map(site),
+        database: "shop".into(),
+        column: "part".into(),
+        shared: Vec::new(),
+        local: Vec::new(),
+        partitions: PARTITIONS.into_iter().zip(0..).map(partition).collect(),
+        drain_ms: PairSpec::USUAL_DRAIN_MS,
+        routers_ms: 0,
+    }
+}
+
+pub struct Log {
+    pub state: State,
+    /// The one clock of the world, in milliseconds.
+    pub now: u64,
+    /// The actions of the audit records that the world has not counted yet.
+    pub actions: Vec<String>,
+    trace: bool,
+}
+
+impl Log {
+    /// Two sites without primaries, and their pair.
+    pub fn new(trace: bool) -> Self {
+        let mut log = Self { state: State::default(), now: 1_000, actions: Vec::new(), trace };
+        let incarnation = Incarnation { counter: 1, id: 7 };
+        log.must(
+            &person(),
+            Command::Bootstrap { incarnation, cluster: "lab".into(), timing: Timing::LAN },
+        );
+        log.must(&person(), Command::RaiseFeatureLevel { to: FEATURE_LEVEL });
+        for side in Side::BOTH {
+            let spec = Box::new(service(side));
+            log.must(&person(), Command::PutService { spec, expect: Expect::Any });
+        }
+        log.change(&person(), PairChange::Declare { spec: pair(), expect: Expect::Any });
+        log
+    }
+
+    pub fn say(&self, text: std::fmt::Arguments<'_>) {
+        if self.trace {
+            println!("{:>6} {text}", self.now);
+        }
+    }
+
+    pub fn apply(&mut self, by: &Principal, command: &Command) -> Reply {
+        let entry = Entry::new(WallMs(self.now), by.clone(), None, command).encode();
+        let applied = self.state.apply(self.state.revision().next(), &entry);
+        for it in &applied.audit {
+            self.say(format_args!(
+                "log {}: {} {}: {} ({})",
+                applied.revision, it.what, it.resource, it.outcome, it.why
+            ));
+            self.actions.push(it.what.clone());
+        }
+        let is_poisoned = matches!(applied.reply, Reply::Rejected(Rejection::Poisoned { .. }));
+        assert!(!is_poisoned, "{command:?}: {:?}", applied.reply);
+        applied.reply
+    }
+
+    /// Applies a command that the state has no reason to refuse.
+    fn must(&mut self, by: &Principal, command: Command) -> Reply {
+        let reply = self.apply(by, &command);
+        let is_refused = matches!(reply, Reply::Rejected(_) | Reply::StartQuarantined { .. });
+        assert!(!is_refused, "{command:?}: {reply:?}");
+        reply
+    }
+
+    pub fn change(&mut self, by: &Principal, change: PairChange) -> Reply {
+        self.apply(by, &Command::ChangePair { pair: name("shop"), change: Box::new(change) })
+    }
+
+    pub fn pair(&self) -> Arc<Pair> {
+        self.state.pairs()["shop"].clone()
+    }
+
+    /// The role of a site, if it has a holder.
+    pub fn role(&self, side: Side) -> Option<Arc<ServiceRole>> {
+        self.state.roles().get(&site(side)).filter(|it| it.holder.is_some()).cloned()
+    }
+
+    /// A new session of an instance's agent. For the holder it becomes the lease.
+    pub fn start(&mut self, side: Side, instance: &InstanceName, is_primary: bool) {
+        let (by, nonce, service) = (agent(side, instance), Nonce(1), site(side));
+        let open = Command::OpenSession {
+            ttl_ms: TTL_MS,
+            renew_interval_ms: 300,
+            fence_budget_ms: 250,
+            nonce: Nonce(1),
+            label: String::new(),
+        };
+        let Reply::SessionOpened { session, .. } = self.must(&by, open) else {
+            unreachable!("a session is opened or refused")
+        };
+        let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
+        let (boot, seen) = row.map(|it| (it.boot, it.pledged)).unwrap_or_default();
+        let data = Some(DataIdentity {
+            system: 1,
+            generation: 1,
+            epoch: Epoch::NONE,
+            position: None,
+            out_of_recovery: is_primary,
+        });
+        let (fencer, run) = (Armed::Armed, Nonce(0));
+        let start = Box::new(AgentStart { session, nonce, boot, disk: 1, seen, data, fencer, run });
+        self.must(&by, Command::AcceptStart { service, instance: instance.clone(), start });
+    }
+
+    /// The first grant in this life of the cluster.
+    pub fn adopt(&mut self, side: Side, primary: &InstanceName) {
+        for it in INSTANCES {
+            self.start(side, &name(it), it == primary.as_str());
+        }
+        let grant = Command::GrantFirst { service: site(side), candidate: primary.clone() };
+        self.must(&Principal::cluster(), grant);
+    }
+
+    pub fn open_fence(&mut self, side: Side, seen: Epoch) {
+        let kind = FenceKind::Failover { verdict: "dead".into(), to: None };
+        let fence =
+            Command::OpenFence { service: site(side), kind, seen, reason: "it failed".into() };
+        self.must(&Principal::cluster(), fence);
+    }
+
+    fn receipt(&mut self, side: Side, role: &ServiceRole, instance: &InstanceName, proof: Proof) {
+        let Some(fence) = role.fence.as_ref().map(|it| it.fence) else { return };
+        let position = Position { epoch: role.epoch, end: Lsn(1), timeline: role.timeline };
+        let receipt = Box::new(Receipt {
+            instance: instance.clone(),
+            fence,
+            proof,
+            position: (proof == Proof::Recruited).then_some(position),
+            boot: role.instances[instance].boot,
+            nonce: Nonce(1),
+            generation: 1,
+            is_proven: true,
+        });
+        self.must(&agent(side, instance), Command::RecordReceipt { service: site(side), receipt });
+    }
+
+    /// Grants the role to a standby. If it `loses` commits, the sync set is not met, and people approve.
+    pub fn grant_next(&mut self, side: Side, role: &ServiceRole, loses: bool) {
+        let (Some(holder), Some(open)) = (&role.holder, &role.fence) else { return };
+        let (mut standbys, fence, loss) = (role.others(holder), open.fence, Loss::default());
+        standbys.sort_by_key(|it| role.counts(it));
+        let (candidate, mut approval) = (standbys[0].clone(), None);
+        self.receipt(side, role, &candidate, Proof::Recruited);
+        if loses {
+            self.receipt(side, role, holder, Proof::Stopped);
+            let (service, candidate, question) =
+                (site(side), candidate.clone(), "lose commits?".into());
+            let ask = Command::OpenApproval {
+                service,
+                fence,
+                candidate,
+                loss,
+                without_out: false,
+                question,
+            };
+            self.must(&Principal::cluster(), ask);
+            let (service, id, reason) =
+                (site(side), self.state.revision(), "no other is left".into());
+            self.must(
+                &person(),
+                Command::AnswerApproval { service, approval: id, granted: true, reason },
+            );
+            approval = Some(id);
+        } else {
+            self.receipt(side, role, &standbys[1], Proof::Recruited);
+        }
+        let grant = Command::GrantRole { service: site(side), fence, candidate, loss, approval };
+        self.must(&Principal::cluster(), grant);
+    }
+
+    pub fn record_promotion(&mut self, side: Side, role: &ServiceRole) {
+        let (by, epoch, timeline) = (Principal::cluster(), role.epoch, role.timeline);
+        self.must(
+            &by,
+            Command::RecordPromotion { service: site(side), epoch, timeline, switch: Lsn(1) },
+        );
+    }
+
+    pub fn confirm_covered(&mut self, side: Side, role: &ServiceRole) {
+        if let Some(set) = role.set.as_ref().map(|it| it.revision) {
+            let covered = Command::ConfirmCovered { service: site(side), epoch: role.epoch, set };
+            self.must(&Principal::cluster(), covered);
+        }
+    }
+
+    /// Whether the lease was extended.
+    pub fn renew(&mut self, side: Side, role: &ServiceRole, boot: MachineBoot) -> bool {
+        let Some(lease) = &role.lease else { return false };
+        let (session, known_grant) = (lease.session, lease.lease_revision);
+        let acked = self.state.sessions()[&session].renewed;
+        let number = RenewalNumber(acked.0 + 1);
+        let renewal = Renewal { session, nonce: Nonce(1), number, acked, known_grant };
+        let report = Some(Box::new(HolderReport {
+            armed: Armed::Armed,
+            boot,
+            sent: HolderInstant(self.now * 1_000),
+            watermark: None,
+            pause: None,
+            policy: self.state.services()[&site(side)].changed,
+            set: role.set.as_ref().map(|set| set.revision),
+            hold_limit_ms: HOLD_MS,
+        }));
+        let renew = Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL);
+        let reply = self.must(&Principal::cluster(), renew);
+        let Reply::Renewed { outcomes, .. } = reply else { return false };
+        matches!(outcomes[0], RenewalOutcome::Extended { .. })
+    }
+
+    pub fn expire(&mut self, role: &ServiceRole) {
+        let Some(session) = role.lease.as_ref().map(|it| it.session) else { return };
+        let lapsed = vec![Lapsed { session, seen: self.state.sessions()[&session].renewed }];
+        self.must(&Principal::cluster(), Command::ExpireSessions { lapsed });
+    }
+
+    /// Records that the hold has ended, unless the log has that already.
+    pub fn lapse_hold(&mut self, side: Side, role: &ServiceRole) {
+        let service = site(side);
+        let last = self.state.holders().get(&service).and_then(|it| it.renewal.as_ref());
+        let (Some(last), Some(fence)) = (last, role.fence.as_ref().map(|it| it.fence)) else {
+            return;
+        };
+        let lapsed = self.state.outs().get(&service).and_then(|it| it.lapsed);
+        if lapsed.is_none_or(|(under, _)| under != fence) {
+            let last = Lapsed { session: last.session, seen: last.number };
+            self.apply(
+                &Principal::cluster(),
+                &Command::LapseHold { service, fence, last, limit_ms: HOLD_MS },
+            );
+        }
+    }
+
+    /// Begins a new life of the cluster from a backup.
+    pub fn restore(&mut self, backup: &[u8]) {
+        let incarnation = Incarnation { counter: self.state.incarnation().counter + 1, id: 7 };
+        self.state = State::decode_snapshot(backup).expect("the state wrote it");
+        let reason = "the nodes are lost".to_owned();
+        self.must(&person(), Command::BeginIncarnation { incarnation, reason, hold_ms: None });
+    }
+}
