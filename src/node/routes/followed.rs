@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_core::effect::Change;
 use regent_core::id::{Incarnation, InstanceName, PartitionName, Revision, ServiceName, SessionId};
 use regent_core::route::table::{Belief, Fitnesses, Heard, Routes, Write};
 use regent_core::state::State;
@@ -25,7 +26,7 @@ struct Rows {
     service: Arc<Service>,
     role: Option<Arc<ServiceRole>>,
     /// The newest operation.
-    newest: Option<Arc<Operation>>,
+    newest: Option<(Revision, Arc<Operation>)>,
 }
 
 /// What a table is made from.
@@ -54,7 +55,8 @@ impl Rows {
     fn of(state: &State, name: &ServiceName) -> Option<Self> {
         let role = state.roles().get(name).cloned();
         let id = role.as_ref().and_then(|role| role.operation);
-        let newest = id.and_then(|id| state.operations().get(&(name.clone(), id))).cloned();
+        let newest =
+            id.and_then(|id| Some((id, state.operations().get(&(name.clone(), id))?.clone())));
         Some(Self { service: state.services().get(name)?.clone(), role, newest })
     }
 
@@ -62,8 +64,17 @@ impl Rows {
     /// same revision, whenever they began to look. Routers compare tables of different nodes by it.
     fn changed_at(&self) -> Revision {
         let role = self.role.as_ref().map(|row| row.changed);
-        let newest = self.newest.as_ref().and_then(|row| Some(row.history.last()?.1));
+        let newest = self.newest.as_ref().and_then(|(_, row)| Some(row.history.last()?.1));
         role.max(newest).unwrap_or_default().max(self.service.changed)
+    }
+
+    fn operation(&mut self, id: Revision, row: Option<&Arc<Operation>>) {
+        let newest = self.newest.as_ref().map(|(newest, _)| *newest);
+        match row {
+            Some(row) if newest <= Some(id) => self.newest = Some((id, row.clone())),
+            None if newest == Some(id) => self.newest = None,
+            Some(_) | None => {}
+        }
     }
 
     fn session(&self) -> Option<SessionId> {
@@ -76,8 +87,11 @@ impl Rows {
             rows: fits.of(&self.service.spec.name).unwrap_or(&none),
             settled: fits.is_settled(),
         };
-        let (at, role, newest) =
-            ((incarnation, self.changed_at()), self.role.as_deref(), self.newest.as_deref());
+        let (at, role, newest) = (
+            (incarnation, self.changed_at()),
+            self.role.as_deref(),
+            self.newest.as_ref().map(|(_, row)| &**row),
+        );
         Routes::of(at, &self.service, role, newest, heard, |_| believed)
     }
 }
@@ -108,6 +122,21 @@ impl Followed {
             .map(Source::Service)
             .or_else(partition)
             .unwrap_or(Source::Nothing);
+        self.incarnation = state.incarnation();
+    }
+
+    /// Follows an entry. A service takes its rows from the changes, and a partition from `state`.
+    pub fn apply(&mut self, state: &State, name: &ServiceName, changes: &[Change]) {
+        for change in changes {
+            let Source::Service(rows) = &mut self.source else { return self.take(state, name) };
+            match change {
+                Change::Service(of, Some(row)) if of == name => rows.service = row.clone(),
+                Change::Role(of, row) if of == name => rows.role.clone_from(row),
+                Change::Operation(of, id, row) if of == name => rows.operation(*id, row.as_ref()),
+                Change::Service(of, None) if of == name => self.source = Source::Nothing,
+                _ => {}
+            }
+        }
         self.incarnation = state.incarnation();
     }
 

@@ -176,7 +176,7 @@ impl RouteHub {
         }
         for name in &names {
             if let Some(it) = followed.get_mut(name) {
-                it.take(state, name);
+                it.apply(state, name, &applied.changes);
                 it.make(name, fits, self.believes.as_ref());
             }
         }

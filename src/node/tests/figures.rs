@@ -10,13 +10,17 @@ use regent_core::command::Expect;
 use regent_core::id::{ElectionName, Locality, NodeId, SessionId};
 use regent_core::role::condition::{Condition, ConditionKind};
 use regent_core::role::observe::Observation;
-use regent_core::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
+use regent_core::spec::{
+    Engine, InstanceSpec, Mode, PairSpec, PartitionSpec, Policy, ServiceSpec, TopologyKind,
+};
 use regent_rpc::client::{AgentStream, CampaignOptions, Client, Session, SessionOptions};
 use regent_rpc::convert::agent::{FromCoordinator, HELLO, Outcome};
 use regent_rpc::convert::common::{Freshness, From};
 use regent_rpc::convert::election::ObserveScope;
+use regent_rpc::convert::pairs::pair_spec_out;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
+use regent_rpc::pb::v1::partition_service_client::PartitionServiceClient;
 use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -98,6 +102,34 @@ pub(crate) fn service() -> ServiceSpec {
     }
 }
 
+async fn declare_a_pair(operator: &Client) {
+    let sites = ["east", "west"].map(|name| name.parse().unwrap());
+    for name in sites.clone() {
+        let mut site = ServiceSpec { name, ..service() };
+        site.policy.placement.hold_limit_ms = 30_000;
+        for instance in &mut site.instances {
+            instance.address = format!("{}.{}", site.name, instance.address);
+        }
+        operator.apply_service(&site, Expect::Any, false).await.unwrap();
+    }
+    let eu = PartitionSpec { name: "eu".parse().unwrap(), value: 1, home: sites[0].clone() };
+    let spec = PairSpec {
+        name: "shop".parse().unwrap(),
+        description: String::new(),
+        sites,
+        database: "shop".into(),
+        column: "part".into(),
+        shared: Vec::new(),
+        local: Vec::new(),
+        partitions: vec![eu],
+        drain_ms: PairSpec::USUAL_DRAIN_MS,
+        routers_ms: 0,
+    };
+    let ask = v1::ApplyPairRequest { spec: Some(pair_spec_out(&spec)), ..Default::default() };
+    let (_, channel) = operator.channels().swap_remove(0);
+    PartitionServiceClient::new(channel).apply_pair(ask).await.unwrap();
+}
+
 /// Opens a session that is never renewed. Returns the id that came back with the answer.
 async fn abandon_a_session(client: &Client, id: &'static str) -> String {
     let (_, channel) = client.channels().swap_remove(0);
@@ -143,6 +175,8 @@ async fn every_family_of_a_cluster_in_use_has_moved() {
     let behind =
         Observation { replay_lag_bytes: 7, conditions: vec![full], ..Observation::default() };
     attached.sender.observe(behind.clone()).unwrap();
+
+    declare_a_pair(&operator).await;
 
     // It is followed, and then says where its agent answers.
     let router = rig.client_as(Role::Router, "lb", &[rig.address(follower)]);
