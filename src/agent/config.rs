@@ -34,6 +34,42 @@ pub struct AgentConfig {
     pub http: Http,
     /// Its database.
     pub postgres: PostgresConfig,
+    /// The site's programs.
+    #[serde(default)]
+    pub hooks: Hooks,
+}
+
+/// The program that hears whether this instance takes writes.
+#[derive(Clone, Debug, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Hooks {
+    /// The program and its arguments; empty: none.
+    pub role: Vec<String>,
+    /// While the instance takes writes, the program runs at this interval too; 0: never.
+    pub repeat_ms: u64,
+    /// After this time a call is ended, and has failed.
+    pub timeout_ms: u64,
+}
+
+impl Default for Hooks {
+    fn default() -> Self {
+        Self { role: Vec::new(), repeat_ms: 0, timeout_ms: 30_000 }
+    }
+}
+
+impl Hooks {
+    fn check(&self) -> Result<(), ConfigError> {
+        let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
+        if self.repeat_ms != 0 && !(100..=600_000).contains(&self.repeat_ms) {
+            let problem = format!("{} ms is out of range", self.repeat_ms);
+            return value("hooks.repeat_ms", problem, "use 0, or 100 to 600000");
+        }
+        if !(1..=600_000).contains(&self.timeout_ms) {
+            let problem = format!("{} ms is out of range", self.timeout_ms);
+            return value("hooks.timeout_ms", problem, "use 1 to 600000");
+        }
+        Ok(())
+    }
 }
 
 /// Certificate, key and authorities.
@@ -309,6 +345,7 @@ impl AgentConfig {
             return value(field, invalid.problem, "use host:port, as routers reach it");
         }
         self.postgres.check()?;
+        self.hooks.check()?;
         if self.state_dir.starts_with(&self.postgres.data_dir) {
             let problem = "it lies inside postgres.data_dir".to_owned();
             return value("state_dir", problem, "a rewind would remove it: put it beside");

@@ -43,6 +43,7 @@ mod refusals;
 mod release;
 mod report;
 mod rights;
+mod role_hook;
 mod roster;
 mod run;
 mod service_settings;

@@ -203,6 +203,9 @@ pub async fn run(
     let log = config.postgres.data_dir.with_extension("log");
     let member = Arc::new(Member::new(site, config.service.clone(), log.clone(), reports.clone()));
     tasks.spawn(Arc::clone(&member).work());
+    if !config.hooks.role.is_empty() {
+        tasks.spawn(crate::role_hook::run(config.clone(), Arc::clone(&page)));
+    }
     let port = Arc::clone(&page);
     let address = config.http.address.clone();
     let listener = tokio::net::TcpListener::bind(&address)

@@ -37,6 +37,8 @@ pub enum Command {
     Agent(command::agent::Args),
     /// Show the cluster: its leader, its other nodes, and its problems
     Status(command::status::Args),
+    /// Wait until all nodes, and all instances of some services, do their part
+    Wait(command::wait::Args),
     /// Declare, show and watch services
     #[command(subcommand)]
     Services(command::services::Verb),
@@ -96,7 +98,7 @@ pub enum Command {
     /// Set the recovery targets of tiers, and show outages against them
     #[command(subcommand)]
     Recovery(command::recovery::Verb),
-    /// Check what a schema lacks for writes in two sites
+    /// Check a schema for writes in two sites; list, add and move its partitions
     #[command(subcommand)]
     Partitions(command::partitions::Verb),
     /// Campaign for a lease, hold it, or watch its holder
@@ -114,6 +116,8 @@ pub enum Command {
     /// Read, verify and export the audit chain
     #[command(subcommand)]
     Audit(command::audit::Verb),
+    /// Write the certificates, configuration files and units for the hosts of a new cluster
+    Deploy(command::deploy::Args),
     /// Make and renew certificates, if you have no certificate authority of your own
     #[command(subcommand)]
     Pki(command::pki::Verb),

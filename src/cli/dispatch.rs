@@ -4,9 +4,10 @@ use futures::future::BoxFuture;
 
 use crate::args::Command;
 use crate::command::{
-    agent, approvals, audit, backup, bench, completions, demo, drill, election, evacuate, explain,
-    haproxy_sync, instances, internal, lab, members, operations, partitions, pgbouncer_sync, pki,
-    recover, recovery, restore, routes, server, services, simulate, status, windows, work,
+    agent, approvals, audit, backup, bench, completions, demo, deploy, drill, election, evacuate,
+    explain, haproxy_sync, instances, internal, lab, members, operations, partitions,
+    pgbouncer_sync, pki, recover, recovery, restore, routes, server, services, simulate, status,
+    wait, windows, work,
 };
 use crate::context::Context;
 use crate::error::Outcome;
@@ -18,6 +19,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Server(args) => server::run(context, args).await,
             Command::Agent(args) => agent::run(context, args).await,
             Command::Status(args) => status::run(context, args).await,
+            Command::Wait(args) => wait::run(context, args).await,
             Command::Services(verb) => services::run(context, verb).await,
             Command::Instances(verb) => instances::run(context, verb).await,
             Command::Restart(args) => work::restart(context, args).await,
@@ -50,6 +52,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Restore(args) => restore::run(context, args).await,
             Command::Recover(args) => recover::run(context, args).await,
             Command::Audit(verb) => audit::run(context, verb).await,
+            Command::Deploy(args) => deploy::run(context, args),
             Command::Pki(verb) => pki::run(context, verb).await,
             Command::Bench(verb) => bench::run(context, verb).await,
             Command::Lab(verb) => lab::run(context, verb).await,

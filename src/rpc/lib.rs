@@ -10,7 +10,7 @@
 //! - [`channel`]: dialling one node; [`calls`]: asking it, many calls over one stream ([`mux`]).
 //! - [`client`]: talking to the cluster: leader hints, retries, watches, sessions and leases.
 //! - [`codec`]: how messages get onto the wire; [`limits`]: how large and how many they may be.
-//! - [`text`]: files that people write.
+//! - [`text`]: files that people write; [`hook`]: programs that people write.
 //! - [`clock`]: the only place that reads a clock.
 //!
 //! Nothing here decides: what a request may do, and what becomes of it, is the core's business.
@@ -22,6 +22,7 @@ pub mod clock;
 pub mod codec;
 pub mod convert;
 pub mod files;
+pub mod hook;
 pub mod limits;
 pub mod mux;
 pub mod pb;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use regent_agent::{AdoptOptions, Adoption, AgentConfig, Ask, InitOptions};
 use regent_node::telemetry::{self, TelemetryConfig};
+use regent_rpc::hook;
 use regent_rpc::tls::{Tls, TlsFiles};
 use serde_json::json;
 
@@ -184,7 +185,11 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
     let found = found.map_err(|error| {
         CliError::usage("PostgreSQL's programs cannot judge the configuration").caused_by(error)
     })?;
-    let causes: Vec<String> = found.errors().into_iter().map(str::to_owned).collect();
+    let mut causes: Vec<String> = found.errors().into_iter().map(str::to_owned).collect();
+    // Only the check refuses this. An agent must start without its hook, or its primary would end.
+    if let Some(program) = config.hooks.role.first().filter(|it| !hook::can_run(Path::new(it))) {
+        causes.push(format!("hooks.role: {program:?} is not the whole path of an executable file"));
+    }
     if !causes.is_empty() {
         let what = format!("{} has to be corrected", path.display());
         return Err(CliError { causes, ..CliError::usage(what) });

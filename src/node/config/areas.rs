@@ -1,12 +1,12 @@
 //! What a node's file says about disasters: what the voters must survive, and the site's hooks.
 
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
 use regent_core::decide::voters::survive;
 use regent_core::id::Locality;
 use regent_core::spec::Survive;
+use regent_rpc::hook::can_run;
 use serde::{Deserialize, Serialize};
 
 use super::NodeConfig;
@@ -65,16 +65,10 @@ impl Hooks {
 
 impl NodeConfig {
     pub(super) fn check_areas(&self, bad: &mut impl FnMut(&str, String, &str)) {
-        let runs = |program: &Path| {
-            program.is_absolute()
-                && program
-                    .metadata()
-                    .is_ok_and(|it| it.is_file() && it.permissions().mode() & 0o111 != 0)
-        };
         for (field, words) in
             [("hooks.question", &self.hooks.question), ("hooks.fence", &self.hooks.fence)]
         {
-            if let Some(program) = words.first().filter(|program| !runs(Path::new(program))) {
+            if let Some(program) = words.first().filter(|program| !can_run(Path::new(program))) {
                 bad(
                     field,
                     format!("{program:?} cannot be run"),

@@ -2,6 +2,8 @@
 //!
 //! No process of a hook may outlive its timeout: a late one could switch off a host that is primary again.
 
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -23,6 +25,12 @@ impl Drop for Group {
             let _ = kill_process_group(group, Signal::KILL);
         }
     }
+}
+
+/// Whether `program` is the whole path of a file that can be run.
+pub fn can_run(program: &Path) -> bool {
+    let runs = |it: std::fs::Metadata| it.is_file() && it.permissions().mode() & 0o111 != 0;
+    program.is_absolute() && program.metadata().is_ok_and(runs)
 }
 
 /// Runs `words` without a shell. Returns the last line of its output.

@@ -3,8 +3,6 @@
 //!
 //! Each run is a task of its own, so no decision waits for it.
 
-mod run;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +11,7 @@ use regent_core::command::Command;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::role::Phase;
 use regent_core::state::role::row::Approval;
+use regent_rpc::hook;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
@@ -53,7 +52,7 @@ impl NodeContext {
             (&self.config.hooks, &facts["service"], &facts["approval"]);
         loop {
             let place = places.acquire().await;
-            match run::run(&hooks.question, &facts, hooks.timeout()).await {
+            match hook::run(&hooks.question, &facts, hooks.timeout()).await {
                 Ok(_) => return tracing::info!(%service, %approval, "the question is announced"),
                 Err(why) => tracing::error!(%service, %approval, why, "the question hook failed"),
             }
@@ -105,7 +104,7 @@ impl NodeContext {
     pub(crate) async fn switch_off(self: Arc<Self>, service: ServiceName, call: Revision) {
         let Some((facts, verified)) = self.host_of(&service, call) else { return };
         let hooks = &self.config.hooks;
-        let (is_off, detail) = match run::run(&hooks.fence, &facts, hooks.timeout()).await {
+        let (is_off, detail) = match hook::run(&hooks.fence, &facts, hooks.timeout()).await {
             Ok(line) if line == verified => (true, line),
             Ok(line) => (false, format!("its last line is {line:?}, and not {verified:?}")),
             Err(why) => (false, why),

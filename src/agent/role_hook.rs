@@ -1,0 +1,138 @@
+//! The site's program that hears whether this instance takes writes (docs/hooks.md).
+//!
+//! It is told what the health checks say. No step of the agent waits for it, and no safety rule rests on it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+
+use crate::config::AgentConfig;
+use crate::status::Page;
+
+/// The right to write also ends by the clock alone, so the page is read at this interval.
+const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// A new agent needs a moment to find that its server is the primary. It denies nothing for this long, so
+/// that a restart takes no address away.
+const STARTING: Duration = Duration::from_secs(2);
+/// Between a call that failed and the next one.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Calls the hook for as long as the agent runs.
+pub async fn run(config: AgentConfig, page: Arc<Mutex<Page>>) {
+    let hooks = &config.hooks;
+    let writes = || {
+        let told = page.lock().at(regent_fencer::clock::now());
+        told.open && told.run == "primary"
+    };
+    let call = |writes: bool| {
+        let facts = json!({
+            "service": config.service,
+            "instance": config.instance,
+            "writes": writes,
+            "epoch": page.lock().published.epoch,
+            "repeat_ms": hooks.repeat_ms,
+        });
+        let timeout = Duration::from_millis(hooks.timeout_ms);
+        async move { regent_rpc::hook::run(&hooks.role, &facts, timeout).await.map(drop) }
+    };
+    let repeat = (hooks.repeat_ms > 0).then(|| Duration::from_millis(hooks.repeat_ms));
+    follow(writes, call, repeat).await;
+}
+
+async fn follow<Call: Future<Output = Result<(), String>>>(
+    writes: impl Fn() -> bool,
+    call: impl Fn(bool) -> Call,
+    repeat: Option<Duration>,
+) {
+    let writes = &writes;
+    let change_from = |told: bool| async move {
+        while writes() == told {
+            sleep(LOOK_EVERY).await;
+        }
+    };
+    let _ = tokio::time::timeout(STARTING, change_from(false)).await;
+    loop {
+        let now = writes();
+        // A change ends a call that still runs, so an old call never acts after a newer one.
+        tokio::select! {
+            () = change_from(now) => {}
+            () = tell(now, &call, repeat.filter(|_| now)) => change_from(now).await,
+        }
+    }
+}
+
+/// Calls until a call succeeds. With `repeat` it never ends.
+async fn tell<Call: Future<Output = Result<(), String>>>(
+    writes: bool,
+    call: &impl Fn(bool) -> Call,
+    repeat: Option<Duration>,
+) {
+    let mut before = None;
+    loop {
+        let began = Instant::now();
+        let outcome = call(writes).await;
+        match &outcome {
+            _ if before.as_ref() == Some(&outcome) => {}
+            Ok(()) => tracing::info!(writes, "the role hook has run"),
+            Err(why) => tracing::error!(writes, %why, "the role hook failed, and is tried again"),
+        }
+        let pause = if outcome.is_ok() { repeat } else { Some(RETRY_AFTER) };
+        let Some(pause) = pause else { return };
+        before = Some(outcome);
+        tokio::time::sleep_until(began + pause).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::ops::Range;
+
+    use super::*;
+
+    /// The calls that ended within 8 s, each with its beginning in tenths of a second.
+    async fn calls(
+        writing_ms: Range<u128>,
+        repeat_ms: Option<u64>,
+        hook: impl AsyncFn(usize) -> Result<(), String>,
+    ) -> Vec<(u128, bool)> {
+        let (start, ended, count) = (Instant::now(), RefCell::new(Vec::new()), RefCell::new(0));
+        let call = async |writes| {
+            let at = start.elapsed().as_millis() / 100;
+            let outcome = hook(count.replace_with(|count| *count + 1)).await;
+            ended.borrow_mut().push((at, writes));
+            outcome
+        };
+        let writes = || writing_ms.contains(&start.elapsed().as_millis());
+        let all = follow(writes, call, repeat_ms.map(Duration::from_millis));
+        tokio::time::timeout(Duration::from_secs(8), all).await.expect_err("it never ends");
+        ended.into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_hook_hears_each_change_and_only_a_primary_repeats_it() {
+        let found = calls(3_000..5_500, None, async |_| Ok(())).await;
+        assert_eq!(found, [(20, false), (30, true), (55, false)]);
+        let found = calls(3_000..5_500, Some(1_000), async |_| Ok(())).await;
+        assert_eq!(found, [(20, false), (30, true), (40, true), (50, true), (55, false)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_of_the_agent_of_a_primary_denies_nothing() {
+        assert_eq!(calls(400..9_000, None, async |_| Ok(())).await, [(4, true)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_call_is_tried_again_and_a_change_ends_one_that_hangs() {
+        let fails = async |nth| if nth < 2 { Err("no".to_owned()) } else { Ok(()) };
+        assert_eq!(calls(0..9_000, None, fails).await, [(0, true), (10, true), (20, true)]);
+        let hangs = async |nth| {
+            sleep(Duration::from_secs(if nth == 0 { 2 } else { 0 })).await;
+            Ok(())
+        };
+        assert_eq!(calls(0..500, None, hangs).await, [(5, false)]);
+    }
+}

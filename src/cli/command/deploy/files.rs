@@ -1,0 +1,136 @@
+//! The configuration files of a new cluster, as text with comments for the people who edit them later.
+
+use std::net::SocketAddr;
+
+use toml::Value;
+
+use super::hosts::{Host, Layout, Service};
+
+const GRPC_PORT: u16 = 7400;
+const NODE_HTTP_PORT: u16 = 7401;
+const AGENT_HTTP_PORT: u16 = 8008;
+
+fn quoted(text: &str) -> Value {
+    Value::from(text)
+}
+
+fn address(host: &Host, port: u16) -> Value {
+    quoted(&SocketAddr::new(host.ip, port).to_string())
+}
+
+fn endpoints(layout: &Layout) -> Value {
+    Value::Array(layout.nodes.iter().map(|host| address(host, GRPC_PORT)).collect())
+}
+
+fn locality(host: &Host) -> String {
+    let parts = [("region", &host.region), ("zone", &host.zone), ("host", &host.name)];
+    let said = parts.iter().filter(|(_, value)| !value.is_empty());
+    let said: Vec<_> = said.map(|(key, value)| format!("{key} = {}", quoted(value))).collect();
+    format!("{{ {} }}", said.join(", "))
+}
+
+pub fn client(layout: &Layout, stem: &str) -> String {
+    format!(
+        r#"endpoints = {}
+cert = "pki/{stem}.crt"
+key = "pki/{stem}.key"
+ca = "pki/bundle.crt"
+"#,
+        endpoints(layout)
+    )
+}
+
+pub fn node(layout: &Layout, id: usize, host: &Host) -> String {
+    let (cluster, trust_domain) = (quoted(&layout.cluster), quoted(&layout.trust_domain));
+    let (grpc, http) = (address(host, GRPC_PORT), address(host, NODE_HTTP_PORT));
+    let profile = if layout.spans_regions() { "wan" } else { "lan" };
+    let mut text = format!(
+        r#"node_id = {id}
+cluster = {cluster}
+data_dir = "/var/lib/regent"
+profile = "{profile}"
+
+[listen]
+grpc = {grpc}
+http = {http}
+
+[tls]
+cert = "/etc/regent/node.crt"
+key = "/etc/regent/node.key"
+ca = "/etc/regent/bundle.crt"
+trust_domain = {trust_domain}
+revoked = "/etc/regent/revoked"
+"#
+    );
+    for (id, member) in (1..).zip(&layout.nodes) {
+        let (grpc, http) = (address(member, GRPC_PORT), address(member, NODE_HTTP_PORT));
+        text += &format!(
+            "\n[[initial_members]]\nid = {id}\naddress = {grpc}\nhttp_address = {http}\nlocality = {}\n",
+            locality(member)
+        );
+    }
+    text
+}
+
+pub fn agent(layout: &Layout, service: &Service, host: &Host) -> String {
+    let Service { name, hosts, data_dir, port } = service;
+    let (nodes, http) = (endpoints(layout), address(host, AGENT_HTTP_PORT));
+    let (trust_domain, data_dir) = (quoted(&layout.trust_domain), quoted(data_dir));
+    let exact = |it: &Host| format!("{}/{}", it.ip, if it.ip.is_ipv4() { 32 } else { 128 });
+    let peers: Vec<_> = ["samenet".to_owned()].into_iter().chain(hosts.iter().map(exact)).collect();
+    let (peers, Host { name: instance, ip, .. }) = (Value::from(peers), host);
+    format!(
+        r#"service = "{name}"
+instance = "{instance}"
+nodes = {nodes}
+state_dir = "/var/lib/regent-agent/state"
+
+[tls]
+cert = "/etc/regent/agent.crt"
+key = "/etc/regent/agent.key"
+ca = "/etc/regent/bundle.crt"
+trust_domain = {trust_domain}
+
+[http]
+address = {http}
+
+[postgres]
+data_dir = {data_dir}
+listen_host = "{ip}"
+port = {port}
+socket_dir = "/var/run/postgresql"
+passfile = "/var/lib/regent-agent/pgpass"
+# From where other instances connect.
+peers = {peers}
+client_hba = ["local all postgres peer", "host all all all scram-sha-256"]
+
+[postgres.tls]
+cert = "/etc/regent/agent.crt"
+key = "/etc/regent/agent.key"
+ca = "/etc/regent/bundle.crt"
+"#
+    )
+}
+
+pub fn declaration(layout: &Layout, service: &Service) -> String {
+    // The profile "wan" allows no lease below 5,112 ms.
+    let ttl_ms = if layout.spans_regions() { 6_000 } else { 3_000 };
+    let mut text = format!(
+        r#"# `regent services template` shows all other keys.
+name = "{}"
+
+[policy]
+# "quorum": commits wait for a standby, and a failover loses none. "lease": they do not wait, and can be lost.
+mode = "quorum"
+ttl_ms = {ttl_ms}
+"#,
+        service.name
+    );
+    for host in &service.hosts {
+        let (name, address, locality) = (&host.name, address(host, service.port), locality(host));
+        text += &format!(
+            "\n[[instances]]\nname = \"{name}\"\naddress = {address}\nlocality = {locality}\n"
+        );
+    }
+    text
+}

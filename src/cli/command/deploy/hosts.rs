@@ -1,0 +1,117 @@
+//! The list of hosts of a new cluster, read and checked.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use regent_core::id::ServiceName;
+
+use super::Args;
+use crate::error::{CliError, Outcome};
+
+/// One machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Host {
+    /// Also the name of its folder and of its instance, and a name in its certificates.
+    pub name: String,
+    pub ip: IpAddr,
+    pub region: String,
+    pub zone: String,
+}
+
+impl FromStr for Host {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (name, rest) = text.split_once('=').ok_or("write NAME=IP, as in db1=10.0.0.1")?;
+        let (ip, place) = rest.split_once('@').unwrap_or((rest, ""));
+        let (region, zone) = place.split_once('/').unwrap_or(("", place));
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || ".-".contains(c));
+        if !is_plain || !name.starts_with(|c: char| c.is_ascii_alphanumeric()) {
+            return Err(format!("{name:?} is no host name: use letters, digits, '.' and '-'"));
+        }
+        let ip = ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());
+        let ip =
+            ip.ok_or("write the IP address at which the other hosts reach it, without a port")?;
+        Ok(Self { name: name.to_owned(), ip, region: region.to_owned(), zone: zone.to_owned() })
+    }
+}
+
+/// The database.
+pub struct Service {
+    pub name: ServiceName,
+    pub hosts: Vec<Host>,
+    pub data_dir: String,
+    pub port: u16,
+}
+
+/// What runs where.
+pub struct Layout {
+    pub cluster: String,
+    pub trust_domain: String,
+    pub admin: String,
+    /// In the order of their ids.
+    pub nodes: Vec<Host>,
+    pub service: Option<Service>,
+}
+
+impl Layout {
+    /// Reports all mistakes at once.
+    pub fn of(args: Args, trust_domain: Option<String>) -> Outcome<Self> {
+        let mut problems = Vec::new();
+        let (mut names, mut ips) = (BTreeSet::new(), BTreeSet::new());
+        for host in args.hosts.iter().chain(&args.node).chain(&args.database) {
+            if !names.insert(&host.name) {
+                problems.push(format!("{} is named twice", host.name));
+            } else if !ips.insert(host.ip) {
+                problems.push(format!("two hosts have the address {}", host.ip));
+            }
+        }
+        let nodes = [args.hosts.clone(), args.node].concat();
+        let hosts = [args.hosts, args.database].concat();
+        if ![3, 5, 7, 9].contains(&nodes.len()) {
+            let fix = "use three or five; --node and --database name hosts with only one part";
+            problems.push(format!("the number of nodes is {}: {fix}", nodes.len()));
+        }
+        match (&args.service, hosts.len()) {
+            (None, 1..) => problems.push("the database has no name: add --service".to_owned()),
+            (Some(name), ..2) => problems.push(format!("{name} needs at least two instances")),
+            _ => {}
+        }
+        if args.data_dir.as_ref().is_some_and(|dir| !dir.starts_with('/')) {
+            problems.push("--data-dir is no absolute path".to_owned());
+        }
+        if trust_domain.is_none() {
+            problems.push("add --trust-domain, like example.org: every identity has it".to_owned());
+        }
+        let cluster = args.cluster.or_else(|| Some(args.dir.file_name()?.to_str()?.to_owned()));
+        let cluster = cluster.unwrap_or_default();
+        if !(1..=128).contains(&cluster.len()) {
+            problems.push("the cluster needs a name of 1 to 128 bytes: add --cluster".to_owned());
+        }
+        if !problems.is_empty() {
+            return Err(CliError { causes: problems, ..CliError::usage("nothing was written") });
+        }
+        let service = args.service.map(|name| {
+            let usual = || format!("/var/lib/postgresql/{}", name.as_str().replace('/', "+"));
+            Service { data_dir: args.data_dir.unwrap_or_else(usual), name, hosts, port: args.port }
+        });
+        let trust_domain = trust_domain.unwrap_or_default();
+        Ok(Self { cluster, trust_domain, admin: args.admin, nodes, service })
+    }
+
+    /// Each host once.
+    pub fn hosts(&self) -> impl Iterator<Item = &Host> {
+        let others = self.service.iter().flat_map(|it| &it.hosts);
+        self.nodes.iter().chain(others.filter(|host| !self.nodes.contains(host)))
+    }
+
+    pub fn node_id(&self, host: &Host) -> Option<usize> {
+        self.nodes.iter().position(|it| it == host).map(|at| at + 1)
+    }
+
+    /// Whether the nodes need the timing for long distances.
+    pub fn spans_regions(&self) -> bool {
+        self.nodes.iter().any(|it| it.region != self.nodes[0].region)
+    }
+}

@@ -1,0 +1,161 @@
+//! `regent deploy`: the certificates, configuration files and units of a new cluster, in a directory.
+//!
+//! It reaches no host. It never writes into a directory that exists: a second run with another list would
+//! give the id of a node to another host.
+
+mod files;
+mod hosts;
+
+use std::fs;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use regent_core::authz::Role;
+use regent_core::id::ServiceName;
+use regent_rpc::pki;
+use serde_json::json;
+
+use self::hosts::{Host, Layout};
+use super::pki::refused;
+use crate::context::Context;
+use crate::error::{CliError, Context as _, Outcome};
+
+const INSTALL: &str = include_str!("../../../../deploy/host/install");
+const NODE_UNIT: &str = include_str!("../../../../deploy/systemd/regent.service");
+const AGENT_UNIT: &str = include_str!("../../../../deploy/systemd/regent-agent.service");
+
+/// Options of `deploy`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A host is NAME=IP, NAME=IP@ZONE or NAME=IP@REGION/ZONE. Its instance gets its name.
+
+Examples:
+  regent deploy --dir prod --trust-domain example.org --service orders db1=10.0.0.1 db2=10.0.0.2 db3=10.0.0.3
+  regent deploy --dir prod --trust-domain example.org --service orders a=::2@a b=::3@b --node c=::4@c
+
+Copy the folder of each host to that host, and run its script `install` there as root.
+")]
+pub struct Args {
+    /// Hosts with a node and an instance of PostgreSQL
+    #[arg(value_name = "HOST")]
+    hosts: Vec<Host>,
+    /// A host with a node alone
+    #[arg(long, value_name = "HOST")]
+    node: Vec<Host>,
+    /// A host with an instance alone
+    #[arg(long, value_name = "HOST")]
+    database: Vec<Host>,
+    /// The directory to make. It holds the key of the authority: keep it safe
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Name of the cluster [default: the name of --dir]
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
+    /// Name of the service that the instances form
+    #[arg(long, value_name = "NAME")]
+    service: Option<ServiceName>,
+    /// PostgreSQL's data directory on the hosts [default: /var/lib/postgresql/SERVICE]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// PostgreSQL's port
+    #[arg(long, default_value_t = 5432, value_parser = clap::value_parser!(u16).range(1..))]
+    port: u16,
+    /// Your name, for the certificate of the first admin
+    #[arg(long, value_name = "NAME", default_value = "admin")]
+    admin: String,
+}
+
+/// Writes the directory, or nothing.
+pub fn run(context: &Context, args: Args) -> Outcome {
+    let dir = args.dir.clone();
+    let layout = Layout::of(args, context.globals.trust_domain.clone())?;
+    make(&layout, &dir)?;
+    let folders: Vec<_> = layout.hosts().map(|host| dir.join("hosts").join(&host.name)).collect();
+    let declaration = layout.service.as_ref().map(|_| dir.join("service.toml"));
+    let client = dir.join("client.toml");
+    let text = || {
+        let mut text = String::new();
+        for folder in &folders {
+            text +=
+                &format!("{}: copy it to its host, and run `install` in it\n", folder.display());
+        }
+        text += &format!("{}: name it in REGENT_CONFIG\n", client.display());
+        if let Some(file) = &declaration {
+            text += &format!("{}: read it, then `regent services apply -f`\n", file.display());
+        }
+        text + &format!("{}: the authority; it stays here", dir.join("pki").display())
+    };
+    context
+        .out
+        .value(|| json!({ "hosts": folders, "client": client, "service": declaration }), text);
+    Ok(())
+}
+
+fn make(layout: &Layout, dir: &Path) -> Outcome {
+    fs::DirBuilder::new().mode(0o700).create(dir).map_err(|error| {
+        let failed = CliError::usage(format!("cannot make {}", dir.display()));
+        match error.kind() {
+            std::io::ErrorKind::AlreadyExists => failed.because("it exists").hint(
+                "name a new one; a running cluster grows by `regent members add` and `regent instances add`",
+            ),
+            _ => failed.caused_by(error),
+        }
+    })?;
+    fill(layout, dir).inspect_err(|_| {
+        // The first error is the one that matters.
+        let _ = fs::remove_dir_all(dir);
+    })
+}
+
+fn fill(layout: &Layout, dir: &Path) -> Outcome {
+    let authority = dir.join("pki");
+    pki::init(&authority, &layout.trust_domain, pki::CA_DAYS, false)
+        .map_err(|error| refused("cannot make the authority", error))?;
+    let issue = |role: Role, name: String, host: Option<&Host>| {
+        let what = format!("cannot issue a certificate for {role}/{name}");
+        let names = host.iter().flat_map(|it| [it.name.clone(), it.ip.to_string()]).collect();
+        let request = pki::Request { names, ..pki::Request::new(role, name) };
+        pki::issue(&authority, &request).map_err(|error| refused(&what, error))
+    };
+    let admin = issue(Role::Admin, layout.admin.clone(), None)?;
+    let stem = admin.cert.file_stem().unwrap_or_default().to_string_lossy();
+    write(&dir.join("client.toml"), &files::client(layout, &stem))?;
+    for host in layout.hosts() {
+        let folder = dir.join("hosts").join(&host.name);
+        let failed = || format!("cannot write {}", folder.display());
+        fs::create_dir_all(&folder).or_internal(failed)?;
+        let copy = |from: &Path, name: &str| fs::copy(from, folder.join(name)).or_internal(failed);
+        let process = |stem: &str, pair: pki::Issued, config: String| {
+            copy(&pair.cert, &format!("{stem}.crt"))?;
+            copy(&pair.key, &format!("{stem}.key"))?;
+            write(&folder.join(format!("{stem}.toml")), &config)
+        };
+        copy(&authority.join("bundle.crt"), "bundle.crt")?;
+        if let Some(id) = layout.node_id(host) {
+            let pair = issue(Role::Node, id.to_string(), Some(host))?;
+            process("node", pair, files::node(layout, id, host))?;
+            write(&folder.join("regent.service"), NODE_UNIT)?;
+        }
+        if let Some(service) = layout.service.as_ref().filter(|it| it.hosts.contains(host)) {
+            let pair = issue(Role::Agent, format!("{}/{}", service.name, host.name), Some(host))?;
+            process("agent", pair, files::agent(layout, service, host))?;
+            write(&folder.join("regent-agent.service"), AGENT_UNIT)?;
+        }
+        let script = folder.join("install");
+        write(&script, INSTALL)?;
+        fs::set_permissions(script, fs::Permissions::from_mode(0o755)).or_internal(failed)?;
+    }
+    if let Some(service) = &layout.service {
+        let declaration = files::declaration(layout, service);
+        crate::declare::parse("the list of hosts", &declaration)?;
+        write(&dir.join("service.toml"), &declaration)?;
+    }
+    Ok(())
+}
+
+fn write(path: &Path, text: &str) -> Outcome {
+    fs::write(path, text).or_internal(|| format!("cannot write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,203 @@
+//! `regent wait`: ends when all nodes, and all instances of the named services, do their part.
+//!
+//! It is the step between two hosts of an installation or an upgrade. So it never counts a report that is
+//! older than its own start: that could be the last one of the agent that was just stopped.
+
+use std::time::Duration;
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+use regent_rpc::pb::v1::observation::Run;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::explain;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::duration;
+use crate::error::{CliError, Kind, Outcome};
+
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// What is missing is printed at most this often.
+const TELL_EVERY: Duration = Duration::from_secs(2);
+
+/// Options of `wait`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+All nodes must answer, follow one leader, and have caught up. Each named service must have a primary
+that takes writes, and no open operation. All its agents must have reported since this command
+began, and all its standbys must stream.
+
+Examples:
+  regent wait
+  regent wait orders --within 1h   # a new standby copies the data
+")]
+pub struct Args {
+    /// Services to wait for, beside the nodes
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+    /// Give up after this time, with exit code 1
+    #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse)]
+    within: Duration,
+}
+
+/// Runs it.
+pub async fn run(context: &Context, args: Args) -> Outcome {
+    let cluster = Cluster::open(&context.globals)?;
+    let began = Instant::now();
+    let (mut goal, mut told) = (None, (Vec::new(), began));
+    loop {
+        let mut missing = of_nodes(&cluster, &mut goal).await;
+        for service in args.services.iter().filter(|_| goal.is_some()) {
+            let waited = began.elapsed();
+            match explain::ask(&cluster, service).await {
+                Ok(answer) => missing.extend(of_service(service, &answer, waited)),
+                Err(error) if error.kind == Kind::Unreachable => missing.push(error.what),
+                Err(error) => return Err(error),
+            }
+        }
+        if missing.is_empty() {
+            context.out.value(|| json!({ "ready": true }), || "ready".to_owned());
+            return Ok(());
+        }
+        if began.elapsed() >= args.within {
+            let error = CliError::refused(format!("not ready after {:?}", args.within));
+            let error = CliError { causes: missing, ..error };
+            return Err(error.hint("`regent status` and `regent explain SERVICE` say more"));
+        }
+        if missing != told.0 && told.1.elapsed() >= TELL_EVERY {
+            context.out.note(&format!("waiting: {}", missing.join("; ")));
+            told = (missing, Instant::now());
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
+async fn status(cluster: &Cluster, address: &str) -> Result<v1::StatusResponse, String> {
+    let (_, channel) = cluster.node_at(address).map_err(|error| error.what)?;
+    let mut client = ClusterServiceClient::new(channel);
+    let asked = client.status(v1::StatusRequest {});
+    match tokio::time::timeout(cluster.settings().timeout, asked).await {
+        Ok(Ok(answer)) => Ok(answer.into_inner()),
+        Ok(Err(status)) => Err(format!("{address} does not answer: {}", status.message())),
+        Err(_) => Err(format!("{address} does not answer")),
+    }
+}
+
+/// What the nodes lack. `goal` becomes the most that a member has applied at the first look.
+async fn of_nodes(cluster: &Cluster, goal: &mut Option<u64>) -> Vec<String> {
+    let given = cluster.nodes().iter().map(|(address, _)| status(cluster, address));
+    let given = futures::future::join_all(given).await;
+    let led = given.iter().flatten().filter(|it| it.leader != 0);
+    let Some(newest) = led.max_by_key(|it| it.term) else {
+        let silent = given.into_iter().filter_map(Result::err);
+        return silent.chain(["no node knows a leader".to_owned()]).collect();
+    };
+    let members = newest.members.iter().map(|member| status(cluster, &member.address));
+    let members = futures::future::join_all(members).await;
+    let applied = members.iter().flatten().filter_map(|it| Some(it.node.as_ref()?.applied)).max();
+    let goal = *goal.get_or_insert(applied.unwrap_or_default());
+    let lacks = |answer: Result<v1::StatusResponse, String>| match answer {
+        Ok(answer) => of_node(&answer, newest.leader, goal),
+        Err(why) => Some(why),
+    };
+    members.into_iter().filter_map(lacks).collect()
+}
+
+fn of_node(answer: &v1::StatusResponse, leader: u64, goal: u64) -> Option<String> {
+    let v1::NodeStatus { id, applied, storage_problem, .. } = answer.node.clone()?;
+    if answer.leader != leader {
+        Some(format!("node {id} does not follow node {leader}"))
+    } else if !storage_problem.is_empty() {
+        Some(format!("node {id}: {storage_problem}"))
+    } else {
+        (applied < goal).then(|| format!("node {id} catches up"))
+    }
+}
+
+/// What a service lacks, by reports that are no older than `waited`.
+fn of_service(service: &str, answer: &v1::ExplainResponse, waited: Duration) -> Vec<String> {
+    let role = answer.role.clone().unwrap_or_default();
+    let instances = answer.instances.iter();
+    let mut missing: Vec<_> = instances
+        .filter_map(|it| Some(format!("{service}/{} {}", it.instance, lack(it, &role, waited)?)))
+        .collect();
+    if !role.holder_live || !role.routes_open {
+        missing.push(format!("{service} has no primary that takes writes"));
+    } else if role.set.is_some() && (role.unprotected || !role.covered) {
+        missing.push(format!("the standbys of {service} do not protect all commits yet"));
+    }
+    if let Some(open) = answer.operation.as_ref().filter(|it| !it.over) {
+        missing.push(format!("a {} of {service} is under way", open.kind));
+    }
+    missing
+}
+
+fn lack(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<String> {
+    let is_fresh =
+        |it: &&v1::Fact| it.lost_ms.is_none() && u128::from(it.age_ms) < waited.as_millis();
+    let Some(seen) = view.fact.as_ref().filter(is_fresh).and_then(|it| it.observation.as_ref())
+    else {
+        return Some("has not reported".to_owned());
+    };
+    let (works, lack) = if view.instance == role.holder {
+        (seen.run() == Run::Primary && seen.serving == role.epoch, "does not serve yet")
+    } else {
+        let streams = seen.receiver.as_ref().is_some_and(|it| it.streams);
+        (seen.run() == Run::Standby && streams, "does not stream")
+    };
+    let said = [&seen.problem, &seen.doing].into_iter().find(|it| !it.is_empty());
+    (!works).then(|| said.map_or(lack.to_owned(), |said| format!("{lack} ({said})")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn whole() -> v1::ExplainResponse {
+        let instance = |name: &str, run: Run| {
+            let receiver = Some(v1::Receiver { streams: true, ..Default::default() });
+            let seen = v1::Observation { run: run.into(), receiver, ..Default::default() };
+            let fact = Some(v1::Fact { age_ms: 100, lost_ms: None, observation: Some(seen) });
+            v1::InstanceView { instance: name.to_owned(), fact, ..Default::default() }
+        };
+        let (holder, set) = ("a".to_owned(), Some(v1::SyncSet::default()));
+        let role = v1::Role { holder, set, covered: true, ..Default::default() };
+        v1::ExplainResponse {
+            role: Some(v1::Role { holder_live: true, routes_open: true, ..role }),
+            instances: vec![instance("a", Run::Primary), instance("b", Run::Standby)],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn a_service_is_ready_only_by_new_reports_and_with_all_its_parts() {
+        let missing = |change: fn(&mut v1::ExplainResponse) -> Option<()>| {
+            let mut answer = whole();
+            change(&mut answer).expect("the part is there");
+            of_service("s", &answer, Duration::from_secs(1)).join("; ")
+        };
+        assert_eq!(missing(|_| Some(())), "");
+        let old = missing(|it| it.instances[0].fact.as_mut().map(|it| it.age_ms = 1_001));
+        assert_eq!(old, "s/a has not reported");
+        let lost = missing(|it| it.instances[1].fact.as_mut().map(|it| it.lost_ms = Some(0)));
+        assert_eq!(lost, "s/b has not reported");
+        let alone = missing(|it| {
+            it.instances[1].fact.as_mut()?.observation.as_mut()?.receiver.take().map(drop)
+        });
+        assert_eq!(alone, "s/b does not stream");
+        let closed = missing(|it| it.role.as_mut().map(|it| it.routes_open = false));
+        assert_eq!(closed, "s has no primary that takes writes");
+        let bare = missing(|it| it.role.as_mut().map(|it| it.covered = false));
+        assert_eq!(bare, "the standbys of s do not protect all commits yet");
+    }
+
+    #[test]
+    fn a_node_is_ready_when_it_follows_the_leader_and_has_caught_up() {
+        let node = Some(v1::NodeStatus { id: 2, applied: 9, ..Default::default() });
+        let answer = v1::StatusResponse { node, leader: 1, ..Default::default() };
+        assert_eq!(of_node(&answer, 1, 9), None);
+        assert_eq!(of_node(&answer, 1, 10).as_deref(), Some("node 2 catches up"));
+        assert_eq!(of_node(&answer, 3, 9).as_deref(), Some("node 2 does not follow node 3"));
+    }
+}
