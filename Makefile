@@ -1,6 +1,6 @@
 # The commands for people and for CI. `verify` never writes to the tree, `fix` may.
 
-.PHONY: demo test labs quick check verify fix setup long bench clean
+.PHONY: demo deb hosts test labs quick check verify fix setup long bench clean
 
 # Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
 DEMO_BUILD ?= cargo build --locked --bin regent
@@ -10,6 +10,16 @@ demo:
 	scripts/need-haproxy
 	$(DEMO_BUILD)
 	target/debug/regent demo
+
+# Builds the Debian package, in target/deb.
+deb:
+	scripts/need-rust
+	cargo build --release --locked --bin regent
+	deploy/debian/build target/release/regent target/deb
+
+# Follows the pages on installation, upgrade and migration on hosts with systemd. It needs root.
+hosts:
+	scripts/hosts
 
 # The tests for each change: unit, property, crash-state, end-to-end, simulation.
 test: setup

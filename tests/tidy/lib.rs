@@ -264,6 +264,7 @@ fn documents_point_at_files_and_headings_that_exist() {
         ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "tests/README.md"]
             .map(|name| root.join(name))
             .into();
+    files(&root.join("deploy"), ".md", &mut docs);
     files(&root.join("docs"), ".md", &mut docs);
     let mut found = Vec::new();
     for doc in docs {

@@ -1,0 +1,55 @@
+"""A client that writes numbered rows and remembers which were acknowledged.
+
+writer.py write DSN    writes until the file `stop` exists, and connects again after an error
+writer.py check DSN    fails if an acknowledged row is missing; prints the errors and the longest gap in ms
+"""
+
+import os
+import sys
+import time
+
+import psycopg2
+
+WAITS = "connect_timeout=2 tcp_user_timeout=2000 keepalives_idle=1"
+
+
+def connect(dsn):
+    session = psycopg2.connect(f"{dsn} {WAITS}")
+    session.autocommit = True
+    return session.cursor()
+
+
+def write(dsn):
+    cursor = connect(dsn)
+    cursor.execute("DROP TABLE IF EXISTS written; CREATE TABLE written (id bigint PRIMARY KEY)")
+    row = 0
+    with open("ledger", "w", buffering=1) as ledger:
+        while not os.path.exists("stop"):
+            row += 1
+            try:
+                cursor = cursor or connect(dsn)
+                notices = len(cursor.connection.notices)
+                cursor.execute("INSERT INTO written VALUES (%s)", [row])
+                # A warning says that the commit did not wait for its standby.
+                if len(cursor.connection.notices) == notices:
+                    print("ok", row, time.monotonic(), file=ledger)
+            except psycopg2.Error as error:
+                print("error", " ".join(str(error).split()), file=ledger)
+                cursor = None
+            time.sleep(0.01)
+
+
+def check(dsn):
+    with open("ledger") as ledger:
+        lines = [line.split() for line in ledger]
+    acknowledged = [(int(line[1]), float(line[2])) for line in lines if line[0] == "ok"]
+    cursor = connect(dsn)
+    cursor.execute("SELECT id FROM written")
+    lost = {row for row, _ in acknowledged} - {row for (row,) in cursor}
+    if lost:
+        sys.exit(f"acknowledged and lost: {sorted(lost)}")
+    gap = max(after[1] - before[1] for before, after in zip(acknowledged, acknowledged[1:]))
+    print(len(acknowledged), len(lines) - len(acknowledged), round(gap * 1000))
+
+
+{"write": write, "check": check}[sys.argv[1]](sys.argv[2])
