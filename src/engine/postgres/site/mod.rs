@@ -243,3 +243,20 @@ impl Session {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    /// Installed sites keep their schema, so the agent's statements must fit each one that was ever made.
+    #[test]
+    fn the_schema_changes_only_with_its_format() {
+        let statements = |text: &'static str| {
+            let lines = text.lines().map(|line| line.split("--").next().unwrap_or_default());
+            lines.flat_map(str::split_whitespace).collect::<Vec<_>>()
+        };
+        let first = include_str!("../../testdata/formats/2026-12-25c/site-schema.sql");
+        assert!(
+            (super::FORMAT, statements(include_str!("schema.sql"))) == (1, statements(first)),
+            "see the row of this schema in docs/internals/formats.md"
+        );
+    }
+}

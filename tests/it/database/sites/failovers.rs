@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::pair::{EU, Pair, SITES, US, column};
 use super::writers::Writers;
-use crate::cluster::{REGENT, until};
+use crate::cluster::{PATIENCE, REGENT, until, within};
 use crate::database::cut::can_cut;
 
 async fn goes_on(pair: &mut Pair, writers: &Writers) {
@@ -131,7 +131,8 @@ async fn an_approved_loss_inside_a_site_refills_both() {
     [good, old].into_iter().for_each(|at| pair.rig.kill_host(at));
     let killed = Instant::now();
     let mut asked = serde_json::Value::Null;
-    until("the question", async || {
+    // The leader waits 30 s for the lost instances before it fences, and as long before it asks.
+    within(3 * PATIENCE, "the question", async || {
         let listed = pair.rig.cluster.json(&["approvals", "list", SITES[EU]]);
         asked = listed["operations"][0]["approval"]["id"].clone();
         !asked.is_null()
