@@ -120,7 +120,7 @@ pub enum Format {
     Uri,
     /// The same for Java
     Jdbc,
-    /// The same for .NET (`NpgsqlDataSourceBuilder.BuildMultiHost`)
+    /// The same for .NET (`new NpgsqlConnection`)
     Npgsql,
 }
 
