@@ -16,7 +16,7 @@ fn text(out: &std::process::Output) -> String {
 
 /// Adds a node as its operator would: an id from the cluster, a certificate for it, a configuration
 /// that joins. Not started yet.
-fn add(cluster: &mut Cluster) -> u64 {
+pub fn add(cluster: &mut Cluster) -> u64 {
     let ports = regent_lab::ports::free(2).unwrap();
     let (grpc, http) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let told = ["--address", &grpc, "--http-address", &http, "--zone", "d"];

@@ -18,6 +18,7 @@ use regent_lab::{Connections, Plan, Profile};
 use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
 use crate::database::load::Load;
 use crate::database::rig::{Rig, TTL};
+use crate::members;
 use crate::own::said;
 use crate::power::fill;
 use crate::writers::{Writers, assert_all_there, assert_same_state};
@@ -110,10 +111,8 @@ fn installed(cluster: &Cluster, id: u64) -> usize {
     said(cluster.lab.node(id).unwrap()).matches("installing a snapshot").count()
 }
 
-#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
-async fn nodes_of_two_releases_elect_commit_and_send_each_other_snapshots() {
-    let program = Program::previous("previous-nodes");
-    let scratch = Scratch::new("previous-nodes");
+async fn three_nodes(what: &str, program: &Program) -> Cluster {
+    let scratch = Scratch::new(what);
     let plan = Plan {
         dir: scratch.path().join("lab"),
         binary: program.path.clone(),
@@ -123,7 +122,13 @@ async fn nodes_of_two_releases_elect_commit_and_send_each_other_snapshots() {
     };
     let (lab, _) = regent_lab::up(&plan).await.unwrap_or_else(|error| panic!("lab up: {error}"));
     let connections = Connections::new(&lab, &lab.certificates().admin).unwrap();
-    let mut cluster = Cluster { lab, connections, scratch };
+    Cluster { lab, connections, scratch }
+}
+
+#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
+async fn nodes_of_two_releases_elect_commit_and_send_each_other_snapshots() {
+    let program = Program::previous("previous-nodes");
+    let mut cluster = three_nodes("previous-nodes", &program).await;
     let writers = Writers::start(&cluster, 2);
     writers.progress(50).await;
 
@@ -163,6 +168,40 @@ async fn nodes_of_two_releases_elect_commit_and_send_each_other_snapshots() {
     assert_same_state(&cluster).await;
     let verified = cluster.verb(&["audit", "verify"]);
     assert!(verified.status.success(), "{verified:?}");
+}
+
+#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
+async fn while_one_node_is_old_the_others_can_go_back() {
+    let program = Program::previous("back-nodes");
+    let mut cluster = three_nodes("back-nodes", &program).await;
+    let writers = Writers::start(&cluster, 2);
+    program.install_new();
+    for id in [1, 2] {
+        stop(&cluster, id).await;
+        start(&mut cluster, id).await;
+        lead(&cluster, &writers, id).await;
+    }
+
+    program.install_previous();
+    for new in [1, 2] {
+        let old = members::add(&mut cluster);
+        cluster.restart(old);
+        until("a vote for the node that replaces it", async || {
+            cluster.verb(&["members", "promote", &old.to_string()]).status.success()
+        })
+        .await;
+        let removed = async || cluster.verb(&["members", "remove", &new.to_string()]);
+        until("its removal", async || removed().await.status.success()).await;
+        stop(&cluster, new).await;
+        cluster.lab.nodes.retain(|node| node.id != new);
+        cluster.connections =
+            Connections::new(&cluster.lab, &cluster.lab.certificates().admin).unwrap();
+        // The writers know only the first three nodes, and node 3 stays.
+        lead(&cluster, &writers, old).await;
+    }
+    assert_same_level(&cluster).await;
+    assert_all_there(&cluster, &writers.finish().await).await;
+    assert_same_state(&cluster).await;
 }
 
 /// One level among all: nothing is in the log that an old node cannot read.
@@ -239,5 +278,29 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
     load.resumed(fault, Some(third)).await;
     load.progress(100).await;
     rig.redundant().await;
+    load.all_kept(&rig).await;
+}
+
+#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
+async fn an_instance_goes_back_to_the_old_agent_by_a_new_copy() {
+    let program = Program::previous("back-agents");
+    let mut rig = Rig::up_from("back-agents", &program.path, Mode::Quorum).await;
+    let first = rig.redundant().await;
+    let second = (first + 1) % 3;
+    let load = Load::start(&rig).await;
+    program.install_new();
+    adopt(&mut rig, &load, first).await;
+
+    switch_over(&rig, &load, second).await;
+    rig.kill_host(first);
+    rig.host_gone(first).await;
+    let instance = &rig.instances()[first];
+    for dir in [instance.data_dir(), instance.state_dir()] {
+        std::fs::rename(&dir, dir.with_extension("away")).unwrap();
+    }
+    program.install_previous();
+    start_agent(&mut rig.cluster.lab, first).unwrap();
+    assert_eq!(rig.redundant().await, second);
+    switch_over(&rig, &load, first).await;
     load.all_kept(&rig).await;
 }
