@@ -37,6 +37,17 @@ pub struct AgentConfig {
     /// The site's programs.
     #[serde(default)]
     pub hooks: Hooks,
+    /// The site's backup program; with it the primary archives its WAL.
+    #[serde(default)]
+    pub backup: Option<Backup>,
+}
+
+/// The program that keeps base backups and WAL (docs/backups.md).
+#[derive(Clone, Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Backup {
+    /// The program's whole path, and its first arguments.
+    pub program: Vec<String>,
 }
 
 /// The program that hears whether this instance takes writes.
@@ -185,6 +196,12 @@ pub struct PostgresConfig {
     /// The user that PostgreSQL runs as when the agent is root.
     #[serde(default)]
     pub run_as: Option<String>,
+    /// Where the programs of other major versions are, for an upgrade and the way back.
+    #[serde(default)]
+    pub other_bin_dirs: Vec<PathBuf>,
+    /// The port at which other instances copy the staged copy of a restore or an upgrade.
+    #[serde(default)]
+    pub staging_port: Option<u16>,
 }
 
 /// PostgreSQL's own certificate, and whose it believes.
@@ -305,6 +322,7 @@ impl AgentConfig {
         .chain(&mut config.postgres.socket_dir)
         .chain(&mut config.postgres.wal_dir)
         .chain(&mut config.postgres.bin_dir)
+        .chain(&mut config.postgres.other_bin_dirs)
         .chain(
             config.postgres.tls.iter_mut().flat_map(|it| [&mut it.cert, &mut it.key, &mut it.ca]),
         ) {
@@ -346,6 +364,13 @@ impl AgentConfig {
         }
         self.postgres.check()?;
         self.hooks.check()?;
+        if let Some(Backup { program }) = &self.backup
+            && (!program.first().is_some_and(|path| path.starts_with('/'))
+                || program.iter().any(|word| word.contains(char::is_control)))
+        {
+            let problem = "it does not begin with a whole path, or has a line break".to_owned();
+            return value("backup.program", problem, "see docs/backups.md");
+        }
         if self.state_dir.starts_with(&self.postgres.data_dir) {
             let problem = "it lies inside postgres.data_dir".to_owned();
             return value("state_dir", problem, "a rewind would remove it: put it beside");
@@ -360,6 +385,9 @@ impl PostgresConfig {
         let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
         if self.port == 0 {
             return value("postgres.port", "0 is no port".into(), "5432 is usual");
+        }
+        if self.staging_port.is_some_and(|port| port == 0 || port == self.port) {
+            return value("postgres.staging_port", "it is 0, or port".into(), "5532 is usual");
         }
         if self.max_senders > MAX_SENDERS {
             let problem = format!("{} is too many", self.max_senders);

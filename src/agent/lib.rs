@@ -14,12 +14,14 @@
 //! promised lies in `notes`.
 
 mod adopt;
+mod backups;
 mod beat;
 mod certificates;
 mod check;
 mod children;
 mod config;
 mod copying;
+mod cutover;
 mod declared;
 mod faults;
 mod fences;
@@ -60,6 +62,7 @@ mod unnoted;
 mod upkeep;
 
 pub use adopt::{AdoptError, AdoptOptions, Adoption, adopt};
+pub use backups::{Taken, back_up, backups};
 pub use check::check;
 pub use config::{AgentConfig, ConfigError};
 pub use init::{InitError, InitOptions, init};

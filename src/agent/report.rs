@@ -36,6 +36,8 @@ pub enum Report {
     Felt(Feeling),
     /// The loops of a site know something new.
     Site,
+    /// The worker of cutovers has something to say.
+    Cutover,
     /// A step is over.
     Done(Step, Result<Change, StepError>),
     /// What lies on disk after a step that was aborted or failed.

@@ -74,13 +74,14 @@ pub struct Agent {
     pub(crate) work: Work,
     pub(crate) outbox: Outbox,
     pub(crate) faults: Faults,
+    pub(crate) cutovers: crate::cutover::Cutovers,
 }
 
 impl Agent {
     /// Runs until told to end. What runs goes on running under the fencer.
     ///
     /// # Errors
-    /// [`StartError::FencerGone`].
+    /// [`StartError::FencerGone`], [`StartError::DataReplaced`].
     pub async fn run(
         mut self,
         mut heard: mpsc::Receiver<Heard>,
@@ -107,6 +108,9 @@ impl Agent {
             }
             if self.work.is_over {
                 return Err(StartError::FencerGone);
+            }
+            if self.cutovers.outcome.lock().has_swapped {
+                return Err(StartError::DataReplaced);
             }
             self.turn();
             let next = self.next_turn().into();
@@ -191,7 +195,9 @@ impl Agent {
                     self.cluster.view.committed = Some((fence, proof, position));
                 }
                 // The next instruction says whether the log has a site's report.
-                self.outbox.asked.retain(|what, _| what.starts_with(crate::site::ASKS));
+                let stays =
+                    |what: &str| what.starts_with(crate::site::ASKS) || what == crate::cutover::ASK;
+                self.outbox.asked.retain(|what, _| stays(what));
             }
             Outcome::Refused(refused) => {
                 if number == HELLO {
@@ -265,6 +271,7 @@ impl Agent {
             self.latch("another may be primary");
         }
         self.page.lock().roster = Roster::of(&told, &self.tools.me);
+        self.take_cutover(&told);
         self.cluster.instruction = Some(told.clone());
         self.lease.hold.told(&told.spec.policy, told.paused);
         self.take_mark(told.mark);
@@ -390,7 +397,7 @@ impl Agent {
                 let detail = service_settings::pending_text(&pending);
                 self.condition(ConditionKind::RestartPending, detail, now);
             }
-            Report::Site => {}
+            Report::Site | Report::Cutover => {}
             Report::NotReloaded(id) => self.not_reloaded(id),
             Report::Felt(feeling) => self.feel(feeling, now),
             Report::Done(step, outcome) => self.done(&step, outcome),
@@ -462,6 +469,7 @@ impl Agent {
         self.rights();
         self.rest();
         self.carry();
+        self.halt();
         let answers =
             self.cluster.instruction.as_ref().and_then(|told| told.upstream()).is_some_and(|up| {
                 self.sights.now().iter().any(|sight| {
@@ -489,6 +497,7 @@ impl Agent {
         self.prepare();
         self.look_after();
         self.look_after_site();
+        self.look_after_cutover();
         self.reload();
         self.say_end();
         self.publish();

@@ -8,7 +8,8 @@ use regent_core::agent::{Feeling, Local, Wanted};
 use regent_core::id::{Epoch, Nonce};
 use regent_core::role::condition::ConditionKind;
 use regent_engine::Engine;
-use regent_engine::postgres::{Options, Postgres};
+use regent_engine::postgres::staging::Staging;
+use regent_engine::postgres::{Archive, Options, Postgres};
 use regent_fencer::AgentId;
 use regent_fencer::options::WatchdogOptions;
 use regent_rpc::client::Client;
@@ -17,6 +18,8 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::beat::Beat;
 use crate::certificates;
 use crate::config::AgentConfig;
+use crate::cutover::work::{Voice, Worker};
+use crate::cutover::{Cutovers, Situation};
 use crate::groups::{Cluster, Identity, Lease, Outbox, Tasks, Work};
 use crate::guard::{Guard, GuardOptions};
 use crate::http;
@@ -26,6 +29,7 @@ use crate::notes::Notes;
 use crate::peer_probe::Sights;
 use crate::prepare;
 use crate::probes;
+use crate::report::Report;
 use crate::run::Agent;
 use crate::service_settings;
 use crate::settings;
@@ -71,6 +75,13 @@ pub(crate) fn engine_options(config: &AgentConfig) -> Options {
     options.tablespaces = postgres.tablespaces.clone().into_iter().collect();
     options.copy_max_mib_s = postgres.copy_max_mib_s;
     options.copy_stall = Duration::from_secs(postgres.copy_stall_s);
+    options.other_bin_dirs.clone_from(&postgres.other_bin_dirs);
+    options.staging_port = postgres.staging_port;
+    let archive = |it: &crate::config::Backup| Archive {
+        program: it.program.clone(),
+        service: config.service.to_string(),
+    };
+    options.archive = config.backup.as_ref().map(archive);
     options
 }
 
@@ -116,7 +127,8 @@ pub async fn run(
         return Err(StartError::Foreign { pid: running.pid });
     }
     let site = postgres.site();
-    let engine: Arc<dyn Engine> = Arc::new(postgres);
+    let postgres = Arc::new(postgres);
+    let engine: Arc<dyn Engine> = postgres.clone();
     let mut known = Local::new(config.instance.clone());
     known.discovered(local::found(&engine.check().await?));
     adopt(&mut known, &guard, notes.book.led, engine.as_ref()).await;
@@ -203,6 +215,7 @@ pub async fn run(
     let log = config.postgres.data_dir.with_extension("log");
     let member = Arc::new(Member::new(site, config.service.clone(), log.clone(), reports.clone()));
     tasks.spawn(Arc::clone(&member).work());
+    let cutovers = cutovers(&config, postgres, &guard, &reports, &mut tasks);
     if !config.hooks.role.is_empty() {
         tasks.spawn(crate::role_hook::run(config.clone(), Arc::clone(&page)));
     }
@@ -258,11 +271,35 @@ pub async fn run(
         work: Work::default(),
         outbox: Outbox::new(beat),
         faults: crate::faults::Faults::new(cut),
+        cutovers,
     };
     tracing::info!(service = %config.service, instance = %config.instance, "the agent runs");
     let ended = agent.run(heard, news, done, stop).await;
     tasks.abort_all();
     ended
+}
+
+/// Starts the tasks for cutovers and for the archive.
+fn cutovers(
+    config: &AgentConfig,
+    postgres: Arc<Postgres>,
+    guard: &Guard,
+    reports: &mpsc::UnboundedSender<Report>,
+    tasks: &mut tokio::task::JoinSet<()>,
+) -> Cutovers {
+    let (situation, heard) = watch::channel(Situation::default());
+    if config.backup.is_some() {
+        tasks.spawn(crate::backups::keep(postgres.clone(), heard.clone(), reports.clone()));
+    }
+    let outcome = Arc::default();
+    let worker = Worker {
+        staging: Staging::new(postgres.clone(), Arc::new(guard.clone()), config.instance.clone()),
+        situation: heard,
+        voice: Voice { outcome: Arc::clone(&outcome), reports: reports.clone() },
+        unpublished: config.state_dir.join("unpublished"),
+    };
+    tasks.spawn(worker.run());
+    Cutovers { postgres, situation, outcome, order: None }
 }
 
 /// What a former start of the agent left running is taken over (E2): the fencer never stopped.

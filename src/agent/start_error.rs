@@ -22,6 +22,9 @@ pub enum StartError {
     /// The fencer ended, and what it guarded with it: start the agent again.
     #[error("the fencer is gone; a new start of the agent finds out what became of PostgreSQL")]
     FencerGone,
+    /// A cutover has replaced the data directory. The caller starts the agent again at once.
+    #[error("a cutover has replaced the data directory; a new start of the agent takes it up")]
+    DataReplaced,
     /// A server that Regent did not start. The agent does nothing to the directory while it runs.
     #[error(
         "a PostgreSQL that Regent did not start runs here, as process {pid}: `regent agent adopt` \

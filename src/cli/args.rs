@@ -51,6 +51,9 @@ pub enum Command {
     Reload(command::work::Reload),
     /// Replace the data of a standby by a new copy of the primary
     Reinit(command::work::Reinit),
+    /// Restore a service to a moment, or upgrade its PostgreSQL to a later major version
+    #[command(subcommand)]
+    Database(command::database::Verb),
     /// Make another instance primary, with an orderly stop of the old one
     Switchover(command::operations::Switchover),
     /// Make another instance primary, because the old one is gone

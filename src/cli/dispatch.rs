@@ -4,8 +4,8 @@ use futures::future::BoxFuture;
 
 use crate::args::Command;
 use crate::command::{
-    agent, approvals, audit, backup, bench, completions, demo, deploy, drill, election, evacuate,
-    explain, haproxy_sync, instances, internal, lab, members, operations, partitions,
+    agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill, election,
+    evacuate, explain, haproxy_sync, instances, internal, lab, members, operations, partitions,
     pgbouncer_sync, pki, recover, recovery, restore, routes, server, services, simulate, status,
     wait, windows, work,
 };
@@ -25,6 +25,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Restart(args) => work::restart(context, args).await,
             Command::Reload(args) => work::reload(context, args).await,
             Command::Reinit(args) => work::reinit(context, args).await,
+            Command::Database(verb) => database::run(context, verb).await,
             Command::Switchover(args) => operations::switchover(context, args).await,
             Command::Failover(args) => operations::failover(context, args).await,
             Command::Evacuate(args) => evacuate::evacuate(context, args).await,

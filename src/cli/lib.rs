@@ -27,7 +27,8 @@ mod level;
 mod private;
 pub mod reference;
 pub mod render;
-pub mod suggest;
+pub mod sealed;
+mod suggest;
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -114,6 +114,20 @@ impl Weekly {
     }
 }
 
+/// An instant as in RFC 3339, with milliseconds.
+pub fn utc(at: WallMs) -> String {
+    let (days, ms) = (at.0 / 86_400_000, at.0 % 86_400_000);
+    // Years that begin in March have their leap day last, and repeat after 146,097 days.
+    let (era, day) = ((days + 719_468) / 146_097, (days + 719_468) % 146_097);
+    let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;
+    let day = day - (365 * year + year / 4 - year / 100);
+    let month = (5 * day + 2) / 153;
+    let day = day - (153 * month + 2) / 5 + 1;
+    let (year, month) = (era * 400 + year + month / 10, (month + 2) % 12 + 1);
+    let (hour, minute, second) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60);
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1_000)
+}
+
 /// Minutes after midnight, as a clock shows them.
 pub fn clock(minute: u32) -> String {
     format!("{:02}:{:02}", minute / 60, minute % 60)
@@ -192,6 +206,13 @@ impl When {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_instant_is_written_in_utc() {
+        assert_eq!(utc(WallMs(0)), "1970-01-01T00:00:00.000Z");
+        assert_eq!(utc(WallMs(951_868_799_999)), "2000-02-29T23:59:59.999Z");
+        assert_eq!(utc(WallMs(4_107_542_400_001)), "2100-03-01T00:00:00.001Z");
+    }
 
     #[test]
     fn time_that_two_spans_cover_counts_once() {

@@ -95,6 +95,11 @@ pub enum Step {
         /// Where; `None`: at the primary.
         instance: Option<InstanceName>,
     },
+    /// The caller restores a backup in isolation, checks it, and removes it. The service is not touched.
+    Restore {
+        /// The name of a recipe in the caller's own file.
+        recipe: String,
+    },
 }
 
 impl Step {
@@ -121,6 +126,7 @@ impl fmt::Display for Step {
             }
             Self::Stay { seconds } => write!(f, "stay for {seconds} s"),
             Self::Home => f.write_str("home"),
+            Self::Restore { recipe } => write!(f, "restore by the recipe {recipe}"),
             Self::Strike { fault, instance } => {
                 let at = instance.as_ref().map_or("the primary", InstanceName::as_str);
                 match fault {
@@ -236,6 +242,11 @@ pub struct Plan {
 pub type Mistake = (String, String, String);
 
 impl Plan {
+    /// Whether it restores a backup. Such a plan has no other step.
+    pub fn is_restore(&self) -> bool {
+        self.steps.iter().any(|step| matches!(step, Step::Restore { .. }))
+    }
+
     /// How long it takes at least.
     pub fn least_ms(&self) -> u64 {
         self.steps.iter().map(Step::least_ms).sum()
@@ -262,6 +273,11 @@ impl Plan {
         }
         if self.steps.iter().all(|step| matches!(step, Step::Home | Step::Stay { .. })) {
             return wrong("steps", "they rehearse nothing", "add a switchover, a kill or a cut");
+        }
+        let is_named = |recipe: &str| (1..=MAX_NAME_BYTES).contains(&recipe.len());
+        let is_alone = matches!(&self.steps[..], [Step::Restore { recipe }] if is_named(recipe));
+        if self.is_restore() && !is_alone {
+            return wrong("steps", "a restore needs a recipe, and a plan of its own", "split it");
         }
         if self.least_ms() > MAX_STAY_MS {
             return wrong("steps", "they last for more than 6 hours", "stay for less");
@@ -333,7 +349,9 @@ impl Step {
                 Ok(to)
             }
             Self::Home => Ok(home.clone()),
-            Self::Stay { .. } | Self::Strike { instance: None, .. } => Ok(primary.clone()),
+            Self::Stay { .. } | Self::Restore { .. } | Self::Strike { instance: None, .. } => {
+                Ok(primary.clone())
+            }
             Self::Strike { instance: Some(name), .. } => spec
                 .instance(name)
                 .map(|_| name.clone())

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::id::{ElectionName, PartitionName, Revision, ServiceName, SessionId};
 use crate::reply::Reply;
 use crate::state::audit::AuditRecord;
+use crate::state::cutover::row::Cutover;
 use crate::state::drills::Drill;
 use crate::state::election::Election;
 use crate::state::pair::row::Pair;
@@ -54,6 +55,8 @@ pub enum Change {
     Incarnation,
     /// A pair. Where it is gone, its last row says which sites it had.
     Pair(Arc<Pair>),
+    /// The newest cutover of a service.
+    Cutover(ServiceName, Option<Arc<Cutover>>),
 }
 
 /// What a node's lease clocks must know (C2, C3).

@@ -29,6 +29,7 @@ pub mod agent;
 pub mod authz;
 pub mod calendar;
 pub mod command;
+pub mod cutover;
 pub mod decide;
 pub mod drill;
 pub mod effect;

@@ -135,10 +135,21 @@ pub enum RestoreError {
 /// [`RestoreError`]; a directory that was begun must be removed.
 pub async fn restore(options: &RestoreOptions) -> Result<RestoreReport, RestoreError> {
     let path = options.backup.clone();
-    let bytes =
-        std::fs::read(&path).map_err(|source| RestoreError::Read { path: path.clone(), source })?;
+    let bytes = std::fs::read(&path).map_err(|source| RestoreError::Read { path, source })?;
+    restore_bytes(options, &bytes).await
+}
+
+/// The same for a backup that the caller has read, and perhaps decrypted.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn restore_bytes(
+    options: &RestoreOptions,
+    bytes: &[u8],
+) -> Result<RestoreReport, RestoreError> {
+    let path = options.backup.clone();
     let state =
-        State::decode_snapshot(&bytes).map_err(|source| RestoreError::Damaged { path, source })?;
+        State::decode_snapshot(bytes).map_err(|source| RestoreError::Damaged { path, source })?;
     let config = &options.config;
     let row = state.cluster();
     if row.name != config.cluster {

@@ -14,6 +14,7 @@ use regent_rpc::pb::v1::agent_service_server::{self, AgentServiceServer};
 use regent_rpc::pb::v1::audit_service_server::{self, AuditServiceServer};
 use regent_rpc::pb::v1::call_service_server::{self, CallServiceServer};
 use regent_rpc::pb::v1::cluster_service_server::{self, ClusterServiceServer};
+use regent_rpc::pb::v1::cutover_service_server::{self, CutoverServiceServer};
 use regent_rpc::pb::v1::drill_service_server::{self, DrillServiceServer};
 use regent_rpc::pb::v1::election_service_server::{self, ElectionServiceServer};
 use regent_rpc::pb::v1::move_service_server::{self, MoveServiceServer};
@@ -36,6 +37,7 @@ use crate::rpc::audit::AuditHandler;
 use crate::rpc::calls::Calls;
 use crate::rpc::carried::CallHandler;
 use crate::rpc::cluster::ClusterHandler;
+use crate::rpc::cutovers::CutoverHandler;
 use crate::rpc::details::DetailsLayer;
 use crate::rpc::drills::DrillHandler;
 use crate::rpc::election::ElectionHandler;
@@ -59,7 +61,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 13] = [
+pub const SERVICES: [&str; 14] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -71,6 +73,7 @@ pub const SERVICES: [&str; 13] = [
     move_service_server::SERVICE_NAME,
     window_service_server::SERVICE_NAME,
     partition_service_server::SERVICE_NAME,
+    cutover_service_server::SERVICE_NAME,
     drill_service_server::SERVICE_NAME,
     routing_service_server::SERVICE_NAME,
 ];
@@ -137,6 +140,9 @@ pub async fn serve(
     let pairs = PartitionServiceServer::new(PairHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let cutovers = CutoverServiceServer::new(CutoverHandler(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
     let drills = DrillServiceServer::new(DrillHandler::new(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
@@ -182,6 +188,7 @@ pub async fn serve(
         .add_service(Calls::of(operation, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(windows, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(pairs, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(cutovers, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(drills, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(routing, Pace::Rare, context.metrics.clone()))

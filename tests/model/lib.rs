@@ -8,9 +8,11 @@
 //! Two models, each assuming what the other guarantees: [`lease`] is section C, with clocks and no
 //! PostgreSQL; [`role_change`] is section D with parts of B and E, with PostgreSQL and no clock, as quorum
 //! mode promises. [`certificate`] and [`hold`] are section K, the one place of quorum mode where a clock
-//! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md).
+//! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md), and
+//! [`cutover`] is section R.
 
 pub mod certificate;
+pub mod cutover;
 pub mod hold;
 pub mod lease;
 pub mod partitions;

@@ -7,6 +7,7 @@ use std::hash::Hash;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::certificate::{self, Certificate};
+use crate::cutover::{self, Cutover};
 use crate::hold::{self, Hold};
 use crate::lease::{self, Lease};
 use crate::partitions::{self, Partitions};
@@ -136,4 +137,17 @@ fn a_disk_that_goes_back_within_one_boot_may_lose_writes_but_makes_no_second_pri
     let checker = model.checker().finish_when(wanted).spawn_dfs().join();
     checker.assert_no_discovery(S1);
     assert!(checker.unique_state_count() > 50_000);
+}
+
+#[test]
+fn a_cutover_loses_no_commit_or_replaces_nothing() {
+    let model = Cutover::default();
+    assert!(holds(model, &model) > 1_000);
+}
+
+#[test]
+fn each_rule_of_cutovers_is_needed() {
+    for (rule, property) in cutover::Rule::ALL {
+        breaks(Cutover { off: Some(rule) }, &rule, property);
+    }
 }

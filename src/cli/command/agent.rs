@@ -1,6 +1,7 @@
 //! `regent agent`: the sidecar of one database instance, until SIGTERM or Ctrl-C. What it started
 //! goes on running under its fencer.
 
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use regent_agent::{AdoptOptions, Adoption, AgentConfig, Ask, InitOptions};
@@ -83,6 +84,8 @@ Examples:
   regent agent release --config agent.toml --yes     # on each host again: opens it
 ")]
     Release(ReleaseArgs),
+    /// Take a base backup with the program of the table `backup`, or list the backups
+    Backup(super::agent_backup::Args),
 }
 
 /// Options of `agent release`.
@@ -159,6 +162,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         Some(Verb::Init(args)) => return init(context, args).await,
         Some(Verb::Adopt(args)) => return adopt(context, args).await,
         Some(Verb::Release(args)) => return release(context, args).await,
+        Some(Verb::Backup(args)) => return super::agent_backup::run(context, args).await,
         None => {}
     }
     let path = args.config.expect("clap asks for it");
@@ -176,7 +180,13 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let _telemetry = telemetry::init(&logging)
         .map_err(|error| CliError::usage("cannot set up logging").caused_by(error))?;
     let program = std::env::current_exe().or_internal(|| "cannot find this program".to_owned())?;
-    let ended = regent_agent::run(config, program, tls, async move { stop.told().await }).await;
+    let ended =
+        regent_agent::run(config, program.clone(), tls, async move { stop.told().await }).await;
+    if matches!(ended, Err(regent_agent::StartError::DataReplaced)) {
+        // The process stays, so no service manager adds its delay to the time without writes.
+        let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
+        return Err(CliError::internal("the agent cannot start again").caused_by(error));
+    }
     ended.map_err(|error| CliError::refused("the agent cannot run").caused_by(error))
 }
 
@@ -187,8 +197,11 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
     })?;
     let mut causes: Vec<String> = found.errors().into_iter().map(str::to_owned).collect();
     // Only the check refuses this. An agent must start without its hook, or its primary would end.
-    if let Some(program) = config.hooks.role.first().filter(|it| !hook::can_run(Path::new(it))) {
-        causes.push(format!("hooks.role: {program:?} is not the whole path of an executable file"));
+    let backup = config.backup.as_ref().and_then(|it| it.program.first());
+    for (key, program) in [("hooks.role", config.hooks.role.first()), ("backup.program", backup)] {
+        if let Some(program) = program.filter(|it| !hook::can_run(Path::new(it))) {
+            causes.push(format!("{key}: {program:?} is not the whole path of an executable file"));
+        }
     }
     if !causes.is_empty() {
         let what = format!("{} has to be corrected", path.display());
@@ -207,7 +220,7 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
     Ok(())
 }
 
-fn read(path: &Path) -> Outcome<AgentConfig> {
+pub(super) fn read(path: &Path) -> Outcome<AgentConfig> {
     AgentConfig::read(path).map_err(|error| {
         CliError::usage(format!("cannot use {} as an agent's configuration", path.display()))
             .caused_by(error)

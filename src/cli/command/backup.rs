@@ -1,6 +1,5 @@
 //! `regent backup`: the replicated state in a file, complete or not there at all.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use regent_rpc::pb::v1;
@@ -12,6 +11,7 @@ use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
 use crate::render::progress;
 use crate::render::{Destination, json};
+use crate::sealed;
 
 /// Options of `backup`.
 #[derive(Debug, clap::Args)]
@@ -19,8 +19,9 @@ use crate::render::{Destination, json};
 Examples:
   regent backup -o regent.backup
   regent backup --file regent.backup -o json
+  regent backup -o regent.backup --encrypt-to age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p
 
-The file holds everything, the audit chain too: keep it as you keep your secrets.
+The file holds everything, the audit chain too: encrypt it, or keep it as you keep your secrets.
 `regent restore --config node.toml --from FILE` checks it without changing anything.
 ")]
 pub struct Args {
@@ -34,6 +35,9 @@ pub struct Args {
     /// Overwrite an existing file
     #[arg(long)]
     pub force: bool,
+    /// Encrypt it for this public key of age. Repeat it for more keys
+    #[arg(long, value_name = "KEY")]
+    pub encrypt_to: Vec<String>,
 }
 
 impl Args {
@@ -63,6 +67,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         return Err(CliError::usage(format!("{} exists already", path.display()))
             .hint("give another name, or --force"));
     }
+    let encrypter = sealed::encrypter(&args.encrypt_to)?;
     let cluster = Cluster::open(&context.globals)?;
     let what = "take a backup";
     let mut chunks = cluster
@@ -73,7 +78,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     // Beside its final place, so that a half-written file never has the name of a backup.
     let unfinished = unfinished(path);
     let failed = || format!("cannot write {}", unfinished.display());
-    let mut file = crate::private::create(&unfinished).or_usage(failed)?;
+    let file = crate::private::create(&unfinished).or_usage(failed)?;
+    let mut file = sealed::Sink::new(file, encrypter).or_internal(failed)?;
     let mut header: Option<v1::BackupHeader> = None;
     let mut bar = progress::hidden();
     let mut written = 0u64;
@@ -101,7 +107,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             return Err(CliError::internal("the backup is incomplete")
                 .because(format!("{written} of {} bytes came", head.size)));
         }
-        file.sync_all().or_internal(failed)?;
+        file.finish().or_internal(failed)?;
         std::fs::rename(&unfinished, path)
             .or_internal(|| format!("cannot name {}", path.display()))?;
         sync_directory(path)?;

@@ -41,6 +41,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let answer = ask(&cluster, &args.service).await?;
     context.out.value(|| as_json(&answer), || as_text(&args.service, &answer));
+    let cutover = super::database::newest(&cluster, &args.service).await;
+    if let Some(open) = cutover.ok().filter(|it| !it.due.is_empty() || it.state == "open") {
+        context.out.note(&super::database::headline(&args.service, &open));
+    }
     Ok(())
 }
 

@@ -1,11 +1,13 @@
 //! The verbs, one file each.
 
 pub mod agent;
+mod agent_backup;
 pub mod approvals;
 pub mod audit;
 pub mod backup;
 pub mod bench;
 pub mod completions;
+pub mod database;
 pub mod demo;
 pub mod deploy;
 pub mod drill;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use regent_core::authz::{Principal, Role};
 use regent_core::limits::MAX_TTL_MS;
 use regent_node::config::{ConfigError, NodeConfig};
-use regent_node::restore::{RestoreError, RestoreOptions, RestoreReport, restore};
+use regent_node::restore::{RestoreError, RestoreOptions, RestoreReport, restore, restore_bytes};
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -39,6 +39,9 @@ pub struct Args {
     /// The backup
     #[arg(long, value_name = "FILE")]
     pub from: PathBuf,
+    /// File with the secret key of age, for an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    pub identity: Option<PathBuf>,
     /// Highest incarnation counter heard of anywhere since the backup
     #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
     pub above_incarnation: u64,
@@ -66,7 +69,11 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         dry_run: !args.yes,
     };
     let turning = progress::turning(context.out, &format!("restore from {}", args.from.display()));
-    let report = restore(&options).await.map_err(from_restore)?;
+    let report = match crate::sealed::open(&args.from, args.identity.as_deref())? {
+        Some(plain) => restore_bytes(&options, &plain).await,
+        None => restore(&options).await,
+    };
+    let report = report.map_err(from_restore)?;
     drop(turning);
     context.out.value(|| as_json(&report), || as_text(&report));
     Ok(())

@@ -73,6 +73,20 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
 }
 
+/// Waits until the service has a primary that takes writes.
+pub(super) async fn for_primary(cluster: &Cluster, service: &str, within: Duration) -> Outcome {
+    let began = Instant::now();
+    while began.elapsed() < within {
+        let role = explain::ask(cluster, service).await.ok().and_then(|answer| answer.role);
+        if role.is_some_and(|role| role.holder_live && role.routes_open) {
+            return Ok(());
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+    Err(CliError::refused(format!("{service} takes no writes after {within:?}"))
+        .hint(format!("`regent explain {service}` says why")))
+}
+
 async fn status(cluster: &Cluster, address: &str) -> Result<v1::StatusResponse, String> {
     let (_, channel) = cluster.node_at(address).map_err(|error| error.what)?;
     let mut client = ClusterServiceClient::new(channel);

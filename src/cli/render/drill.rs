@@ -161,14 +161,19 @@ pub fn page(drill: &v1::Drill) -> String {
         drill.measured.clone().unwrap_or_default(),
         figures(drill),
     );
-    let figures = [
-        ("RTO: longest time without a write", targets.rto_ms, rto),
-        ("RPO: longest time of lost writes", targets.rpo_ms, rpo),
-    ];
+    let is_restore = plan.steps.iter().any(|step| step.action == "restore");
+    let names = match is_restore {
+        true => ["RTO: time of the restore and its checks", "RPO: age of the newest commit"],
+        false => ["RTO: longest time without a write", "RPO: longest time of lost writes"],
+    };
+    let figures = [(names[0], targets.rto_ms, rto), (names[1], targets.rpo_ms, rpo)];
     let figures = markdown(
         ["figure", "target", "measured"],
         figures.map(|(name, target, value)| [name.to_owned(), ms(target), ms(value)]),
     );
+    if is_restore {
+        return format!("{head}\n{figures}\nChecks that passed: {}.\n", seen.acked);
+    }
     let lost = seen.lost_rows.map_or("not counted".to_owned(), |rows| rows.to_string());
     let probe = format!(
         "Writes of the probe: {} acknowledged, {} failed. Lost rows: {lost}.\n",

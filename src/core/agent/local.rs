@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::conditions::Conditions;
 use super::lowered::{Lowered, Override};
-use super::{Data, Naming, Notebook, OnDisk, World};
+use super::{Data, Halt, Naming, Notebook, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::{Canary, Guarded, Observation, Probe, Receiver, Run, Sender};
@@ -115,6 +115,8 @@ pub struct LogView {
     pub work: Option<(Revision, WorkKind)>,
     /// The service is a site of a pair.
     pub is_site: bool,
+    /// What a cutover demands.
+    pub halt: Halt,
 }
 
 /// Everything local.
@@ -535,6 +537,7 @@ impl Local {
             committed: told.committed,
             shut_down: self.shut_down,
             proven: self.proven,
+            halt: told.halt,
         }
     }
 

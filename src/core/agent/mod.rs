@@ -46,4 +46,4 @@ pub use reports::Reports;
 pub use rest::pace;
 pub use right::{Naming, Right, may_stay_shut};
 pub use step::{Step, next};
-pub use world::{Data, OnDisk, World};
+pub use world::{Data, Halt, OnDisk, World};

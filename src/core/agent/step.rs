@@ -1,7 +1,7 @@
 //! The next step of an instance (protocol.md D, E): one function, one `match` per order.
 
 use super::notebook::{Notebook, Pledge};
-use super::world::{Data, OnDisk, World};
+use super::world::{Data, Halt, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::Run;
@@ -92,6 +92,9 @@ pub fn next(notebook: &Notebook, world: &World) -> Step {
     if matches!(world.run, Run::Rebuilding) {
         return Step::Rest;
     }
+    if let Some(step) = halt(world) {
+        return step;
+    }
     let Some(directive) = &notebook.directive else { return Step::Rest };
     match &directive.order {
         // The first grant compares all copies: one that is down says how far it reaches, too.
@@ -108,6 +111,19 @@ pub fn next(notebook: &Notebook, world: &World) -> Step {
         Order::Quarantined if world.is_running() => Step::Kill,
         Order::Quarantined => Step::Stuck("quarantined: it is to be cloned anew"),
     }
+}
+
+/// R2. A primary stays one on disk, so that it starts again as after a restart if the cutover is given up.
+fn halt(world: &World) -> Option<Step> {
+    Some(match (world.halt, world.run) {
+        (Halt::No, _) => return None,
+        (_, Run::Down | Run::Stopping) => Step::Rest,
+        (Halt::Unknown, _) => return None,
+        (Halt::Clients, Run::Primary) if world.open || !world.shut => Step::Close,
+        (Halt::Clients, _) => Step::Rest,
+        (Halt::Server, Run::Primary) if world.answers => Step::RestartPrimary,
+        (Halt::Server, _) => Step::Kill,
+    })
 }
 
 /// D, candidate; E4.

@@ -33,6 +33,7 @@ fn set() -> SyncSet {
 
 pub(crate) fn standby() -> World {
     World {
+        halt: super::Halt::No,
         me: name("a"),
         accepted: true,
         may_serve: false,

@@ -85,6 +85,22 @@ pub struct World {
     /// With nothing running: whether the end of every process was seen (namespace, cgroup), and not
     /// only looked for.
     pub proven: bool,
+    /// What a cutover demands. It goes before the directive.
+    pub halt: Halt,
+}
+
+/// How far a cutover has stopped an instance (R2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Halt {
+    /// Not at all.
+    #[default]
+    No,
+    /// No node has said yet whether there is a cutover, so nothing starts.
+    Unknown,
+    /// Clients are shut out, and the server goes on.
+    Clients,
+    /// The server is stopped.
+    Server,
 }
 
 /// A data directory.

@@ -116,6 +116,7 @@ impl Look<'_> {
             (Stage::Homing, Ok(health)) => self.go_home(&health),
             (Stage::Homing, Err(why)) => Some(Turn::Arrive(Some(why))),
             _ if is_silent => interrupted("its probe has fallen silent"),
+            _ if self.row.plan.is_restore() => None,
             (Stage::Counting, _) if self.age_ms(self.row.since.at) > COUNTED_WITHIN_MS => {
                 interrupted("its probe could not count its rows")
             }
@@ -181,8 +182,12 @@ impl Look<'_> {
         if let Some((id, _)) = state.moves().iter().find(|(_, row)| row.end.is_none()) {
             return Err(format!("move {id} runs"));
         }
-        if state.upkeep().get(&health.spec.name).is_some_and(|row| row.work.is_some()) {
+        let work = state.upkeep().get(&health.spec.name).and_then(|row| row.work.as_ref());
+        if work.is_some_and(|work| work.end.is_none()) {
             return Err("a restart, a reload or a copy is under way".to_owned());
+        }
+        if state.cutovers().get(&health.spec.name).is_some_and(|row| row.is_open()) {
+            return Err("a restore or an upgrade is under way".to_owned());
         }
         health.is_whole()
     }

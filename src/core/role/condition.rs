@@ -57,13 +57,15 @@ pub enum ConditionKind {
     RestartPending,
     /// The instance does not have the settings of the service's declaration.
     SettingsDiffer,
+    /// The primary's WAL does not reach the archive.
+    ArchiveFails,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -81,6 +83,7 @@ impl ConditionKind {
         Self::CopyFailed,
         Self::RestartPending,
         Self::SettingsDiffer,
+        Self::ArchiveFails,
         Self::Other,
     ];
 
@@ -104,6 +107,7 @@ impl ConditionKind {
             Self::CopyFailed => "copy_failed",
             Self::RestartPending => "restart_pending",
             Self::SettingsDiffer => "settings_differ",
+            Self::ArchiveFails => "archive_fails",
             Self::Other => "other",
         }
     }

@@ -23,8 +23,8 @@ use super::invariants;
 use super::journal::{Draft, Journal};
 use super::version;
 use super::{
-    State, allowance, describe, drills, moves, pair, partition, recovery, refusals, role, service,
-    session, upkeep, windows,
+    State, allowance, cutover, describe, drills, moves, pair, partition, recovery, refusals, role,
+    service, session, upkeep, windows,
 };
 use crate::authz::Principal;
 use crate::command::{Command, Entry, Refusal, Scope};
@@ -381,6 +381,7 @@ fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
         Command::SetTargets { tier, targets } => recovery::set_targets(draft, tier, targets),
         Command::RecordOutage { service, outage } => recovery::record(draft, &service, *outage),
         Command::ChangePair { pair, change } => pair::run(draft, &pair, *change),
+        Command::ChangeCutover { service, change } => cutover::run(draft, &service, *change),
         Command::AcceptStart { .. }
         | Command::PlanFailover { .. }
         | Command::AskPeople { .. }

@@ -82,6 +82,7 @@ pub(super) fn attempt(command: &Command) -> &'static str {
         Command::SetTargets { .. } => "targets.set",
         Command::RecordOutage { .. } => "outage.record",
         Command::ChangePair { change, .. } => change.attempt(),
+        Command::ChangeCutover { change, .. } => change.attempt(),
     }
 }
 

@@ -182,6 +182,7 @@ impl Drill {
     /// Whether it changes its service now. One drill of a cluster does at a time.
     pub fn is_active(&self) -> bool {
         matches!(self.stage, Stage::Steps | Stage::Homing | Stage::Counting)
+            && !self.plan.is_restore()
     }
 
     /// Whether an operation of its service is one of its steps, or the answer to one of its faults.
@@ -245,8 +246,12 @@ pub(super) fn begin(
     }
     let tier =
         rows.tiers().get(&spec.policy.placement.tier).map(|row| row.recovery).unwrap_or_default();
-    plan.targets.rto_ms = plan.targets.rto_ms.or(tier.rto_ms);
-    plan.targets.rpo_ms = plan.targets.rpo_ms.or(tier.rpo_ms).or(Some(0));
+    // The targets of a tier are those of a failover. No restore meets them.
+    if !plan.is_restore() {
+        plan.targets.rto_ms = plan.targets.rto_ms.or(tier.rto_ms);
+        plan.targets.rpo_ms = plan.targets.rpo_ms.or(tier.rpo_ms).or(Some(0));
+    }
+    let first = spec.instances.first().map(|one| one.name.clone());
     make_room(draft)?;
     let steps: Vec<_> = plan.steps.iter().map(Step::to_string).collect();
     let row = Drill {
@@ -269,6 +274,9 @@ pub(super) fn begin(
     };
     let mut run = Run { draft, id: now.revision, row };
     run.note("drill.asked", &steps.join("; "));
+    if let Some(instance) = first.filter(|_| run.row.plan.is_restore()) {
+        run.begin_restore(instance);
+    }
     run.save()
 }
 
@@ -349,6 +357,14 @@ pub(super) fn measure(
     if run.row.is_active() {
         run.guard(seen);
     }
+    if run.row.plan.is_restore() {
+        run.row.worst.probe_gap_ms = seen.probe_gap_ms;
+        if let Some(why) = Some(run.row.measured.error.clone()).filter(|why| !why.is_empty()) {
+            run.stop(Outcome::Aborted, &why);
+            run.finish();
+            return run.save();
+        }
+    }
     if run.row.measured.lost.is_some() {
         run.finish();
     }
@@ -363,13 +379,17 @@ pub(super) fn abort(
 ) -> Result<Reply, Rejection> {
     check_text("reason", reason, MAX_TEXT_BYTES)?;
     let mut run = Run::of(draft, id)?;
-    if run.row.stage > Stage::Homing {
+    let is_restore = run.row.stage == Stage::Counting && run.row.plan.is_restore();
+    if run.row.stage > Stage::Homing && !is_restore {
         return Ok(Reply::Unchanged { revision: id });
     }
     let why = format!("{} gave it up: {reason}", run.draft.by);
     run.stop(Outcome::Aborted, &why);
     if stays && run.row.stage == Stage::Homing {
         run.arrive(Some(&why));
+    }
+    if is_restore {
+        run.finish();
     }
     run.save()
 }
@@ -478,6 +498,23 @@ impl<'d, 'a> Run<'d, 'a> {
         Ok(())
     }
 
+    /// A restore is the caller's work alone: the row only waits for its figures. The step acts on no instance.
+    fn begin_restore(&mut self, instance: InstanceName) {
+        if self.row.plan.window.is_some() && self.row.opening.is_none() {
+            return self.stop(Outcome::NotStarted, "its window is closed");
+        }
+        self.enter(Stage::Counting);
+        let taken = self.row.plan.steps.iter().map(|step| Taken {
+            step: step.clone(),
+            instance: instance.clone(),
+            epoch: Epoch::NONE,
+            forecast: "the service is not touched".to_owned(),
+            begun: moment(self.draft),
+            ended: None,
+        });
+        self.row.taken = taken.collect();
+    }
+
     fn guard(&mut self, seen: Guards) {
         let worst = &mut self.row.worst;
         worst.lag_ms = worst.lag_ms.max(seen.lag_ms);
@@ -529,7 +566,7 @@ impl<'d, 'a> Run<'d, 'a> {
             "drill.ended",
             &if why.is_empty() { figures } else { format!("{figures}; {why}") },
         );
-        if outcome == Outcome::Passed {
+        if outcome == Outcome::Passed && !self.row.plan.is_restore() {
             recovery::drilled(self.draft, &self.row.plan.service);
         }
     }

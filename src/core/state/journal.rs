@@ -11,6 +11,7 @@ use std::sync::Arc;
 use super::allowance::Allowance;
 use super::audit::Note;
 use super::cluster::ClusterRow;
+use super::cutover::row::Cutover;
 use super::drills::Drill;
 use super::election::Election;
 use super::moves::Move;
@@ -53,6 +54,7 @@ pub(super) struct Journal {
     pub tiers: BTreeMap<u32, Option<Arc<TierTargets>>>,
     pub records: BTreeMap<ServiceName, Option<Arc<Record>>>,
     pub pairs: BTreeMap<ServiceName, Option<Arc<Pair>>>,
+    pub cutovers: BTreeMap<ServiceName, Option<Arc<Cutover>>>,
     /// In the order of the writes; a session may stand here several times.
     pub sessions: Vec<SessionWas>,
     /// All sessions of before, when they were made void together.
@@ -100,6 +102,7 @@ impl Journal {
             && self.tiers.is_empty()
             && self.records.is_empty()
             && self.pairs.is_empty()
+            && self.cutovers.is_empty()
             && self.sessions.is_empty()
             && self.voided.is_none()
     }
@@ -151,6 +154,9 @@ impl Journal {
         for (key, row) in self.pairs {
             tables.set_pair(&key, row);
         }
+        for (key, row) in self.cutovers {
+            tables.set_cutover(&key, row);
+        }
         for (key, row) in self.moves {
             tables.set_move(&key, row);
         }
@@ -184,6 +190,10 @@ impl Journal {
         for key in self.partitions.keys() {
             let row = tables.partitions().get(key).cloned();
             changes.push(Change::Partition(key.0.clone(), key.1.clone(), row));
+        }
+        // Before the role: an agent that saw closed routes and no halt would open them again.
+        for name in self.cutovers.keys() {
+            changes.push(Change::Cutover(name.clone(), tables.cutovers().get(name).cloned()));
         }
         for name in self.roles.keys() {
             changes.push(Change::Role(name.clone(), tables.roles().get(name).cloned()));
@@ -354,6 +364,11 @@ impl<'a> Draft<'a> {
     pub fn set_pair(&mut self, key: &ServiceName, row: Option<Pair>) {
         let old = self.tables.set_pair(key, row.map(Arc::new));
         self.journal.pairs.entry(key.clone()).or_insert(old);
+    }
+
+    pub fn set_cutover(&mut self, key: &ServiceName, row: Option<Cutover>) {
+        let old = self.tables.set_cutover(key, row.map(Arc::new));
+        self.journal.cutovers.entry(key.clone()).or_insert(old);
     }
 
     /// Writes an election and counts the places of the sessions that joined or left it.

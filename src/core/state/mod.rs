@@ -26,11 +26,13 @@ pub mod allowance;
 mod apply;
 pub mod audit;
 pub mod cluster;
+pub mod cutover;
 mod dedup;
 mod describe;
 pub mod drills;
 pub mod election;
 mod hash;
+mod index;
 pub mod invariants;
 mod journal;
 pub mod moves;
@@ -154,6 +156,11 @@ impl State {
     /// Active-active databases of two sites.
     pub fn pairs(&self) -> &BTreeMap<ServiceName, Arc<Pair>> {
         self.tables.pairs()
+    }
+
+    /// The newest cutover of each service.
+    pub fn cutovers(&self) -> &BTreeMap<ServiceName, Arc<cutover::row::Cutover>> {
+        self.tables.cutovers()
     }
 
     /// Open sessions.

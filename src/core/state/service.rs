@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::describe::{check_expect, check_text};
 use super::journal::Draft;
 use super::partition::Partition;
-use super::{allowance, pair, role, upkeep};
+use super::{allowance, cutover, pair, role, upkeep};
 use crate::authz::Role;
 use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
@@ -96,6 +96,7 @@ pub(super) fn put(
     check_owners(draft, &spec)?;
     allowance::check(draft.rows(), draft.by, draft.at, &spec)?;
     role::life::may_change(draft, &spec)?;
+    cutover::may_change(draft, &spec)?;
     pair::may_put_service(draft.rows(), &spec)?;
 
     align_partitions(draft, &name, spec.partitions.iter().collect());
@@ -114,6 +115,7 @@ pub(super) fn put(
         quarantine: None,
     };
     upkeep::align(draft, &row.spec);
+    cutover::align(draft, &row.spec);
     draft.set_service(&name, Some(row));
     let outcome = format!("{instances} instances, {partitions} partitions");
     draft.note(what, name.as_str(), "", &outcome);
@@ -140,6 +142,7 @@ pub(super) fn delete(
     align_partitions(draft, name, BTreeSet::new());
     role::life::forget(draft, name);
     upkeep::forget(draft, name);
+    cutover::forget(draft, name);
     super::recovery::forget(draft, name);
     draft.set_service(name, None);
     draft.note("service.deleted", name.as_str(), "", "deleted");

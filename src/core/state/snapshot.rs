@@ -22,17 +22,17 @@ use super::audit::AuditLog;
 use super::dedup::Lanes;
 use super::hash::Mixer;
 use super::refusals::Refusals;
-use super::tables::{AllOwed, AllUpkeep, Eighth, Holders, Roles, Seventh, Sixth, Tables};
+use super::tables::{AllOwed, AllUpkeep, Eighth, Holders, Ninth, Roles, Seventh, Sixth, Tables};
 use super::version::{
-    DRILLS_LEVEL, FEATURE_LEVEL, LOSS_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL,
-    ROLES_LEVEL, UPKEEP_LEVEL,
+    CUTOVERS_LEVEL, DRILLS_LEVEL, FEATURE_LEVEL, LOSS_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL,
+    REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
 };
 use crate::id::Revision;
 use crate::time::WallMs;
 
 const MAGIC: &[u8; 8] = b"RGNTSNAP";
 /// Layout of the body that this release writes.
-pub const SNAPSHOT_VERSION: u16 = 8;
+pub const SNAPSHOT_VERSION: u16 = 9;
 /// The layout without roles. It is written as long as the cluster is below [`ROLES_LEVEL`], because
 /// a member of the release before must be able to install it, and read always.
 const FIRST_VERSION: u16 = 1;
@@ -48,6 +48,8 @@ const UPKEEP_VERSION: u16 = 5;
 const REGIONS_VERSION: u16 = 6;
 /// The layout without pairs, as long as the cluster is below [`PAIRS_LEVEL`].
 const DRILLS_VERSION: u16 = 7;
+/// The layout without cutovers, as long as the cluster is below [`CUTOVERS_LEVEL`].
+const PAIRS_VERSION: u16 = 8;
 const HEADER: usize = 8 + 2 + 4 + 8;
 const CHECKSUM: usize = 16;
 
@@ -137,8 +139,13 @@ impl State {
                         let newer = (tables.sixth(), tables.seventh());
                         postcard::to_stdvec(&(image, roles, holders, owed, upkeep, newer))
                     }
-                    _ => {
+                    PAIRS_VERSION => {
                         let newer = (tables.sixth(), tables.seventh(), tables.eighth());
+                        postcard::to_stdvec(&(image, roles, holders, owed, upkeep, newer))
+                    }
+                    _ => {
+                        let newer =
+                            (tables.sixth(), tables.seventh(), tables.eighth(), tables.ninth());
                         postcard::to_stdvec(&(image, roles, holders, owed, upkeep, newer))
                     }
                 }
@@ -161,6 +168,7 @@ impl State {
         let (sixth, rest) = part::<Sixth>(rest, version > UPKEEP_VERSION)?;
         let (seventh, rest) = part::<Seventh>(rest, version > REGIONS_VERSION)?;
         let (eighth, rest) = part::<Eighth>(rest, version > DRILLS_VERSION)?;
+        let (ninth, rest) = part::<Ninth>(rest, version > PAIRS_VERSION)?;
         if !rest.is_empty() {
             return Err(SnapshotError::Body(format!("{} bytes are left over", rest.len())));
         }
@@ -180,6 +188,7 @@ impl State {
         tables.set_sixth(sixth.unwrap_or_default());
         tables.set_seventh(seventh.unwrap_or_default());
         tables.set_eighth(eighth.unwrap_or_default());
+        tables.set_ninth(ninth.unwrap_or_default());
         tables.rebuild();
         lanes.rebuild();
         let mixer = Mixer::default();
@@ -219,6 +228,8 @@ const fn layout_of(level: u32) -> u16 {
         REGIONS_VERSION
     } else if level < PAIRS_LEVEL {
         DRILLS_VERSION
+    } else if level < CUTOVERS_LEVEL {
+        PAIRS_VERSION
     } else {
         SNAPSHOT_VERSION
     }

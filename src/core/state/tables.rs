@@ -11,8 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::allowance::Allowance;
 use super::cluster::ClusterRow;
+use super::cutover::row::Cutover;
 use super::drills::Drill;
 use super::election::{Election, moved};
+use super::index::Index;
 use super::moves::Move;
 use super::pair::row::Pair;
 use super::partition::Partition;
@@ -57,6 +59,8 @@ pub(super) struct Tables {
     seventh: Seventh,
     #[serde(skip)]
     eighth: Eighth,
+    #[serde(skip)]
+    ninth: Ninth,
     #[serde(skip)]
     index: Index,
 }
@@ -155,18 +159,11 @@ pub(super) struct Eighth {
     pairs: BTreeMap<ServiceName, Arc<Pair>>,
 }
 
-/// What can be derived from the rows, kept because searching for it would be too slow.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Index {
-    /// Elections each session leads or waits in, in order of their names: a session that ends must
-    /// find them without a search. Sorted vectors: most sessions have one or none.
-    places: BTreeMap<SessionId, Vec<ElectionName>>,
-    /// Elections whose holder has not yet named its grant (C8): the leader looks at them each tick.
-    unconfirmed: BTreeSet<ElectionName>,
-    /// Open sessions of each principal that has any.
-    owned: BTreeMap<Principal, usize>,
-    /// The service whose role each session is the lease of.
-    leases: BTreeMap<SessionId, ServiceName>,
+/// The table of the ninth layout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Ninth {
+    #[serde(with = "shared_map")]
+    cutovers: BTreeMap<ServiceName, Arc<Cutover>>,
 }
 
 impl Tables {
@@ -382,6 +379,22 @@ impl Tables {
         put(&mut self.eighth.pairs, key, row)
     }
 
+    pub fn cutovers(&self) -> &BTreeMap<ServiceName, Arc<Cutover>> {
+        &self.ninth.cutovers
+    }
+
+    pub(super) fn set_cutover(&mut self, key: &ServiceName, row: Slot<Cutover>) -> Slot<Cutover> {
+        put(&mut self.ninth.cutovers, key, row)
+    }
+
+    pub(super) fn set_ninth(&mut self, ninth: Ninth) {
+        self.ninth = ninth;
+    }
+
+    pub(super) fn ninth(&self) -> &Ninth {
+        &self.ninth
+    }
+
     pub(super) fn set_eighth(&mut self, eighth: Eighth) {
         self.eighth = eighth;
     }
@@ -545,40 +558,6 @@ impl Tables {
             self.index.unconfirmed.insert(name.clone());
         } else if !self.index.unconfirmed.is_empty() {
             self.index.unconfirmed.remove(name);
-        }
-    }
-}
-
-impl Index {
-    fn count_owned(&mut self, owner: &Principal) {
-        match self.owned.get_mut(owner) {
-            Some(count) => *count += 1,
-            None => drop(self.owned.insert(owner.clone(), 1)),
-        }
-    }
-
-    fn discount_owned(&mut self, owner: &Principal) {
-        if let Some(count) = self.owned.get_mut(owner) {
-            *count -= 1;
-            if *count == 0 {
-                self.owned.remove(owner);
-            }
-        }
-    }
-
-    fn note_place(&mut self, session: SessionId, election: &ElectionName, has: bool) {
-        if has {
-            let names = self.places.entry(session).or_default();
-            if let Err(at) = names.binary_search(election) {
-                names.insert(at, election.clone());
-            }
-        } else if let Some(names) = self.places.get_mut(&session) {
-            if let Ok(at) = names.binary_search(election) {
-                names.remove(at);
-            }
-            if names.is_empty() {
-                self.places.remove(&session);
-            }
         }
     }
 }

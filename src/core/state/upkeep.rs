@@ -150,6 +150,7 @@ pub(super) fn begin(
         let name = format!("{name}/{unknown}");
         return Err(Rejection::NotFound { what: "instance".to_owned(), name });
     }
+    super::cutover::none_open(draft, name)?;
     let mut row = row(draft, name);
     if let Some(open) = row.work.as_ref().filter(|work| work.end.is_none()) {
         let by = format!("{} {} is under way", open.kind.name(), open.id);

@@ -12,6 +12,8 @@ use crate::error::DiskError;
 use crate::facts::Override;
 
 pub(super) const IN_USE: &str = "regent.hba";
+/// The end of the lines that [`admit`] writes.
+const OWNER: &str = " # for an upgrade by Regent";
 /// A name that no role has.
 pub(super) const STRANGER: &str = "regent_somebody_else";
 
@@ -41,6 +43,49 @@ fn closed_text(options: &Options, rules: &Rules) -> String {
         text += &format!("{host} replication {stream} {peer} scram-sha-256\n");
     }
     text
+}
+
+/// The closed list, for the server of a staged copy.
+pub(super) fn closed_rules(options: &Options) -> String {
+    closed_text(options, &Rules::of(options))
+}
+
+fn without_owner(text: &str) -> String {
+    text.lines().filter(|line| !line.ends_with(OWNER)).map(|line| format!("{line}\n")).collect()
+}
+
+/// Lets PostgreSQL's user of this host in as the superuser `user` over the socket, in the open and in the
+/// closed list; `None` ends that. Returns whether the list in use has changed.
+pub(super) fn admit(
+    options: &Options,
+    user: Option<&str>,
+    owner: Owner,
+) -> Result<bool, DiskError> {
+    let uid = owner.map_or_else(nix::unistd::geteuid, |(uid, _)| uid.into());
+    let local =
+        nix::unistd::User::from_uid(uid).ok().flatten().map(|it| it.name).unwrap_or_default();
+    let (rule, map) = match user {
+        None => Default::default(),
+        // The rule hides the site's own ones for this role. Root can become PostgreSQL's user anyway.
+        Some(user) => (
+            format!("local all {} peer map=regent{OWNER}\n", name(user)),
+            [&local, "root"]
+                .map(|it| format!("regent {} {}{OWNER}\n", name(it), name(user)))
+                .concat(),
+        ),
+    };
+    options.shared.owner_rule.lock().clone_from(&rule);
+    let mut has_changed = false;
+    for (file, first) in [("pg_ident.conf", map), (IN_USE, rule)] {
+        let path = options.data_dir.join(file);
+        let Some(was) = durable::read(&path)? else { continue };
+        let text = format!("{first}{}", without_owner(&was));
+        if text != was && (!first.is_empty() || was.contains(OWNER)) {
+            durable::write_unsynced(&path, &text, owner)?;
+            has_changed = true;
+        }
+    }
+    Ok(has_changed)
 }
 
 /// A name as `pg_hba.conf` wants it. A name that would mean something else there, or end the line,
@@ -104,13 +149,14 @@ pub(super) fn put(
         Some(refused) => open_text(options, &rules, refused),
         None => closed_text(options, &rules),
     };
+    let text = options.shared.owner_rule.lock().clone() + &text;
     durable::write_unsynced(&options.data_dir.join(IN_USE), &text, owner)
 }
 
 /// Whether the file in use is the closed list.
 pub(super) fn is_closed(options: &Options) -> Result<bool, DiskError> {
     let in_use = durable::read(&options.data_dir.join(IN_USE))?;
-    Ok(in_use.is_some_and(|text| text == closed_text(options, &Rules::of(options))))
+    Ok(in_use.is_some_and(|text| without_owner(&text) == closed_rules(options)))
 }
 
 #[cfg(test)]

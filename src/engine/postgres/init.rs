@@ -25,13 +25,16 @@ const INIT: Duration = Duration::from_secs(120);
 /// Whatever the site has made of these for the superuser or the database.
 const PLAIN: &str = "SET search_path = pg_catalog;\nSET default_transaction_read_only = off;\n\
      SET default_transaction_isolation = 'read committed';\nSET default_tablespace = '';\n\
-     SET standard_conforming_strings = on;\nSET role = none;\n\
-     SELECT set_config('session_preload_libraries', '', false);\n";
+     SET standard_conforming_strings = on;\nSET role = none;\n";
+/// Single mode gives a new cluster's objects numbers below 16384, as if they were PostgreSQL's own. `pg_upgrade`
+/// keeps the numbers, and they then collide with those of the new version.
+const NORMAL_OIDS: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', 'pg_class_oid_index') < 16384 \
+     LOOP END LOOP; END $$;\n";
 /// Settings that only a superuser may change, and that a session of Regent's cannot set for itself: what
 /// could refuse its login, hide what it looks for, or translate what it logs.
 const FIXED: [(&str, &str); 4] = [
-    // An empty list cannot be written here: '' would be a library without a name.
-    ("session_preload_libraries", "FROM CURRENT"),
+    // Each server has this library. `pg_dump` writes an empty list as SQL that cannot be restored.
+    ("session_preload_libraries", "= plpgsql"),
     ("session_replication_role", "= origin"),
     ("track_activities", "= on"),
     ("lc_messages", "= 'C'"),
@@ -68,6 +71,7 @@ pub(super) fn roles(secrets: &Secrets, version: u32) -> String {
     );
     let what = "RAISE EXCEPTION 'the schema regent belongs to another role'";
     let mut sql = format!("{PLAIN}DO $$ BEGIN IF {strange} THEN {what}; END IF; END $$;\n");
+    sql += NORMAL_OIDS;
     sql += &login(AGENT, "NOREPLICATION", &secrets.agent);
     sql += &login(REPLICATION, "REPLICATION", &secrets.replication);
     sql += &login(REWIND, "NOREPLICATION", &secrets.rewind);

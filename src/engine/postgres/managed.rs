@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use super::archive::MARK;
 use super::control;
 use super::durable::{self, Owner};
 use super::options::Options;
@@ -102,7 +103,7 @@ pub(crate) fn names_text(names: &SyncNames) -> String {
 /// How to connect for a stream. The password comes from the passfile. The upstream notices within two
 /// seconds that a standby is gone; other receivers of WAL keep the site's own limit. A standby of version 17
 /// or later asks the database named here for its logical slots.
-fn conninfo(upstream: &Upstream, options: &Options) -> String {
+pub(super) fn conninfo(upstream: &Upstream, options: &Options) -> String {
     format!(
         "host={} port={} user={} dbname=postgres application_name={} passfile={} \
          connect_timeout=2 keepalives_idle=2 keepalives_interval=1 keepalives_count=2 \
@@ -158,6 +159,28 @@ impl Managed {
         }
     }
 
+    /// Archives by the site's backup program. Declared settings override these.
+    fn archive(&mut self, options: &Options) {
+        let keys = ["archive_mode", "archive_command", "archive_timeout"];
+        if let Some(archive) = &options.archive {
+            let command = format!("{} archive %p{MARK}", archive.command(options));
+            // The timeout bounds what is lost with all hosts.
+            keys.into_iter()
+                .zip(["on", &command, "60"])
+                .for_each(|(key, value)| self.set(key, value));
+        } else if self.get("archive_command").ends_with(MARK) {
+            self.map.retain(|key, _| !keys.contains(&key.as_str()));
+        }
+    }
+
+    /// Keeps a delayed standby behind although it has no upstream.
+    pub(super) fn keep_delay(&mut self, options: &Options) {
+        let keeps = options.shared.keeps_delay.load(std::sync::atomic::Ordering::Relaxed);
+        if let Some(delay) = options.declared.now().parameters.get(APPLY_DELAY).filter(|_| keeps) {
+            self.set(APPLY_DELAY, delay);
+        }
+    }
+
     /// Takes out what is not declared any more.
     pub(super) fn forget(&mut self, keys: &BTreeSet<String>) {
         self.map.retain(|key, _| !keys.contains(key));
@@ -166,6 +189,7 @@ impl Managed {
     /// What every start needs, whatever the role.
     pub(super) fn base(&mut self, options: &Options) {
         self.isolation(options);
+        self.archive(options);
         for (key, value) in options.declared.now().parameters.iter().chain(&options.settings) {
             self.set(key, value);
         }

@@ -18,6 +18,7 @@
 //! | `replay`, `turn` | standbys that stand still, and their restarts one after the other |
 //! | `slots`, `logical`, `stream` | replication slots, also at another instance |
 //! | `site` | one site of a pair: gates, the stream from the other site, refills |
+//! | `archive`, `staging` | the site's backup program; the copy of a restore or an upgrade |
 //! | `sessions`, `memory` | whose commits wait for less than they should |
 //! | `dsn`, `probe_table`, `partitions` | commands as clients: a drill's probe, the check of a schema |
 //! | `history`, `wal`, `shutdown` | timelines, records, and the end of an orderly stop |
@@ -27,6 +28,7 @@
 
 mod access;
 mod adopt;
+mod archive;
 mod checkpoint;
 mod clients;
 mod commit;
@@ -70,6 +72,7 @@ mod shutdown;
 pub mod site;
 mod slots;
 mod source;
+pub mod staging;
 mod standby;
 mod start;
 mod stream;
@@ -91,6 +94,7 @@ use tokio::time::{Instant, timeout_at};
 
 pub use access::Access;
 pub use adopt::{Ask, Survey};
+pub use archive::{Archive, Backup};
 pub use control::Running;
 pub use declared::{Declared, DeclaredSettings};
 pub use options::Options;
@@ -160,8 +164,7 @@ impl Postgres {
         let options = Options { data_dir: behind_link(&options.data_dir), ..options };
         declared::load(&options)?;
         let wanted = control::data_version(&options.data_dir)?;
-        let programs =
-            Programs::find(options.bin_dir.as_deref(), wanted, options.run_as.as_deref())?;
+        let programs = wanted.map_or_else(|| options.any_programs(), |it| options.programs(it))?;
         Ok(Self {
             options: Arc::new(options),
             programs,
@@ -189,8 +192,7 @@ impl Postgres {
     /// A host with several versions and no data yet has chosen one. The source of its first copy decides.
     fn use_version(&self, of_source: u32) -> Result<(), DiskError> {
         if self.programs().version != of_source {
-            let Options { bin_dir, run_as, .. } = &*self.options;
-            let found = Programs::find(bin_dir.as_deref(), Some(of_source), run_as.as_deref())?;
+            let found = self.options.programs(of_source)?;
             tracing::info!(version = of_source, "uses the programs of the source's version");
             let _ = self.of_source.set(found);
         }

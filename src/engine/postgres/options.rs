@@ -1,12 +1,17 @@
 //! Where a PostgreSQL instance lives and how it is reached.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use super::access::Access;
+use super::archive::Archive;
 use super::declared::Declared;
+use super::programs::Programs;
 use super::secure::TlsFiles;
+use crate::error::DiskError;
 
 /// Settings of one instance. None of them is secret: passwords are in the passfile.
 #[derive(Clone, Debug)]
@@ -65,6 +70,23 @@ pub struct Options {
     pub copy_stall: Duration,
     /// Most bytes of a diverged instance's own WAL that are kept aside before a rewind.
     pub orphaned_max_bytes: u64,
+    /// Where the programs of other major versions are, beside `bin_dir` or the usual places.
+    pub other_bin_dirs: Vec<PathBuf>,
+    /// The port of a staged copy; none: `port` + 100, or any free one.
+    pub staging_port: Option<u16>,
+    /// The backup program; with it the server archives its WAL.
+    pub archive: Option<Archive>,
+    /// What the agent changes while it runs.
+    pub shared: Arc<Shared>,
+}
+
+/// What all copies of an instance's options see of each other.
+#[derive(Debug, Default)]
+pub struct Shared {
+    /// The access rule that lets the superuser in during an upgrade; empty: none.
+    pub(super) owner_rule: parking_lot::Mutex<String>,
+    /// A standby without an upstream keeps its declared delay.
+    pub(super) keeps_delay: AtomicBool,
 }
 
 impl Options {
@@ -103,6 +125,23 @@ impl Options {
             copy_max_mib_s: None,
             copy_stall: Duration::from_secs(900),
             orphaned_max_bytes: 1 << 30,
+            other_bin_dirs: Vec::new(),
+            staging_port: None,
+            archive: None,
+            shared: Arc::default(),
         }
+    }
+
+    /// The programs for a directory without data.
+    pub(super) fn any_programs(&self) -> Result<Programs, DiskError> {
+        Programs::find(self.bin_dir.as_deref(), None, self.run_as.as_deref())
+    }
+
+    /// The programs of a major version.
+    pub(super) fn programs(&self, version: u32) -> Result<Programs, DiskError> {
+        let find = |dir: Option<&Path>| Programs::find(dir, Some(version), self.run_as.as_deref());
+        find(self.bin_dir.as_deref()).or_else(|error| {
+            self.other_bin_dirs.iter().find_map(|dir| find(Some(dir)).ok()).ok_or(error)
+        })
     }
 }

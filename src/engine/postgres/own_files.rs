@@ -146,6 +146,31 @@ pub(super) async fn keep_valid(pg: &Postgres) -> Result<(), DiskError> {
     pg.change(|options, programs| keep(options, programs.owner)).await
 }
 
+/// Gives the staged copy of `staged` the host's files, as if it had kept them itself. It does not get the link
+/// to the instance's WAL, which its next copy would remove as outdated.
+pub(super) fn lend(live: &Options, staged: &Options, owner: Owner) -> Result<(), DiskError> {
+    let has_data = live.data_dir.join(CONFIG).is_file();
+    let from = if has_data { live.data_dir.clone() } else { live.state_dir.join(DIR) };
+    durable::make_dir(&staged.state_dir, owner)?;
+    let files = list(&from)?.into_iter().filter(|file| file != Path::new(WAL_LINK));
+    let to = staged.state_dir.join(DIR);
+    files.into_iter().try_for_each(|file| copy(&from.join(&file), &to.join(file), owner))
+}
+
+/// Puts the host's files into a new cluster of another version. The inner error says why that version
+/// refuses them.
+pub(super) async fn carry_over(
+    options: &Options,
+    programs: &Programs,
+    dir: &Path,
+) -> Result<Result<(), String>, DiskError> {
+    let kept = options.state_dir.join(DIR);
+    for file in list(&kept)? {
+        copy(&kept.join(&file), &dir.join(file), programs.owner)?;
+    }
+    Ok(scratch::setting(programs, dir, None, "port").await?.map(drop))
+}
+
 /// Where this host's WAL was, if that was outside of the data directory.
 pub(super) fn wal_link(options: &Options) -> Result<Option<PathBuf>, DiskError> {
     if let Ok(target) = fs::read_link(options.data_dir.join("pg_wal")) {

@@ -29,7 +29,7 @@ pub(super) const SHORT: Duration = Duration::from_secs(10);
 /// How much of what a failed program said goes into the error.
 const LAST_LINES: usize = 6;
 /// Most output kept of a program that is read as a whole.
-const MAX_OUTPUT: u64 = 1 << 20;
+pub(super) const MAX_OUTPUT: u64 = 1 << 20;
 
 /// The programs of one version, and the user that runs them.
 #[derive(Clone, Debug)]

@@ -78,6 +78,7 @@ pub(super) async fn erase(pg: &Postgres) -> Result<(), DiskError> {
     pg.change(|options, programs| {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
         managed.no_upstream();
+        managed.keep_delay(options);
         managed.names(&SyncNames::Blocked);
         managed.store()
     })
@@ -89,6 +90,7 @@ async fn erase_soon(pg: &Postgres) -> Result<(), DiskError> {
     pg.change(|options, programs| {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
         managed.no_upstream();
+        managed.keep_delay(options);
         managed.names(&SyncNames::Blocked);
         managed.store_soon()
     })

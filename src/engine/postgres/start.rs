@@ -40,6 +40,7 @@ pub(super) fn prepare(
                 Some(upstream) => managed.upstream(upstream, options),
                 None => managed.no_upstream(),
             }
+            managed.keep_delay(options);
             managed.names(&SyncNames::Blocked);
             managed.store()?;
         }

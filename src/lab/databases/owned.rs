@@ -85,7 +85,9 @@ impl Seen {
         let ours = match &self.program {
             Some(program) => {
                 let home = program.parent().unwrap_or(Path::new("/"));
-                same(program, binary) || bin_dir.is_some_and(|bin| same(home, bin))
+                // An upgrade brings the server of another version.
+                let is_server = bin_dir.is_some() && program.ends_with("postgres");
+                is_server || same(program, binary) || bin_dir.is_some_and(|bin| same(home, bin))
             }
             None => self.words.iter().any(|word| word == Path::new("fencer")),
         };

@@ -25,12 +25,20 @@ pub fn instruction(
     let upkeep = rows.upkeep.as_deref();
     let work = upkeep.and_then(|row| row.work.as_ref());
     let work = work.filter(|work| work.is_for(instance, role.holder.as_ref()));
-    let settings = upkeep.map(|row| &row.settings).map(|settings| InstructedSettings {
+    let mut settings = upkeep.map(|row| &row.settings).map(|settings| InstructedSettings {
         parameters: settings.parameters_of(instance),
         access: settings.access.clone(),
         clone_sources: settings.clone_sources().filter(|one| *one != instance).cloned().collect(),
     });
+    let cutover = rows.cutover.as_deref();
+    if let Some(settings) =
+        settings.as_mut().filter(|_| cutover.is_some_and(|it| it.holds_back(instance)))
+    {
+        // PostgreSQL's highest value: the standby must not pass the moment while it is copied.
+        settings.parameters.insert("recovery_min_apply_delay".to_owned(), i32::MAX.to_string());
+    }
     Some(Instruction {
+        cutover: cutover.map(|row| row.order_for(instance)),
         at: rows.at,
         directive: row.directive.clone(),
         epoch: role.epoch,

@@ -12,6 +12,7 @@ use regent_core::effect::{Applied, Change};
 use regent_core::id::{Incarnation, Revision, ServiceName};
 use regent_core::site::SiteOrder;
 use regent_core::state::State;
+use regent_core::state::cutover::row::Cutover;
 use regent_core::state::drills::Drill;
 use regent_core::state::role::row::{Operation, ServiceRole};
 use regent_core::state::service::Service;
@@ -43,6 +44,8 @@ pub struct Rows {
     pub drill: Option<Arc<Drill>>,
     /// Its order as a site of a pair.
     pub site: Option<SiteOrder>,
+    /// Its newest cutover.
+    pub cutover: Option<Arc<Cutover>>,
 }
 
 /// The rows that are followed on this node.
@@ -75,6 +78,7 @@ fn rows_of(state: &State, service: &ServiceName) -> Rows {
         feature_level: state.cluster().feature_level,
         operation,
         site: state.site_order(service),
+        cutover: state.cutovers().get(service).cloned(),
         upkeep: state.upkeep().get(service).cloned(),
         drill: state
             .drills()
@@ -91,6 +95,7 @@ fn service_of(change: &Change) -> Option<&ServiceName> {
         | Change::Role(name, _)
         | Change::Operation(name, _, _)
         | Change::Drill(name, _)
+        | Change::Cutover(name, _)
         | Change::Upkeep(name, _) => Some(name),
         Change::Pair(..)
         | Change::Partition(..)
@@ -192,6 +197,7 @@ impl Rows {
             Change::Service(_, row) => self.service.clone_from(row),
             Change::Role(_, row) => self.role.clone_from(row),
             Change::Upkeep(_, row) => self.upkeep.clone_from(row),
+            Change::Cutover(_, row) => self.cutover.clone_from(row),
             Change::Drill(_, row) => self.drill = Some(row.clone()),
             Change::Operation(_, id, row) => {
                 let newest = self.operation.as_ref().map(|(newest, _)| *newest);

@@ -18,6 +18,7 @@ use regent_core::reply::{Rejection, Reply};
 use regent_core::role::AgentStart;
 use regent_core::site::SiteReport;
 use regent_core::state::State;
+use regent_core::state::cutover::CutoverChange;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::row::InstanceRow;
 use regent_core::state::version::REPORTS_LEVEL;
@@ -306,6 +307,10 @@ impl Serving {
                 let change = Box::new(PairChange::Report(SiteReport::clone(report)));
                 Command::ChangePair { pair: pair.unwrap_or(service), change }
             }
+            Ask::Cutover(report) => {
+                let change = Box::new(CutoverChange::Report(*report.clone()));
+                Command::ChangeCutover { service, change }
+            }
             Ask::Covered { epoch, set } => {
                 Command::ConfirmCovered { service, epoch: *epoch, set: *set }
             }
@@ -420,7 +425,9 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
     let start = match ask {
         Ask::Start(start) => start,
         Ask::Receipt(receipt, _) => return committed(reply, Some((receipt.fence, receipt.proof))),
-        Ask::Covered { .. } | Ask::Promoted { .. } | Ask::Site(_) => return committed(reply, None),
+        Ask::Covered { .. } | Ask::Promoted { .. } | Ask::Site(_) | Ask::Cutover(_) => {
+            return committed(reply, None);
+        }
     };
     let incarnation = state.incarnation();
     if let Reply::StartAccepted { boot, lease_revision, revision } = reply {

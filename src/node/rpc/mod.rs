@@ -8,6 +8,7 @@ pub mod audit;
 pub mod calls;
 pub mod carried;
 pub mod cluster;
+pub mod cutovers;
 pub mod details;
 pub mod drills;
 pub mod election;

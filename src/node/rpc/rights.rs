@@ -48,6 +48,11 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             "ApplyPair" | "DeletePair" => Verb::ServicesWrite,
             _ => Verb::OperationsRun,
         },
+        "regent.v1.CutoverService" => match method {
+            "ShowCutover" => Verb::OperationsRead,
+            "ApproveCutover" => Verb::ApprovalsAnswer,
+            _ => Verb::OperationsRun,
+        },
         "regent.v1.TopologyService" => match method {
             "GetService" | "ListServices" | "WatchServices" => Verb::ServicesRead,
             _ => Verb::ServicesWrite,

@@ -185,6 +185,7 @@ fn events_of(state: &State, applied: &Applied) -> Vec<Arc<Event>> {
             | Change::Upkeep(..)
             | Change::Drill(..)
             | Change::Pair(..)
+            | Change::Cutover(..)
             | Change::Cluster
             | Change::Incarnation => {}
         }

@@ -1,6 +1,7 @@
 //! The messages between an agent and a node, as the core's types.
 
 use regent_core::command::Request;
+use regent_core::cutover::{CutoverOrder, CutoverReport};
 use regent_core::drill::Fault;
 use regent_core::id::{Epoch, Incarnation, InstanceName, Revision, ServiceName};
 use regent_core::role::observe::Observation;
@@ -70,6 +71,8 @@ pub enum Ask {
     },
     /// What the primary of a site has done or found.
     Site(Box<SiteReport>),
+    /// What the instance has done in a cutover.
+    Cutover(Box<CutoverReport>),
 }
 
 /// One message of an agent.
@@ -168,6 +171,8 @@ pub struct Instruction {
     pub fault: Option<(Revision, Fault)>,
     /// The order for the service as a site; `None`: it is none.
     pub site: Option<SiteOrder>,
+    /// The order of the newest cutover.
+    pub cutover: Option<CutoverOrder>,
 }
 
 /// One message of a node.
@@ -234,6 +239,7 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
                     ..receipt_out(receipt)
                 }),
                 Ask::Site(report) => What::Site(report.encode().into()),
+                Ask::Cutover(report) => What::Cutover(report.encode().into()),
                 Ask::Covered { epoch, set } => {
                     What::Covered(v1::Covered { epoch: Some(epoch_out(*epoch)), set: set.0 })
                 }
@@ -298,6 +304,11 @@ fn ask_in(instance: &InstanceName, what: Option<v1::ask::What>) -> Result<Ask, I
             SiteReport::decode(&bytes)
                 .map_err(|_| Invalid::new("ask.site", "it cannot be read", "run a newer node"))?,
         )),
+        Some(What::Cutover(bytes)) => {
+            Ask::Cutover(Box::new(CutoverReport::decode(&bytes).map_err(|_| {
+                Invalid::new("ask.cutover", "it cannot be read", "run a newer node")
+            })?))
+        }
         Some(What::Covered(covered)) => {
             let (epoch, set) = covered_in("ask.covered", covered)?;
             Ask::Covered { epoch, set }
@@ -377,6 +388,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         work: upkeep::instructed_work_out(told.work),
         fault: told.fault.map(super::drills::fault_out),
         site: told.site.as_ref().map(SiteOrder::encode).unwrap_or_default().into(),
+        cutover: told.cutover.as_ref().map(CutoverOrder::encode).unwrap_or_default().into(),
     };
     let message = v1::coordinator_message::Message::Instruction(instruction);
     v1::CoordinatorMessage { message: Some(message) }
@@ -455,6 +467,10 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         settings: told.settings.map(upkeep::instructed_in).transpose()?,
         work: upkeep::instructed_work_in(told.work),
         fault: told.fault.and_then(super::drills::fault_in),
+        cutover: (!told.cutover.is_empty())
+            .then(|| CutoverOrder::decode(&told.cutover))
+            .transpose()
+            .map_err(|_| Invalid::new("cutover", "it cannot be read", "run a newer agent"))?,
         site: site
             .transpose()
             .map_err(|_| Invalid::new("site", "it cannot be read", "run a newer agent"))?,

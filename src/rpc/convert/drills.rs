@@ -17,7 +17,7 @@ use super::windows::{destination_in, destination_out, span_out, weekly_in, weekl
 use crate::pb::v1;
 
 /// What a step can do.
-pub const ACTIONS: [&str; 5] = ["switchover", "stay", "home", "kill", "cut"];
+pub const ACTIONS: [&str; 6] = ["switchover", "stay", "home", "kill", "cut", "restore"];
 
 fn named(name: Option<impl ToString>) -> String {
     name.map(|it| it.to_string()).unwrap_or_default()
@@ -59,6 +59,7 @@ pub fn step_in(step: &v1::DrillStep) -> Result<Step, Invalid> {
         },
         ("stay", seconds) => Step::Stay { seconds },
         ("home", _) => Step::Home,
+        ("restore", _) => Step::Restore { recipe: step.recipe.clone() },
         ("kill", _) => Step::Strike { fault: Fault::Kill, instance: instance()? },
         ("cut", seconds) => Step::Strike { fault: Fault::Cut { seconds }, instance: instance()? },
         (other, _) => {
@@ -84,6 +85,7 @@ fn step_out(step: &Step) -> v1::DrillStep {
         }
         Step::Stay { seconds } => of("stay", *seconds),
         Step::Home => of("home", 0),
+        Step::Restore { recipe } => v1::DrillStep { recipe: recipe.clone(), ..of("restore", 0) },
         Step::Strike { fault: Fault::Kill, instance } => {
             v1::DrillStep { instance: named(instance.as_ref()), ..of("kill", 0) }
         }

@@ -8,6 +8,7 @@ pub mod agent;
 pub mod audit;
 pub mod cluster;
 pub mod common;
+pub mod cutovers;
 pub mod drills;
 pub mod election;
 pub mod moves;

@@ -286,6 +286,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 clone_sources: vec!["pg2".parse().unwrap()],
             }),
             site: None,
+            cutover: None,
             fault: flags[3].then_some((
                 Revision(4),
                 if flags[0] { Fault::Kill } else { Fault::Cut { seconds: 3 } },

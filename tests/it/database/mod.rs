@@ -13,6 +13,7 @@
 //! - [`degraded`]: no standby is left. [`regions`]: an ocean lies between the instances.
 //!   [`ocean`]: how long writes stop there, with five nodes and five instances.
 //! - [`sites`]: two services write one database.
+//! - [`cutover`]: restores and upgrades of the whole service.
 //! - [`drills`]: rehearsals, freezes and forecasts.
 //! - [`asks`]: a loss that people must allow. [`strange`]: what must be refused.
 //! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
@@ -28,6 +29,7 @@ mod asks;
 mod blind;
 mod blocked;
 mod cut;
+mod cutover;
 mod death;
 mod degraded;
 mod dns;

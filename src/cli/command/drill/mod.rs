@@ -2,6 +2,7 @@
 
 mod ledger;
 mod probe;
+mod restore;
 mod run;
 
 use regent_rpc::pb::v1;

@@ -5,18 +5,21 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use regent_core::drill::Measured;
 use regent_core::state::drills::Stage;
+use regent_core::state::version::CUTOVERS_LEVEL;
 use regent_engine::postgres::probe_table::Login;
 use regent_rpc::convert::drills::measured_out;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
 
 use super::probe::Probe;
+use super::restore;
 use crate::connect::Cluster;
-use crate::context::Context;
+use crate::context::{Context, Stop};
 use crate::declare;
 use crate::error::{CliError, Context as _, Kind, Outcome};
-use crate::level::with_drills;
+use crate::level::{needs_level, with_drills};
 use crate::render::drill as render;
 
 /// Between two reports of the probe.
@@ -57,12 +60,19 @@ pub struct Args {
     /// Write the report to this file too, as Markdown
     #[arg(long, value_name = "FILE")]
     page: Option<PathBuf>,
+    /// This host's recipes, for a plan that restores a backup
+    #[arg(long, value_name = "FILE")]
+    recipes: Option<PathBuf>,
 }
 
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let name = args.file.display().to_string();
     let text = regent_rpc::text::read(&args.file).or_usage(|| format!("cannot read {name}"))?;
     let plan = declare::drill::parse(&name, &text)?;
+    let restore = plan.steps.iter().find(|step| step.action == "restore");
+    let recipe =
+        restore.map(|it| restore::recipe(args.recipes.as_deref(), &it.recipe, &plan.service));
+    let recipe = recipe.transpose()?;
     let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
     let login = login.or_usage(|| "the probe cannot use this login".to_owned());
     let probe = Probe::new(login.map_err(|error| {
@@ -77,6 +87,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             .or_usage(|| unwritable(file))?;
     }
     let (cluster, service) = (with_drills(context, "drill").await?, plan.service.clone());
+    if recipe.is_some() {
+        needs_level(&cluster, "the step restore", CUTOVERS_LEVEL).await?;
+    }
     let request = v1::BeginDrillRequest {
         request: cluster.request(),
         plan: Some(plan),
@@ -89,7 +102,21 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     });
     let drill = answer.await?.drill.unwrap_or_default();
     let (id, counts) = (drill.id, AtomicBool::new(false));
-    let drill = if drill.probe == request.probe {
+    let is_mine = drill.probe == request.probe;
+    let drill = if let Some(recipe) = recipe.filter(|_| is_mine && drill.outcome.is_empty()) {
+        let (measured, mut stop) = (parking_lot::Mutex::default(), Stop::listen()?);
+        let work = futures::future::join(
+            restore::run(context, &recipe, &measured),
+            std::future::pending::<()>(),
+        );
+        let figures = || (probe.run.into(), Measured::clone(&measured.lock()));
+        tokio::select! {
+            ended = follow(context, &cluster, drill, None, Some(&figures)) => ended?,
+            _ = work => unreachable!("one of its parts never ends"),
+            () = stop.told() => return Err(CliError::refused("the restore was ended, and its copy removed")),
+        }
+    } else if is_mine && drill.outcome.is_empty() {
+        let figures = || (probe.run.into(), probe.measured());
         context
             .out
             .note(&format!("drill {id} is asked for; `regent drill abort {id}` ends it early"));
@@ -100,14 +127,16 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             std::future::pending::<()>(),
         );
         let ended = tokio::select! {
-            ended = follow(context, &cluster, drill, Some((&probe, &counts))) => ended?,
+            ended = follow(context, &cluster, drill, Some((&probe, &counts)), Some(&figures)) => ended?,
             _ = work => unreachable!("one of its parts never ends"),
         };
         probe.clean().await;
         ended
+    } else if is_mine {
+        drill
     } else {
         context.out.note(&format!("{} has asked for this drill already, as drill {id}", drill.by));
-        follow(context, &cluster, drill, None).await?
+        follow(context, &cluster, drill, None, None).await?
     };
     context.out.value(|| render::as_json(&drill), || render::page(&drill));
     if let Some(file) = &args.page {
@@ -132,6 +161,7 @@ async fn follow(
     cluster: &Cluster,
     mut drill: v1::Drill,
     probe: Option<(&Probe, &AtomicBool)>,
+    figures: Option<&(dyn Fn() -> (u64, Measured) + Sync)>,
 ) -> Outcome<v1::Drill> {
     let (id, mut heard) = (drill.id, Instant::now());
     while drill.stage != Stage::Over.as_str() {
@@ -140,17 +170,11 @@ async fn follow(
         let answer = cluster.ask("follow the drill", |channel| async move {
             let mut client = DrillServiceClient::new(channel);
             let call = async {
-                let Some((probe, _)) = probe else {
+                let Some((probe, measured)) = figures.map(|figures| figures()) else {
                     return client.show_drill(v1::ShowDrillRequest { id }).await;
                 };
-                let measured = Some(measured_out(probe.measured()));
-                client
-                    .measure_drill(v1::MeasureDrillRequest {
-                        id,
-                        probe: probe.run.into(),
-                        measured,
-                    })
-                    .await
+                let measured = Some(measured_out(measured));
+                client.measure_drill(v1::MeasureDrillRequest { id, probe, measured }).await
             };
             tokio::time::timeout(ANSWER_WITHIN, call)
                 .await

@@ -16,6 +16,7 @@
 //!           └─ the policy awaits routers ──> CloseRoutes ── they have left, or time is up ──> the same
 //! fence open ── receipts ──> Cut, Fetch, AskPeople, LapseHold, BeginHook, GrantRole; or CloseFence, TakeOver
 //! granted ── promoted, standbys back ──> AdvanceOperation
+//! a cutover is open ── an agent is lost ──> GiveUp, or Grant after the swap
 //! work is open ── instances report it done ──> AdvanceWork; the primary is left ──> PlanSwitchover
 //! ```
 
@@ -24,6 +25,7 @@ mod ask;
 mod calm;
 mod candidates;
 mod close;
+mod cutover;
 mod fence;
 mod fetch;
 mod first;
@@ -156,6 +158,8 @@ struct Memory {
     candidate_away: Option<Reading>,
     /// Since when the primary is well again, after a failover was denied during a freeze.
     well: Option<Reading>,
+    /// When this leader first saw the present stage of the open cutover.
+    cutover: Option<((Revision, crate::cutover::Stage), Reading)>,
 }
 
 /// One service at one look.
@@ -307,6 +311,9 @@ impl Look<'_> {
         self.note();
         self.memory.found = None;
         self.note_renewal();
+        if let Some(action) = self.cutover() {
+            return action;
+        }
         if let Some(over) = self.hook_is_overdue() {
             return over;
         }

@@ -6,6 +6,7 @@ mod answers;
 mod barred;
 mod bench;
 mod calm;
+mod cutovers;
 mod drills;
 mod fences;
 mod impaired;

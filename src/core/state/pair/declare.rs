@@ -39,6 +39,7 @@ pub(super) fn put(
     }
     service::first_problem(spec.validate(), "")?;
     check_names(draft.rows(), &spec)?;
+    spec.sites.iter().try_for_each(|site| crate::state::cutover::none_open(draft, site))?;
     let outcome =
         format!("{} partitions in {} and {}", spec.partitions.len(), spec.sites[0], spec.sites[1]);
     let mut pair = match old.as_deref() {

@@ -13,6 +13,7 @@ use crate::id::{InstanceName, ServiceName};
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{CompleteProof, DataIdentity, OutProof, SyncSet};
 use crate::spec::{Mode, ServiceSpec};
+use crate::state::cutover;
 use crate::state::journal::Draft;
 use crate::state::service::{Life, Service};
 
@@ -21,7 +22,10 @@ pub(super) fn grant(
     name: &ServiceName,
     candidate: InstanceName,
 ) -> Result<Reply, Rejection> {
-    let (service, mut role) = load(draft, name)?;
+    let (service, role) = load(draft, name)?;
+    if draft.rows().cutovers().get(name).is_some_and(|row| row.stops_writes()) {
+        cutover::none_open(draft, name)?;
+    }
     if let Some(holder) = &role.holder {
         let (what, name) = ("primary".to_owned(), at_epoch(holder, &role));
         return Err(Rejection::AlreadyExists { what, name, revision: role.epoch.revision });
@@ -29,18 +33,37 @@ pub(super) fn grant(
     electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
     let own = judge(draft, &service.spec, &role, &candidate)
         .map_err(|why| rule(RoleRule::NotAdopted, why))?;
-    let epoch = draft.epoch();
+    let fit = |(other, row): (&InstanceName, &InstanceRow)| {
+        let fit = *other != candidate && row.data.is_some() && row.quarantined.is_none();
+        fit.then(|| other.clone())
+    };
+    let (epoch, fit) = (draft.epoch(), role.instances.iter().filter_map(fit).collect());
+    let runs = if own.out_of_recovery { ", as it runs" } else { "" };
+    let (out, complete) = (OutProof::NoHolder, CompleteProof::First);
+    let outcome = format!("{candidate} under epoch {epoch}{runs}: {out}; {complete}");
+    establish(draft, &service, role, candidate, fit);
+    if own.out_of_recovery {
+        acts_already(draft, name);
+    }
+    draft.note("role.granted", name.as_str(), "first grant", &outcome);
+    Ok(Reply::Granted { epoch, revision: draft.revision })
+}
+
+/// Gives a role without a holder to `candidate`, with a first sync set of the standbys that are `fit`.
+pub(super) fn establish(
+    draft: &mut Draft<'_>,
+    service: &Service,
+    mut role: ServiceRole,
+    candidate: InstanceName,
+    fit: BTreeSet<InstanceName>,
+) {
+    let name = &service.spec.name;
     role.ack_sets.clear();
     role.uncovered_sets.clear();
     role.set = None;
     if service.spec.policy.mode == Mode::Quorum {
-        let fit = |(other, row): (&InstanceName, &InstanceRow)| {
-            let fit = *other != candidate && row.data.is_some() && row.quarantined.is_none();
-            fit.then(|| other.clone())
-        };
-        let fit: BTreeSet<_> = role.instances.iter().filter_map(fit).collect();
         let (members, k) = grant::first_names(draft, &service.spec, &candidate, fit);
-        let set = SyncSet { epoch, revision: draft.revision, members, k };
+        let set = SyncSet { epoch: draft.epoch(), revision: draft.revision, members, k };
         role.ack_sets.push(set.clone());
         role.uncovered_sets.push(set.clone());
         // Under which sets the last life acknowledged is not known: one of them alone may hold something.
@@ -49,17 +72,9 @@ pub(super) fn grant(
         }
         role.set = Some(set);
     }
-    let runs = if own.out_of_recovery { ", as it runs" } else { "" };
-    let (out, complete) = (OutProof::NoHolder, CompleteProof::First);
-    let outcome = format!("{candidate} under epoch {epoch}{runs}: {out}; {complete}");
     grant::take_role(draft, name, role, candidate);
-    if own.out_of_recovery {
-        acts_already(draft, name);
-    }
     let (life, changed) = (Life::Established, draft.revision);
-    draft.set_service(name, Some(Service { life, changed, ..Service::clone(&service) }));
-    draft.note("role.granted", name.as_str(), "first grant", &outcome);
-    Ok(Reply::Granted { epoch, revision: draft.revision })
+    draft.set_service(name, Some(Service { life, changed, ..service.clone() }));
 }
 
 fn at_epoch(holder: &InstanceName, role: &ServiceRole) -> String {

@@ -70,6 +70,7 @@ pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>) {
     crate::state::moves::begin_anew(draft);
     crate::state::windows::begin_anew(draft);
     crate::state::drills::begin_anew(draft);
+    crate::state::cutover::begin_anew(draft);
     let said: Vec<_> = draft.rows().holders().keys().cloned().collect();
     for name in said {
         draft.set_holder(&name, None);

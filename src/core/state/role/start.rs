@@ -22,6 +22,7 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{AgentStart, Directive, DirectiveNumber, Order};
 use crate::spec::Mode;
+use crate::state::cutover;
 use crate::state::journal::Draft;
 use crate::state::service::Life;
 use crate::state::session::{self, Marks};
@@ -58,12 +59,18 @@ pub(super) fn accept(
         in_turn(row, start)?;
     }
     is_claimed(draft, name, instance, known.as_ref(), start)?;
-    is_of_this_cluster(service.life, &role, instance, start)?;
+    // An instance that was away during a swap has the old data, and must hear that it is to swap.
+    if !draft.rows().cutovers().get(name).is_some_and(|row| row.owes_swap(instance)) {
+        is_of_this_cluster(service.life, &role, instance, start)?;
+    }
     let judged = judge(service.life, &role, instance, start);
     if let Some(why) = known.as_ref().and_then(|row| row.quarantined.clone())
         && !matches!(judged, Judged::New)
     {
         return Err(Rejection::InstanceQuarantined { instance: instance.to_string(), why });
+    }
+    if !matches!(judged, Judged::Same) {
+        cutover::agent_started(draft, name, instance);
     }
     let boot = match judged {
         Judged::Old(why) => return Ok(quarantine(draft, name, instance, start, role, why)),

@@ -6,6 +6,7 @@ use serde::{Deserialize, Deserializer};
 
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Entry};
+use crate::cutover::{CutoverOrder, CutoverReport};
 use crate::id::Revision;
 use crate::site::{SiteOrder, SiteReport};
 use crate::state::State;
@@ -100,6 +101,14 @@ impl<'de, const VERSION: u16> Deserialize<'de> for Kept<VERSION> {
                 let (base, roles, holders, owed) = Deserialize::deserialize(from)?;
                 Base::state(base, 8, Some(roles), Some(holders), Some(owed))
             }
+            9 => {
+                let (Kept::<8>(mut state), ninth) = Deserialize::deserialize(from)?;
+                let mut cluster = state.cluster().clone();
+                cluster.feature_level = 14;
+                state.tables.set_cluster(cluster);
+                state.tables.set_ninth(ninth);
+                state
+            }
             8 => {
                 let (Kept::<7>(mut state), eighth) = Deserialize::deserialize(from)?;
                 let mut cluster = state.cluster().clone();
@@ -184,6 +193,23 @@ fn snapshots_of_layout_7_are_read_and_written_as_each_release_did() {
 #[test]
 fn snapshots_of_layout_8_are_read_and_written_as_each_release_did() {
     check::<8>();
+}
+
+#[test]
+fn snapshots_of_layout_9_are_read_and_written_as_each_release_did() {
+    check::<9>();
+}
+
+#[test]
+fn orders_of_cutovers_are_read_and_written_as_each_release_did() {
+    let decode = |bytes: &[u8]| CutoverOrder::decode(bytes).map_err(|why| why.to_string());
+    Format::new(HOME, "cutover-order", &CutoverOrder::encode, &decode).check();
+}
+
+#[test]
+fn reports_of_cutovers_are_read_and_written_as_each_release_did() {
+    let decode = |bytes: &[u8]| CutoverReport::decode(bytes).map_err(|why| why.to_string());
+    Format::new(HOME, "cutover-report", &CutoverReport::encode, &decode).check();
 }
 
 #[test]

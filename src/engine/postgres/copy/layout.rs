@@ -51,7 +51,7 @@ pub(super) fn is_mount(dir: &Path) -> bool {
 }
 
 /// Whether a new directory can be made beside `dir`, on the same disk.
-fn has_room_beside(dir: &Path, owner: Owner) -> bool {
+pub(in super::super) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
     let probe = beside(dir, ".regent-probe");
     let made = !is_mount(dir) && durable::make_dir(&probe, owner).is_ok();
     if made {
@@ -190,7 +190,7 @@ fn fit_mount(dir: &Path, owner: Owner) -> Result<(), DiskError> {
     }
 }
 
-pub(super) fn remove_tree(dir: &Path) -> Result<(), DiskError> {
+pub(in super::super) fn remove_tree(dir: &Path) -> Result<(), DiskError> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("remove", dir)(error)),
         _ => Ok(()),
@@ -221,6 +221,19 @@ pub(super) fn tidy(options: &Options, owner: Owner) -> Result<(), DiskError> {
         clear(&dir, &live)?;
     }
     note(options, &stay, owner)
+}
+
+/// Removes a cluster that lies beside the data directory, and the WAL that it links to. The WAL of the other
+/// clusters there stays, also if it lies below that one.
+pub(in super::super) fn remove_beside(options: &Options, dir: &Path) -> Result<(), DiskError> {
+    let parent = durable::parent(&options.data_dir);
+    let others =
+        durable::names(parent)?.into_iter().map(|name| parent.join(name)).filter(|it| it != dir);
+    let live: Vec<PathBuf> = others.flat_map(|home| links(&home)).collect();
+    if let Some(wal) = fs::read_link(dir.join("pg_wal")).ok().filter(|wal| !live.contains(wal)) {
+        clear(&wal, &live)?;
+    }
+    remove_tree(dir)
 }
 
 /// Removes a directory; of a mount point, only what is inside. `live` directories below it stay.

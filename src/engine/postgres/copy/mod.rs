@@ -36,7 +36,7 @@ use crate::orders::Source;
 use layout::Layout;
 use origin::Origin;
 
-pub(super) use layout::{first_wal_dir, is_nothing};
+pub(super) use layout::{first_wal_dir, has_room_beside, is_nothing, remove_beside, remove_tree};
 pub(super) use origin::spaces;
 
 /// Terabytes take hours; beyond this it hangs.
@@ -47,7 +47,7 @@ const TELL: Duration = Duration::from_millis(500);
 const SPARE_BYTES: u64 = 64 << 20;
 const QUESTION: Duration = Duration::from_secs(5);
 
-fn beside(dir: &Path, ending: &str) -> PathBuf {
+pub(super) fn beside(dir: &Path, ending: &str) -> PathBuf {
     let mut name = dir.as_os_str().to_owned();
     name.push(ending);
     PathBuf::from(name)
@@ -59,7 +59,7 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Dis
 }
 
 /// Bytes of all files below; what vanishes meanwhile counts as nothing. Links are not followed.
-fn bytes_below(dir: &Path) -> u64 {
+pub(super) fn bytes_below(dir: &Path) -> u64 {
     let Ok(entries) = fs::read_dir(dir) else { return 0 };
     entries
         .flatten()
@@ -72,7 +72,7 @@ fn bytes_below(dir: &Path) -> u64 {
 }
 
 /// The room on the disk of `path`, or of its nearest directory that exists.
-fn free(path: &Path) -> Result<(u64, u64), DiskError> {
+pub(super) fn free(path: &Path) -> Result<(u64, u64), DiskError> {
     let there = path.ancestors().find(|it| it.is_dir()).unwrap_or(Path::new("/"));
     let meta = fs::metadata(there).map_err(failed("look at", there))?;
     let stat = rustix::fs::statvfs(there)

@@ -336,3 +336,36 @@ proptest! {
         prop_assert_eq!(site.bench.open(), ["a"]);
     }
 }
+
+#[test]
+fn work_that_is_over_keeps_no_drill_from_starting() {
+    let mut site = Site::new(spec(Mode::Quorum));
+    let (kind, reason) = (crate::role::WorkKind::Reload, "why".to_owned());
+    let begin = Command::BeginWork {
+        service: service(),
+        kind,
+        instances: [].into(),
+        reason: reason.clone(),
+    };
+    let work = site.bench.apply(begin).revision().unwrap();
+    site.bench.apply(Command::EndWork { service: service(), work, reason });
+    site.ask(plan(&[AWAY]), false);
+    site.run(30_000);
+    assert_eq!(site.newest().outcome, Some((Outcome::Passed, String::new())));
+}
+
+#[test]
+fn a_restore_may_last_long_holds_no_other_drill_up_and_ends_with_its_runner() {
+    let mut site = Site::new(spec(Mode::Quorum));
+    let restore = [Step::Restore { recipe: "nightly".into() }];
+    assert!(
+        refusal(site.ask(plan(&[restore[0].clone(), AWAY]), false)).contains("a plan of its own")
+    );
+    site.probe = Some(Measured::default());
+    site.ask(plan(&restore), false);
+    site.run(90_000);
+    assert_eq!((site.newest().stage, site.newest().is_active()), (Stage::Counting, false));
+    site.probe = None;
+    site.run(11_000);
+    assert_eq!(site.newest().outcome.as_ref().unwrap().0, Outcome::Interrupted);
+}

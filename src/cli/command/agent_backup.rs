@@ -1,0 +1,83 @@
+//! `regent agent backup`: takes or lists the base backups of a service, on a host of it.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use regent_agent::Taken;
+use regent_core::time::WallMs;
+use regent_engine::postgres::Backup;
+use serde_json::{Value, json};
+
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+use crate::render::{progress, text};
+
+/// Options of `agent backup`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent agent backup --config agent.toml                       # on the primary's host
+  regent agent backup --config agent.toml --if-older-than 24h   # from a timer on each host
+  regent agent backup --config agent.toml --list
+")]
+pub struct Args {
+    /// Configuration of the agent
+    #[arg(long, value_name = "AGENT.TOML")]
+    config: PathBuf,
+    /// Do nothing on a standby, or if a backup of the present data is newer than this
+    #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
+    if_older_than: Option<Duration>,
+    /// List the backups, and take none
+    #[arg(long, conflicts_with = "if_older_than")]
+    list: bool,
+}
+
+fn as_json(it: &Backup) -> Value {
+    json!({ "id": it.id, "ended": text::instant(it.ended.0), "version": it.version, "bytes": it.bytes })
+}
+
+fn line(it: &Backup) -> String {
+    format!(
+        "{} of {}: PostgreSQL {}, {} MiB",
+        it.id,
+        text::second(it.ended.0),
+        it.version,
+        it.bytes >> 20
+    )
+}
+
+/// Runs it.
+pub async fn run(context: &Context, args: Args) -> Outcome {
+    let config = super::agent::read(&args.config)?;
+    if args.list {
+        let all = regent_agent::backups(&config).await;
+        let all =
+            all.map_err(|error| CliError::refused("cannot list the backups").caused_by(error))?;
+        let one =
+            |(it, leads): &(Backup, bool)| json!({ "backup": as_json(it), "is_current": leads });
+        let page = || {
+            let old = |leads: bool| if leads { "" } else { " (does not lead to the present data)" };
+            let lines: Vec<_> = all.iter().map(|(it, leads)| line(it) + old(*leads)).collect();
+            if lines.is_empty() { "there is no backup".to_owned() } else { lines.join("\n") }
+        };
+        context.out.value(|| all.iter().map(one).collect(), page);
+        return Ok(());
+    }
+    let before =
+        |age: Duration| WallMs(crate::instant::now_ms().saturating_sub(age.as_millis() as u64));
+    let turning = progress::turning(context.out, "backup");
+    let taken = regent_agent::back_up(&config, args.if_older_than.map(before)).await;
+    drop(turning);
+    let standby = format!("{} is not the primary", config.instance);
+    let (backup, is_new, said) =
+        match taken.map_err(|error| CliError::refused("no backup was taken").caused_by(error))? {
+            Taken::NotPrimary if args.if_older_than.is_none() => {
+                return Err(CliError::refused(standby).hint("run it on the primary's host"));
+            }
+            Taken::NotPrimary => (None, false, standby),
+            Taken::Recent(it) => (Some(as_json(&it)), false, format!("new enough: {}", line(&it))),
+            Taken::New(it) => (Some(as_json(&it)), true, format!("taken: {}", line(&it))),
+        };
+    context.out.value(|| json!({ "taken": is_new, "backup": backup }), || said);
+    Ok(())
+}

@@ -1,0 +1,298 @@
+//! `regent database`: restores and major upgrades of a whole service, and the way back.
+
+mod show;
+
+use std::time::{Duration, Instant};
+
+use regent_core::state::version::CUTOVERS_LEVEL;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
+use regent_rpc::pb::v1::cutover_service_client::CutoverServiceClient;
+
+pub use self::show::headline;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Kind, Outcome};
+use crate::level::needs_level;
+use crate::{duration, instant};
+
+/// How often a cutover is looked at.
+const LOOK: Duration = Duration::from_millis(200);
+/// The command ends when no node has answered for this long. The cutover goes on without it.
+const NODES_AWAY: Duration = Duration::from_secs(60);
+/// After its grant the new primary takes writes within this time, or `explain` has to say why not.
+const OPENS_WITHIN: Duration = Duration::from_secs(120);
+
+/// The verbs of `database`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Restore a service to a moment, from its archive or from a delayed standby
+    #[command(after_help = "\
+Examples:
+  regent database restore orders --to 2027-03-06T09:41:00Z                  # the plan; changes nothing
+  regent database restore orders --to 2027-03-06T09:41:00Z --rehearse       # and what would be lost
+  regent database restore orders --to 2027-03-06T09:41:00Z --yes --reason 'wrong DELETE'
+  regent database restore orders-copy --of orders --to=-2h --yes --reason 'look at old rows'
+
+The service goes on until the restored copy is complete on each host. Its present data is kept.
+")]
+    Restore(Restore),
+    /// Upgrade a service to a later major version of PostgreSQL
+    #[command(after_help = "\
+Examples:
+  regent database upgrade orders --to 17                   # the plan; changes nothing
+  regent database upgrade orders --to 17 --rehearse        # upgrades a copy, and removes it
+  regent database upgrade orders --to 17 --yes --reason 'version 15 ends'
+")]
+    Upgrade(Upgrade),
+    /// Return to the data that the last restore or upgrade has kept. Later commits are given up
+    Back(Common),
+    /// Remove the data that restores and upgrades have kept
+    Discard(Common),
+    /// Show the newest restore or upgrade of a service
+    Show {
+        /// The service
+        service: String,
+        /// Follow it to its end, and end with its exit code
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Allow the loss that a restore shows, where approvers guard the service
+    Approve {
+        /// The service
+        service: String,
+        /// The number that `regent database show` prints
+        id: u64,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
+    /// Give a restore or an upgrade up. The service keeps its data
+    Abort {
+        /// The service
+        service: String,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
+}
+
+/// Options of each verb that begins a cutover.
+#[derive(Debug, clap::Args)]
+pub struct Common {
+    /// The service
+    service: String,
+    /// Do it
+    #[arg(long, requires = "reason")]
+    yes: bool,
+    /// Only check each host, and print the plan. This is the default
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Reason, for the audit chain
+    #[arg(long)]
+    reason: Option<String>,
+    /// Return at once; `regent database show` says how far it is
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Options of `database restore`.
+#[derive(Debug, clap::Args)]
+pub struct Restore {
+    #[command(flatten)]
+    common: Common,
+    /// The last moment whose commits are restored: a time, -10m, or "end" for all that there are
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
+    to: String,
+    /// Time zone of a moment that names none
+    #[arg(long, value_name = "ZONE")]
+    time_zone: Option<String>,
+    /// Read the archive of this other service
+    #[arg(long, value_name = "SERVICE", conflicts_with = "from_delayed")]
+    of: Option<String>,
+    /// Read this delayed standby, and no archive
+    #[arg(long, value_name = "INSTANCE")]
+    from_delayed: Option<String>,
+    /// Restore beside the data, list what would be lost, and remove the copy
+    #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
+    rehearse: bool,
+}
+
+/// Options of `database upgrade`.
+#[derive(Debug, clap::Args)]
+pub struct Upgrade {
+    #[command(flatten)]
+    common: Common,
+    /// The major version
+    #[arg(long, value_name = "VERSION")]
+    to: u32,
+    /// logical: writes pause for seconds; physical: they pause until the standbys have new copies
+    #[arg(long, default_value = "logical", value_parser = ["logical", "physical"])]
+    way: String,
+    /// Upgrade a copy beside the data, and remove it
+    #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
+    rehearse: bool,
+}
+
+/// Runs a verb.
+pub async fn run(context: &Context, verb: Verb) -> Outcome {
+    match verb {
+        Verb::Restore(args) => {
+            let to_ms = moment(&args.to, args.time_zone.as_deref())?;
+            let (of, delayed) =
+                (args.of.unwrap_or_default(), args.from_delayed.unwrap_or_default());
+            let goal = Goal::Restore(v1::RestoreGoal { of, to_ms, delayed });
+            begin(context, args.common, goal, args.rehearse).await
+        }
+        Verb::Upgrade(args) => {
+            let goal = v1::UpgradeGoal { version: args.to, physical: args.way == "physical" };
+            begin(context, args.common, Goal::Upgrade(goal), args.rehearse).await
+        }
+        Verb::Back(common) => begin(context, common, Goal::Back(v1::KeptData {}), false).await,
+        Verb::Discard(common) => {
+            begin(context, common, Goal::Discard(v1::KeptData {}), false).await
+        }
+        Verb::Show { service, wait } => {
+            let cluster = open(context).await?;
+            let found = newest(&cluster, &service).await?;
+            if wait {
+                return follow(context, &cluster, &service, found).await;
+            }
+            show::print(context, &service, &found);
+            Ok(())
+        }
+        Verb::Approve { service, id, reason } => steer(context, service, Some(id), reason).await,
+        Verb::Abort { service, reason } => steer(context, service, None, reason).await,
+    }
+}
+
+fn moment(text: &str, zone: Option<&str>) -> Outcome<Option<u64>> {
+    let now = instant::now_ms();
+    match text.strip_prefix('-') {
+        _ if text == "end" => Ok(None),
+        Some(ago) => duration::parse_ms(ago)
+            .map(|ms| Some(now.saturating_sub(ms)))
+            .map_err(|why| CliError::usage(format!("{text:?} is no moment")).because(why)),
+        None => instant::parse(text, zone, now).map(Some).map_err(|error| {
+            error.hint(
+                "write -10m, end, 2027-03-06T09:41:00Z, or '2027-03-06 10:41' with --time-zone",
+            )
+        }),
+    }
+}
+
+async fn open(context: &Context) -> Outcome<Cluster> {
+    let cluster = Cluster::open(&context.globals)?;
+    needs_level(&cluster, "a restore or an upgrade of a service", CUTOVERS_LEVEL).await?;
+    Ok(cluster)
+}
+
+/// The newest cutover of a service.
+pub async fn newest(cluster: &Cluster, service: &str) -> Outcome<v1::Cutover> {
+    let answer = cluster.ask("show the cutover", |channel| {
+        let request = v1::ShowCutoverRequest { service: service.to_owned() };
+        async move { CutoverServiceClient::new(channel).show_cutover(request).await }
+    });
+    answer
+        .await?
+        .cutover
+        .ok_or_else(|| CliError::refused(format!("{service} has had no restore or upgrade")))
+}
+
+async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -> Outcome {
+    let cluster = open(context).await?;
+    let (depth, usual) = match (common.yes, rehearses) {
+        (true, _) => (Depth::Whole, ""),
+        (false, true) => (Depth::Rehearsal, "a rehearsal"),
+        (false, false) => (Depth::DryRun, "a dry run"),
+    };
+    let request = v1::BeginCutoverRequest {
+        request: cluster.request(),
+        service: common.service.clone(),
+        goal: Some(goal),
+        depth: depth.into(),
+        reason: common.reason.unwrap_or_else(|| usual.to_owned()),
+    };
+    let answer = cluster.ask("begin the cutover", |channel| {
+        let request = request.clone();
+        async move { CutoverServiceClient::new(channel).begin_cutover(request).await }
+    });
+    let begun = answer.await?.cutover.unwrap_or_default();
+    if common.no_wait {
+        show::print(context, &common.service, &begun);
+        return Ok(());
+    }
+    follow(context, &cluster, &common.service, begun).await?;
+    if !common.yes {
+        context.out.note("nothing was changed; --yes does it");
+    }
+    Ok(())
+}
+
+/// `id`: the cutover to approve; `None`: the open one is given up.
+async fn steer(context: &Context, service: String, id: Option<u64>, reason: String) -> Outcome {
+    let (cluster, approves) = (open(context).await?, id.is_some());
+    let id = match id {
+        Some(id) => id,
+        None => newest(&cluster, &service).await?.id,
+    };
+    let request = v1::SteerCutoverRequest { request: cluster.request(), service, id, reason };
+    let what = if approves { "approve the cutover" } else { "give the cutover up" };
+    let answer = cluster.ask(what, |channel| {
+        let (mut client, request) = (CutoverServiceClient::new(channel), request.clone());
+        async move {
+            if approves {
+                client.approve_cutover(request).await
+            } else {
+                client.abort_cutover(request).await
+            }
+        }
+    });
+    show::print(context, &request.service, &answer.await?.cutover.unwrap_or_default());
+    Ok(())
+}
+
+async fn follow(
+    context: &Context,
+    cluster: &Cluster,
+    service: &str,
+    mut now: v1::Cutover,
+) -> Outcome {
+    let (id, mut heard, mut said) = (now.id, Instant::now(), String::new());
+    while now.state == "open" {
+        let line = headline(service, &now);
+        if line != said {
+            context.out.note(&line);
+            said = line;
+        }
+        tokio::time::sleep(LOOK).await;
+        match newest(cluster, service).await {
+            Ok(next) if next.id == id => (now, heard) = (next, Instant::now()),
+            Ok(_) => {
+                return Err(CliError::refused(format!(
+                    "a later cutover has followed cutover {id}"
+                )));
+            }
+            Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {}
+            Err(error) => {
+                return Err(
+                    error.hint(format!("it goes on: `regent database show {service} --wait`"))
+                );
+            }
+        }
+    }
+    show::print(context, service, &now);
+    if now.state != "done" {
+        let error = CliError::refused(format!(
+            "cutover {id} was given up, and {service} has kept its data"
+        ));
+        return Err(now.given_up.iter().fold(error, CliError::because));
+    }
+    if show::has_swapped(&now) {
+        super::wait::for_primary(cluster, service, OPENS_WITHIN).await?;
+        context
+            .out
+            .note(&format!("{service} takes writes. Take a backup now, if it has an archive"));
+    }
+    Ok(())
+}

@@ -1,0 +1,72 @@
+//! A cutover for people and for programs.
+
+use regent_rpc::pb::v1;
+use serde_json::json;
+
+use crate::context::Context;
+use crate::render::text;
+
+fn stage(it: &v1::Cutover) -> &str {
+    it.stages.last().map_or("", |stage| &stage.name)
+}
+
+/// Whether the service has other data by now.
+pub(super) fn has_swapped(it: &v1::Cutover) -> bool {
+    stage(it) == "swap"
+}
+
+/// One line: where an open cutover stands, and what it waits for.
+pub fn headline(service: &str, it: &v1::Cutover) -> String {
+    let id = it.id;
+    if it.state != "open" {
+        return format!("after cutover {id}, these have yet to swap: {:?}", it.due.keys());
+    }
+    if stage(it) == "ask" {
+        return format!(
+            "cutover {id} waits for approvers: `regent database show {service}`, then \
+             `regent database approve {service} {id} --reason ...`"
+        );
+    }
+    let mut due: Vec<_> =
+        it.due.iter().map(|(name, said)| format!("{name} {said}").trim_end().to_owned()).collect();
+    due.sort();
+    format!("cutover {id}, {}: {}", stage(it), due.join("; "))
+}
+
+pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
+    let ends = it.stages.iter().skip(1).map(|next| next.at_ms).chain([it.ended_ms]);
+    let stages: Vec<_> = it
+        .stages
+        .iter()
+        .zip(ends)
+        .map(|(stage, end)| (stage, end.checked_sub(stage.at_ms)))
+        .collect();
+    let value = || {
+        let stages = stages.iter().map(
+            |(it, took)| json!({ "name": it.name, "at": text::instant(it.at_ms), "took_ms": took }),
+        );
+        json!({
+            "service": service, "id": it.id, "goal": it.goal, "title": it.title, "state": it.state,
+            "stage": stage(it), "by": it.by, "reason": it.reason, "builder": it.builder,
+            "stages": stages.collect::<Vec<_>>(), "due": it.due, "notes": it.notes,
+            "approvers": it.approvers, "given_up": it.given_up, "kept": (it.kept > 0).then_some(it.kept),
+        })
+    };
+    let page = || {
+        let mut lines = vec![
+            format!("cutover {} of {service}: {}", it.id, it.title),
+            format!("{}; asked by {}: {}", it.state, it.by, it.reason),
+        ];
+        let took = |(stage, took): &(&v1::CutoverStage, Option<u64>)| match took {
+            Some(ms) => format!("{} {:.1} s", stage.name, *ms as f64 / 1e3),
+            None => stage.name.clone(),
+        };
+        lines.push(format!("stages: {}", stages.iter().map(took).collect::<Vec<_>>().join(", ")));
+        lines.extend(it.notes.iter().map(|note| format!("  {note}")));
+        lines.extend(it.approvers.iter().map(|name| format!("approved by {name}")));
+        lines.extend(it.given_up.iter().map(|why| format!("given up: {why}")));
+        lines.extend((it.state == "open" || !it.due.is_empty()).then(|| headline(service, it)));
+        lines.join("\n")
+    };
+    context.out.value(value, page);
+}

@@ -1,0 +1,86 @@
+//! The step `restore` of a drill. It runs on this host, by a recipe of this host's own file: a drill's plan
+//! may come from anywhere, and a program or a query in it would run with the rights of the database.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use regent_core::drill::{Lost, Measured};
+use regent_engine::postgres::Archive;
+use regent_engine::postgres::staging::Recipe;
+use serde::Deserialize;
+
+use crate::context::Context;
+use crate::error::{CliError, Context as _, Outcome};
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Entry {
+    program: Vec<String>,
+    dir: PathBuf,
+    bin_dir: Option<PathBuf>,
+    run_as: Option<String>,
+    checks: Vec<Check>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Check {
+    database: String,
+    sql: String,
+}
+
+/// The recipe `name` of a file, for the archive of `service`.
+pub fn recipe(file: Option<&Path>, name: &str, service: &str) -> Outcome<Recipe> {
+    let file = file
+        .ok_or_else(|| CliError::usage("a restore needs a recipe").hint("give --recipes FILE"))?;
+    let failed = || format!("cannot use the recipes in {}", file.display());
+    let text = regent_rpc::text::read(file).or_usage(failed)?;
+    let mut all: BTreeMap<String, Entry> = toml::from_str(&text).or_usage(failed)?;
+    let wrong = |why: String| CliError::usage(failed()).because(why);
+    let it = all.remove(name).ok_or_else(|| wrong(format!("there is no table [{name}]")))?;
+    if !it.program.first().is_some_and(|path| regent_rpc::hook::can_run(Path::new(path))) {
+        return Err(wrong(
+            "program does not begin with the whole path of an executable file".into(),
+        ));
+    }
+    if it.checks.is_empty() || !it.dir.is_absolute() || !it.dir.is_dir() {
+        return Err(wrong(
+            "a recipe needs a check, and the whole path of a directory as dir".into(),
+        ));
+    }
+    Ok(Recipe {
+        archive: Archive { program: it.program, service: service.to_owned() },
+        dir: it.dir,
+        bin_dir: it.bin_dir,
+        run_as: it.run_as,
+        checks: it.checks.into_iter().map(|check| (check.database, check.sql)).collect(),
+    })
+}
+
+/// Restores, and leaves the figures in `measured`: its time as the gap, and the age of the data as the loss.
+pub async fn run(context: &Context, recipe: &Recipe, measured: &Mutex<Measured>) {
+    let (begun, begun_ms) = (Instant::now(), crate::instant::now_ms());
+    let told = Mutex::new(None::<Instant>);
+    let progress = |text: String| {
+        let mut told = told.lock();
+        if told.is_none_or(|at| at.elapsed().as_secs() >= 2) || text.starts_with("checks") {
+            *told = Some(Instant::now());
+            context.out.note(&text);
+        }
+    };
+    let ended = recipe.run(&progress).await;
+    let mut figures =
+        Measured { gap_ms: begun.elapsed().as_millis() as u64, ..Measured::default() };
+    match ended {
+        Ok(trial) => {
+            context.out.note(&format!("backup {} is restored, checked and removed", trial.backup));
+            figures.acked_count = recipe.checks.len() as u64;
+            figures.lost =
+                Some(Lost { row_count: 0, span_ms: begun_ms.saturating_sub(trial.newest.0) });
+        }
+        Err(error) => figures.error = CliError::refused("").caused_by(error).causes.join(": "),
+    }
+    *measured.lock() = figures;
+}

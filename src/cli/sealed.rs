@@ -1,0 +1,91 @@
+//! Encrypted backups of the nodes, by the program `age` (age-encryption.org).
+//!
+//! The library of that name would add 75 crates to the binary that fences databases, and the program also
+//! takes SSH keys and hardware tokens. The plain backup passes only through pipes.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use crate::error::{CliError, Outcome};
+
+const MAGIC: &[u8; 19] = b"age-encryption.org/";
+
+/// A file that is written in plain, or through `age`.
+pub struct Sink {
+    file: File,
+    age: Option<Child>,
+}
+
+fn missing(error: io::Error) -> CliError {
+    CliError::usage("cannot run age").caused_by(error).hint("install it: apt-get install age")
+}
+
+fn said(stderr: &[u8]) -> String {
+    String::from_utf8_lossy(stderr).lines().next().unwrap_or_default().to_owned()
+}
+
+/// The command that encrypts for these public keys, once it has accepted them; `None`: there are none.
+pub fn encrypter(keys: &[String]) -> Outcome<Option<Command>> {
+    if keys.is_empty() {
+        return Ok(None);
+    }
+    // `age` would repeat it in its error.
+    if keys.iter().any(|key| key.starts_with("AGE-SECRET-KEY")) {
+        return Err(CliError::usage("--encrypt-to has a secret key").hint("give its public key"));
+    }
+    let mut age = Command::new("age");
+    age.args(keys.iter().map(|key| format!("--recipient={key}")));
+    let tried = age.stdin(Stdio::null()).output().map_err(missing)?;
+    if tried.status.success() {
+        return Ok(Some(age));
+    }
+    Err(CliError::usage("--encrypt-to has no public key")
+        .because(said(&tried.stderr))
+        .hint("`age-keygen -o FILE` makes a key, and prints its public part, age1..."))
+}
+
+impl Sink {
+    pub fn new(file: File, encrypter: Option<Command>) -> io::Result<Self> {
+        let start = |mut age: Command| age.stdin(Stdio::piped()).stdout(file.try_clone()?).spawn();
+        Ok(Self { age: encrypter.map(start).transpose()?, file })
+    }
+
+    pub fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
+        match self.age.as_mut().and_then(|age| age.stdin.as_mut()) {
+            Some(pipe) => pipe.write_all(bytes),
+            None => self.file.write_all(bytes),
+        }
+    }
+
+    /// Returns when all is on the disk.
+    pub fn finish(self) -> io::Result<()> {
+        match self.age.map(|mut age| age.wait()).transpose()? {
+            Some(status) if !status.success() => Err(io::Error::other(format!("age: {status}"))),
+            _ => self.file.sync_all(),
+        }
+    }
+}
+
+/// The content of an encrypted backup; `None`: the file is not encrypted, or cannot be read.
+pub fn open(backup: &Path, identity: Option<&Path>) -> Outcome<Option<Vec<u8>>> {
+    let mut first = [0; MAGIC.len()];
+    if File::open(backup).and_then(|mut file| file.read_exact(&mut first)).is_err()
+        || first != *MAGIC
+    {
+        return Ok(None);
+    }
+    let name = backup.display();
+    let identity = identity.ok_or_else(|| {
+        CliError::usage(format!("{name} is encrypted")).hint("give its secret key: --identity FILE")
+    })?;
+    let mut age = Command::new("age");
+    let out = age.args(["--decrypt", "--identity"]).arg(identity).arg("--").arg(backup).output();
+    match out.map_err(missing)? {
+        out if out.status.success() => Ok(Some(out.stdout)),
+        out => {
+            Err(CliError::refused(format!("{name} cannot be decrypted")).because(said(&out.stderr)))
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! A cutover replaces the data of a whole service: by a restored backup, by an upgraded copy, or by the data
+//! that it had before (protocol.md R). This file has what the nodes order and what agents report.
+//!
+//! ```text
+//! Check ──> Build ──> Copy ──> Ask ──> Ready ──> Stop ──> Seal ──> Swap ──> a grant
+//! └── clients notice nothing ──────────────┘     └─ no writes ───────────────────┘
+//! └── giving up leaves the old data in use ──────────────────┘
+//! ```
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{InstanceName, Nonce, Revision, ServiceName};
+use crate::role::Lsn;
+use crate::time::WallMs;
+
+/// How an upgraded copy gets the commits that arrive while it is made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Way {
+    /// It is upgraded first, and then follows by logical replication.
+    Logical,
+    /// It follows as a standby, and is upgraded after the primary has stopped.
+    Physical,
+}
+
+/// What the service gets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Goal {
+    /// An earlier state.
+    Restore {
+        /// The service whose archive is read.
+        of: ServiceName,
+        /// The last moment whose commits are restored; `None`: all that there are.
+        to: Option<WallMs>,
+        /// The delayed standby that is read in the place of the archive.
+        delayed: Option<InstanceName>,
+    },
+    /// The same data under a newer major version.
+    Upgrade {
+        /// The version.
+        version: u32,
+        /// How.
+        way: Way,
+    },
+    /// The data that the last cutover has kept.
+    Back,
+    /// Nothing: the kept data is removed.
+    Discard,
+}
+
+impl Goal {
+    /// One word for people and the wire.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Restore { .. } => "restore",
+            Self::Upgrade { .. } => "upgrade",
+            Self::Back => "back",
+            Self::Discard => "discard",
+        }
+    }
+
+    /// Whether it gives acknowledged commits up.
+    pub const fn loses(&self) -> bool {
+        !matches!(self, Self::Upgrade { .. })
+    }
+}
+
+/// How far a cutover goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Depth {
+    /// The agents check it, and say what they would do.
+    DryRun,
+    /// They also make the copies, and remove them.
+    Rehearsal,
+    /// The service gets the new data.
+    Whole,
+}
+
+/// Where a cutover stands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Stage {
+    /// Each agent checks its host.
+    Check,
+    /// The builder makes the staged copy.
+    Build,
+    /// The other agents copy it.
+    Copy,
+    /// Approvers are asked.
+    Ask,
+    /// The builder catches up, and writes checkpoints.
+    Ready,
+    /// The builder stops its server, and completes the staged copy.
+    Stop,
+    /// The other agents complete their copies, and stop their servers.
+    Seal,
+    /// Each agent exchanges the directories. Nothing can be given up any more.
+    Swap,
+}
+
+impl Stage {
+    /// One word for people and the wire.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Check => "check",
+            Self::Build => "build",
+            Self::Copy => "copy",
+            Self::Ask => "ask",
+            Self::Ready => "ready",
+            Self::Stop => "stop",
+            Self::Seal => "seal",
+            Self::Swap => "swap",
+        }
+    }
+}
+
+impl fmt::Display for Stage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+/// The builder's copy, for the agents that copy it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Staged {
+    /// Its server's port on the builder's host; 0: it cannot be copied yet.
+    pub port: u16,
+    /// Its major version.
+    pub version: u32,
+    /// Its timeline.
+    pub timeline: u32,
+    /// After `Stop`: a copy that has its WAL up to here is complete.
+    pub end: Lsn,
+    /// The extensions that its databases use.
+    pub extensions: Vec<String>,
+}
+
+/// What an agent is told.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutoverOrder {
+    /// The revision that began the cutover.
+    pub id: Revision,
+    /// What the service gets.
+    pub goal: Goal,
+    /// How far the cutover goes.
+    pub depth: Depth,
+    /// Where it stands.
+    pub stage: Stage,
+    /// The instance that makes the staged copy.
+    pub builder: InstanceName,
+    /// This instance has yet to report the stage.
+    pub is_due: bool,
+    /// The cutover has ended. An instance that has not swapped may still be due.
+    pub is_over: bool,
+    /// This instance must keep its server stopped.
+    pub halts: bool,
+    /// The builder's copy.
+    pub staged: Staged,
+    /// The first timeline that a restored copy may begin.
+    pub timeline: u32,
+    /// The cutover whose kept data [`Goal::Back`] means.
+    pub kept: Option<Revision>,
+}
+
+/// What became of an agent's part in a stage.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Said {
+    /// It goes on.
+    Progress(String),
+    /// It is done.
+    Done {
+        /// What people should know.
+        notes: Vec<String>,
+        /// The builder's copy.
+        staged: Option<Staged>,
+    },
+    /// It cannot be done, for these reasons.
+    Failed(Vec<String>),
+}
+
+/// What an agent reports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutoverReport {
+    /// The cutover.
+    pub id: Revision,
+    /// The stage.
+    pub stage: Stage,
+    /// The start of the agent. What an earlier start has made is gone.
+    pub nonce: Nonce,
+    /// What became of its part.
+    pub said: Said,
+}
+
+impl CutoverOrder {
+    /// The bytes that a node sends.
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("an order has no type postcard refuses")
+    }
+
+    /// Reads them back.
+    ///
+    /// # Errors
+    /// The decoder's.
+    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+        postcard::from_bytes(bytes)
+    }
+
+    /// R2: whether this order is older than one that the agent has taken. A node that lags can send such an
+    /// order, and the agent would start a server that it has reported as stopped.
+    pub fn is_before(&self, taken: &Self) -> bool {
+        let rank = |it: &Self| (it.id, it.stage, it.is_over, !it.is_due);
+        rank(self) < rank(taken)
+    }
+}
+
+impl CutoverReport {
+    /// The bytes that an agent sends.
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("a report has no type postcard refuses")
+    }
+
+    /// Reads them back.
+    ///
+    /// # Errors
+    /// The decoder's.
+    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+        postcard::from_bytes(bytes)
+    }
+}

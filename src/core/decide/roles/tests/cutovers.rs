@@ -1,0 +1,240 @@
+//! Cutovers, with agents that halt by the real core and report as they are told.
+
+use proptest::prelude::*;
+
+use super::bench::*;
+use crate::agent::Halt;
+use crate::authz::{Principal, Role};
+use crate::command::{Command, Expect};
+use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Way};
+use crate::id::Nonce;
+use crate::reply::Reply;
+use crate::role::AgentStart;
+use crate::role::observe::Run;
+use crate::spec::{Approvals, Mode};
+use crate::state::cutover::CutoverChange;
+use crate::state::cutover::row::Cutover;
+
+const UPGRADE: Goal = Goal::Upgrade { version: 18, way: Way::Physical };
+const ALL: [&str; 3] = ["a", "b", "c"];
+
+fn restore() -> Goal {
+    Goal::Restore { of: service(), to: None, delayed: None }
+}
+
+fn agent(who: &str) -> Principal {
+    Principal::new(Role::Agent, format!("s/{who}"))
+}
+
+impl Bench {
+    fn cutover(&self) -> &Cutover {
+        &self.state.cutovers()[&service()]
+    }
+
+    fn change(&mut self, by: &Principal, change: CutoverChange) -> Reply {
+        self.apply_as(by, Command::ChangeCutover { service: service(), change: Box::new(change) })
+    }
+
+    fn begin(&mut self, goal: Goal, depth: Depth) -> Reply {
+        let begin = CutoverChange::Begin { goal, depth, reason: "why".into() };
+        self.change(&Principal::new(Role::Operator, "ann"), begin)
+    }
+
+    fn abort(&mut self) -> Reply {
+        let (id, reason) = (self.cutover().id, "no".into());
+        self.change(&Principal::new(Role::Operator, "ann"), CutoverChange::GiveUp { id, reason })
+    }
+
+    /// The agent takes its order, and reports its stage if its halt is in force.
+    fn take_part(&mut self, who: &'static str) {
+        let order = self.cutover().order_for(&name(who));
+        let sim = self.agents.get_mut(who).unwrap();
+        sim.world.halt = if order.halts { Halt::Server } else { Halt::No };
+        if order.is_due && !sim.cut && (!order.halts || sim.world.run == Run::Down) {
+            let (nonce, said) =
+                (Nonce(sim.notebook.disk), Said::Done { notes: Vec::new(), staged: None });
+            let report = CutoverReport { id: order.id, stage: order.stage, nonce, said };
+            self.change(&agent(who), CutoverChange::Report(report));
+        }
+    }
+
+    fn go(&mut self, ms: u64, until: impl Fn(&Cutover) -> bool) {
+        for who in ALL.into_iter().cycle().take(3 * (ms / TICK) as usize) {
+            if until(self.cutover()) {
+                return;
+            }
+            self.take_part(who);
+            if who == "c" {
+                self.tick();
+            }
+        }
+    }
+
+    fn at_stage(goal: Goal, stage: Stage) -> Self {
+        let mut bench = Self::established(spec(Mode::Quorum));
+        bench.begin(goal, Depth::Whole);
+        bench.go(5_000, |row| row.stage == stage);
+        assert_eq!(bench.cutover().stage, stage);
+        bench
+    }
+
+    fn given_up(&self) -> String {
+        self.cutover().end.as_ref().map(|end| end.given_up.join("; ")).unwrap_or_default()
+    }
+
+    fn serves(&self) -> bool {
+        self.role().routes_open && self.agents.get(self.holder()).is_some_and(|sim| sim.world.open)
+    }
+}
+
+fn is_refused(reply: &Reply, why: &str) -> bool {
+    matches!(reply, Reply::Rejected(refused) if refused.to_string().contains(why))
+}
+
+#[test]
+fn a_cutover_stops_all_servers_without_a_failover_and_ends_with_a_new_epoch() {
+    let mut bench = Bench::at_stage(UPGRADE, Stage::Swap);
+    let before = bench.role().epoch;
+    assert!(bench.agents.values().all(|sim| sim.world.run == Run::Down));
+    assert_eq!((bench.holder(), bench.role().lease.is_some()), ("", false));
+    assert!(is_refused(&bench.abort(), "has replaced the data"));
+    let first = Command::GrantFirst { service: service(), candidate: name("a") };
+    assert!(is_refused(&bench.apply(first), "is under way"));
+    bench.go(3_000, |_| false);
+    assert!(bench.serves() && bench.holder() == "a" && bench.role().epoch > before);
+    assert_eq!(bench.state.operations().len(), 0);
+    assert_eq!(bench.cutover().kept.as_ref().unwrap().primary, Some(name("a")));
+}
+
+#[test]
+fn a_dry_run_and_a_rehearsal_stop_nothing() {
+    for (depth, last) in [(Depth::DryRun, Stage::Check), (Depth::Rehearsal, Stage::Copy)] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        let before = bench.role().clone();
+        assert!(is_refused(&bench.begin(Goal::Back, depth), "no kept data"));
+        bench.begin(restore(), depth);
+        assert!(is_refused(&bench.begin(UPGRADE, depth), "is under way"));
+        bench.go(2_000, |_| false);
+        assert_eq!(
+            (bench.cutover().stage, bench.cutover().is_open(), bench.role()),
+            (last, false, &before)
+        );
+    }
+}
+
+#[test]
+fn the_old_primary_serves_again_when_a_standby_is_lost_during_the_stop() {
+    let mut bench = Bench::at_stage(UPGRADE, Stage::Seal);
+    bench.agents.get_mut("c").unwrap().cut = true;
+    bench.go(9_000, |_| false);
+    assert!(bench.given_up().contains("the agent of c is not heard"), "{}", bench.given_up());
+    assert!(bench.serves() && bench.holder() == "a", "{:#?}", bench.lines);
+}
+
+#[test]
+fn a_standby_leads_the_new_data_when_the_builder_is_lost_in_the_swap() {
+    let mut bench = Bench::at_stage(UPGRADE, Stage::Swap);
+    bench.agents.get_mut("a").unwrap().cut = true;
+    bench.go(9_000, |_| false);
+    assert!(bench.serves() && bench.holder() != "a", "{:#?}", bench.lines);
+    assert!(!bench.role().counts(&name("a")) && bench.cutover().order_for(&name("a")).halts);
+    assert!(is_refused(&bench.begin(Goal::Back, Depth::Whole), "a has not swapped"));
+}
+
+#[test]
+fn a_role_change_ends_an_upgrade_and_no_restore() {
+    for (goal, why) in [(UPGRADE, "a gives up its role"), (restore(), "")] {
+        let mut bench = Bench::at_stage(goal, Stage::Copy);
+        bench.switchover(Some("b"));
+        bench.run(2_000);
+        bench.go(5_000, |_| false);
+        assert!(
+            !bench.cutover().is_open() && bench.given_up().ends_with(why),
+            "{}",
+            bench.given_up()
+        );
+        assert_eq!(bench.holder(), if why.is_empty() { "a" } else { "b" });
+    }
+}
+
+#[test]
+fn a_new_start_of_an_agent_gives_the_cutover_up() {
+    let mut bench = Bench::at_stage(UPGRADE, Stage::Seal);
+    let (label, nonce) = (String::new(), Nonce(99));
+    let open = Command::OpenSession {
+        ttl_ms: 3_000,
+        renew_interval_ms: 300,
+        fence_budget_ms: 250,
+        nonce,
+        label,
+    };
+    let Reply::SessionOpened { session, .. } = bench.apply_as(&agent("a"), open) else { panic!() };
+    let row = bench.role().instances[&name("a")].clone();
+    let (boot, disk, seen, data) = (row.boot, row.disk, row.directive.number(), row.data);
+    let start = Box::new(AgentStart {
+        session,
+        nonce,
+        boot,
+        disk,
+        seen,
+        data,
+        fencer: row.fencer,
+        run: row.run,
+    });
+    bench.apply_as(
+        &agent("a"),
+        Command::AcceptStart { service: service(), instance: name("a"), start },
+    );
+    assert_eq!(bench.given_up(), "the agent of a has started again");
+}
+
+#[test]
+fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
+    let mut guarded = spec(Mode::Quorum);
+    guarded.policy.approvals = Approvals { needed: 2, two_person: true, ..Approvals::default() };
+    let mut bench = Bench::established(guarded.clone());
+    bench.begin(restore(), Depth::Whole);
+    bench.go(60_000, |_| false);
+    guarded.instances[2].priority = 0;
+    let put = Command::PutService { spec: Box::new(guarded), expect: Expect::Any };
+    assert!(is_refused(&bench.apply(put), "is under way"));
+    for (person, stage) in
+        [("ann", Stage::Ask), ("bob", Stage::Ask), ("bob", Stage::Ask), ("cy", Stage::Ready)]
+    {
+        let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
+        let reply = bench.change(&Principal::new(Role::Approver, person), approve);
+        assert_eq!(
+            (is_refused(&reply, "has asked for it"), bench.cutover().stage),
+            (person == "ann", stage)
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn no_server_runs_at_the_swap_orders_only_rise_and_the_service_serves_in_the_end(
+        steps in proptest::collection::vec((0..40u8, 0..3usize), 10..120),
+    ) {
+        let mut bench = Bench::at_stage(UPGRADE, Stage::Build);
+        for (what, at) in steps {
+            let before = ALL.map(|who| bench.cutover().order_for(&name(who)));
+            match what {
+                0 => drop(bench.abort()),
+                1 | 2 => bench.agents.get_mut(ALL[at]).unwrap().cut ^= true,
+                3 => bench.run(6_000),
+                4..15 => bench.tick(),
+                _ => bench.take_part(ALL[at]),
+            }
+            for (who, before) in ALL.into_iter().zip(before) {
+                let now = bench.cutover().order_for(&name(who));
+                prop_assert!(!now.is_before(&before) && (now.halts == before.halts || before.is_before(&now)));
+                prop_assert!(!bench.cutover().owes_swap(&name(who)) || bench.agents[who].world.run == Run::Down);
+            }
+        }
+        bench.agents.values_mut().for_each(|sim| sim.cut = false);
+        bench.go(20_000, |_| false);
+        prop_assert!(!bench.cutover().is_open() && bench.serves(), "{:#?}", bench.lines);
+    }
+}

@@ -1,0 +1,327 @@
+//! The cutovers table (protocol.md R). The last report of a stage begins the next one in the same entry, so
+//! a cutover needs the leader only when an agent is lost.
+//!
+//! It must never enter `Swap` before each instance has reported its server as stopped, and never give up
+//! after that.
+
+mod begin;
+pub mod row;
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use self::row::{Cutover, End, Kept};
+use super::describe::{check_text, clip, invalid, not_found};
+use super::journal::Draft;
+use super::role::question::admitted;
+use super::role::{self, by_cluster, cutover as roles};
+use super::service::Service;
+use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Staged};
+use crate::id::{InstanceName, Revision, ServiceName};
+use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES, MAX_TEXT_BYTES};
+use crate::reply::{Rejection, Reply};
+use crate::spec::ServiceSpec;
+
+/// The most notes, reasons or extensions that a row keeps.
+const MAX_LINES: usize = 200;
+
+/// What happens to a cutover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs)]
+pub enum CutoverChange {
+    /// An operator asks for one.
+    Begin { goal: Goal, depth: Depth, reason: String },
+    /// An agent reports its part.
+    Report(CutoverReport),
+    /// An approver allows its loss.
+    Approve { id: Revision, reason: String },
+    /// An operator or the leader gives it up.
+    GiveUp { id: Revision, reason: String },
+    /// The leader waits no longer for instances that have not swapped.
+    Grant { id: Revision, candidate: InstanceName },
+}
+
+impl CutoverChange {
+    /// As in the record of a refusal.
+    pub(super) const fn attempt(&self) -> &'static str {
+        match self {
+            Self::Begin { .. } => "cutover.begin",
+            Self::Report(_) => "cutover.report",
+            Self::Approve { .. } => "cutover.approve",
+            Self::GiveUp { .. } => "cutover.give_up",
+            Self::Grant { .. } => "cutover.grant",
+        }
+    }
+}
+
+pub(super) fn run(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    change: CutoverChange,
+) -> Result<Reply, Rejection> {
+    match change {
+        CutoverChange::Begin { goal, depth, reason } => {
+            begin::begin(draft, name, (goal, depth), reason)
+        }
+        CutoverChange::Report(report) => Run::of(draft, name, report.id)?.report(report),
+        CutoverChange::Approve { id, reason } => Run::of(draft, name, id)?.approve(&reason),
+        CutoverChange::GiveUp { id, reason } => {
+            check_text("reason", &reason, MAX_TEXT_BYTES)?;
+            let mut run = Run::of(draft, name, id)?;
+            if !run.row.is_open() || run.row.stage == Stage::Swap {
+                let problem = format!("cutover {id} has ended, or has replaced the data");
+                return Err(invalid("id", problem, "`regent database back` returns to kept data"));
+            }
+            let why = format!("{}: {reason}", run.draft.by);
+            run.give_up(vec![why]);
+            Ok(run.save())
+        }
+        CutoverChange::Grant { id, candidate } => {
+            by_cluster(draft)?;
+            let mut run = Run::of(draft, name, id)?;
+            if !run.row.is_open() || !run.can_lead(&candidate) {
+                let problem = format!("{candidate} has no complete copy of the new data");
+                return Err(invalid("candidate", problem, "the leader looks again"));
+            }
+            run.grant(candidate);
+            Ok(run.save())
+        }
+    }
+}
+
+/// R3: an agent that has started again has lost its staged server, and knows of no halt.
+pub(super) fn agent_started(draft: &mut Draft<'_>, name: &ServiceName, instance: &InstanceName) {
+    if let Some(mut run) = Run::newest(draft, name)
+        && run.row.is_open()
+        && run.row.stage < Stage::Swap
+    {
+        run.give_up(vec![format!("the agent of {instance} has started again")]);
+        run.save();
+    }
+}
+
+/// Refuses what would compete with an open cutover.
+pub(super) fn none_open(draft: &Draft<'_>, name: &ServiceName) -> Result<(), Rejection> {
+    match draft.rows().cutovers().get(name).filter(|row| row.is_open()) {
+        Some(row) => Err(Rejection::InUse {
+            what: "service".to_owned(),
+            name: name.to_string(),
+            by: format!("cutover {} is under way", row.id),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// The instances of a service stay as they are while a cutover counts their reports.
+pub(super) fn may_change(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<(), Rejection> {
+    let was = draft.rows().services().get(&spec.name);
+    let is_same = was.is_none_or(|was| {
+        (&was.spec.instances, was.spec.topology) == (&spec.instances, spec.topology)
+    });
+    if is_same { Ok(()) } else { none_open(draft, &spec.name) }
+}
+
+/// An instance that is removed owes no swap.
+pub(super) fn align(draft: &mut Draft<'_>, spec: &ServiceSpec) {
+    let Some(was) = draft.rows().cutovers().get(&spec.name) else { return };
+    let mut row = Cutover::clone(was);
+    row.due.retain(|name| spec.instance(name).is_some());
+    if row != **was {
+        draft.set_cutover(&spec.name, Some(row));
+    }
+}
+
+/// The row goes with its service.
+pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
+    if draft.rows().cutovers().contains_key(name) {
+        draft.set_cutover(name, None);
+    }
+}
+
+/// A cutover in a backup of the nodes says nothing about the directories of today.
+pub(super) fn begin_anew(draft: &mut Draft<'_>) {
+    for name in draft.rows().cutovers().keys().cloned().collect::<Vec<_>>() {
+        draft.set_cutover(&name, None);
+    }
+}
+
+/// One cutover in one entry.
+struct Run<'d, 'a> {
+    draft: &'d mut Draft<'a>,
+    name: &'d ServiceName,
+    service: Arc<Service>,
+    row: Cutover,
+}
+
+impl<'d, 'a> Run<'d, 'a> {
+    fn newest(draft: &'d mut Draft<'a>, name: &'d ServiceName) -> Option<Self> {
+        let row = Cutover::clone(draft.rows().cutovers().get(name)?);
+        let service = draft.rows().services().get(name)?.clone();
+        Some(Self { draft, name, service, row })
+    }
+
+    fn of(
+        draft: &'d mut Draft<'a>,
+        name: &'d ServiceName,
+        id: Revision,
+    ) -> Result<Self, Rejection> {
+        role::active(draft, name)?;
+        let run = Self::newest(draft, name).filter(|run| run.row.id == id);
+        run.ok_or_else(|| not_found("cutover", format!("{name}/{id}")))
+    }
+
+    fn save(self) -> Reply {
+        self.draft.set_cutover(self.name, Some(self.row));
+        Reply::Done { revision: self.draft.revision }
+    }
+
+    fn note(&mut self, what: &'static str, outcome: &str) {
+        let why = format!("cutover {}: {}", self.row.id, self.row.reason);
+        let (why, outcome) = (clip(&why, MAX_TEXT_BYTES), clip(outcome, MAX_TEXT_BYTES));
+        self.draft.note(what, self.name.as_str(), why, outcome);
+    }
+
+    fn report(mut self, report: CutoverReport) -> Result<Reply, Rejection> {
+        let speaker = self.draft.by.instance().filter(|(service, _)| service == self.name);
+        let role = self.draft.rows().roles().get(self.name);
+        let is_newest = |instance: &InstanceName| {
+            let row = role.and_then(|role| role.instances.get(instance));
+            row.is_some_and(|row| row.nonce == report.nonce && row.quarantined.is_none())
+        };
+        let Some((_, instance)) = speaker.filter(|(_, instance)| is_newest(instance)) else {
+            let problem = format!("{} is not the newest start of an agent", self.draft.by);
+            return Err(invalid("report", problem, "end this agent"));
+        };
+        let is_due = self.row.stage == report.stage && self.row.due.contains(&instance);
+        let may_fail = self.row.is_open() && self.row.stage < Stage::Swap;
+        match report.said {
+            // A staged server can fail while its agent has no part in the stage.
+            Said::Failed(why) if may_fail => {
+                self.give_up(why.iter().map(|why| format!("{instance}: {why}")).collect());
+            }
+            _ if !is_due => return Ok(Reply::Unchanged { revision: self.draft.revision }),
+            Said::Failed(why) => self.set_progress(instance, &why.join("; ")),
+            Said::Progress(text) => self.set_progress(instance, &text),
+            Said::Done { notes, staged } => {
+                self.row.due.remove(&instance);
+                self.row.progress.remove(&instance);
+                self.row.notes.extend(lines(notes, MAX_TEXT_BYTES));
+                self.row.notes.truncate(MAX_LINES);
+                if let Some(staged) = staged.filter(|_| instance == self.row.builder) {
+                    let extensions = lines(staged.extensions, MAX_NAME_BYTES);
+                    self.row.staged = Staged { extensions, ..staged };
+                }
+                self.go_on();
+            }
+        }
+        Ok(self.save())
+    }
+
+    fn set_progress(&mut self, instance: InstanceName, text: &str) {
+        self.row.progress.insert(instance, clip(text, MAX_TEXT_BYTES).to_owned());
+    }
+
+    /// R5: the people who guard the policy also allow a loss by a cutover, once they can read what it is.
+    fn approve(mut self, reason: &str) -> Result<Reply, Rejection> {
+        check_text("reason", reason, MAX_TEXT_BYTES)?;
+        let (rules, by) = (&self.service.spec.policy.approvals, self.draft.by);
+        if !self.row.is_open() || self.row.stage != Stage::Ask {
+            let problem = format!("cutover {} waits for no approver", self.row.id);
+            return Err(invalid("id", problem, "see `regent database show`"));
+        }
+        admitted(rules, by)?;
+        if rules.two_person && self.row.by.split_once('/').is_some_and(|(_, it)| it == by.name) {
+            let problem = format!("{} has asked for it", by.name);
+            return Err(invalid("policy.approvals.two_person", problem, "ask another approver"));
+        }
+        if self.row.approvers.len() < MAX_APPROVERS {
+            self.row.approvers.insert(by.name.clone());
+        }
+        self.note("cutover.approved", reason);
+        self.go_on();
+        Ok(self.save())
+    }
+
+    /// Enters each stage that waits for nothing more.
+    fn go_on(&mut self) {
+        let service = self.service.clone();
+        while self.row.is_open() && self.row.due.is_empty() {
+            let needed = service.spec.policy.approvals.needed as usize;
+            if self.row.stage == Stage::Ask && self.row.approvers.len() < needed {
+                return;
+            }
+            match (self.row.next_stage(&service.spec), self.broken()) {
+                (_, Some(why)) => self.give_up(vec![why]),
+                (Some(stage), None) => self.enter(stage),
+                (None, None) if self.row.stage == Stage::Swap => {
+                    return self.grant(self.row.builder.clone());
+                }
+                (None, None) => self.finish(),
+            }
+        }
+    }
+
+    fn broken(&self) -> Option<String> {
+        let role = self.draft.rows().roles().get(self.name)?;
+        self.row.broken_by(role)
+    }
+
+    fn enter(&mut self, stage: Stage) {
+        let all = self.service.spec.instances.iter().map(|one| &one.name);
+        self.row.due = all.filter(|name| self.row.takes_part(name, stage)).cloned().collect();
+        self.row.stage = stage;
+        self.row.history.push((stage, self.draft.at));
+        match stage {
+            Stage::Stop => roles::close_routes(self.draft, self.name),
+            Stage::Swap => {
+                let primary = roles::vacate(self.draft, self.name, self.row.staged.timeline);
+                self.row.kept = Some(Kept { id: self.row.id, primary, at: self.draft.at });
+            }
+            _ => {}
+        }
+        if stage > Stage::Check {
+            self.note("cutover.advanced", stage.as_str());
+        }
+    }
+
+    fn can_lead(&self, candidate: &InstanceName) -> bool {
+        let role = self.draft.rows().roles().get(self.name);
+        role.is_some_and(|role| self.row.can_lead(&self.service.spec, role, candidate))
+    }
+
+    fn grant(&mut self, candidate: InstanceName) {
+        if !self.can_lead(&candidate) {
+            return;
+        }
+        let all = self.service.spec.instances.iter().map(|one| one.name.clone());
+        let swapped = all.filter(|name| !self.row.due.contains(name)).collect();
+        roles::grant(self.draft, self.name, candidate, swapped, self.row.id);
+        self.finish();
+    }
+
+    fn finish(&mut self) {
+        if self.row.goal == Goal::Discard && self.row.depth == Depth::Whole {
+            self.row.kept = None;
+        }
+        self.row.end = Some(End { at: self.draft.at, given_up: Vec::new() });
+        let outcome = [self.row.title()].into_iter().chain(self.row.notes.iter().rev().cloned());
+        self.note("cutover.done", &outcome.collect::<Vec<_>>().join("; "));
+    }
+
+    /// The agents take their old orders up again. The primary's agent opens the routes.
+    fn give_up(&mut self, why: Vec<String>) {
+        let mut given_up = lines(why, MAX_TEXT_BYTES);
+        if given_up.is_empty() {
+            given_up.push("no reason was given".to_owned());
+        }
+        self.note("cutover.given_up", &given_up.join("; "));
+        self.row.end = Some(End { at: self.draft.at, given_up });
+        self.row.due.clear();
+        self.row.progress.clear();
+    }
+}
+
+fn lines(all: Vec<String>, most_bytes: usize) -> Vec<String> {
+    all.iter().take(MAX_LINES).map(|line| clip(line, most_bytes).to_owned()).collect()
+}

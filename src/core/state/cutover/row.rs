@@ -1,0 +1,190 @@
+//! The row of a service's newest cutover, and the order that each instance gets from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::cutover::{CutoverOrder, Depth, Goal, Stage, Staged, Way};
+use crate::id::{Epoch, InstanceName, Revision};
+use crate::spec::ServiceSpec;
+use crate::state::role::judge::electable;
+use crate::state::role::row::ServiceRole;
+use crate::time::WallMs;
+
+/// One cutover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cutover {
+    /// The revision that began it.
+    pub id: Revision,
+    /// What the service gets.
+    pub goal: Goal,
+    /// How far it goes.
+    pub depth: Depth,
+    /// The principal that asked.
+    pub by: String,
+    /// Why.
+    pub reason: String,
+    /// The instance that makes the staged copy, and leads afterwards.
+    pub builder: InstanceName,
+    /// The epoch in which it began.
+    pub epoch: Epoch,
+    /// The timeline that is set aside for a restored copy.
+    pub timeline: u32,
+    /// Where it stands.
+    pub stage: Stage,
+    /// Each stage with its beginning.
+    pub history: Vec<(Stage, WallMs)>,
+    /// The instances that have yet to report the stage.
+    pub due: BTreeSet<InstanceName>,
+    /// What each of them said last.
+    pub progress: BTreeMap<InstanceName, String>,
+    /// The plan, and what the agents have found.
+    pub notes: Vec<String>,
+    /// The builder's copy.
+    pub staged: Staged,
+    /// The approvers who have said yes.
+    pub approvers: BTreeSet<String>,
+    /// The data that lies beside each data directory, of this cutover or of an earlier one.
+    pub kept: Option<Kept>,
+    /// What [`Goal::Back`] returns to.
+    pub returns_to: Option<Revision>,
+    /// How it ended; `None`: it goes on.
+    pub end: Option<End>,
+}
+
+/// The data that a cutover has put aside.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    /// That cutover.
+    pub id: Revision,
+    /// The instance whose copy was the primary's; `None`: there was no primary.
+    pub primary: Option<InstanceName>,
+    /// When it was put aside.
+    pub at: WallMs,
+}
+
+/// The end of a cutover.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    /// When.
+    pub at: WallMs,
+    /// Why it was given up; empty: it is done.
+    pub given_up: Vec<String>,
+}
+
+impl Cutover {
+    /// Whether it goes on.
+    pub fn is_open(&self) -> bool {
+        self.end.is_none()
+    }
+
+    /// Whether it has stopped the primary. The leader then takes no stop for a failure.
+    pub fn stops_writes(&self) -> bool {
+        self.is_open() && self.stage >= Stage::Stop
+    }
+
+    /// Whether the instance still has the data that the service had before.
+    pub fn owes_swap(&self, instance: &InstanceName) -> bool {
+        self.stage == Stage::Swap && self.due.contains(instance)
+    }
+
+    /// The stage after the present one; `None`: it is done.
+    pub(super) fn next_stage(&self, spec: &ServiceSpec) -> Option<Stage> {
+        let asks = self.goal.loses() && spec.policy.approvals.is_guarded();
+        let after_ask = if self.goal == Goal::Discard { Stage::Build } else { Stage::Ready };
+        Some(match (self.stage, &self.goal, self.depth) {
+            (Stage::Check, _, Depth::DryRun)
+            | (Stage::Check, Goal::Back | Goal::Discard, Depth::Rehearsal)
+            | (Stage::Copy, _, Depth::Rehearsal)
+            | (Stage::Build, Goal::Discard, _)
+            | (Stage::Swap, ..) => return None,
+            (Stage::Check, Goal::Back | Goal::Discard, _) | (Stage::Copy, ..) if asks => Stage::Ask,
+            (Stage::Check, Goal::Back | Goal::Discard, _) | (Stage::Copy | Stage::Ask, ..) => {
+                after_ask
+            }
+            (Stage::Check, ..) => Stage::Build,
+            (Stage::Build, ..) => Stage::Copy,
+            (Stage::Ready, ..) => Stage::Stop,
+            (Stage::Stop, ..) => Stage::Seal,
+            (Stage::Seal, ..) => Stage::Swap,
+        })
+    }
+
+    /// Whether the instance has a part in the stage.
+    pub(super) fn takes_part(&self, instance: &InstanceName, stage: Stage) -> bool {
+        match stage {
+            Stage::Check | Stage::Swap => true,
+            Stage::Build if self.goal == Goal::Discard => true,
+            Stage::Build | Stage::Ready | Stage::Stop => *instance == self.builder,
+            Stage::Copy | Stage::Seal => *instance != self.builder,
+            Stage::Ask => false,
+        }
+    }
+
+    /// R4: whether this instance has swapped to data that is complete. Kept standbys may lag.
+    pub fn can_lead(
+        &self,
+        spec: &ServiceSpec,
+        role: &ServiceRole,
+        instance: &InstanceName,
+    ) -> bool {
+        self.stage == Stage::Swap
+            && !self.due.contains(instance)
+            && (*instance == self.builder || self.goal != Goal::Back)
+            && electable(spec, role, instance).is_ok()
+    }
+
+    /// R1: why an upgrade cannot go on. Its copy follows one primary, and would lack the commits of another.
+    pub fn broken_by(&self, role: &ServiceRole) -> Option<String> {
+        let follows = matches!(self.goal, Goal::Upgrade { .. }) && self.stage < Stage::Swap;
+        let has_changed = role.epoch != self.epoch || role.fence.is_some();
+        (follows && has_changed).then(|| format!("{} gives up its role", self.builder))
+    }
+
+    /// What the agent of `instance` is told.
+    pub fn order_for(&self, instance: &InstanceName) -> CutoverOrder {
+        // The standbys stream until the primary has stopped: its last commits wait for them.
+        let first = if *instance == self.builder { Stage::Stop } else { Stage::Seal };
+        let is_due = self.due.contains(instance);
+        CutoverOrder {
+            id: self.id,
+            goal: self.goal.clone(),
+            depth: self.depth,
+            stage: self.stage,
+            builder: self.builder.clone(),
+            is_due,
+            is_over: !self.is_open(),
+            halts: (self.is_open() || is_due) && self.stage >= first,
+            staged: self.staged.clone(),
+            timeline: self.timeline,
+            kept: self.returns_to,
+        }
+    }
+
+    /// The delayed standby that must replay nothing more, because it is being read.
+    pub fn holds_back(&self, instance: &InstanceName) -> bool {
+        matches!(&self.goal, Goal::Restore { delayed: Some(it), .. } if it == instance)
+            && self.is_open()
+    }
+
+    /// What it does, for people.
+    pub fn title(&self) -> String {
+        let what = match &self.goal {
+            Goal::Restore { of, to, delayed } => {
+                let from =
+                    delayed.as_ref().map_or(format!("the archive of {of}"), |it| it.to_string());
+                let to = to.map_or("its end".to_owned(), crate::calendar::utc);
+                format!("restore from {from} to {to}")
+            }
+            Goal::Upgrade { version, way: Way::Logical } => format!("logical upgrade to {version}"),
+            Goal::Upgrade { version, .. } => format!("physical upgrade to {version}"),
+            Goal::Back => "return to the kept data".to_owned(),
+            Goal::Discard => "removal of the kept data".to_owned(),
+        };
+        match self.depth {
+            Depth::DryRun => format!("{what} (dry run)"),
+            Depth::Rehearsal => format!("{what} (rehearsal)"),
+            Depth::Whole => what,
+        }
+    }
+}

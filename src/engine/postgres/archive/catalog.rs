@@ -1,0 +1,263 @@
+//! What an archive holds, and the way through it to a moment: which backup, which timeline, which segments.
+//!
+//! PostgreSQL takes a missing segment for the end of the archive. So this file must find each gap before a
+//! restore begins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::UNIX_EPOCH;
+
+use regent_core::calendar::utc;
+use regent_core::role::Lsn;
+use regent_core::time::WallMs;
+
+use crate::error::DiskError;
+use crate::postgres::history::{self, Line};
+use crate::postgres::options::Options;
+use crate::postgres::programs::Programs;
+use crate::postgres::{control, durable, wal};
+
+/// Sizes of a segment in MiB, the usual ones first.
+const SIZES: [u64; 11] = [16, 4, 64, 1, 2, 8, 32, 128, 256, 512, 1024];
+
+/// One base backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Backup {
+    /// The backup program's name for it.
+    pub id: String,
+    /// Its system identifier.
+    pub system: u64,
+    /// Its major version.
+    pub version: u32,
+    /// When it was complete.
+    pub ended: WallMs,
+    /// Its size after a restore.
+    pub bytes: u64,
+    /// How many tablespaces it has outside of the data directory.
+    pub space_count: u32,
+    first_segment: String,
+    start: Lsn,
+    stop: Lsn,
+}
+
+/// The output of the verb `list`.
+#[derive(Clone, Debug, Default)]
+pub(in crate::postgres) struct Catalog {
+    pub backups: Vec<Backup>,
+    /// By system and name: when it was archived.
+    segments: BTreeMap<(u64, String), WallMs>,
+    /// By system and timeline: when it was archived, and its text.
+    histories: BTreeMap<(u64, u32), (WallMs, String)>,
+}
+
+/// The data directory beside the restore. Its WAL is newer than the archive's.
+#[derive(Clone, Debug, Default)]
+pub(in crate::postgres) struct Live {
+    pub system: u64,
+    pub timeline: u32,
+    pub segment_bytes: u64,
+    pub checkpoint: Lsn,
+    pub histories: BTreeMap<u32, (WallMs, String)>,
+    pub files: BTreeSet<String>,
+}
+
+/// The way to a moment.
+#[derive(Clone, Debug)]
+pub(in crate::postgres) struct Route {
+    pub backup: Backup,
+    pub line: Line,
+    pub segment_bytes: u64,
+    /// The first segment to replay, and the last one of the archive that the moment can need.
+    pub segments: (u64, u64),
+    /// The highest timeline that the archive has of this system.
+    pub newest_timeline: u32,
+}
+
+/// The number of the segment in a file of this name.
+pub(in crate::postgres) fn segment_of(name: &str, segment_bytes: u64) -> Option<u64> {
+    let part = |at: usize| u64::from_str_radix(name.get(at..at + 8)?, 16).ok();
+    (name.len() == 24).then_some(part(8)? * ((1 << 32) / segment_bytes) + part(16)?)
+}
+
+fn timeline_of(name: &str) -> Option<u32> {
+    u32::from_str_radix(name.get(..8)?, 16).ok()
+}
+
+fn seconds(word: &str) -> Option<WallMs> {
+    word.parse::<u64>().ok()?.checked_mul(1_000).map(WallMs)
+}
+
+impl Line {
+    /// The file that has this segment. The segment of a fork is in the file of the newer timeline.
+    pub(in crate::postgres) fn file_of(&self, number: u64, segment_bytes: u64) -> String {
+        let older = self.ancestors.iter().find(|it| number < it.end.0 / segment_bytes);
+        let timeline = older.map_or(self.timeline, |it| it.timeline);
+        format!("{timeline:08X}{}", wal::segment_number(Lsn(number * segment_bytes), segment_bytes))
+    }
+}
+
+impl Live {
+    /// `None`: the data directory has no cluster that can be read.
+    pub async fn read(options: &Options, programs: &Programs) -> Result<Option<Self>, DiskError> {
+        let dir = &options.data_dir;
+        let Ok(cluster) = control::read(dir, programs).await else { return Ok(None) };
+        let mut histories = BTreeMap::new();
+        for file in history::read_all(dir)? {
+            let path = dir.join(format!("pg_wal/{:08X}.history", file.timeline));
+            let written =
+                std::fs::metadata(path).and_then(|it| it.modified()).unwrap_or(UNIX_EPOCH);
+            let seconds = written.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+            histories.insert(file.timeline, (WallMs(seconds * 1_000), file.text));
+        }
+        Ok(Some(Self {
+            system: cluster.system_identifier,
+            timeline: wal::newest_timeline(dir, cluster.timeline)?,
+            segment_bytes: cluster.segment_bytes,
+            checkpoint: cluster.checkpoint,
+            histories,
+            files: durable::names(&dir.join("pg_wal"))?.into_iter().collect(),
+        }))
+    }
+
+    pub fn line(&self) -> Line {
+        Line::parse(self.timeline, self.histories.get(&self.timeline).map_or("", |it| &it.1))
+    }
+}
+
+impl Backup {
+    /// Whether replay from this backup can follow that line.
+    pub(in crate::postgres) fn leads_to(&self, system: u64, line: &Line) -> bool {
+        let timeline = timeline_of(&self.first_segment);
+        let mut ancestors = line.ancestors.iter();
+        self.system == system
+            && (timeline == Some(line.timeline)
+                || ancestors.any(|it| Some(it.timeline) == timeline && self.stop <= it.end))
+    }
+
+    /// The name of its first segment tells the size. Only at the beginning of each 4 GiB do several sizes fit.
+    fn segment_bytes(&self, likely: Option<u64>) -> Option<u64> {
+        let fits = |size: &u64| segment_of(&self.first_segment, *size) == Some(self.start.0 / size);
+        likely.into_iter().chain(SIZES.map(|mib| mib << 20)).find(fits)
+    }
+}
+
+impl Catalog {
+    /// Takes one line; `None`: it is malformed. A line of an unknown kind is of a later contract.
+    pub fn take(&mut self, line: &str) -> Option<()> {
+        let words: Vec<_> = line.split_whitespace().collect();
+        match words[..] {
+            ["backup", id, system, version, ended, bytes, spaces, first, start, stop, ..] => {
+                self.backups.push(Backup {
+                    id: id.to_owned(),
+                    system: system.parse().ok()?,
+                    version: version.parse().ok()?,
+                    ended: seconds(ended)?,
+                    bytes: bytes.parse().ok()?,
+                    space_count: spaces.parse().ok()?,
+                    first_segment: timeline_of(first).map(|_| first.to_owned())?,
+                    start: start.parse().ok()?,
+                    stop: stop.parse().ok()?,
+                });
+            }
+            ["wal", system, name, at, ..] => {
+                self.segments.insert((system.parse().ok()?, name.to_owned()), seconds(at)?);
+            }
+            ["history", system, name, at, ref text @ ..] => {
+                let (key, text) = ((system.parse().ok()?, timeline_of(name)?), text.join(" "));
+                self.histories.insert(key, (seconds(at)?, text.replace(';', "\n")));
+            }
+            ["backup" | "wal" | "history", ..] => return None,
+            _ => {}
+        }
+        Some(())
+    }
+
+    /// Whether the archive lacks a segment, and has an earlier one. Retention removes only the oldest ones.
+    pub fn lacks(&self, system: u64, name: &str) -> bool {
+        let key = (system, name.to_owned());
+        !self.segments.contains_key(&key)
+            && self.segments.range((system, String::new())..key).next().is_some()
+    }
+
+    /// The system that wrote at the moment. An upgrade begins another one.
+    fn system_at(&self, to: Option<WallMs>, live: Option<&Live>) -> Option<u64> {
+        let earlier = self.segments.iter().filter(|(_, at)| to.is_none_or(|to| **at <= to));
+        let archived = earlier.max_by_key(|(_, at)| **at).map(|((system, _), _)| *system);
+        let newest = self.backups.iter().max_by_key(|it| it.ended).map(|it| it.system);
+        live.filter(|_| to.is_none()).map(|live| live.system).or(archived).or(newest)
+    }
+
+    /// The line that was in use at the moment. A later failover continues that line; a later restore left it.
+    fn line_at(&self, system: u64, to: Option<WallMs>, live: Option<&Live>) -> Line {
+        let history = |timeline: u32| {
+            let own = live.and_then(|live| live.histories.get(&timeline));
+            self.histories.get(&(system, timeline)).or(own)
+        };
+        let newest_before = |end: WallMs| {
+            let all = self.segments.iter().filter(|((of, _), at)| *of == system && **at < end);
+            all.filter_map(|((_, name), at)| Some((*at, timeline_of(name)?))).max().map(|it| it.1)
+        };
+        let mut end = WallMs(u64::MAX);
+        let mut timeline = live.map(|live| live.timeline).or(newest_before(end)).unwrap_or(1);
+        loop {
+            let text = history(timeline).map_or("", |it| &it.1);
+            let line = Line::parse(timeline, text);
+            let children = line.ancestors.iter().skip(1).map(|it| it.timeline).chain([timeline]);
+            let left = line.ancestors.iter().zip(children).find_map(|(parent, child)| {
+            let mut entries = text.lines().map(|it| it.split_whitespace().collect::<Vec<_>>());
+            let is_restore = entries.any(|words| {
+                matches!(words[..], [of, _, "before" | "after", ..] if of == parent.timeline.to_string())
+            });
+            let at = history(child)?.0;
+            (is_restore && to? < at && at < end).then_some((at, parent.timeline))
+        });
+            let Some((at, parent)) = left else { return line };
+            (end, timeline) = (at, newest_before(at).unwrap_or(parent));
+        }
+    }
+
+    /// The way to `to`, or to the end of the archive.
+    ///
+    /// # Errors
+    /// Why there is none, for people.
+    pub fn route(&self, to: Option<WallMs>, live: Option<&Live>) -> Result<Route, String> {
+        let first = self.backups.iter().map(|it| it.ended).min();
+        let first =
+            first.ok_or("the archive has no backup: take one with `regent agent backup`")?;
+        if let Some(to) = to.filter(|to| *to < first) {
+            let (to, first) = (utc(to), utc(first));
+            return Err(format!("{to} is before the first backup, which ended at {first}"));
+        }
+        let system = self.system_at(to, live).unwrap_or_default();
+        let live = live.filter(|live| live.system == system);
+        let line = self.line_at(system, to, live);
+        let usable = self.backups.iter().filter(|it| to.is_none_or(|to| it.ended <= to));
+        let backup = usable.filter(|it| it.leads_to(system, &line)).max_by_key(|it| it.ended);
+        let backup = backup.ok_or(
+            "no backup leads to that moment: none was taken between the last upgrade or restore and it",
+        )?;
+        let size = backup.segment_bytes(live.map(|live| live.segment_bytes));
+        let size = size.ok_or(format!("the positions of backup {} do not fit", backup.id))?;
+        let archived = |number| self.segments.get(&(system, line.file_of(number, size))).copied();
+        let ours = self.segments.keys().filter(|(of, _)| *of == system);
+        let on_line =
+            |name: &String| segment_of(name, size).filter(|it| line.file_of(*it, size) == *name);
+        let (start, stop) = (backup.start.0 / size, backup.stop.0.saturating_sub(1) / size);
+        let last = ours.clone().filter_map(|(_, name)| on_line(name)).fold(stop, u64::max);
+        // A segment that was archived after the moment may end before it, so recovery has the last word.
+        let is_beyond = |number| to.zip(archived(number)).is_some_and(|(to, at)| at > to);
+        let last = (stop..=last).find(|number| is_beyond(*number)).unwrap_or(last);
+        let is_here = |name: &String| live.is_some_and(|live| live.files.contains(name));
+        let missing = (start..=last).filter(|number| archived(*number).is_none());
+        if let Some(name) = missing.map(|it| line.file_of(it, size)).find(|name| !is_here(name)) {
+            let id = &backup.id;
+            return Err(format!(
+                "the archive lacks the WAL segment {name}, which backup {id} needs"
+            ));
+        }
+        let timelines = ours.filter_map(|(_, name)| timeline_of(name));
+        let histories = self.histories.keys().filter(|(of, _)| *of == system).map(|it| it.1);
+        let newest_timeline = timelines.chain(histories).fold(line.timeline, u32::max);
+        let (backup, segments) = (backup.clone(), (start, last));
+        Ok(Route { backup, line, segment_bytes: size, segments, newest_timeline })
+    }
+}

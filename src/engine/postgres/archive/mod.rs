@@ -1,0 +1,144 @@
+//! The site's backup program, and the verbs with which Regent calls it (docs/backups.md).
+//!
+//! The program runs as PostgreSQL's user. Regent knows nothing of repositories, encryption or retention.
+
+pub(super) mod catalog;
+mod keep;
+#[cfg(test)]
+mod tests;
+
+use std::ffi::OsStr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+
+pub use self::catalog::Backup;
+use self::catalog::Catalog;
+use super::options::Options;
+use super::programs::Programs;
+use crate::error::DiskError;
+
+/// Terabytes take hours; beyond this the program hangs.
+const LONG: Duration = Duration::from_secs(7 * 24 * 3600);
+/// A repository far away can take minutes for a list.
+const SHORT: Duration = Duration::from_secs(600);
+/// The end of an `archive_command` that Regent has written.
+pub(super) const MARK: &str = " # regent";
+
+/// The backup program, and the archive that it works on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Archive {
+    /// The program's whole path, and its first arguments.
+    pub program: Vec<String>,
+    /// The service whose archive it is.
+    pub service: String,
+}
+
+/// A word for a shell command in a setting, where `%` has a meaning too.
+pub(super) fn word(text: &str) -> String {
+    format!("'{}'", text.replace('\'', "'\\''").replace('%', "%%"))
+}
+
+impl Archive {
+    fn environment(&self, options: &Options) -> [(&'static str, String); 4] {
+        let sockets = options.socket_dir.as_deref().unwrap_or(Path::new(""));
+        [
+            ("REGENT_SERVICE", self.service.clone()),
+            ("REGENT_DATA_DIR", options.data_dir.display().to_string()),
+            ("REGENT_PORT", options.port.to_string()),
+            ("REGENT_SOCKET_DIR", sockets.display().to_string()),
+        ]
+    }
+
+    /// The program as a command of PostgreSQL's shell, without its verb. The server names its data directory
+    /// itself, because a copy gets another name when it takes the place of the old data.
+    pub(super) fn command(&self, options: &Options) -> String {
+        let env = self.environment(options).map(|(key, value)| match key {
+            "REGENT_DATA_DIR" => format!("{key}=\"$PWD\""),
+            _ => format!("{key}={}", word(&value)),
+        });
+        let words = env.into_iter().chain(self.program.iter().map(|it| word(it)));
+        words.collect::<Vec<_>>().join(" ")
+    }
+
+    /// Runs a verb. The program and all that it has started end if the caller gives up.
+    async fn run(
+        &self,
+        options: &Options,
+        programs: &Programs,
+        verb: &[&OsStr],
+        within: Duration,
+    ) -> Result<(), DiskError> {
+        let (program, args) = self.words(verb)?;
+        let env = self.environment(options);
+        let env: Vec<_> = env.iter().map(|(key, value)| (*key, OsStr::new(value))).collect();
+        let turn = Arc::new(Mutex::new(())).lock_owned().await;
+        let ended = programs.run_alone(turn, program, &args, &env, within).await?;
+        if ended.ok {
+            Ok(())
+        } else {
+            Err(ended.failure(&format!("{program} {}", verb[0].display())))
+        }
+    }
+
+    fn words<'w>(&'w self, verb: &[&'w OsStr]) -> Result<(&'w str, Vec<&'w OsStr>), DiskError> {
+        let empty = || DiskError::Setting("backup.program is empty".to_owned());
+        let (program, first) = self.program.split_first().ok_or_else(empty)?;
+        Ok((program, first.iter().map(OsStr::new).chain(verb.iter().copied()).collect()))
+    }
+
+    /// What the archive holds.
+    pub(super) async fn list(
+        &self,
+        options: &Options,
+        programs: &Programs,
+    ) -> Result<Catalog, DiskError> {
+        let (program, args) = self.words(&["list".as_ref()])?;
+        let env = self.environment(options);
+        let env: Vec<_> = env.iter().map(|(key, value)| (*key, OsStr::new(value))).collect();
+        let (mut catalog, mut unread) = (Catalog::default(), None);
+        let take = |line: &str| {
+            if catalog.take(line).is_none() {
+                unread.get_or_insert(line.to_owned());
+            }
+        };
+        let ended = programs.run_lines(program, &args, &env, SHORT, take).await?;
+        match unread {
+            _ if !ended.ok => Err(ended.failure(&format!("{program} list"))),
+            Some(line) => Err(DiskError::Setting(format!("{program} list has printed {line:?}"))),
+            None => Ok(catalog),
+        }
+    }
+
+    /// Fails if the program cannot back the cluster of `options` up.
+    pub(super) async fn check(
+        &self,
+        options: &Options,
+        programs: &Programs,
+    ) -> Result<(), DiskError> {
+        self.run(options, programs, &["check".as_ref()], SHORT).await
+    }
+
+    /// Writes a backup into the empty data directory of `options`.
+    pub(super) async fn restore(
+        &self,
+        options: &Options,
+        programs: &Programs,
+        id: &str,
+    ) -> Result<(), DiskError> {
+        self.run(options, programs, &["restore".as_ref(), id.as_ref()], LONG).await
+    }
+
+    /// Writes a file of the archive to `to`.
+    pub(super) async fn fetch(
+        &self,
+        options: &Options,
+        programs: &Programs,
+        name: &str,
+        to: &Path,
+    ) -> Result<(), DiskError> {
+        self.run(options, programs, &["fetch".as_ref(), name.as_ref(), to.as_ref()], SHORT).await
+    }
+}

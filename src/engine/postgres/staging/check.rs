@@ -1,0 +1,238 @@
+//! What speaks against a cutover on this host, and its plan. Nothing of the data is changed here.
+
+use std::time::Duration;
+
+use regent_core::calendar::utc;
+use regent_core::cutover::{CutoverOrder, Goal, Way};
+use regent_core::time::WallMs;
+use tokio::time::Instant;
+
+use super::{StageError, Staging, dirs, logical, refused, upgrade};
+use crate::orders::Source;
+use crate::postgres::archive::Archive;
+use crate::postgres::archive::catalog::{Live, Route};
+use crate::postgres::link::{Link, get};
+use crate::postgres::{control, copy, durable};
+
+const QUESTION: Duration = Duration::from_secs(10);
+/// Room that a copy needs beside its files: its WAL, and a tenth for what the instance writes meanwhile.
+const SPARE_BYTES: u64 = 256 << 20;
+const UNCARRIED: &str = "SELECT format('the logical slot %s would be lost: drop it, and make it anew afterwards',
+  slot_name) FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name NOT LIKE 'cutover\\_%'";
+
+impl Staging {
+    /// The archive that a restore reads.
+    pub(super) fn archive(&self, of: &str) -> Result<Archive, StageError> {
+        let own = self.live.options.archive.clone();
+        let own = own.ok_or_else(|| refused("the agent's file has no [backup] table"))?;
+        Ok(Archive { service: of.to_owned(), ..own })
+    }
+
+    /// The way through the archive, and the instance's own data if that continues the archive.
+    pub(super) async fn route(
+        &self,
+        archive: &Archive,
+        to: Option<WallMs>,
+    ) -> Result<(Route, Option<Live>), StageError> {
+        let (options, programs) = (&self.live.options, self.live.programs());
+        let is_own = options.archive.as_ref() == Some(archive);
+        let live = Live::read(options, programs).await?.filter(|_| is_own);
+        let route =
+            archive.list(options, programs).await?.route(to, live.as_ref()).map_err(refused)?;
+        if route.backup.space_count > 0 {
+            return Err(refused("the backup has tablespaces, which a cutover cannot stage"));
+        }
+        let system = route.backup.system;
+        Ok((route, live.filter(|live| live.system == system)))
+    }
+
+    /// Returns the plan, if this is the builder.
+    ///
+    /// # Errors
+    /// All that speaks against the cutover.
+    pub async fn check(
+        &self,
+        order: &CutoverOrder,
+        delayed: Option<&Source>,
+    ) -> Result<Vec<String>, StageError> {
+        let (options, is_builder) = (&self.live.options, order.builder == self.me);
+        let dir = &options.data_dir;
+        let plan = match &order.goal {
+            Goal::Discard => {
+                let all = dirs::kept(options)?.into_iter();
+                let one = |dir: std::path::PathBuf| {
+                    format!(
+                        "{} removes {} ({} MiB)",
+                        self.me,
+                        dir.display(),
+                        copy::bytes_below(&dir) >> 20
+                    )
+                };
+                return Ok(all.map(one).collect());
+            }
+            _ if dir.is_dir() && !copy::has_room_beside(dir, self.live.programs().owner) => {
+                return Err(refused(format!(
+                    "{} cannot be renamed: keep the data one directory below its mount point",
+                    dir.display()
+                )));
+            }
+            Goal::Back => self.check_back(order)?,
+            Goal::Upgrade { version, way } => {
+                self.check_upgrade(*version, *way, is_builder).await?
+            }
+            Goal::Restore { of, to, delayed: None } => {
+                let (route, _) = self.route(&self.archive(of.as_str())?, *to).await?;
+                let Route { backup, segments: (first, last), segment_bytes, .. } = &route;
+                options.programs(backup.version)?;
+                self.has_room(backup.bytes)?;
+                vec![format!(
+                    "backup {} of {} (PostgreSQL {}, {} MiB), and {} MiB of archived WAL on timeline {}",
+                    backup.id,
+                    utc(backup.ended),
+                    backup.version,
+                    backup.bytes >> 20,
+                    ((last + 1 - first) * segment_bytes) >> 20,
+                    route.line.timeline
+                )]
+            }
+            Goal::Restore { to, .. } => {
+                self.has_room(self.size().await)?;
+                match delayed.filter(|_| is_builder) {
+                    Some(source) => vec![self.check_delayed(source, *to).await?],
+                    None => Vec::new(),
+                }
+            }
+        };
+        if durable::read(&options.passfile)?.is_none() {
+            let path = options.passfile.display();
+            return Err(refused(format!("{path} is missing: copy it from a host of the service")));
+        }
+        Ok(if is_builder { plan } else { Vec::new() })
+    }
+
+    async fn size(&self) -> u64 {
+        let sum = |options: &crate::postgres::Options, _: &_| {
+            Ok(["base", "global", "pg_xact"]
+                .iter()
+                .map(|it| copy::bytes_below(&options.data_dir.join(it)))
+                .sum())
+        };
+        self.live.disk(sum).await.unwrap_or(0)
+    }
+
+    /// Fails unless a copy of this size fits beside the data.
+    fn has_room(&self, bytes: u64) -> Result<(), StageError> {
+        self.has_no_tablespace()?;
+        let parent = durable::parent(&self.live.options.data_dir);
+        let (needs, (_, free)) = (bytes + bytes / 10 + SPARE_BYTES, copy::free(parent)?);
+        if needs <= free {
+            return Ok(());
+        }
+        let kept = match dirs::kept(&self.live.options)?.is_empty() {
+            true => "",
+            false => "; `regent database discard` removes the kept data",
+        };
+        let (parent, needs, free) = (parent.display(), needs >> 20, free >> 20);
+        Err(refused(format!("{parent} has {free} MiB free, and the copy needs {needs} MiB{kept}")))
+    }
+
+    /// A staged copy would write into the instance's own tablespace directories.
+    pub(super) fn has_no_tablespace(&self) -> Result<(), StageError> {
+        match durable::names(&self.live.options.data_dir.join("pg_tblspc"))?.is_empty() {
+            true => Ok(()),
+            false => Err(refused("the database has tablespaces, which a cutover cannot stage")),
+        }
+    }
+
+    fn check_back(&self, order: &CutoverOrder) -> Result<Vec<String>, StageError> {
+        let options = &self.live.options;
+        let kept = dirs::incoming(options, order);
+        let Some(version) = control::data_version(&kept)? else {
+            // An instance that came later is cloned.
+            return match order.builder == self.me {
+                true => Err(refused(format!("{} has no database", kept.display()))),
+                false => Ok(Vec::new()),
+            };
+        };
+        options.programs(version)?;
+        let aside = dirs::before(options, order.id);
+        Ok(vec![
+            format!("{} (PostgreSQL {version}) becomes the data", kept.display()),
+            format!(
+                "all commits since that cutover are given up; they stay in {}",
+                aside.display()
+            ),
+        ])
+    }
+
+    async fn check_delayed(
+        &self,
+        source: &Source,
+        to: Option<WallMs>,
+    ) -> Result<String, StageError> {
+        let by = Instant::now() + QUESTION;
+        let link = Link::reach(&self.live.options, source, QUESTION, by).await?;
+        let sql = "SELECT pg_is_in_recovery() AS is_standby,
+            coalesce((extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint, 0) AS ms";
+        let row = link.row("ask the delayed standby", sql, by).await?;
+        let at = WallMs(get::<i64>(&row, "ms")?.unsigned_abs());
+        match to {
+            _ if !get::<bool>(&row, "is_standby")? => Err(refused("that instance is the primary")),
+            Some(to) if at < to => {
+                Ok(format!("the delayed standby has replayed up to {}", utc(at)))
+            }
+            Some(_) => Err(refused(format!("the delayed standby is at {} already", utc(at)))),
+            None => Err(refused("a restore from a delayed standby needs a moment")),
+        }
+    }
+
+    async fn check_upgrade(
+        &self,
+        version: u32,
+        way: Way,
+        is_builder: bool,
+    ) -> Result<Vec<String>, StageError> {
+        let (options, now) = (&self.live.options, self.live.programs().version);
+        if version <= now {
+            return Err(refused(format!("the data is of PostgreSQL {now}: name a later version")));
+        }
+        let (new, bytes) = (options.programs(version)?, self.size().await);
+        self.has_room(bytes)?;
+        let mut plan = vec![format!(
+            "PostgreSQL {now} to {version} ({}), on a copy of {} MiB beside each data directory",
+            new.bin.display(),
+            bytes >> 20
+        )];
+        if !is_builder {
+            return Ok(plan);
+        }
+        if options.socket_dir.is_none() && way == Way::Physical {
+            plan.push(
+                "without postgres.socket_dir, only a rehearsal finds missing extensions".to_owned(),
+            );
+            return Ok(plan);
+        }
+        let primary = self.superuser().await?;
+        let mut obstacles = upgrade::lacking(&new, &upgrade::extensions(&primary).await?).await;
+        obstacles.extend(primary.run("postgres", UNCARRIED).await?.lines().map(str::to_owned));
+        if way == Way::Logical {
+            obstacles.extend(logical::obstacles(&primary).await?);
+            plan.push(
+                "a change of a schema, a role or a database meanwhile ends the upgrade".to_owned(),
+            );
+        }
+        StageError::unless(obstacles)?;
+        let sql = "SELECT format('the unlogged table %s', oid::regclass) FROM pg_class
+              WHERE relkind = 'r' AND relpersistence = 'u' LIMIT 10";
+        let unlogged = primary.in_each(sql).await?.into_iter();
+        plan.extend(unlogged.map(|(database, it)| {
+            format!("{it} of {database} will be empty, as after a failover")
+        }));
+        if primary.run("postgres", "SELECT count(*) FROM pg_subscription").await? != "0" {
+            plan.push(
+                "subscriptions will be disabled: enable and refresh them afterwards".to_owned(),
+            );
+        }
+        Ok(plan)
+    }
+}

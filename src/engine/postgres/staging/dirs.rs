@@ -1,0 +1,154 @@
+//! The directories of a cutover beside the data directory, and their exchange.
+//!
+//! ```text
+//! data.staged-40 ──> data ──> data.before-40
+//! ```
+//! The exchange is two renames. Each may be repeated, and it is complete when the first name is gone.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use regent_core::cutover::{CutoverOrder, Goal};
+use regent_core::id::Revision;
+
+use crate::error::DiskError;
+use crate::postgres::copy::{self, beside};
+use crate::postgres::durable::{self, Owner};
+use crate::postgres::options::Options;
+use crate::postgres::{control, marker};
+
+const STAGED: &str = ".staged-";
+const BEFORE: &str = ".before-";
+/// A server that was told to quit is gone after so many looks, unless its disk hangs.
+const LOOKS: u32 = 500;
+
+pub(super) fn staged(options: &Options, id: Revision) -> PathBuf {
+    beside(&options.data_dir, &format!("{STAGED}{id}"))
+}
+
+pub(super) fn before(options: &Options, id: Revision) -> PathBuf {
+    beside(&options.data_dir, &format!("{BEFORE}{id}"))
+}
+
+fn all(options: &Options, kind: &str) -> Result<Vec<PathBuf>, DiskError> {
+    let parent = durable::parent(&options.data_dir);
+    let name = options.data_dir.file_name().unwrap_or_default().to_string_lossy() + kind;
+    let names = durable::names(parent)?.into_iter().filter(|it| it.starts_with(&*name));
+    Ok(names.map(|it| parent.join(it)).collect())
+}
+
+/// The data that cutovers have kept.
+pub(super) fn kept(options: &Options) -> Result<Vec<PathBuf>, DiskError> {
+    all(options, BEFORE)
+}
+
+/// Removes each staged copy. Call it only when no cutover needs one.
+pub(super) fn remove_staged(options: &Options) -> Result<(), DiskError> {
+    all(options, STAGED)?.iter().try_for_each(|dir| remove(options, dir))?;
+    copy::remove_tree(&options.state_dir.join("staged"))
+}
+
+/// Removes a copy and its WAL. A server that `pg_upgrade` has started outlives that program, so it is ended.
+pub(super) fn remove(options: &Options, dir: &Path) -> Result<(), DiskError> {
+    for _ in 0..LOOKS {
+        let Some(running) = control::running(dir)? else { break };
+        let _ = kill(Pid::from_raw(running.pid), Signal::SIGQUIT);
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    copy::remove_beside(options, dir)
+}
+
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
+    std::fs::rename(from, to).map_err(|source| DiskError::Io {
+        what: "rename",
+        path: from.to_owned(),
+        source,
+    })?;
+    durable::sync_dir(durable::parent(to))
+}
+
+/// The directory that takes the place of the data.
+pub(super) fn incoming(options: &Options, order: &CutoverOrder) -> PathBuf {
+    match order.kept.filter(|_| order.goal == Goal::Back) {
+        Some(kept) => before(options, kept),
+        None => staged(options, order.id),
+    }
+}
+
+/// Returns whether anything was left to do.
+pub(super) fn swap(
+    options: &Options,
+    order: &CutoverOrder,
+    owner: Owner,
+) -> Result<bool, DiskError> {
+    let (incoming, data, before) =
+        (incoming(options, order), &options.data_dir, before(options, order.id));
+    if !incoming.exists() {
+        if before.exists() {
+            return Ok(false);
+        }
+        return Err(DiskError::Setting(format!("{} is gone", incoming.display())));
+    }
+    if !before.exists() {
+        // What an interrupted rewind has left must not return as a database.
+        if marker::interrupted(options)?.is_some() {
+            remove(options, data)?;
+        }
+        durable::make_dir(data, owner)?;
+        rename(data, &before)?;
+    }
+    marker::end(options)?;
+    rename(&incoming, data)?;
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use regent_core::cutover::{Depth, Stage, Staged, Way};
+
+    use super::*;
+
+    #[test]
+    fn a_swap_that_was_interrupted_between_its_renames_ends_whole_and_can_be_undone() {
+        let home = std::env::temp_dir().join(format!("regent-swap-{}", rand::random::<u64>()));
+        let options = Options::new(home.join("data"), 5432);
+        let order = CutoverOrder {
+            id: Revision(4),
+            goal: Goal::Upgrade { version: 17, way: Way::Physical },
+            depth: Depth::Whole,
+            stage: Stage::Swap,
+            builder: "pg1".parse().unwrap(),
+            is_due: true,
+            is_over: false,
+            halts: true,
+            staged: Staged::default(),
+            timeline: 1,
+            kept: None,
+        };
+        for (dir, text) in
+            [(before(&options, order.id), "old"), (staged(&options, order.id), "new")]
+        {
+            std::fs::create_dir_all(&dir).unwrap();
+            std::fs::write(dir.join("is"), text).unwrap();
+        }
+        std::fs::create_dir_all(&options.state_dir).unwrap();
+        let is = |dir: &Path| std::fs::read_to_string(dir.join("is")).unwrap();
+        let swapped = |order| (swap(&options, order, None).unwrap(), is(&options.data_dir));
+        assert_eq!(
+            [swapped(&order), swapped(&order)],
+            [(true, "new".into()), (false, "new".into())]
+        );
+        let back = CutoverOrder {
+            id: Revision(9),
+            goal: Goal::Back,
+            kept: Some(order.id),
+            ..order.clone()
+        };
+        assert_eq!([swapped(&back), swapped(&back)], [(true, "old".into()), (false, "old".into())]);
+        assert_eq!(is(&before(&options, back.id)), "new");
+        std::fs::remove_dir_all(home).unwrap();
+    }
+}

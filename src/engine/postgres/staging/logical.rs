@@ -1,0 +1,281 @@
+//! An upgraded copy follows the primary by logical replication.
+//!
+//! The copy begins as a standby. Each database gets a publication and a slot, the copy replays beyond these,
+//! and is promoted. After `pg_upgrade` it subscribes from the position of its promotion, so no table is copied
+//! row by row.
+//!
+//! Logical replication carries rows and nothing else. So each other change must be carried here (sequences),
+//! or end the upgrade (schemas, roles, large objects). Such changes are recorded and not refused: an upgrade
+//! that can be repeated is worth less than the application's statement.
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use regent_core::role::Lsn;
+use tokio::time::Instant;
+
+use super::server::{LOOK, Psql, Server};
+use super::{Progress, StageError, refused};
+use crate::postgres::managed::conn_value;
+
+/// The copy is near enough for the stop if a mark reaches it within this time.
+const NEAR: Duration = Duration::from_millis(700);
+/// A worker tries again after an error. More errors than this are of a change that it cannot apply.
+const MAX_ERRORS: u32 = 3;
+
+const OBSTACLES: &str = "SELECT format('table %s has no primary key or replica identity', c.oid::regclass)
+  FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 AND relreplident <> 'f'
+    AND relnamespace::regnamespace::text <> 'regent_upgrade'
+    AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indimmediate AND indisvalid
+      AND (indisreplident OR indisprimary AND relreplident = 'd')) LIMIT 10;
+SELECT format('trigger %I of %s would fire twice', tgname, tgrelid::regclass) FROM pg_trigger
+  WHERE tgenabled IN ('A', 'R') LIMIT 10;
+SELECT 'it has large objects' FROM pg_largeobject_metadata LIMIT 1;
+SELECT format('subscription %I would go on writing', subname) FROM pg_subscription
+  WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database());";
+const PUBLISH: &str = "BEGIN;
+CREATE SCHEMA regent_upgrade;
+CREATE TABLE regent_upgrade.event (what text NOT NULL, is_mark boolean NOT NULL DEFAULT false);
+CREATE PUBLICATION regent_upgrade FOR ALL TABLES;
+CREATE FUNCTION regent_upgrade.note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog AS $$ BEGIN
+  IF tg_event = 'sql_drop' THEN
+    INSERT INTO regent_upgrade.event SELECT concat(tg_tag, ' ', object_identity)
+      FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary;
+  ELSE
+    INSERT INTO regent_upgrade.event SELECT concat(command_tag, ' ', object_identity)
+      FROM pg_event_trigger_ddl_commands() WHERE schema_name IS DISTINCT FROM 'pg_temp';
+  END IF;
+END $$;
+CREATE EVENT TRIGGER regent_upgrade_drop ON sql_drop EXECUTE FUNCTION regent_upgrade.note();
+CREATE EVENT TRIGGER regent_upgrade_end ON ddl_command_end EXECUTE FUNCTION regent_upgrade.note();
+ALTER EVENT TRIGGER regent_upgrade_drop ENABLE ALWAYS;
+ALTER EVENT TRIGGER regent_upgrade_end ENABLE ALWAYS;
+COMMIT;
+";
+const UNPUBLISH: &str = "DROP EVENT TRIGGER IF EXISTS regent_upgrade_drop;
+DROP EVENT TRIGGER IF EXISTS regent_upgrade_end;
+DROP PUBLICATION IF EXISTS regent_upgrade;
+";
+const DROP_SCHEMA: &str = "DROP SCHEMA IF EXISTS regent_upgrade CASCADE;\n";
+const DROP_SLOTS: &str = "DO $$ BEGIN LOOP
+  PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%';
+  BEGIN
+    PERFORM pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%';
+    EXIT;
+  EXCEPTION WHEN object_in_use THEN PERFORM pg_sleep(0.01);
+  END;
+END LOOP; END $$";
+const UNCARRIED: &str =
+    "SELECT 'the schema was changed: ' || what FROM regent_upgrade.event WHERE NOT is_mark LIMIT 1;
+SELECT 'a large object was made' FROM pg_largeobject_metadata LIMIT 1;
+";
+/// What no event trigger sees.
+const SHARED: &str = "SELECT md5(string_agg(it, ',' ORDER BY it)) FROM (
+  SELECT a::text FROM pg_authid a UNION ALL SELECT m::text FROM pg_auth_members m
+  UNION ALL SELECT s::text FROM pg_db_role_setting s UNION ALL SELECT t::text FROM pg_tablespace t
+  UNION ALL SELECT (datname, datdba, datacl, datconnlimit, datallowconn)::text FROM pg_database) a (it)";
+const SEQUENCES: &str =
+    "SELECT format($f$SELECT format('SELECT pg_catalog.setval(%%L, %%s, %%L);', %L,
+  last_value, is_called) FROM %s$f$, oid::regclass, oid::regclass)
+  FROM pg_class WHERE relkind = 'S' AND relpersistence <> 't' \\gexec\n";
+/// Transactions of the server's own workers, which the end of the clients' sessions has not ended.
+const WRITERS: &str = "SELECT count(*) FROM pg_stat_activity
+  WHERE backend_xid IS NOT NULL AND usename <> 'regent_agent' AND backend_type <> 'autovacuum worker'";
+
+/// The publications of one upgrade.
+pub(super) struct Follower {
+    primary: Psql,
+    databases: Vec<(u32, String)>,
+    shared: String,
+}
+
+/// Why this primary cannot be followed.
+pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError> {
+    let mut all: Vec<_> = primary.in_each(OBSTACLES).await?;
+    let sql = "SELECT 'it needs more of max_worker_processes or postgres.max_senders: one for each database'
+      FROM (SELECT count(*) AS n FROM pg_database WHERE datallowconn) d
+      WHERE n + 2 > current_setting('max_worker_processes')::int OR n + 4
+        + (SELECT count(*) FROM pg_replication_slots) > current_setting('max_replication_slots')::int;
+      SELECT 'it needs wal_level = \"logical\" in the agents'' files, and `regent restart`'
+        WHERE current_setting('wal_level') <> 'logical'";
+    let whole = primary.run("postgres", sql).await?;
+    let mut lines: Vec<_> = whole.lines().map(str::to_owned).collect();
+    lines.extend(all.drain(..).map(|(database, line)| format!("in database {database}, {line}")));
+    Ok(lines
+        .into_iter()
+        .map(|line| format!("the logical way: {line}; or use --way physical"))
+        .collect())
+}
+
+/// Removes all that an upgrade has made in a server.
+pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
+    server.run("postgres", DROP_SLOTS).await?;
+    if server.run("postgres", "SELECT pg_is_in_recovery()").await? == "f" {
+        server.in_each(&format!("{UNPUBLISH}{DROP_SCHEMA}")).await?;
+    }
+    Ok(())
+}
+
+/// The position up to which a server has inserted WAL.
+pub(super) async fn position(server: &Psql) -> Result<Lsn, StageError> {
+    let text = server.run("postgres", "SELECT pg_current_wal_insert_lsn()").await?;
+    text.parse().map_err(|_| refused(format!("{text:?} is no position of the WAL")))
+}
+
+impl Follower {
+    /// Makes publications and slots. The copy must replay the primary's present WAL before it is promoted.
+    pub async fn publish(primary: Psql) -> Result<Self, StageError> {
+        remove(&primary).await?;
+        let shared = primary.run("postgres", SHARED).await?;
+        // A publication makes updates of a table without a key fail, and such a table may be new.
+        StageError::unless(obstacles(&primary).await?)?;
+        let databases = primary.databases().await?;
+        for (oid, name) in &databases {
+            let slot =
+                format!("SELECT pg_create_logical_replication_slot('cutover_{oid}', 'pgoutput')");
+            primary.run(name, &format!("{PUBLISH}{slot}")).await?;
+        }
+        Ok(Self { primary, databases, shared })
+    }
+
+    /// Takes out of the promoted copy what only the primary needs.
+    pub async fn unpublish(&self, copy: &Psql) -> Result<(), StageError> {
+        copy.in_each(UNPUBLISH).await.map(drop)
+    }
+
+    /// The count of workers that the copy's server needs.
+    pub fn worker_count(&self) -> usize {
+        self.databases.len() + 1
+    }
+
+    /// Has the upgraded copy apply each transaction that committed after `fork`.
+    pub async fn subscribe(&self, copy: &Psql, fork: Lsn) -> Result<(), StageError> {
+        let Psql { socket_dir, port, user, .. } = &self.primary;
+        let (host, user) = (conn_value(&socket_dir.to_string_lossy()), conn_value(user));
+        // As the owner of each table, the worker would be refused by row security.
+        let owner =
+            if copy.programs.version >= 16 { ", run_as_owner = true, streaming = off" } else { "" };
+        for (oid, name) in &self.databases {
+            let to = format!("host={host} port={port} user={user} dbname={}", conn_value(name));
+            let sql = format!(
+                "CREATE SUBSCRIPTION regent_upgrade CONNECTION '{}' PUBLICATION regent_upgrade WITH (
+                   copy_data = false, create_slot = false, enabled = false, slot_name = 'cutover_{oid}'{owner});
+                 SELECT pg_replication_origin_advance('pg_' || oid, '{fork}') FROM pg_subscription
+                   WHERE subslotname = 'cutover_{oid}';
+                 ALTER SUBSCRIPTION regent_upgrade ENABLE",
+                to.replace('\'', "''")
+            );
+            copy.run(name, &sql).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the primary has a change that the copy will never get.
+    pub async fn is_sound(&self) -> Result<(), StageError> {
+        let each = self.databases.iter().map(async |(_, name)| {
+            let found = self.primary.run(name, UNCARRIED).await?;
+            StageError::unless(
+                found.lines().map(|it| format!("in database {name}, {it}")).collect(),
+            )
+        });
+        let sql = format!(
+            "{SHARED}; SELECT 'the copy is so far behind that the primary has removed its WAL'
+               FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%' AND wal_status = 'lost' LIMIT 1"
+        );
+        let (_, whole) = tokio::try_join!(try_join_all(each), self.primary.run("postgres", &sql))?;
+        match whole.split_once('\n') {
+            Some((_, why)) => Err(refused(why)),
+            None if whole == self.shared => Ok(()),
+            None => Err(refused("a role or a database was changed during the upgrade")),
+        }
+    }
+
+    /// Commits a mark in each database, and waits until the copy has all marks.
+    async fn round(&self, copy: &Psql) -> Result<(), StageError> {
+        let mark = rand::random::<u64>();
+        let each = self.databases.iter().map(async |(_, name)| {
+            self.primary.run(name, &format!("INSERT INTO regent_upgrade.event VALUES ('{mark}', true)")).await?;
+            let wait = format!(
+                "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM regent_upgrade.event WHERE what = '{mark}') LOOP
+                   PERFORM pg_sleep(0.005); COMMIT; END LOOP; END $$"
+            );
+            copy.run(name, &wait).await
+        });
+        try_join_all(each).await.map(drop)
+    }
+
+    /// Returns when the copy is near enough for a short stop.
+    pub async fn catch_up(
+        &self,
+        copy: &mut Server,
+        progress: Progress<'_>,
+    ) -> Result<(), StageError> {
+        let psql = copy.psql.clone();
+        loop {
+            let begun = Instant::now();
+            let looks = async {
+                loop {
+                    tokio::time::sleep(Duration::from_secs(2)).await;
+                    if let Err(error) = self.look(copy, progress).await {
+                        return error;
+                    }
+                }
+            };
+            tokio::select! {
+                done = self.round(&psql) => done?,
+                error = looks => return Err(error),
+            }
+            // Each database costs two processes, whatever the lag.
+            if begun.elapsed() < NEAR + LOOK * 5 * u32::try_from(self.databases.len()).unwrap_or(1)
+            {
+                return self.is_sound().await;
+            }
+        }
+    }
+
+    /// Says how far the copy is behind, and fails if it cannot catch up.
+    pub async fn look(&self, copy: &mut Server, progress: Progress<'_>) -> Result<(), StageError> {
+        self.is_sound().await?;
+        copy.is_alive()?;
+        let errors =
+            format!("SELECT max(apply_error_count) > {MAX_ERRORS} FROM pg_stat_subscription_stats");
+        if copy.psql.programs.version >= 15 && copy.psql.run("postgres", &errors).await? == "t" {
+            return Err(refused(format!("the copy cannot apply a change: {}", copy.errors())));
+        }
+        let sql = "SELECT pg_size_pretty(max(pg_current_wal_lsn() - confirmed_flush_lsn))
+            FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%'";
+        progress(format!("the copy is {} of WAL behind", self.primary.run("postgres", sql).await?));
+        Ok(())
+    }
+
+    /// With the clients shut out: brings the last changes and the sequences over, and ends the replication.
+    /// Returns the position from which on the primary must have no change of a table.
+    pub async fn drain(&self, copy: &Psql) -> Result<Lsn, StageError> {
+        let sql = format!(
+            "SELECT pg_current_wal_insert_lsn(); SELECT ({WRITERS}), count(*) FROM pg_prepared_xacts"
+        );
+        let quiet = loop {
+            let found = self.primary.run("postgres", &sql).await?;
+            match found.split_once('\n').map(|(at, counts)| (at.parse(), counts)) {
+                Some((Ok(at), "0|0")) => break at,
+                Some((_, counts)) if counts.ends_with("|0") => tokio::time::sleep(LOOK).await,
+                _ => return Err(refused("a prepared transaction is open")),
+            }
+        };
+        tokio::try_join!(self.round(copy), self.is_sound())?;
+        let each = self.databases.iter().map(async |(_, name)| {
+            let values = self.primary.run(name, &format!("{UNPUBLISH}{SEQUENCES}")).await?;
+            let sql = format!(
+                "ALTER SUBSCRIPTION regent_upgrade DISABLE;
+                 ALTER SUBSCRIPTION regent_upgrade SET (slot_name = NONE);
+                 DROP SUBSCRIPTION regent_upgrade;
+                 \\o /dev/null\nBEGIN;\n{values}\n{DROP_SCHEMA}COMMIT"
+            );
+            tokio::try_join!(copy.run(name, &sql), self.primary.run(name, DROP_SCHEMA))
+        });
+        try_join_all(each).await?;
+        self.primary.run("postgres", DROP_SLOTS).await?;
+        Ok(quiet)
+    }
+}

@@ -1,0 +1,324 @@
+//! The staged copy of a cutover: a second cluster beside the data directory, which takes its place at the end.
+//!
+//! | file | what it has |
+//! |---|---|
+//! | `check`, `build` | the stages of a cutover |
+//! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
+//! | `server`, `dirs` | the copy's server, and the exchange of the directories |
+//! | `tally` | what was committed after a position |
+//! | `trial` | the restore of a drill |
+//!
+//! Nothing here may change the instance's own data directory before [`Staging::swap`]. The one exception is
+//! the schema `regent_upgrade` of a logical upgrade.
+
+mod build;
+mod check;
+mod dirs;
+mod logical;
+mod recover;
+mod server;
+mod tally;
+mod trial;
+mod upgrade;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use regent_core::cutover::{CutoverOrder, Goal};
+use regent_core::id::InstanceName;
+use tokio::time::Instant;
+
+use self::server::{Psql, Reach, Server, Settings};
+pub use self::trial::{Recipe, Trial};
+use super::link::get;
+use super::options::Options;
+use super::programs::Programs;
+use super::{Postgres, copy, durable, hba, managed, own_files};
+use crate::engine::{Engine as _, Postmaster};
+use crate::error::{DiskError, RebuildError, SqlError};
+use crate::facts::Copied;
+use crate::orders::{MemberName, Source, Upstream};
+
+/// A server has read its access rules within this time.
+const RELOAD: Duration = Duration::from_secs(10);
+
+/// Hears what a long stage does.
+pub type Progress<'p> = &'p (dyn Fn(String) + Sync);
+
+/// Why a stage cannot be done.
+#[derive(Debug, thiserror::Error)]
+pub enum StageError {
+    /// Files or programs.
+    #[error(transparent)]
+    Disk(#[from] DiskError),
+    /// A question to a server.
+    #[error(transparent)]
+    Sql(#[from] SqlError),
+    /// A copy of another server.
+    #[error(transparent)]
+    Rebuild(#[from] RebuildError),
+    /// Reasons for people.
+    #[error("{}", .0.join("; "))]
+    Refused(Vec<String>),
+}
+
+fn refused(why: impl Into<String>) -> StageError {
+    StageError::Refused(vec![why.into()])
+}
+
+impl StageError {
+    fn unless(obstacles: Vec<String>) -> Result<(), Self> {
+        if obstacles.is_empty() { Ok(()) } else { Err(Self::Refused(obstacles)) }
+    }
+}
+
+/// How far long work is, and how long the rest will take at its speed so far.
+fn estimate(bytes: u64, total: u64, begun: Instant) -> String {
+    let left = begun.elapsed().as_secs().saturating_mul(total.saturating_sub(bytes)) / bytes.max(1);
+    let left = match left {
+        _ if bytes >> 20 == 0 => String::new(),
+        0..90 => format!(", {left} s left"),
+        _ => format!(", {} min left", left / 60),
+    };
+    format!("{} of {} MiB{left}", bytes.min(total) >> 20, total >> 20)
+}
+
+/// A cluster beside the data directory, with the programs of its version.
+struct Copy {
+    options: Options,
+    programs: Programs,
+}
+
+impl Copy {
+    async fn clone_from(&self, source: &Source, progress: Progress<'_>) -> Result<(), StageError> {
+        let options = Options { bin_dir: Some(self.programs.bin.clone()), ..self.options.clone() };
+        let begun = Instant::now();
+        let tell = |Copied { bytes, total }| {
+            progress(format!("copies: {}", estimate(bytes, total, begun)))
+        };
+        Postgres::new(options)?.clone_from(source, false, &tell).await?;
+        Ok(())
+    }
+
+    /// Starts it as a standby, under a name that no sync set has. Its slot ends with its stream.
+    async fn follow(&self, source: &Source, mut settings: Settings) -> Result<Server, StageError> {
+        let me = MemberName::parse("regent_staged").expect("it is a name");
+        let upstream = Upstream { host: source.host.clone(), port: source.port, me, slot: None };
+        // A source that is busy with a copy must not end the stream, and with it the slot.
+        let patient = managed::conninfo(&upstream, &self.options)
+            + " tcp_user_timeout=60000 keepalives_count=60 options='-c wal_sender_timeout=60000'";
+        settings.extend([
+            ("primary_conninfo", patient),
+            ("wal_receiver_create_temp_slot", "on".into()),
+        ]);
+        let mut server =
+            Server::start(&self.options, &self.programs, Reach::Socket, settings).await?;
+        server.until("true").await?;
+        Ok(server)
+    }
+}
+
+/// What one agent does for cutovers. Its server ends when it is dropped.
+pub struct Staging {
+    live: Arc<Postgres>,
+    postmaster: Arc<dyn Postmaster>,
+    me: InstanceName,
+    staged: Option<(Copy, Server)>,
+    follower: Option<logical::Follower>,
+    tally: Option<tally::Tally>,
+    extensions: Vec<String>,
+}
+
+impl Postgres {
+    /// Says whether this is a delayed standby that no role change needs. Its replay then stays behind during
+    /// a failover.
+    pub fn keep_delay(&self, keeps: bool) {
+        self.options.shared.keeps_delay.store(keeps, Ordering::Relaxed);
+    }
+}
+
+impl Staging {
+    /// Of the instance `me`, whose own server `postmaster` signals.
+    pub fn new(live: Arc<Postgres>, postmaster: Arc<dyn Postmaster>, me: InstanceName) -> Self {
+        Self {
+            live,
+            postmaster,
+            me,
+            staged: None,
+            follower: None,
+            tally: None,
+            extensions: Vec::new(),
+        }
+    }
+
+    /// An empty copy with this host's settings. It has a state directory of its own, so that nothing that
+    /// tidies up after it knows of the instance's WAL directory.
+    fn copy_of(&self, order: &CutoverOrder, version: u32) -> Result<Copy, StageError> {
+        let (live, programs) = (&self.live.options, self.live.options.programs(version)?);
+        let options = Options {
+            data_dir: dirs::staged(live, order.id),
+            state_dir: live.state_dir.join("staged"),
+            wal_dir: own_files::wal_link(live)?.or_else(|| live.wal_dir.clone()),
+            shared: Arc::default(),
+            ..Options::clone(live)
+        };
+        durable::make_dir(&live.state_dir, programs.owner)?;
+        own_files::lend(live, &options, programs.owner)?;
+        Ok(Copy { options, programs })
+    }
+
+    /// The way to the instance's own server as its superuser. Only PostgreSQL's user of this host gets in, and
+    /// that user owns the files anyway.
+    async fn superuser(&self) -> Result<Psql, StageError> {
+        let (options, by) = (&self.live.options, Instant::now() + RELOAD);
+        let missing =
+            || refused("the logical way needs postgres.socket_dir; or use --way physical");
+        let socket_dir = options.socket_dir.clone().ok_or_else(missing)?;
+        let sql = "SELECT rolname::text AS name FROM pg_roles WHERE oid = 10";
+        let row = self.live.monitor(by).await?.row("ask for the superuser", sql, by).await?;
+        let user: String = get(&row, "name")?;
+        self.admit(Some(user.clone())).await?;
+        let psql =
+            Psql { programs: self.live.programs().clone(), socket_dir, port: options.port, user };
+        loop {
+            match psql.run("postgres", "").await {
+                Err(_) if Instant::now() < by => tokio::time::sleep(server::LOOK).await,
+                other => return other.map(|_| psql),
+            }
+        }
+    }
+
+    async fn admit(&self, user: Option<String>) -> Result<(), StageError> {
+        let change =
+            move |options: &Options, it: &Programs| hba::admit(options, user.as_deref(), it.owner);
+        if self.live.change(change).await? {
+            // A server that does not run reads the rules when it starts.
+            let _ = self.postmaster.reload().await;
+        }
+        Ok(())
+    }
+
+    /// Of the other instances: copies the builder's copy at `source`, and follows it.
+    ///
+    /// # Errors
+    /// When this host lacks an extension, or cannot reach the builder.
+    pub async fn copy(
+        &mut self,
+        order: &CutoverOrder,
+        source: &Source,
+        progress: Progress<'_>,
+    ) -> Result<(), StageError> {
+        let copy = self.copy_of(order, order.staged.version)?;
+        StageError::unless(upgrade::lacking(&copy.programs, &order.staged.extensions).await)?;
+        if source.port != 0 {
+            copy.clone_from(source, progress).await?;
+            let mut server = copy.follow(source, Settings::new()).await?;
+            progress("replays what the builder has written meanwhile".to_owned());
+            server.until("pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() < 1048576").await?;
+            self.staged = Some((copy, server));
+        }
+        Ok(())
+    }
+
+    /// Of the other instances: completes the copy, and stops its server (R4).
+    ///
+    /// # Errors
+    /// As [`Self::copy`].
+    pub async fn seal(
+        &mut self,
+        order: &CutoverOrder,
+        source: &Source,
+        progress: Progress<'_>,
+    ) -> Result<(), StageError> {
+        if order.goal == Goal::Back {
+            let kept = dirs::incoming(&self.live.options, order);
+            return Ok(durable::make_dir(&kept, self.live.programs().owner)?);
+        }
+        if self.staged.is_none() {
+            self.copy(order, source, progress).await?;
+        }
+        let has_all = format!("pg_last_wal_replay_lsn() >= '{}'", order.staged.end);
+        let late = |_| refused("its copy has not got the builder's last WAL within a minute");
+        tokio::time::timeout(Duration::from_secs(60), self.server()?.until(&has_all))
+            .await
+            .map_err(late)??;
+        self.stop_server().await
+    }
+
+    async fn stop_server(&mut self) -> Result<(), StageError> {
+        let Some((copy, server)) = self.staged.take() else { return Ok(()) };
+        server.stop().await?;
+        Ok(super::start::after(&copy.options)?)
+    }
+
+    /// Fails if a copy that waits for its next stage can no longer be used.
+    ///
+    /// # Errors
+    /// Why not.
+    pub async fn look(&mut self) -> Result<(), StageError> {
+        if self.staged.is_some() {
+            self.has_no_tablespace()?;
+        }
+        match (&mut self.staged, &self.follower) {
+            (Some((_, server)), Some(follower)) => follower.look(server, &drop).await,
+            (Some((_, server)), None) => server.is_alive(),
+            (None, _) => Ok(()),
+        }
+    }
+
+    /// Exchanges the directories, while no server of the instance runs. Returns whether that was still to do.
+    ///
+    /// # Errors
+    /// When a directory cannot be renamed; the same call goes on.
+    pub async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError> {
+        if let Err(error) = self.stop_server().await {
+            tracing::warn!(%error, "the new data begins with a crash recovery");
+        }
+        let order = order.clone();
+        Ok(self
+            .live
+            .change(move |options, programs| dirs::swap(options, &order, programs.owner))
+            .await?)
+    }
+
+    /// Removes the staged copy.
+    async fn discard(&mut self) -> Result<(), StageError> {
+        self.staged = None;
+        Ok(self.live.disk(|options, _| dirs::remove_staged(options)).await?)
+    }
+
+    /// Removes all that a cutover has left on this host, except kept data.
+    ///
+    /// # Errors
+    /// When a file cannot be removed.
+    pub async fn tidy(&mut self) -> Result<(), StageError> {
+        (self.follower, self.tally, self.extensions) = (None, None, Vec::new());
+        self.discard().await?;
+        self.admit(None).await
+    }
+
+    /// Removes the slots and publications of a logical upgrade that was given up, from the running server.
+    ///
+    /// # Errors
+    /// When the server does not answer.
+    pub async fn unpublish(&mut self) -> Result<(), StageError> {
+        (self.staged, self.follower) = (None, None);
+        if self.live.options.socket_dir.is_none() {
+            return Ok(());
+        }
+        let removed = async { logical::remove(&self.superuser().await?).await }.await;
+        self.admit(None).await.and(removed)
+    }
+
+    /// Removes the data that cutovers have kept.
+    ///
+    /// # Errors
+    /// When a file cannot be removed.
+    pub async fn discard_kept(&self) -> Result<(), StageError> {
+        let all = |options: &Options, _: &Programs| {
+            dirs::kept(options)?.iter().try_for_each(|dir| copy::remove_beside(options, dir))
+        };
+        Ok(self.live.disk(all).await?)
+    }
+}

@@ -1,0 +1,160 @@
+//! A copy of an earlier state: a base backup or a delayed standby, and WAL up to a moment.
+
+use std::path::Path;
+use std::time::Duration;
+
+use regent_core::calendar::utc;
+use regent_core::role::Lsn;
+use regent_core::time::WallMs;
+use tokio::time::Instant;
+
+use super::server::{Reach, Server, Settings};
+use super::{Copy, Progress, StageError, estimate, refused};
+use crate::orders::Source;
+use crate::postgres::archive::catalog::{Route, segment_of};
+use crate::postgres::archive::{Archive, word};
+use crate::postgres::link::{Link, get};
+use crate::postgres::{control, copy, durable, history, own_files, rewind};
+
+const TELL: Duration = Duration::from_millis(250);
+const QUESTION: Duration = Duration::from_secs(60);
+
+impl Copy {
+    /// Has the backup program write a backup, and closes the copy.
+    pub(super) async fn restore(
+        &self,
+        archive: &Archive,
+        route: &Route,
+        progress: Progress<'_>,
+    ) -> Result<(), StageError> {
+        let (options, programs, backup) = (&self.options, &self.programs, &route.backup);
+        let dir = &options.data_dir;
+        durable::make_dir(dir, programs.owner)?;
+        let (begun, work) = (Instant::now(), archive.restore(options, programs, &backup.id));
+        tokio::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => break done?,
+                bytes = measure(dir) => {
+                    let so_far = estimate(bytes, backup.bytes, begun);
+                    progress(format!("restores backup {}: {so_far}", backup.id));
+                }
+            }
+        }
+        if let Some(wal) = copy::first_wal_dir(options, programs.owner)? {
+            let link = dir.join("pg_wal");
+            copy::remove_tree(&link)?;
+            std::os::unix::fs::symlink(&wal, &link).map_err(|source| crate::DiskError::Io {
+                what: "link",
+                path: link,
+                source,
+            })?;
+        }
+        durable::make_dir(&dir.join("pg_wal/archive_status"), programs.owner)?;
+        own_files::put_back(options, programs, dir).await?;
+        rewind::close_copy(options, programs)?;
+        Ok(())
+    }
+
+    /// Replays to the moment, or to the end of the WAL, and begins `timeline` there. Returns the server, and
+    /// where its replay has begun and ended.
+    pub(super) async fn recover(
+        &self,
+        (command, line): (String, u32),
+        (to, timeline): (Option<WallMs>, u32),
+        reach: Reach,
+        tell: impl Fn(&Server),
+    ) -> Result<(Server, (Lsn, Lsn)), StageError> {
+        let (dir, owner) = (&self.options.data_dir, self.programs.owner);
+        durable::remove(&dir.join("standby.signal"))?;
+        durable::write(&dir.join("recovery.signal"), "", owner)?;
+        let redo = control::read(dir, &self.programs).await?.redo;
+        history::reserve(dir, line, timeline, owner)?;
+        let mut settings = replay_settings(command, line);
+        settings.extend(
+            to.map(|to| ("recovery_target_time", utc(to).replace('T', " ").replace('Z', "+00"))),
+        );
+        // The new timeline's files wait for the archiver of the instance's own server.
+        settings.extend([("archive_mode", "on".to_owned()), ("archive_command", String::new())]);
+        let mut server = Server::start(&self.options, &self.programs, reach, settings).await?;
+        while !server.answers().await.map_err(|error| explained(error, to))? {
+            tell(&server);
+            tokio::time::sleep(TELL).await;
+        }
+        history::unreserve(dir)?;
+        let begun = control::read(dir, &self.programs).await?.timeline;
+        let begun = crate::postgres::wal::newest_timeline(dir, begun)?;
+        let fork = history::line(dir, begun)?.ancestors.last().map_or(Lsn(0), |it| it.end);
+        Ok((server, (redo, fork)))
+    }
+
+    /// Copies the WAL that a delayed standby has received into `into`, and returns its newest timeline.
+    pub(super) async fn take_wal(&self, source: &Source, into: &Path) -> Result<u32, StageError> {
+        let by = || Instant::now() + QUESTION;
+        let link = Link::reach(&self.options, source, QUESTION, by()).await?;
+        let cluster = control::read(&self.options.data_dir, &self.programs).await?;
+        let sql = "SELECT name FROM pg_ls_dir('pg_wal', true, false) name
+            WHERE name ~ '^([0-9A-F]{24}|[0-9A-F]{8}\\.history)$' ORDER BY name";
+        durable::make_dir(into, self.programs.owner)?;
+        let (size, mut timeline) = (cluster.segment_bytes, cluster.timeline);
+        for row in link.rows("list the delayed standby's WAL", sql, by()).await? {
+            let name: String = get(&row, "name")?;
+            if segment_of(&name, size).is_some_and(|number| number < cluster.redo.0 / size) {
+                continue;
+            }
+            timeline = timeline.max(u32::from_str_radix(&name[..8], 16).unwrap_or(0));
+            let sql = format!("SELECT pg_read_binary_file('pg_wal/{name}') AS bytes");
+            let (row, path) = (link.row("read its WAL", &sql, by()).await?, into.join(&name));
+            let written = std::fs::write(&path, get::<&[u8]>(&row, "bytes")?).and_then(|()| {
+                let (uid, gid) = self.programs.owner.unzip();
+                std::os::unix::fs::chown(&path, uid, gid)
+            });
+            written.map_err(|source| crate::DiskError::Io { what: "write", path, source })?;
+        }
+        Ok(timeline)
+    }
+}
+
+/// Settings for a replay along the timeline `line`. Without readers it needs no setting as high as it was.
+pub(super) fn replay_settings(command: String, line: u32) -> Settings {
+    Settings::from([
+        ("restore_command", command),
+        ("recovery_target_timeline", line.to_string()),
+        ("recovery_target_action", "promote".to_owned()),
+        ("hot_standby", "off".to_owned()),
+    ])
+}
+
+/// A `restore_command` that reads a directory.
+pub(super) fn from_dir(dir: &Path) -> String {
+    format!("cp {}/%f %p 2>/dev/null", word(&dir.display().to_string()))
+}
+
+/// How far a server has replayed the segments of `route`.
+pub(super) fn replayed(server: &Server, route: &Route, begun: Instant) -> String {
+    let (tail, size, (first, last)) = (server.tail(), route.segment_bytes, route.segments);
+    let names = tail.split("restored log file \"").skip(1);
+    let at = names.filter_map(|rest| segment_of(rest.get(..24)?, size)).last().unwrap_or(first);
+    format!(
+        "replays WAL: {}",
+        estimate(at.saturating_sub(first) * size, (last + 1 - first) * size, begun)
+    )
+}
+
+async fn measure(dir: &Path) -> u64 {
+    let (dir, begun) = (dir.to_owned(), Instant::now());
+    let bytes = tokio::task::spawn_blocking(move || copy::bytes_below(&dir)).await;
+    // A directory with a million files is looked at less often.
+    tokio::time::sleep(TELL.max(begun.elapsed() * 10)).await;
+    bytes.unwrap_or(0)
+}
+
+fn explained(error: StageError, to: Option<WallMs>) -> StageError {
+    match to.filter(|_| error.to_string().contains("before configured recovery target")) {
+        Some(to) => refused(format!(
+            "the WAL ends before {}: a segment is missing, or nothing has committed since",
+            utc(to)
+        )),
+        None => error,
+    }
+}

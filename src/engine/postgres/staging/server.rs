@@ -1,0 +1,330 @@
+//! A server on a staged copy, and `psql` as its superuser.
+//!
+//! The server runs beside the instance's own and not under its fencer. So it must never admit a client: the
+//! superuser comes through a socket in a private directory, and the network admits only Regent's roles. It
+//! loads no library and starts no subscription of the application, because these would act on the outside.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::io::{Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::process::{Child, Command};
+
+use super::{StageError, refused};
+use crate::error::DiskError;
+use crate::postgres::options::Options;
+use crate::postgres::programs::{MAX_OUTPUT, Programs};
+use crate::postgres::{control, durable, hba, link};
+
+/// `ANALYZE` of a large database takes hours; beyond this a statement hangs.
+const STATEMENT: Duration = Duration::from_secs(24 * 3600);
+/// Between two looks at a server.
+pub(super) const LOOK: Duration = Duration::from_millis(20);
+/// So much of the end of its log is read.
+const TAIL_BYTES: u64 = 16 << 10;
+
+/// Settings on the command line, which end with the server.
+pub(super) type Settings = BTreeMap<&'static str, String>;
+
+/// The way to a server as its superuser.
+#[derive(Clone, Debug)]
+pub(super) struct Psql {
+    pub programs: Programs,
+    pub socket_dir: PathBuf,
+    pub port: u16,
+    pub user: String,
+}
+
+/// A directory for a socket and for access rules. It is below `/tmp`, because a socket's path must be short.
+pub(super) struct Home(pub PathBuf);
+
+/// A running server. It is ended when this is dropped, and when the agent dies.
+pub(super) struct Server {
+    child: Child,
+    log: PathBuf,
+    pub psql: Psql,
+    _home: Home,
+}
+
+impl Psql {
+    /// Runs a script, and returns what it prints. No commit waits for a standby.
+    pub async fn run(&self, database: &str, sql: &str) -> Result<String, StageError> {
+        let port = self.port.to_string();
+        let args =
+            ["-XqAtw", "-v", "ON_ERROR_STOP=1", "-f", "-", "-p", &port, "-U", &self.user, "-h"];
+        let mut args = args.map(OsStr::new).to_vec();
+        args.push(self.socket_dir.as_os_str());
+        let plain = format!(
+            "{} -c synchronous_commit=local -c statement_timeout=0 -c default_transaction_read_only=off \
+             -c client_min_messages=error",
+            link::settings(self.programs.version)
+        );
+        let env = [("PGOPTIONS", &*plain), ("PGDATABASE", database), ("PGCLIENTENCODING", "UTF8")];
+        let env = env.map(|(key, value)| (key, OsStr::new(value)));
+        let ended = self.programs.run("psql", &args, &env, sql, STATEMENT).await?;
+        if !ended.ok {
+            return Err(ended.failure("psql").into());
+        }
+        if ended.out.len() as u64 >= MAX_OUTPUT {
+            return Err(refused(format!(
+                "database {database} has more objects than Regent can list"
+            )));
+        }
+        Ok(ended.out.trim_end_matches('\n').to_owned())
+    }
+
+    /// The databases that take connections, with their numbers.
+    pub async fn databases(&self) -> Result<Vec<(u32, String)>, StageError> {
+        let sql = "SELECT oid, datname FROM pg_database WHERE datallowconn ORDER BY oid";
+        let one = |line: &str| {
+            let (oid, name) = line.split_once('|')?;
+            Some((oid.parse().ok()?, name.to_owned()))
+        };
+        Ok(self.run("postgres", sql).await?.lines().filter_map(one).collect())
+    }
+
+    /// The lines that a script prints in each database, with the name of the database.
+    pub async fn in_each(&self, sql: &str) -> Result<Vec<(String, String)>, StageError> {
+        let mut all = Vec::new();
+        for (_, name) in self.databases().await? {
+            all.extend(self.run(&name, sql).await?.lines().map(|it| (name.clone(), it.to_owned())));
+        }
+        Ok(all)
+    }
+}
+
+impl Home {
+    pub fn new(programs: &Programs, rules: &str) -> Result<Self, DiskError> {
+        let home = Self(format!("/tmp/regent-staged-{:016x}", rand::random::<u64>()).into());
+        durable::make_dir(&home.0, programs.owner)?;
+        durable::write_unsynced(
+            &home.rules(),
+            &format!("local all all trust\n{rules}"),
+            programs.owner,
+        )?;
+        Ok(home)
+    }
+
+    fn rules(&self) -> PathBuf {
+        self.0.join("hba")
+    }
+
+    /// What each server on a staged copy needs. It takes little of the memory of the instance's own server.
+    pub fn settings(&self, version: u32) -> Settings {
+        let mut all = Settings::from(
+            [
+                ("archive_mode", "off"),
+                ("huge_pages", "off"),
+                ("lc_messages", "C"),
+                ("log_destination", "stderr"),
+                ("log_min_messages", "warning"),
+                ("logging_collector", "off"),
+                ("recovery_min_apply_delay", "0"),
+                ("shared_buffers", "128MB"),
+                ("synchronous_standby_names", ""),
+            ]
+            .map(|(key, value)| (key, value.to_owned())),
+        );
+        all.extend((version >= 15).then(|| ("archive_library", String::new())));
+        all.insert("hba_file", self.rules().display().to_string());
+        all
+    }
+}
+
+impl Drop for Home {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// How a server is started beside its settings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// It listens on its socket alone.
+    Socket,
+    /// Other instances can copy it at this port.
+    Port(u16),
+    /// It has a network of its own, which leads nowhere.
+    Nothing,
+}
+
+impl Server {
+    /// Starts a server on the data directory of `options`. It may not answer yet.
+    pub async fn start(
+        options: &Options,
+        programs: &Programs,
+        reach: Reach,
+        more: Settings,
+    ) -> Result<Self, StageError> {
+        let home = Home::new(programs, &hba::closed_rules(options))?;
+        let (port, listen) = match reach {
+            Reach::Port(port) => (port, options.listen.join(",")),
+            Reach::Socket | Reach::Nothing => (options.port, String::new()),
+        };
+        let mut all = home.settings(programs.version);
+        all.extend([
+            ("port", port.to_string()),
+            ("listen_addresses", listen),
+            ("unix_socket_directories", home.0.display().to_string()),
+            ("shared_preload_libraries", String::new()),
+            ("max_logical_replication_workers", "0".to_owned()),
+        ]);
+        if options.data_dir.join("standby.signal").exists() {
+            all.extend(demanded(&options.data_dir, programs).await?);
+        }
+        all.extend(more);
+        let log = options.state_dir.with_extension("log");
+        let failed =
+            |source| DiskError::Io { what: "start a server with", path: log.clone(), source };
+        let file = std::fs::File::create(&log).map_err(failed)?;
+        let mut command = command(programs, reach);
+        command.arg("-D").arg(&options.data_dir);
+        command
+            .args(all.iter().flat_map(|(key, value)| ["-c".to_owned(), format!("{key}={value}")]));
+        let child = command.stdout(Stdio::null()).stderr(file).spawn().map_err(failed)?;
+        let (programs, socket_dir) = (programs.clone(), home.0.clone());
+        Ok(Self {
+            child,
+            log,
+            psql: Psql { programs, socket_dir, port, user: String::new() },
+            _home: home,
+        })
+    }
+
+    /// The end of its log.
+    pub fn tail(&self) -> String {
+        let mut bytes = Vec::new();
+        let _ = std::fs::File::open(&self.log).and_then(|mut file| {
+            file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+            file.read_to_end(&mut bytes)
+        });
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
+    /// The last errors in its log, without those of the agent's own tries to log in.
+    pub fn errors(&self) -> String {
+        let is_error = |line: &&str| {
+            ["FATAL:", "PANIC:", "ERROR:", "unrecognized"].iter().any(|word| line.contains(word))
+                && !["the database system is", "SCRAM-"].iter().any(|words| line.contains(words))
+        };
+        let tail = self.tail();
+        let lines: Vec<_> = tail.lines().filter(is_error).collect();
+        format!(
+            "{} (see {})",
+            lines[lines.len().saturating_sub(3)..].join(" | "),
+            self.log.display()
+        )
+    }
+
+    /// Fails if the server has ended.
+    pub fn is_alive(&mut self) -> Result<(), StageError> {
+        match self.child.try_wait() {
+            Ok(None) => Ok(()),
+            _ => Err(refused(format!("the staged server has ended: {}", self.errors()))),
+        }
+    }
+
+    /// Whether it takes sessions by now.
+    pub async fn answers(&mut self) -> Result<bool, StageError> {
+        self.is_alive()?;
+        if !self.psql.socket_dir.join(format!(".s.PGSQL.{}", self.psql.port)).exists() {
+            return Ok(false);
+        }
+        let mut last = None;
+        // The first superuser can have any name.
+        for user in ["postgres", crate::postgres::AGENT] {
+            let psql = Psql { user: user.to_owned(), ..self.psql.clone() };
+            match psql.run("postgres", "SELECT rolname FROM pg_roles WHERE oid = 10").await {
+                Ok(name) => {
+                    self.psql.user = name;
+                    return Ok(true);
+                }
+                Err(error) if error.to_string().contains("does not exist") => last = Some(error),
+                Err(error) if error.to_string().contains("not permitted") => last = Some(error),
+                Err(_) => return Ok(false),
+            }
+        }
+        last.map_or(Ok(false), Err)
+    }
+
+    /// Waits until it takes sessions, and `condition` is true in SQL.
+    pub async fn until(&mut self, condition: &str) -> Result<(), StageError> {
+        let mut pause = LOOK;
+        while !(self.is_known().await?
+            && self.psql.run("postgres", &format!("SELECT {condition}")).await? == "t")
+        {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 5 / 4).min(Duration::from_secs(1));
+        }
+        Ok(())
+    }
+
+    async fn is_known(&mut self) -> Result<bool, StageError> {
+        self.is_alive()?;
+        Ok(!self.psql.user.is_empty() || self.answers().await?)
+    }
+
+    /// Stops it in order.
+    pub async fn stop(mut self) -> Result<(), StageError> {
+        self.is_alive()?;
+        self.signal(Signal::SIGINT);
+        match self.child.wait().await {
+            Ok(status) if status.success() => Ok(()),
+            _ => {
+                Err(refused(format!("the staged server did not stop in order: {}", self.errors())))
+            }
+        }
+    }
+
+    fn signal(&self, signal: Signal) {
+        if let Some(pid) = self.child.id().and_then(|id| i32::try_from(id).ok()) {
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.signal(Signal::SIGQUIT);
+    }
+}
+
+fn command(programs: &Programs, reach: Reach) -> Command {
+    let mut words = Vec::new();
+    if reach == Reach::Nothing {
+        words.extend(["unshare", "--net"].map(str::to_owned));
+        if !rustix::process::geteuid().is_root() {
+            words.push("--map-current-user".to_owned());
+        }
+    }
+    // The agent's unit gives it a capability for its fencer.
+    let setpriv = ["setpriv", "--pdeathsig=QUIT", "--inh-caps=-all", "--ambient-caps=-all"];
+    words.extend(setpriv.map(str::to_owned));
+    if let Some((uid, gid)) = programs.owner {
+        words.extend([format!("--reuid={uid}"), format!("--regid={gid}"), "--init-groups".into()]);
+    }
+    let mut command = Command::new(&words[0]);
+    command.args(&words[1..]).arg(programs.path("postgres")).env_clear().env("LC_ALL", "C");
+    command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
+    command.current_dir("/").stdin(Stdio::null());
+    command
+}
+
+/// The settings that a standby needs at least as high as its primary had them.
+async fn demanded(dir: &Path, programs: &Programs) -> Result<Settings, DiskError> {
+    let fields = control::fields(dir, programs).await?;
+    let names = [
+        ("max_connections", "max_connections"),
+        ("max_worker_processes", "max_worker_processes"),
+        ("max_wal_senders", "max_wal_senders"),
+        ("max_prepared_transactions", "max_prepared_xacts"),
+        ("max_locks_per_transaction", "max_locks_per_xact"),
+    ];
+    let value = |field| fields.get(&format!("{field} setting")).cloned();
+    Ok(names.into_iter().filter_map(|(key, field)| Some((key, value(field)?))).collect())
+}

@@ -1,0 +1,312 @@
+//! The transactions that committed after a position of the WAL, and the tables that they changed.
+//!
+//! A restore lists them as its loss. A logical upgrade proves with them that nothing was written after its
+//! last mark. `pg_waldump` reads the records; values of rows are not in the list.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ffi::OsStr;
+use std::fmt::Write as _;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use regent_core::role::Lsn;
+
+use super::StageError;
+use super::server::Psql;
+use crate::error::DiskError;
+use crate::postgres::archive::catalog::Live;
+use crate::postgres::history::Line;
+use crate::postgres::options::Options;
+use crate::postgres::programs::Programs;
+use crate::postgres::{copy, durable};
+
+/// So much WAL is fetched from the archive at a time.
+const CHUNK_BYTES: u64 = 1 << 30;
+const LOOK_BACK_BYTES: u64 = 64 << 20;
+const DUMP: Duration = Duration::from_secs(3600);
+/// The most tables of a summary.
+const MAX_TABLES: usize = 20;
+const CATALOG: &str = "system catalogs";
+/// The files of tables. An empty name stands for Regent's own tables, for statistics, and for TOAST.
+const NAMES: &str = "SELECT (SELECT oid FROM pg_database WHERE datname = current_database()),
+    pg_relation_filenode(c.oid),
+    CASE WHEN n.nspname IN ('regent', 'regent_upgrade', 'pg_toast') OR c.relname LIKE 'pg\\_statistic%' THEN ''
+      WHEN n.nspname = 'pg_catalog' AND c.relname NOT LIKE 'pg\\_largeobject%' THEN 'system catalogs'
+      ELSE format('%I.%I.%I', current_database(), n.nspname, c.relname) END
+  FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+  WHERE c.relkind IN ('r', 'm', 't') AND c.relpersistence = 'p'";
+
+/// Rows that were inserted, updated and deleted, by table.
+type Changes = BTreeMap<String, [u64; 3]>;
+
+/// What was committed so far.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    /// Records from here on are still to be read.
+    next: Lsn,
+    /// Commits from here on count.
+    from: Lsn,
+    /// This transaction and all later ones began within the records that were read.
+    first_whole: Option<u32>,
+    /// A transaction that counts began earlier, so some of its rows are not counted.
+    is_partial: bool,
+    names: HashMap<(u32, u32), String>,
+    open: HashMap<u32, Changes>,
+    tables: Changes,
+    count: u64,
+    times: Option<(String, String)>,
+    /// One line for each transaction, until it is written to the list.
+    lines: String,
+    list: Option<PathBuf>,
+    /// The WAL was read up to the last checkpoint.
+    pub is_whole: bool,
+}
+
+fn after<'t>(line: &'t str, label: &str) -> Option<&'t str> {
+    line.split_once(label)?.1.trim_start().split([' ', ',']).next()
+}
+
+fn add(all: &mut Changes, more: Changes) {
+    for (table, counts) in more {
+        let sum = all.entry(table).or_default();
+        *sum = [0, 1, 2].map(|at| sum[at] + counts[at]);
+    }
+}
+
+fn text(table: &str, [inserted, updated, deleted]: [u64; 3]) -> String {
+    format!("{table}: {inserted} inserted, {updated} updated, {deleted} deleted")
+}
+
+impl Tally {
+    /// With the names that the server at `psql` has.
+    pub async fn new(psql: &Psql, list: Option<PathBuf>) -> Result<Self, StageError> {
+        let one = |(_, line): (String, String)| {
+            let mut parts = line.splitn(3, '|');
+            let key = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+            Some((key, parts.next()?.to_owned()))
+        };
+        let names = psql.in_each(NAMES).await?.into_iter().filter_map(one).collect();
+        Ok(Self { names, list, ..Self::default() })
+    }
+
+    /// Forgets what lies before `from`.
+    pub fn begin_at(&mut self, from: Lsn) {
+        (self.next, self.from) = (from, from);
+    }
+
+    /// Reads the commits from `fork` on. Their rows can lie before it, as those of the `DELETE` at which a
+    /// restore stops. So the reading begins earlier, until it has all of them or has reached `floor`.
+    pub async fn read_after(
+        &mut self,
+        (floor, fork): (Lsn, Lsn),
+        options: &Options,
+        programs: &Programs,
+    ) -> Result<(), StageError> {
+        let mut back = LOOK_BACK_BYTES;
+        loop {
+            let next = Lsn(fork.0.saturating_sub(back)).max(floor);
+            let (names, list) = (std::mem::take(&mut self.names), self.list.take());
+            list.as_deref().map(durable::remove).transpose()?;
+            *self = Self { next, from: fork, names, list, ..Self::default() };
+            self.read(options, programs).await?;
+            if next == floor || !self.is_partial {
+                return Ok(());
+            }
+            back = back.saturating_mul(8);
+        }
+    }
+
+    fn take(&mut self, line: &str) -> Option<()> {
+        let at: Lsn = after(line, "lsn:")?.parse().ok().filter(|at| *at >= self.next)?;
+        self.next = Lsn(at.0 + 1);
+        let (xid, what): (u32, _) =
+            (after(line, "tx:")?.parse().ok()?, line.split_once("desc: ")?.1);
+        let kind = what.split([' ', '+']).next()?;
+        let (column, count) = match (after(line, "rmgr:")?, kind) {
+            ("Heap", "INSERT") => (0, 1),
+            ("Heap", "UPDATE" | "HOT_UPDATE") => (1, 1),
+            ("Heap", "DELETE") => (2, 1),
+            ("Heap2", "MULTI_INSERT") => {
+                (0, after(what, "ntuples:").or(what.split(' ').nth(1))?.parse().ok()?)
+            }
+            ("Standby", "RUNNING_XACTS") => {
+                self.first_whole =
+                    self.first_whole.or(after(&what.replace(':', ""), "nextXid")?.parse().ok());
+                return None;
+            }
+            ("Transaction", "COMMIT" | "ABORT") => return self.end(xid, what),
+            ("Transaction", "COMMIT_PREPARED" | "ABORT_PREPARED") => {
+                return self.end(after(what, kind)?.trim_end_matches(':').parse().ok()?, what);
+            }
+            _ => return None,
+        };
+        let mut parts = after(what, ": rel")?.split('/').skip(1).map(str::parse::<u32>);
+        let key = (parts.next()?.ok()?, parts.next()?.ok()?);
+        let name = match self.names.get(&key) {
+            Some(name) => name.clone(),
+            None if key.0 == 0 => CATALOG.to_owned(),
+            None => format!("a newer table (file {} of database {})", key.1, key.0),
+        };
+        if !name.is_empty() {
+            self.open.entry(xid).or_default().entry(name).or_default()[column] += count;
+        }
+        Some(())
+    }
+
+    fn end(&mut self, xid: u32, what: &str) -> Option<()> {
+        let inner = what.split_once("subxacts:").and_then(|(_, rest)| rest.split(';').next());
+        let inner = inner.unwrap_or_default().split_whitespace().filter_map(|it| it.parse().ok());
+        let mut changes = Changes::new();
+        for xid in inner.chain([xid]) {
+            add(&mut changes, self.open.remove(&xid).unwrap_or_default());
+        }
+        if what.starts_with("ABORT") || self.next <= self.from {
+            return None;
+        }
+        self.is_partial |=
+            self.first_whole.is_none_or(|first| xid.wrapping_sub(first).cast_signed() < 0);
+        if changes.is_empty() {
+            return None;
+        }
+        let words: Vec<_> = what.split(" UTC").next()?.rsplit(' ').take(2).collect();
+        let time = format!("{}T{}Z", words.get(1)?, words[0]);
+        let all: Vec<_> = changes.iter().map(|(table, counts)| text(table, *counts)).collect();
+        if self.list.is_some() {
+            let _ = writeln!(self.lines, "{time} transaction {xid}: {}", all.join("; "));
+        }
+        let first = self.times.take().map_or_else(|| time.clone(), |(first, _)| first);
+        self.times = Some((first, time));
+        self.count += 1;
+        add(&mut self.tables, changes);
+        Some(())
+    }
+
+    /// Reads on to the end of the instance's WAL. What the instance has removed comes from the archive.
+    pub async fn read(&mut self, options: &Options, programs: &Programs) -> Result<(), StageError> {
+        let Some(live) = Live::read(options, programs).await? else { return Ok(()) };
+        let (dir, size) = (options.state_dir.join("staged/tally"), live.segment_bytes);
+        let mut has_read = self.is_whole;
+        loop {
+            let (from, first) = (self.next, self.next.0 / size);
+            copy::remove_tree(&dir)?;
+            durable::make_dir(&dir, programs.owner)?;
+            let mut count = 0;
+            while count * size < CHUNK_BYTES.max(3 * size)
+                && bring(options, programs, &live, first + count, &dir).await
+            {
+                count += 1;
+            }
+            let start = from.to_string();
+            let args = ["-t", "1", "-s", &start, "-p"].map(OsStr::new);
+            let args = [&args[..], &[dir.as_os_str()]].concat();
+            // It ends with an error at the end of the files.
+            programs.run_lines("pg_waldump", &args, &[], DUMP, |line| _ = self.take(line)).await?;
+            self.write(programs)?;
+            has_read |= self.next > from;
+            if self.next == from
+                || self.next.0 / size + 2 < first + count
+                || count * size < CHUNK_BYTES
+            {
+                self.is_whole = has_read && self.next > live.checkpoint;
+                return Ok(copy::remove_tree(&dir)?);
+            }
+        }
+    }
+
+    fn write(&mut self, programs: &Programs) -> Result<(), DiskError> {
+        let Some(path) = &self.list else { return Ok(()) };
+        if !path.exists() {
+            durable::write(path, "", programs.owner)?;
+        }
+        let lines = std::mem::take(&mut self.lines);
+        let file = std::fs::File::options().append(true).open(path);
+        file.and_then(|mut file| file.write_all(lines.as_bytes())).map_err(|source| DiskError::Io {
+            what: "write",
+            path: path.clone(),
+            source,
+        })
+    }
+
+    /// The tables of applications that were changed.
+    pub fn changed(&self) -> Vec<&str> {
+        self.tables.keys().map(String::as_str).filter(|name| *name != CATALOG).collect()
+    }
+
+    /// A summary for people; each line begins with `title`.
+    pub fn summary(&self, title: &str) -> Vec<String> {
+        let mut lines = vec![match &self.times {
+            Some((first, last)) => format!("{} transactions, from {first} to {last}", self.count),
+            None => "no transaction".to_owned(),
+        }];
+        let mut tables: Vec<_> = self.tables.iter().collect();
+        tables.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.iter().sum::<u64>()));
+        lines.extend(tables.iter().take(MAX_TABLES).map(|(table, counts)| text(table, **counts)));
+        let more = tables.len().saturating_sub(MAX_TABLES);
+        lines.extend((more > 0).then(|| format!("{more} more tables")));
+        lines.extend(
+            self.is_partial
+                .then(|| "more: a transaction began before the WAL that was read".to_owned()),
+        );
+        let end = self.next;
+        lines.extend((!self.is_whole).then(|| format!("more: the WAL after {end} cannot be read")));
+        lines.into_iter().map(|line| format!("{title}: {line}")).collect()
+    }
+}
+
+/// Puts a segment into `dir` under the first timeline's name, so that one run of `pg_waldump` reads across
+/// forks. Returns whether the segment exists.
+async fn bring(
+    options: &Options,
+    programs: &Programs,
+    live: &Live,
+    number: u64,
+    dir: &Path,
+) -> bool {
+    let name = live.line().file_of(number, live.segment_bytes);
+    let to = dir.join(Line::parse(1, "").file_of(number, live.segment_bytes));
+    if live.files.contains(&name) {
+        return std::os::unix::fs::symlink(options.data_dir.join("pg_wal").join(name), to).is_ok();
+    }
+    match options.archive.as_ref().filter(|_| number <= live.checkpoint.0 / live.segment_bytes) {
+        Some(archive) => archive.fetch(options, programs, &name, &to).await.is_ok(),
+        None => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_committed_changes_count_in_the_words_of_old_and_new_versions() {
+        let names = [((5, 100), "shop.public.t".to_owned()), ((5, 200), String::new())].into();
+        let mut tally = Tally { names, is_whole: true, ..Tally::default() };
+        let records = [
+            ("Standby", 0, "RUNNING_XACTS nextXid 6 latestCompletedXid 5 oldestRunningXid 6"),
+            ("Heap", 7, "DELETE off 1 flags 0x00 KEYS_UPDATED , blkref #0: rel 1663/5/100 blk 0"),
+            ("Heap2", 8, "MULTI_INSERT+INIT 4 tuples flags 0x02, blkref #0: rel 1663/5/100 blk 1"),
+            ("Heap2", 8, "MULTI_INSERT ntuples: 2, flags: 0x02, blkref #0: rel 1663/5/100 blk 1"),
+            ("Heap", 9, "INSERT off: 1, flags: 0x00, blkref #0: rel 1663/5/100 blk 2"),
+            ("Heap", 6, "HOT_UPDATE off 1 xmax 6, blkref #0: rel 1663/5/200 blk 0"),
+            ("Transaction", 6, "COMMIT 2027-01-01 10:00:00.1 UTC"),
+            ("Transaction", 9, "ABORT 2027-01-01 10:00:00.2 UTC"),
+            (
+                "Transaction",
+                7,
+                "COMMIT 2027-01-01 10:00:00.3 UTC; subxacts: 8; inval msgs: catcache 9",
+            ),
+        ];
+        for (at, (manager, xid, what)) in records.into_iter().enumerate() {
+            tally.take(&format!(
+                "rmgr: {manager}  len (rec/tot): 54/ 54, tx:  {xid}, lsn: 0/0100{at}0, prev 0/1, desc: {what}"
+            ));
+        }
+        let time = "2027-01-01T10:00:00.3Z";
+        let wanted = [
+            format!("lost: 1 transactions, from {time} to {time}"),
+            "lost: shop.public.t: 6 inserted, 0 updated, 1 deleted".to_owned(),
+        ];
+        assert_eq!(tally.summary("lost"), wanted);
+    }
+}

@@ -1,0 +1,192 @@
+//! `pg_upgrade` on a staged copy. The instance's own data directory is never given to it.
+
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+
+use super::server::{Home, Psql, Server};
+use super::{Copy, StageError, dirs};
+use crate::postgres::options::Options;
+use crate::postgres::programs::Programs;
+use crate::postgres::{control, copy, durable, marker, own_files, start};
+
+/// A million tables take hours; beyond this it hangs.
+const LONG: Duration = Duration::from_secs(24 * 3600);
+/// So many lines of the reports of a failed `pg_upgrade` reach the operator.
+const MAX_LINES: usize = 12;
+const LOCALE: &str =
+    "SELECT '--encoding=' || pg_encoding_to_char(encoding) || E'\\n--lc-collate=' || datcollate
+  || E'\\n--lc-ctype=' || datctype FROM pg_database WHERE datname = 'template0'";
+
+/// Makes those of Regent's tables anew that have the number of a system object, with the site's grants.
+pub(super) const RENUMBER: &str = "DO $$ DECLARE t record; g record; BEGIN
+  FOR t IN SELECT relname, relacl FROM pg_class
+      WHERE relnamespace = 'regent'::regnamespace AND relkind = 'r' AND oid < 16384 LOOP
+    EXECUTE format('CREATE TABLE regent.%2$I (LIKE regent.%1$I INCLUDING ALL); DROP TABLE regent.%1$I;
+      ALTER TABLE regent.%2$I RENAME TO %1$I', t.relname, t.relname || '_new');
+    FOR g IN SELECT * FROM aclexplode(t.relacl) LOOP
+      EXECUTE format('GRANT %s ON regent.%I TO %s', g.privilege_type, t.relname,
+        CASE g.grantee WHEN 0 THEN 'PUBLIC' ELSE g.grantee::regrole::text END);
+    END LOOP;
+  END LOOP;
+END $$";
+
+impl Copy {
+    /// Stops the server of this copy, and upgrades the copy to the version of `new`.
+    pub(super) async fn upgrade(
+        self,
+        server: Server,
+        new: &Programs,
+        live: &Options,
+    ) -> Result<Self, StageError> {
+        let (dir, user) = (&self.options.data_dir, server.psql.user.clone());
+        let locale = server.psql.run("postgres", LOCALE).await?;
+        server.stop().await?;
+        let old = copy::beside(dir, ".old");
+        dirs::rename(dir, &old)?;
+        let fields = control::fields(&old, &self.programs).await?;
+        let number = |key: &str| fields.get(key).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
+        let mut args: Vec<OsString> =
+            ["-N", "-A", "reject", "-U", &user, "-D"].map(Into::into).into();
+        args.extend([
+            dir.into(),
+            format!("--wal-segsize={}", number("Bytes per WAL segment") >> 20).into(),
+        ]);
+        args.extend(locale.lines().map(Into::into));
+        if number("Data page checksum version") > 0 {
+            args.push("-k".into());
+        } else if new.version >= 18 {
+            args.push("--no-data-checksums".into());
+        }
+        if let Some(wal) = copy::first_wal_dir(&self.options, new.owner)? {
+            args.extend(["--waldir".into(), wal.into()]);
+        }
+        let args: Vec<_> = args.iter().map(OsString::as_os_str).collect();
+        let ended = new.run("initdb", &args, &[], "", LONG).await?;
+        if !ended.ok {
+            return Err(ended.failure("initdb").into());
+        }
+        // Otherwise the new primary would archive nothing, and its disk would fill.
+        if let Some(archive) = &self.options.archive {
+            archive.check(&self.options, new).await?;
+        }
+        own_files::carry_over(&self.options, new, dir).await?.map_err(|why| {
+            super::refused(format!(
+                "PostgreSQL {} refuses this host's settings: {why}",
+                new.version
+            ))
+        })?;
+        start::lay_closed(&self.options, new)?;
+        run(&self.programs, new, (&old, dir), &user).await?;
+        dirs::remove(live, &old)?;
+        start::after(&self.options)?;
+        marker::new_generation(dir, new.owner)?;
+        Ok(Self { programs: new.clone(), ..self })
+    }
+}
+
+async fn run(
+    old: &Programs,
+    new: &Programs,
+    (from, to): (&Path, &Path),
+    user: &str,
+) -> Result<(), StageError> {
+    let home = Home::new(new, "")?;
+    let settings = |programs: &Programs| {
+        let all = home.settings(programs.version).into_iter();
+        all.map(|(key, value)| format!("-c {key}={value}")).collect::<Vec<_>>().join(" ")
+    };
+    let (program, theirs, ours) = (new.path("pg_upgrade"), settings(old), settings(new));
+    let jobs =
+        std::thread::available_parallelism().map_or(1, |it| it.get().div_ceil(2)).to_string();
+    let pairs: [(&str, &OsStr); 9] = [
+        ("-b", old.bin.as_ref()),
+        ("-B", new.bin.as_ref()),
+        ("-d", from.as_ref()),
+        ("-D", to.as_ref()),
+        ("-o", theirs.as_ref()),
+        ("-O", ours.as_ref()),
+        ("-U", user.as_ref()),
+        ("-j", jobs.as_ref()),
+        ("--socketdir", home.0.as_ref()),
+    ];
+    // It writes its reports into the working directory.
+    let mut args = vec!["-C".as_ref(), home.0.as_os_str(), program.as_os_str(), "--link".as_ref()];
+    args.extend(pairs.into_iter().flat_map(|(flag, value)| [OsStr::new(flag), value]));
+    let turn = Arc::new(Mutex::new(())).lock_owned().await;
+    let ended = new.run_alone(turn, "/usr/bin/env", &args, &[], LONG).await?;
+    if ended.ok {
+        return Ok(());
+    }
+    let mut places = vec![home.0.clone()];
+    let runs = to.join("pg_upgrade_output.d");
+    for run in durable::names(&runs)? {
+        places.extend([runs.join(&run), runs.join(run).join("log")]);
+    }
+    let mut why = Vec::new();
+    for place in places {
+        for name in durable::names(&place).unwrap_or_default() {
+            let text = durable::read(&place.join(&name)).ok().flatten().unwrap_or_default();
+            let tells = |line: &&str| {
+                name.ends_with(".txt") || line.contains("ERROR:") || line.contains("FATAL:")
+            };
+            why.extend(text.lines().filter(tells).map(str::to_owned));
+        }
+    }
+    why.truncate(MAX_LINES);
+    // Its own last lines name files that are removed with the copy.
+    let step = ended.out.lines().rev().find(|line| line.ends_with("fatal"));
+    let first =
+        step.map(|step| format!("pg_upgrade refuses: {}", step.trim_end_matches("fatal").trim()));
+    let first = first.or((!why.is_empty()).then(|| "pg_upgrade has failed".to_owned()));
+    why.insert(0, first.unwrap_or_else(|| ended.failure("pg_upgrade").to_string()));
+    Err(StageError::Refused(why))
+}
+
+/// Gathers statistics, which `pg_upgrade` carries over only from version 18 on. `is_quick`: clients wait.
+pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<(), StageError> {
+    let sql = match is_quick {
+        true if psql.programs.version >= 18 => return Ok(()),
+        true => "SET default_statistics_target = 10; ANALYZE",
+        false => "ANALYZE",
+    };
+    psql.in_each(sql).await.map(drop)
+}
+
+/// The extensions of all databases.
+pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, StageError> {
+    let all = psql.in_each("SELECT extname FROM pg_extension").await?;
+    let names: std::collections::BTreeSet<_> = all.into_iter().map(|(_, name)| name).collect();
+    Ok(names.into_iter().collect())
+}
+
+/// One sentence for each extension that these programs lack.
+pub(super) async fn lacking(programs: &Programs, extensions: &[String]) -> Vec<String> {
+    let asked = programs.run("pg_config", &["--sharedir".as_ref()], &[], "", LONG).await;
+    let version = programs.version;
+    // Some packages come without `pg_config`.
+    let near = [
+        format!("../../../../share/postgresql/{version}"),
+        "../share".into(),
+        "../share/postgresql".into(),
+    ];
+    let told = asked.ok().map(|ended| ended.out.trim().into());
+    let mut dirs = told.into_iter().chain(near.map(|it| programs.bin.join(it)));
+    let Some(dir) =
+        dirs.find(|dir: &std::path::PathBuf| dir.join("extension/plpgsql.control").exists())
+    else {
+        return vec![format!(
+            "the extensions of PostgreSQL {version} cannot be found: install pg_config"
+        )];
+    };
+    let absent =
+        extensions.iter().filter(|name| !dir.join(format!("extension/{name}.control")).exists());
+    absent
+        .map(|name| {
+            format!("PostgreSQL {version} lacks the extension {name} here: install it, or drop it")
+        })
+        .collect()
+}

@@ -1,0 +1,92 @@
+//! `regent.v1.CutoverService`: restores and major upgrades of a whole service.
+
+use std::sync::Arc;
+
+use regent_core::authz::Verb;
+use regent_core::command::Command;
+use regent_core::id::{Revision, ServiceName};
+use regent_core::state::cutover::CutoverChange;
+use regent_rpc::convert::common::service_name;
+use regent_rpc::convert::cutovers::{cutover_out, goal_in};
+use regent_rpc::convert::status;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::cutover_service_server::CutoverService;
+use tonic::{Request, Response, Status};
+
+use super::guard::Caller;
+use super::operation::reason;
+use crate::context::NodeContext;
+
+type Answer = Result<Response<v1::CutoverResponse>, Status>;
+
+/// Serves cutovers.
+pub struct CutoverHandler(pub Arc<NodeContext>);
+
+impl CutoverHandler {
+    fn answer(&self, service: &ServiceName) -> Answer {
+        let state = self.0.state.read();
+        if !state.services().contains_key(service) {
+            return Err(status::not_found("service", service.as_str()));
+        }
+        let cutover = state.cutovers().get(service).map(|row| cutover_out(row));
+        Ok(Response::new(v1::CutoverResponse { stamp: Some(self.0.stamp(&state, 0)), cutover }))
+    }
+
+    async fn change(
+        &self,
+        caller: Caller,
+        id: Option<v1::RequestId>,
+        service: ServiceName,
+        change: CutoverChange,
+    ) -> Answer {
+        let until = caller.until;
+        let command = Command::ChangeCutover { service: service.clone(), change: Box::new(change) };
+        let reply = self.0.write(caller, id, &command).await?;
+        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
+        self.answer(&service)
+    }
+
+    async fn steer(
+        &self,
+        request: Request<v1::SteerCutoverRequest>,
+        verb: Verb,
+        make: fn(Revision, String) -> CutoverChange,
+    ) -> Answer {
+        let caller = self.0.admit(&request, verb, &request.get_ref().service)?;
+        let request = request.into_inner();
+        let change = make(Revision(request.id), reason(&request.reason)?);
+        self.change(caller, request.request, service_name("service", &request.service)?, change)
+            .await
+    }
+}
+
+#[tonic::async_trait]
+impl CutoverService for CutoverHandler {
+    async fn begin_cutover(&self, request: Request<v1::BeginCutoverRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let request = request.into_inner();
+        let service = service_name("service", &request.service)?;
+        let (goal, depth) = goal_in(&service, &request, self.0.clock.wall())?;
+        let change = CutoverChange::Begin { goal, depth, reason: reason(&request.reason)? };
+        self.change(caller, request.request, service, change).await
+    }
+
+    async fn show_cutover(&self, request: Request<v1::ShowCutoverRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        self.0.reads.linearizable(caller.until).await?;
+        self.answer(&service_name("service", &request.get_ref().service)?)
+    }
+
+    async fn approve_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> Answer {
+        self.steer(request, Verb::ApprovalsAnswer, |id, reason| CutoverChange::Approve {
+            id,
+            reason,
+        })
+        .await
+    }
+
+    async fn abort_cutover(&self, request: Request<v1::SteerCutoverRequest>) -> Answer {
+        self.steer(request, Verb::OperationsRun, |id, reason| CutoverChange::GiveUp { id, reason })
+            .await
+    }
+}

@@ -1,0 +1,86 @@
+//! Cutovers, for the wire.
+
+use regent_core::cutover::{Depth, Goal, Way};
+use regent_core::id::ServiceName;
+use regent_core::state::cutover::row::Cutover;
+use regent_core::time::WallMs;
+
+use super::Invalid;
+use super::common::{instance_name, service_name};
+use crate::pb::v1;
+use crate::pb::v1::begin_cutover_request as begin;
+
+/// What a request asks for `service` at `now`.
+///
+/// # Errors
+/// [`Invalid`].
+pub fn goal_in(
+    service: &ServiceName,
+    request: &v1::BeginCutoverRequest,
+    now: WallMs,
+) -> Result<(Goal, Depth), Invalid> {
+    let goal = match &request.goal {
+        None => return Err(Invalid::new("goal", "it is not set or not known", "name one")),
+        Some(begin::Goal::Restore(it)) if it.to_ms.is_some_and(|to| to > now.0) => {
+            return Err(Invalid::new(
+                "restore.to_ms",
+                "it is in the future",
+                "check the time zone",
+            ));
+        }
+        Some(begin::Goal::Restore(it)) => Goal::Restore {
+            of: if it.of.is_empty() {
+                service.clone()
+            } else {
+                service_name("restore.of", &it.of)?
+            },
+            to: it.to_ms.map(WallMs),
+            delayed: (!it.delayed.is_empty())
+                .then(|| instance_name("restore.delayed", &it.delayed))
+                .transpose()?,
+        },
+        Some(begin::Goal::Upgrade(it)) => Goal::Upgrade {
+            version: it.version,
+            way: if it.physical { Way::Physical } else { Way::Logical },
+        },
+        Some(begin::Goal::Back(_)) => Goal::Back,
+        Some(begin::Goal::Discard(_)) => Goal::Discard,
+    };
+    let depth = match request.depth() {
+        begin::Depth::Unspecified => {
+            return Err(Invalid::new("depth", "it is not set or not known", "begin with DRY_RUN"));
+        }
+        begin::Depth::DryRun => Depth::DryRun,
+        begin::Depth::Rehearsal => Depth::Rehearsal,
+        begin::Depth::Whole => Depth::Whole,
+    };
+    Ok((goal, depth))
+}
+
+/// A cutover for people.
+pub fn cutover_out(row: &Cutover) -> v1::Cutover {
+    let stage =
+        |(stage, at): &(_, WallMs)| v1::CutoverStage { name: format!("{stage}"), at_ms: at.0 };
+    let said = |name| row.progress.get(name).cloned().unwrap_or_default();
+    let state = match &row.end {
+        None => "open",
+        Some(end) if end.given_up.is_empty() => "done",
+        Some(_) => "given-up",
+    };
+    v1::Cutover {
+        id: row.id.0,
+        goal: row.goal.name().to_owned(),
+        title: row.title(),
+        by: row.by.clone(),
+        reason: row.reason.clone(),
+        builder: row.builder.to_string(),
+        stages: row.history.iter().map(stage).collect(),
+        due: row.due.iter().map(|name| (name.to_string(), said(name))).collect(),
+        notes: row.notes.clone(),
+        approvers: row.approvers.iter().cloned().collect(),
+        state: state.to_owned(),
+        given_up: row.end.as_ref().map(|end| end.given_up.clone()).unwrap_or_default(),
+        ended_ms: row.end.as_ref().map_or(0, |end| end.at.0),
+        kept: row.kept.as_ref().map_or(0, |kept| kept.id.0),
+    }
+}

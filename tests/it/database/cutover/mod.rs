@@ -1,0 +1,7 @@
+//! Restores and upgrades of a whole service, with pgBackRest and two major versions of PostgreSQL.
+//!
+//! [`site`] has the lab. `REGENT_UPGRADE_TO` names the version of the upgrades; it is 18 by default.
+
+mod restores;
+mod site;
+mod upgrades;
