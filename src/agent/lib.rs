@@ -23,6 +23,7 @@ mod config;
 mod copying;
 mod cutover;
 mod declared;
+mod delay;
 mod faults;
 mod fences;
 #[cfg(test)]

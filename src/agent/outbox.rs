@@ -173,7 +173,11 @@ impl Agent {
             run: run.as_str(),
             open: naming.may_serve(),
             reads,
-            takes_reads: reads && steady && !self.local.conditions.has(ConditionKind::ReplayPaused),
+            takes_reads: reads
+                && steady
+                && ![ConditionKind::ReplayPaused, ConditionKind::ReplayDelayed]
+                    .into_iter()
+                    .any(|it| self.local.conditions.has(it)),
             held: naming.may_serve() && !self.cluster.view.holds_lease,
             answers: self.local.seen.is_some() && self.local.probe.is_answered(),
             epoch: self.notes.book.led.to_string(),

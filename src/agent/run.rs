@@ -321,6 +321,7 @@ impl Agent {
             task.abort();
             self.local.rebuilding = false;
             if step.rebuilds() {
+                self.condition(ConditionKind::Copying, None, regent_fencer::clock::now());
                 self.inspect();
             }
         }

@@ -279,7 +279,7 @@ pub async fn run(
     ended
 }
 
-/// Starts the tasks for cutovers and for the archive.
+/// Starts the tasks for cutovers, for the archive, and for a delayed standby.
 fn cutovers(
     config: &AgentConfig,
     postgres: Arc<Postgres>,
@@ -291,6 +291,7 @@ fn cutovers(
     if config.backup.is_some() {
         tasks.spawn(crate::backups::keep(postgres.clone(), heard.clone(), reports.clone()));
     }
+    tasks.spawn(crate::delay::watch(postgres.clone(), reports.clone()));
     let outcome = Arc::default();
     let worker = Worker {
         staging: Staging::new(postgres.clone(), Arc::new(guard.clone()), config.instance.clone()),

@@ -281,3 +281,33 @@ async fn the_survivor_of_a_lost_majority_goes_on_in_a_new_incarnation() {
     let (_, epoch) = tokio::time::timeout(PATIENCE, campaign(&alone.client)).await.unwrap();
     assert!(epoch > first, "S3 over a recovery: {first} -> {epoch}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_encrypted_backup_opens_only_whole_and_with_its_key() {
+    let cluster = Cluster::up("sealed", 1).await;
+    let file = |name: &str| cluster.scratch.path().join(name).display().to_string();
+    let keygen = |args: &[&str]| Command::new("age-keygen").args(args).output().unwrap().stdout;
+    let (key, other, backup) = (file("key"), file("other"), file("backup"));
+    keygen(&["-o", &key]);
+    keygen(&["-o", &other]);
+    let public = String::from_utf8(keygen(&["-y", &key])).unwrap();
+    let wrong = cluster.verb(&["backup", "-f", &backup, "--encrypt-to", "age1no"]);
+    assert!(wrong.status.code() == Some(2) && !Path::new(&backup).exists(), "{}", both(&wrong));
+    let taken = cluster.verb(&["backup", "-f", &backup, "--encrypt-to", public.trim()]);
+    assert!(taken.status.success(), "{}", both(&taken));
+    let bytes = std::fs::read(&backup).unwrap();
+    assert!(!bytes.windows(8).any(|window| window == b"RGNTSNAP"));
+
+    let (config, endpoint) = new_config(&cluster, 9);
+    let restore = |more: &[&str]| {
+        run(&[&["restore", "--config", config.to_str().unwrap(), "--from", &backup], more].concat())
+    };
+    assert!(both(&restore(&[])).contains("is encrypted"));
+    assert!(both(&restore(&["--identity", &other])).contains("cannot be decrypted"));
+    std::fs::write(&backup, &bytes[..bytes.len() - 1]).unwrap();
+    assert!(both(&restore(&["--identity", &key])).contains("cannot be decrypted"));
+    std::fs::write(&backup, &bytes).unwrap();
+    let done = restore(&["--identity", &key, "--yes"]);
+    assert!(done.status.success(), "{}", both(&done));
+    assert_eq!(incarnation(&start(&cluster, &config, endpoint).await.client).await.0, 2);
+}

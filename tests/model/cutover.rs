@@ -1,8 +1,8 @@
 //! protocol.md R: an upgrade replaces the data of a service, and loses no commit.
 //!
 //! Instance 0 is the primary and the builder, and instance 1 its standby. Orders and reports are late, agents
-//! start again, and a failover or an operator can come at any moment. [`role_change`](crate::role_change) checks
-//! that failover, so it is one step here.
+//! start again, and a failover or an operator can come at any moment. [`role_change`](crate::role_change)
+//! checks that failover, so it is one step here.
 
 use stateright::{Model, Property};
 

@@ -101,8 +101,8 @@ impl Worker {
         }
     }
 
-    /// A publication that stays would make updates of each new table without a key fail, and a slot would keep
-    /// WAL. After a failover they are on another instance than the builder. Never returns.
+    /// A publication that stays would make updates of each new table without a key fail, and a slot would
+    /// keep WAL. After a failover they are on another instance than the builder. Never returns.
     async fn unpublish(&mut self) {
         loop {
             let now = self.situation.borrow_and_update().clone();
@@ -206,7 +206,8 @@ impl Worker {
     }
 }
 
-/// Returns only in a start of the agent that has found the new data, so that the log knows of that data first.
+/// Returns only in a start of the agent that has found the new data, so that the log knows of that data
+/// first.
 async fn swap(staging: &mut Staging, order: &CutoverOrder, voice: &Voice) {
     let mut has_failed = false;
     loop {

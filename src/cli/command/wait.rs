@@ -158,7 +158,8 @@ fn lack(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<St
         (seen.run() == Run::Primary && seen.serving == role.epoch, "does not serve yet")
     } else {
         let streams = seen.receiver.as_ref().is_some_and(|it| it.streams);
-        (seen.run() == Run::Standby && streams, "does not stream")
+        let waits = seen.conditions.iter().any(|it| it.kind == "replay_delayed");
+        (seen.run() == Run::Standby && (streams || waits), "does not stream")
     };
     let said = [&seen.problem, &seen.doing].into_iter().find(|it| !it.is_empty());
     (!works).then(|| said.map_or(lack.to_owned(), |said| format!("{lack} ({said})")))

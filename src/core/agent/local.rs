@@ -11,6 +11,7 @@ use super::lowered::{Lowered, Override};
 use super::{Data, Halt, Naming, Notebook, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
+use crate::role::condition::ConditionKind;
 use crate::role::observe::{Canary, Guarded, Observation, Probe, Receiver, Run, Sender};
 use crate::role::{DataIdentity, HolderInstant, Lsn, Position, Proof, Watermark, WorkKind};
 use crate::time::{Micros, Reading};
@@ -506,6 +507,7 @@ impl Local {
             streams: self.streams_from_upstream(told) && run != Run::Down,
             streamless: self.streamless.is_some_and(|since| now.since(since) >= STREAMLESS_AFTER),
             starved: told.upstream_answers
+                && !self.conditions.has(ConditionKind::ReplayDelayed)
                 && self.streamless.is_some_and(|since| now.since(since) >= STARVED_AFTER),
             replayed: self.replayed.is_some(),
             position: match run {

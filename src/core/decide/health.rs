@@ -17,8 +17,12 @@ use crate::time::{Micros, Reading};
 /// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
 const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
 /// Conditions that stand in the way of no role change.
-const HARMLESS: [ConditionKind; 2] =
-    [ConditionKind::CertificateExpires, ConditionKind::RestartPending];
+const HARMLESS: [ConditionKind; 4] = [
+    ConditionKind::ArchiveFails,
+    ConditionKind::ReplayDelayed,
+    ConditionKind::CertificateExpires,
+    ConditionKind::RestartPending,
+];
 
 /// Since when this node leads, and in which term.
 #[derive(Clone, Copy, Debug, Default)]
@@ -79,7 +83,7 @@ impl<'v> Health<'v> {
     pub fn lag_ms(&self) -> u64 {
         let seen = self.spec.instances.iter().filter_map(|one| self.seen(&one.name));
         let replayed = |seen: &Observation| {
-            let at = seen.position.filter(|_| seen.run == Run::Standby)?;
+            let at = seen.position.filter(|_| seen.run == Run::Standby && !seen.is_delayed())?;
             Some(Position { end: Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes)), ..at })
         };
         seen.filter_map(replayed).map(|at| self.behind_ms(at)).max().unwrap_or(0)
@@ -97,7 +101,7 @@ impl<'v> Health<'v> {
             .is_some_and(|it| it.streams && it.from.as_ref() == Some(self.primary));
         match (name == self.primary, seen.run) {
             (true, Run::Primary) if self.role.routes_open => Ok(()),
-            (false, Run::Standby) if follows => Ok(()),
+            (false, Run::Standby) if follows || seen.is_delayed() => Ok(()),
             (true, _) => Err(format!("the primary {name} takes no writes")),
             (false, _) => Err(format!("{name} does not stream from the primary")),
         }

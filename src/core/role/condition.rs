@@ -59,13 +59,15 @@ pub enum ConditionKind {
     SettingsDiffer,
     /// The primary's WAL does not reach the archive.
     ArchiveFails,
+    /// A standby that no role change needs waits for its declared delay. It may not stream meanwhile.
+    ReplayDelayed,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -84,6 +86,7 @@ impl ConditionKind {
         Self::RestartPending,
         Self::SettingsDiffer,
         Self::ArchiveFails,
+        Self::ReplayDelayed,
         Self::Other,
     ];
 
@@ -108,6 +111,7 @@ impl ConditionKind {
             Self::RestartPending => "restart_pending",
             Self::SettingsDiffer => "settings_differ",
             Self::ArchiveFails => "archive_fails",
+            Self::ReplayDelayed => "replay_delayed",
             Self::Other => "other",
         }
     }

@@ -206,6 +206,11 @@ impl Observation {
     pub fn condition(&self, kind: ConditionKind) -> Option<&Condition> {
         self.conditions.iter().find(|condition| condition.kind == kind)
     }
+
+    /// Whether it is a delayed standby that waits. Neither its lag nor a missing stream is a fault then.
+    pub fn is_delayed(&self) -> bool {
+        self.run == Run::Standby && self.condition(ConditionKind::ReplayDelayed).is_some()
+    }
 }
 
 impl Probe {

@@ -150,7 +150,10 @@ fn lag(seen: &Observation, head: Option<Lsn>) -> u64 {
 fn look(seen: &Observation, lag: u64, counted: bool) -> Look {
     // A standby that replays nothing has old data, however near it is. The lag alone does not show
     // this: it stops growing after the last write.
-    if seen.run != Run::Standby || seen.condition(ConditionKind::ReplayPaused).is_some() {
+    if seen.run != Run::Standby
+        || seen.condition(ConditionKind::ReplayPaused).is_some()
+        || seen.is_delayed()
+    {
         return Look::Not;
     }
     let most = if counted { MAX_READ_LAG_BYTES } else { NEAR_BYTES };

@@ -498,7 +498,8 @@ impl<'d, 'a> Run<'d, 'a> {
         Ok(())
     }
 
-    /// A restore is the caller's work alone: the row only waits for its figures. The step acts on no instance.
+    /// A restore is the caller's work alone: the row only waits for its figures. The step acts on no
+    /// instance.
     fn begin_restore(&mut self, instance: InstanceName) {
         if self.row.plan.window.is_some() && self.row.opening.is_none() {
             return self.stop(Outcome::NotStarted, "its window is closed");

@@ -26,8 +26,8 @@ const INIT: Duration = Duration::from_secs(120);
 const PLAIN: &str = "SET search_path = pg_catalog;\nSET default_transaction_read_only = off;\n\
      SET default_transaction_isolation = 'read committed';\nSET default_tablespace = '';\n\
      SET standard_conforming_strings = on;\nSET role = none;\n";
-/// Single mode gives a new cluster's objects numbers below 16384, as if they were PostgreSQL's own. `pg_upgrade`
-/// keeps the numbers, and they then collide with those of the new version.
+/// Single mode gives a new cluster's objects numbers below 16384, as if they were PostgreSQL's own.
+/// `pg_upgrade` keeps the numbers, and they then collide with those of the new version.
 const NORMAL_OIDS: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', 'pg_class_oid_index') < 16384 \
      LOOP END LOOP; END $$;\n";
 /// Settings that only a superuser may change, and that a session of Regent's cannot set for itself: what

@@ -41,7 +41,9 @@ const MAX_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 200;
 
 fn is_own(name: &str) -> bool {
+    // The link to the WAL belongs to one copy. Another copy that got it would share that WAL.
     !DATABASE.contains(&name)
+        && name != "pg_wal"
         && !name.starts_with("regent.")
         && ![".tmp", ".regent-new"].iter().any(|ending| name.ends_with(ending))
 }
@@ -146,8 +148,8 @@ pub(super) async fn keep_valid(pg: &Postgres) -> Result<(), DiskError> {
     pg.change(|options, programs| keep(options, programs.owner)).await
 }
 
-/// Gives the staged copy of `staged` the host's files, as if it had kept them itself. It does not get the link
-/// to the instance's WAL, which its next copy would remove as outdated.
+/// Gives the staged copy of `staged` the host's files, as if it had kept them itself. It does not get the
+/// link to the instance's WAL, which its next copy would remove as outdated.
 pub(super) fn lend(live: &Options, staged: &Options, owner: Owner) -> Result<(), DiskError> {
     let has_data = live.data_dir.join(CONFIG).is_file();
     let from = if has_data { live.data_dir.clone() } else { live.state_dir.join(DIR) };
@@ -220,7 +222,9 @@ mod tests {
         for name in ["postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "server.key"] {
             assert!(is_own(name), "{name}");
         }
-        for name in ["PG_VERSION", "regent.conf", "standby.signal", "postgresql.auto.conf.tmp"] {
+        for name in
+            ["PG_VERSION", "pg_wal", "regent.conf", "standby.signal", "postgresql.auto.conf.tmp"]
+        {
             assert!(!is_own(name), "{name}");
         }
         assert!(is_own_dir("conf.d") && !is_own_dir("pg_wal") && !is_own_dir("log"));

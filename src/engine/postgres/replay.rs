@@ -7,6 +7,9 @@
 //! Before its own pause the server writes the primary's value into the control file. So the agent
 //! first sees that replay is paused, and then reads the control file.
 
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
 use tokio::time::Instant;
 
 use super::link::{Link, get};
@@ -32,4 +35,28 @@ pub(super) async fn state(pg: &Postgres, link: &Link, by: Instant) -> Result<Rep
     }
     let low = demands::lacking(&pg.options, pg.programs(), link, by).await?;
     Ok(if low.is_empty() { Replay::Paused } else { Replay::TooLow(low) })
+}
+
+impl Postgres {
+    /// Says whether this is a delayed standby that no role change needs. Its replay then stays behind during
+    /// a failover.
+    pub fn keep_delay(&self, keeps: bool) {
+        self.options.shared.keeps_delay.store(keeps, Ordering::Relaxed);
+    }
+
+    /// Whether this is such a standby, and its replay waits for the delay now.
+    pub async fn waits_for_delay(&self, within: Duration) -> bool {
+        let is_declared =
+            self.options.declared.now().parameters.contains_key("recovery_min_apply_delay");
+        if !is_declared || !self.options.shared.keeps_delay.load(Ordering::Relaxed) {
+            return false;
+        }
+        let (sql, by) = (
+            "SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'",
+            Instant::now() + within,
+        );
+        let rows =
+            async { self.monitor(by).await?.rows("ask whether replay is delayed", sql, by).await };
+        rows.await.is_ok_and(|rows| !rows.is_empty())
+    }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use regent_core::authz::Verb;
 use regent_core::command::Command;
+use regent_core::cutover::{Depth, Goal};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::cutover::CutoverChange;
 use regent_rpc::convert::common::service_name;
@@ -67,6 +68,17 @@ impl CutoverService for CutoverHandler {
         let request = request.into_inner();
         let service = service_name("service", &request.service)?;
         let (goal, depth) = goal_in(&service, &request, self.0.clock.wall())?;
+        // A restore mends an incident, so no freeze holds it back.
+        let freeze =
+            self.0.state.read().freeze_of(&service, self.0.clock.wall()).map(|it| it.to_string());
+        let is_planned = matches!(goal, Goal::Upgrade { .. }) && depth == Depth::Whole;
+        if let Some(freeze) = freeze.filter(|_| is_planned) {
+            return Err(status::refused(
+                "frozen",
+                format!("{freeze} holds"),
+                "wait for its end, or remove it",
+            ));
+        }
         let change = CutoverChange::Begin { goal, depth, reason: reason(&request.reason)? };
         self.change(caller, request.request, service, change).await
     }

@@ -188,7 +188,14 @@ impl Look<'_> {
                 || self.spec.peers(name).any(|peer| peer.name == one.name)
                 || asked.is_none() && self.could_take_over(one)
         };
-        self.spec.instances.iter().filter(matters).collect()
+        // A delayed standby does not replay, so it never becomes a recruit.
+        let replays = |one: &&InstanceSpec| {
+            self.view
+                .facts
+                .of(self.name, &one.name)
+                .is_none_or(|fact| !fact.observation.is_delayed())
+        };
+        self.spec.instances.iter().filter(matters).filter(replays).collect()
     }
 
     pub(super) fn is_fresh(&self, name: &InstanceName) -> bool {

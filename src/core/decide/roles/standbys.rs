@@ -73,7 +73,7 @@ impl Look<'_> {
             let fact = self.view.facts.of(self.name, &one.name);
             let seen =
                 fact.filter(|fact| verdict::is_fresh(fact, now)).map(|fact| &fact.observation);
-            let seen = seen.filter(|seen| seen.run == Run::Standby);
+            let seen = seen.filter(|seen| seen.run == Run::Standby && !seen.is_delayed());
             let cut_off = seen.is_some() && !streams_to(own, &one.name);
             if !cut_off {
                 self.memory.broken.remove(&one.name);

@@ -120,6 +120,7 @@ impl Look<'_> {
         let serves = match work.kind {
             WorkKind::Reload => true,
             _ if self.role.holder.as_ref() == Some(name) => seen.run == Run::Primary,
+            _ if seen.is_delayed() => true,
             _ => seen.receiver.as_ref().is_some_and(|it| it.streams && it.from == self.role.holder),
         };
         is_fresh(fact, self.view.now) && seen.worked >= work.id && serves

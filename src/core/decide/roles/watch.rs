@@ -205,7 +205,8 @@ impl Look<'_> {
             let from = seen.receiver.as_ref().filter(|receiver| receiver.streams);
             verdict::is_fresh(fact, self.view.now)
                 && seen.run == Run::Standby
-                && from.is_some_and(|receiver| receiver.from == self.role.holder)
+                && (seen.is_delayed()
+                    || from.is_some_and(|receiver| receiver.from == self.role.holder))
         })
     }
 }

@@ -133,7 +133,8 @@ impl Backup {
                 || ancestors.any(|it| Some(it.timeline) == timeline && self.stop <= it.end))
     }
 
-    /// The name of its first segment tells the size. Only at the beginning of each 4 GiB do several sizes fit.
+    /// The name of its first segment tells the size. Only at the beginning of each 4 GiB do several sizes
+    /// fit.
     fn segment_bytes(&self, likely: Option<u64>) -> Option<u64> {
         let fits = |size: &u64| segment_of(&self.first_segment, *size) == Some(self.start.0 / size);
         likely.into_iter().chain(SIZES.map(|mib| mib << 20)).find(fits)

@@ -68,8 +68,12 @@ impl Staging {
             let copy = self.copy_of(order, self.live.programs().version)?;
             copy.clone_from(source, progress).await?;
             let wal = copy.options.state_dir.join("wal");
-            let line = copy.take_wal(source, &wal).await?;
-            let (from, to) = ((recover::from_dir(&wal), line), (to, order.timeline.max(line + 1)));
+            let own = options.data_dir.join("pg_wal");
+            let line = wal::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
+            // A standby that has not streamed since a failover lacks the newest WAL. Its slot keeps that
+            // here.
+            let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
+            let (from, to) = ((command, line), (to, order.timeline.max(line + 1)));
             let done =
                 copy.recover(from, to, reach, |_| progress("replays WAL".to_owned())).await?;
             (copy, done, true)
@@ -326,7 +330,8 @@ impl Staging {
         Ok(stop.ok_or_else(|| refused("the primary did not stop in order"))?.end)
     }
 
-    /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from files.
+    /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from
+    /// files.
     async fn replay_to(&mut self, end: Lsn) -> Result<(), StageError> {
         let (copy, mut server) = self.staged.take().ok_or_else(gone)?;
         let has = |what: &str| format!("pg_last_wal_{what}_lsn() >= '{end}'");

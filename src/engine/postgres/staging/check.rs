@@ -17,8 +17,9 @@ use crate::postgres::{control, copy, durable};
 const QUESTION: Duration = Duration::from_secs(10);
 /// Room that a copy needs beside its files: its WAL, and a tenth for what the instance writes meanwhile.
 const SPARE_BYTES: u64 = 256 << 20;
-const UNCARRIED: &str = "SELECT format('the logical slot %s would be lost: drop it, and make it anew afterwards',
-  slot_name) FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name NOT LIKE 'cutover\\_%'";
+const UNCARRIED: &str = "SELECT
+  format('the logical slot %s would be lost: drop it, and make it anew afterwards', slot_name)
+  FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name NOT LIKE 'regent\\_upgrade\\_%'";
 
 impl Staging {
     /// The archive that a restore reads.

@@ -1,8 +1,8 @@
 //! An upgraded copy follows the primary by logical replication.
 //!
 //! The copy begins as a standby. Each database gets a publication and a slot, the copy replays beyond these,
-//! and is promoted. After `pg_upgrade` it subscribes from the position of its promotion, so no table is copied
-//! row by row.
+//! and is promoted. After `pg_upgrade` it subscribes from the position of its promotion, so no table is
+//! copied row by row.
 //!
 //! Logical replication carries rows and nothing else. So each other change must be carried here (sequences),
 //! or end the upgrade (schemas, roles, large objects). Such changes are recorded and not refused: an upgrade
@@ -59,9 +59,11 @@ DROP PUBLICATION IF EXISTS regent_upgrade;
 ";
 const DROP_SCHEMA: &str = "DROP SCHEMA IF EXISTS regent_upgrade CASCADE;\n";
 const DROP_SLOTS: &str = "DO $$ BEGIN LOOP
-  PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%';
+  PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots
+    WHERE slot_name LIKE 'regent\\_upgrade\\_%';
   BEGIN
-    PERFORM pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%';
+    PERFORM pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+      WHERE slot_name LIKE 'regent\\_upgrade\\_%';
     EXIT;
   EXCEPTION WHEN object_in_use THEN PERFORM pg_sleep(0.01);
   END;
@@ -132,8 +134,9 @@ impl Follower {
         StageError::unless(obstacles(&primary).await?)?;
         let databases = primary.databases().await?;
         for (oid, name) in &databases {
-            let slot =
-                format!("SELECT pg_create_logical_replication_slot('cutover_{oid}', 'pgoutput')");
+            let slot = format!(
+                "SELECT pg_create_logical_replication_slot('regent_upgrade_{oid}', 'pgoutput')"
+            );
             primary.run(name, &format!("{PUBLISH}{slot}")).await?;
         }
         Ok(Self { primary, databases, shared })
@@ -160,9 +163,10 @@ impl Follower {
             let to = format!("host={host} port={port} user={user} dbname={}", conn_value(name));
             let sql = format!(
                 "CREATE SUBSCRIPTION regent_upgrade CONNECTION '{}' PUBLICATION regent_upgrade WITH (
-                   copy_data = false, create_slot = false, enabled = false, slot_name = 'cutover_{oid}'{owner});
+                   copy_data = false, create_slot = false, enabled = false,
+                   slot_name = 'regent_upgrade_{oid}'{owner});
                  SELECT pg_replication_origin_advance('pg_' || oid, '{fork}') FROM pg_subscription
-                   WHERE subslotname = 'cutover_{oid}';
+                   WHERE subslotname = 'regent_upgrade_{oid}';
                  ALTER SUBSCRIPTION regent_upgrade ENABLE",
                 to.replace('\'', "''")
             );
@@ -181,7 +185,8 @@ impl Follower {
         });
         let sql = format!(
             "{SHARED}; SELECT 'the copy is so far behind that the primary has removed its WAL'
-               FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%' AND wal_status = 'lost' LIMIT 1"
+               FROM pg_replication_slots WHERE slot_name LIKE 'regent\\_upgrade\\_%'
+               AND wal_status = 'lost' LIMIT 1"
         );
         let (_, whole) = tokio::try_join!(try_join_all(each), self.primary.run("postgres", &sql))?;
         match whole.split_once('\n') {
@@ -195,7 +200,8 @@ impl Follower {
     async fn round(&self, copy: &Psql) -> Result<(), StageError> {
         let mark = rand::random::<u64>();
         let each = self.databases.iter().map(async |(_, name)| {
-            self.primary.run(name, &format!("INSERT INTO regent_upgrade.event VALUES ('{mark}', true)")).await?;
+            let insert = format!("INSERT INTO regent_upgrade.event VALUES ('{mark}', true)");
+            self.primary.run(name, &insert).await?;
             let wait = format!(
                 "DO $$ BEGIN WHILE NOT EXISTS (SELECT FROM regent_upgrade.event WHERE what = '{mark}') LOOP
                    PERFORM pg_sleep(0.005); COMMIT; END LOOP; END $$"
@@ -244,7 +250,7 @@ impl Follower {
             return Err(refused(format!("the copy cannot apply a change: {}", copy.errors())));
         }
         let sql = "SELECT pg_size_pretty(max(pg_current_wal_lsn() - confirmed_flush_lsn))
-            FROM pg_replication_slots WHERE slot_name LIKE 'cutover\\_%'";
+            FROM pg_replication_slots WHERE slot_name LIKE 'regent\\_upgrade\\_%'";
         progress(format!("the copy is {} of WAL behind", self.primary.run("postgres", sql).await?));
         Ok(())
     }

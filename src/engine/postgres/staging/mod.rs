@@ -1,4 +1,5 @@
-//! The staged copy of a cutover: a second cluster beside the data directory, which takes its place at the end.
+//! The staged copy of a cutover: a second cluster beside the data directory, which takes its place at the
+//! end.
 //!
 //! | file | what it has |
 //! |---|---|
@@ -22,7 +23,6 @@ mod trial;
 mod upgrade;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use regent_core::cutover::{CutoverOrder, Goal};
@@ -130,14 +130,6 @@ pub struct Staging {
     extensions: Vec<String>,
 }
 
-impl Postgres {
-    /// Says whether this is a delayed standby that no role change needs. Its replay then stays behind during
-    /// a failover.
-    pub fn keep_delay(&self, keeps: bool) {
-        self.options.shared.keeps_delay.store(keeps, Ordering::Relaxed);
-    }
-}
-
 impl Staging {
     /// Of the instance `me`, whose own server `postmaster` signals.
     pub fn new(live: Arc<Postgres>, postmaster: Arc<dyn Postmaster>, me: InstanceName) -> Self {
@@ -168,8 +160,8 @@ impl Staging {
         Ok(Copy { options, programs })
     }
 
-    /// The way to the instance's own server as its superuser. Only PostgreSQL's user of this host gets in, and
-    /// that user owns the files anyway.
+    /// The way to the instance's own server as its superuser. Only PostgreSQL's user of this host gets in,
+    /// and that user owns the files anyway.
     async fn superuser(&self) -> Result<Psql, StageError> {
         let (options, by) = (&self.live.options, Instant::now() + RELOAD);
         let missing =

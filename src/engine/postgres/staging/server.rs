@@ -118,7 +118,9 @@ impl Home {
     pub fn settings(&self, version: u32) -> Settings {
         let mut all = Settings::from(
             [
+                ("archive_cleanup_command", ""),
                 ("archive_mode", "off"),
+                ("recovery_end_command", ""),
                 ("huge_pages", "off"),
                 ("lc_messages", "C"),
                 ("log_destination", "stderr"),
@@ -131,6 +133,8 @@ impl Home {
             .map(|(key, value)| (key, value.to_owned())),
         );
         all.extend((version >= 15).then(|| ("archive_library", String::new())));
+        all.extend((version < 15).then(|| ("stats_temp_directory", "pg_stat_tmp".to_owned())));
+        all.insert("external_pid_file", self.0.join("pid").display().to_string());
         all.insert("hba_file", self.rules().display().to_string());
         all
     }
@@ -161,6 +165,7 @@ impl Server {
         reach: Reach,
         more: Settings,
     ) -> Result<Self, StageError> {
+        has_own_wal(&options.data_dir)?;
         let home = Home::new(programs, &hba::closed_rules(options))?;
         let (port, listen) = match reach {
             Reach::Port(port) => (port, options.listen.join(",")),
@@ -174,6 +179,8 @@ impl Server {
             ("shared_preload_libraries", String::new()),
             ("max_logical_replication_workers", "0".to_owned()),
         ]);
+        // The certificate of a backup may be on another host.
+        all.extend((!matches!(reach, Reach::Port(_))).then(|| ("ssl", "off".to_owned())));
         if options.data_dir.join("standby.signal").exists() {
             all.extend(demanded(&options.data_dir, programs).await?);
         }
@@ -291,6 +298,18 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         self.signal(Signal::SIGQUIT);
+    }
+}
+
+/// A server that shared its WAL directory with the instance would destroy the instance's data.
+fn has_own_wal(dir: &Path) -> Result<(), StageError> {
+    let (parent, wal) = (durable::parent(dir), |dir: &Path| dir.join("pg_wal").canonicalize().ok());
+    let mut others = durable::names(parent)?.into_iter().map(|name| parent.join(name));
+    match others.find(|other| other != dir && wal(other).is_some() && wal(other) == wal(dir)) {
+        Some(other) => {
+            Err(refused(format!("the copy has the WAL directory of {}", other.display())))
+        }
+        None => Ok(()),
     }
 }
 

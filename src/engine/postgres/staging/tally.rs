@@ -31,7 +31,8 @@ const CATALOG: &str = "system catalogs";
 /// The files of tables. An empty name stands for Regent's own tables, for statistics, and for TOAST.
 const NAMES: &str = "SELECT (SELECT oid FROM pg_database WHERE datname = current_database()),
     pg_relation_filenode(c.oid),
-    CASE WHEN n.nspname IN ('regent', 'regent_upgrade', 'pg_toast') OR c.relname LIKE 'pg\\_statistic%' THEN ''
+    CASE WHEN n.nspname IN ('regent', 'regent_upgrade', 'pg_toast')
+      OR c.relname LIKE 'pg\\_statistic%' THEN ''
       WHEN n.nspname = 'pg_catalog' AND c.relname NOT LIKE 'pg\\_largeobject%' THEN 'system catalogs'
       ELSE format('%I.%I.%I', current_database(), n.nspname, c.relname) END
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace

@@ -123,6 +123,7 @@ async fn tablespaces_and_wal_keep_their_disks() {
     admin.batch_execute("CREATE TABLE f (n int) TABLESPACE far").await.unwrap();
     admin.batch_execute("INSERT INTO f VALUES (7)").await.unwrap();
     let mut standby = rig.node_with("b", |options| options.wal_dir = Some(wal.join("b")));
+    let mut last = None;
     for _ in 0..3 {
         standby.pg.clone_from(&primary.source(), false, &|_| ()).await.unwrap();
         follows(&mut standby, &primary).await;
@@ -131,6 +132,7 @@ async fn tablespaces_and_wal_keep_their_disks() {
         assert!(at.starts_with(one.to_str().unwrap()) && Path::new(&at) != one, "{at}");
         let link = fs::read_link(standby.options.data_dir.join("pg_wal")).unwrap();
         assert!(link.starts_with(&wal), "{}", link.display());
+        assert_ne!(last.replace(link.clone()), Some(link), "the copy has the outdated WAL");
         standby.crash();
     }
     // Each copy leaves only its own directories, and never touches the primary's.

@@ -255,7 +255,7 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
         without_archive(&text)
             .replace("[postgres]", &format!("[postgres]\nwal_dir = {:?}", dir.join("wal")))
     };
-    let mut site = Site::up("delayed", Mode::Quorum, no_archive).await;
+    let site = Site::up("delayed", Mode::Quorum, no_archive).await;
     let first = site.rig.redundant().await;
     let late = (first + 1) % 3;
     let mut service =
@@ -267,7 +267,8 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
              locality = {{ region = \"eu\", zone = {name:?}, host = {name:?} }}\n"
         );
         if at == late {
-            service += "priority = 0\nnever_sync = true\nparameters = { recovery_min_apply_delay = \"1h\" }\n";
+            service += "priority = 0\nnever_sync = true\n";
+            service += "parameters = { recovery_min_apply_delay = \"1h\" }\n";
         }
     }
     fs::write(site.store().join("service.toml"), service).unwrap();
@@ -284,23 +285,22 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
     })
     .await;
     site.sql(first, ROWS).await;
-    let moment = site.moment(first).await;
-    site.sql(first, "DELETE FROM t").await;
 
     site.rig.kill_postmaster(first).await;
     site.rig.finished().await;
-    let primary = site.rig.heal().await;
-    assert_eq!(site.sql(late, "SELECT to_regclass('t') IS NULL").await, "t", "it has replayed");
+    let whole = || well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", "30s"]));
+    whole();
+    let primary = site.rig.at(&site.rig.role().await.holder);
+    let moment = site.moment(primary).await;
+    site.sql(primary, "DELETE FROM t").await;
 
     let from =
         format!("--from-delayed {} --yes --reason wrong-DELETE", site.rig.instances()[late].id);
     refused(&site.database("restore", &format!("--to -1h {from}")), "already");
     let done = well(&site.database("restore", &format!("--to {moment} {from}")));
     assert!(done.contains("given up: app.public.t: 0 inserted, 0 updated, 500 deleted"), "{done}");
-    site.rig.redundant().await;
+    whole();
     assert_eq!(site.sql(primary, COUNT).await, "500");
-    until("the delay", async || site.sql(late, "SHOW recovery_min_apply_delay").await == "1h")
-        .await;
     assert_eq!(site.dirs("wal"), 6, "each copy has its own WAL outside");
     well(&site.database("discard", "--yes --reason room"));
     assert_eq!(

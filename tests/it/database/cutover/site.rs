@@ -66,7 +66,8 @@ impl Site {
         fs::write(store.join("conf"), conf).unwrap();
         for one in &instances {
             let more = format!(
-                "[backup]\nprogram = {}\n[postgres]\nsocket_dir = {:?}\nwal_level = \"logical\"\nwal_keep_mib = 16\n\
+                "[backup]\nprogram = {}\n[postgres]\nsocket_dir = {:?}\nwal_level = \"logical\"\n\
+                 wal_keep_mib = 16\n\
                  client_hba = [\"local all postgres trust\", \"host all all all scram-sha-256\"]\n",
                 program(&store),
                 one.dir

@@ -12,8 +12,10 @@ use crate::cluster::{until, within};
 use crate::database::load::Load;
 
 /// What an upgrade leaves in a server while it runs.
-const TRACES: &str = "SELECT (SELECT count(*) FROM pg_publication) + (SELECT count(*) FROM pg_subscription)
-    + (SELECT count(*) FROM pg_event_trigger) + (SELECT count(*) FROM pg_namespace WHERE nspname = 'regent_upgrade')
+const TRACES: &str =
+    "SELECT (SELECT count(*) FROM pg_publication) + (SELECT count(*) FROM pg_subscription)
+    + (SELECT count(*) FROM pg_event_trigger)
+    + (SELECT count(*) FROM pg_namespace WHERE nspname = 'regent_upgrade')
     + (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical')";
 const LONG: Duration = Duration::from_secs(90);
 
@@ -39,7 +41,7 @@ async fn upgrade(site: &Site, words: &str) -> Duration {
     let pause = load.all_kept(&site.rig).await.longest_gap(begun, Instant::now()).length();
     eprintln!("{done}writes paused for {pause:?}");
     assert!(done.contains("proof: "), "{done}");
-    site.rig.redundant().await;
+    well(&site.rig.cluster.verb(&["wait", SERVICE]));
     pause
 }
 
@@ -61,7 +63,10 @@ async fn a_logical_upgrade_keeps_each_row_and_sequence_and_has_a_way_back() {
     let (primary, old) = (site.rig.redundant().await, site.versions().await);
     let bad = "CREATE TABLE keyless (n int); CREATE EXTENSION tcn;
                UPDATE pg_extension SET extname = 'gone' WHERE extname = 'tcn'";
-    site.sql(primary, bad).await;
+    let verb = |words: &[&str]| site.rig.cluster.json(words);
+    verb(&["freeze", "add", "--service", SERVICE, "--until", "+2s", "--reason", "sale"]);
+    refused(&site.database("upgrade", &format!("--to {to} --yes --reason newer")), "sale");
+    site.sql(primary, &format!("{bad}; SELECT pg_sleep(2)")).await;
     let out = site.database("upgrade", &format!("--to {to} --yes --reason newer"));
     refused(&out, "table public.keyless has no primary key");
     refused(&out, "lacks the extension gone");
@@ -147,7 +152,7 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
         ("ready", "abort"),
         ("stop", "agent"),
         ("stop", "primary's host"),
-        ("seal", "standby's host"),
+        ("stop", "standby's host"),
         ("seal", "leader"),
         ("swap", "primary's host"),
         ("swap", "standby's host"),
@@ -205,6 +210,20 @@ async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
     let Some((site, to)) = up("upgrade-large", Mode::Quorum).await else { return };
     let mib: u64 = std::env::var("REGENT_UPGRADE_MIB").map_or(1_024, |it| it.parse().unwrap());
     let primary = site.rig.redundant().await;
+    // Two instances, because each needs room for two copies.
+    let spare = (primary + 1) % 3;
+    site.rig.kill_host(spare);
+    until("a set of one", async || {
+        !site.rig.role().await.set.unwrap().members.contains(&site.rig.instances()[spare].id)
+            && site.rig.role().await.covered
+    })
+    .await;
+    site.rig
+        .declare_all(|spec| {
+            spec.instances.remove(spare);
+            spec.policy.survive = regent_core::spec::Survive::Instance;
+        })
+        .await;
     site.sql(primary, "CREATE TABLE large (id bigint PRIMARY KEY, body text)").await;
     for first in (0..mib * 1_024).step_by(32_768) {
         let rows =
@@ -216,7 +235,7 @@ async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
     let logical = upgrade(&site, &format!("--to {to}")).await;
     well(&site.database("back", "--yes --reason the-other-way"));
     well(&site.database("discard", "--yes --reason room"));
-    site.rig.redundant().await;
+    well(&site.rig.cluster.verb(&["wait", SERVICE]));
     let physical = upgrade(&site, &format!("--to {to} --way physical")).await;
     eprintln!(
         "{size}: writes paused for {logical:?} in the logical way, {physical:?} in the physical one"

@@ -229,8 +229,10 @@ proptest! {
             }
             for (who, before) in ALL.into_iter().zip(before) {
                 let now = bench.cutover().order_for(&name(who));
-                prop_assert!(!now.is_before(&before) && (now.halts == before.halts || before.is_before(&now)));
-                prop_assert!(!bench.cutover().owes_swap(&name(who)) || bench.agents[who].world.run == Run::Down);
+                prop_assert!(!now.is_before(&before));
+                prop_assert!(now.halts == before.halts || before.is_before(&now));
+                let is_down = bench.agents[who].world.run == Run::Down;
+                prop_assert!(!bench.cutover().owes_swap(&name(who)) || is_down);
             }
         }
         bench.agents.values_mut().for_each(|sim| sim.cut = false);

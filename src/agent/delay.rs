@@ -1,0 +1,29 @@
+//! A delayed standby that waits is well, although it may not stream: after a restart or a failover,
+//! PostgreSQL connects to its upstream only when it has replayed all WAL that it has.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_core::role::condition::ConditionKind;
+use regent_engine::postgres::Postgres;
+use tokio::sync::mpsc;
+
+use crate::report::Report;
+
+const LOOK: Duration = Duration::from_secs(1);
+/// Replay also works between its waits. After so many looks without a wait, the standby is not delayed.
+const LOOKS: u32 = 10;
+
+/// Reports the condition while the agent runs.
+pub(crate) async fn watch(postgres: Arc<Postgres>, reports: mpsc::UnboundedSender<Report>) {
+    let mut left = 0_u32;
+    loop {
+        tokio::time::sleep(LOOK).await;
+        let (was, delay) = (left, postgres.waits_for_delay(LOOK).await);
+        left = if delay { LOOKS } else { left.saturating_sub(1) };
+        if delay || (was, left) == (1, 0) {
+            let detail = delay.then(|| "it replays late, as declared".to_owned());
+            let _ = reports.send(Report::Condition(ConditionKind::ReplayDelayed, detail));
+        }
+    }
+}
