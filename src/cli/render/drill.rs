@@ -16,10 +16,11 @@ fn steps(plan: &v1::DrillPlan) -> Vec<String> {
 
 /// RTO and RPO, as far as they were measured.
 fn figures(drill: &v1::Drill) -> (Option<u64>, Option<u64>) {
+    let has_begun = drill.started_revision > 0 || !drill.taken.is_empty();
     let rto = drill
         .worst
         .and_then(|worst| worst.probe_gap_ms)
-        .filter(|_| drill.outcome != "not-started" && drill.started_revision > 0);
+        .filter(|_| drill.outcome != "not-started" && has_begun);
     (rto, drill.measured.as_ref().and_then(|it| it.lost_rows.map(|_| it.lost_ms)))
 }
 

@@ -47,6 +47,16 @@ const HUNT_MS: u64 = 40_000;
 /// Seeds within which each is noticed, with room for twice as many.
 const ENOUGH: u64 = 1_000;
 
+/// Seeds that notice a rule late in the search. They are tried first, and only save time.
+const LATE: [(Mutant, u64); 6] = [
+    (Mutant::SuccessorIsEmpty, 97),
+    (Mutant::NamesThroughNobody, 82),
+    (Mutant::RenewalAfterStop, 158),
+    (Mutant::StrangerWaits, 364),
+    (Mutant::ProofOfThisBoot, 191),
+    (Mutant::BelievedFromRound, 600),
+];
+
 /// Each rule that is left out, where that is looked for, and what it breaks.
 type Hunt = (Mutant, Profile, Mode, &'static str);
 
@@ -123,7 +133,8 @@ fn hunt(hunts: &[Hunt], duration_ms: u64) {
             pages: *rule == "S8",
             ..Options::default()
         };
-        let noticed = (1..=ENOUGH).find(|seed| {
+        let known = LATE.iter().filter(|(of, _)| of == mutant).map(|(_, seed)| *seed);
+        let noticed = known.chain(1..=ENOUGH).find(|seed| {
             run(*seed, &options).violations.iter().any(|violation| violation.starts_with(rule))
         });
         println!("{mutant:?}: {noticed:?}");

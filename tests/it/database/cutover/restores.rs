@@ -121,6 +121,10 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     archived(&site, primary).await;
     let report = drill(&site, "SELECT count(*) = 501 FROM t", 60_000);
     assert_eq!(report["outcome"], "passed", "{report}");
+    assert!(
+        ["rto_ms", "rpo_ms"].iter().all(|it| report["measured"][it].as_u64() > Some(0)),
+        "{report}"
+    );
 
     well(&site.database("back", "--yes --reason the-DELETE-was-right"));
     site.rig.redundant().await;

@@ -156,12 +156,20 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
         ("seal", "leader"),
         ("swap", "primary's host"),
         ("swap", "standby's host"),
+        ("physical stop", "agent"),
+        ("physical seal", "standby's host"),
     ] {
+        let (way, stage) = stage.split_once(' ').unwrap_or(("logical", stage));
         let (primary, load) = (site.rig.redundant().await, Load::start(&site.rig).await);
         let (standby, leader) = ((primary + 1) % 3, site.rig.cluster.leader().await);
         let watched = if matches!(stage, "copy" | "seal") { standby } else { primary };
         let seen = site.rig.log(watched).len();
-        well(&site.database("upgrade", &format!("--to {to} --yes --reason newer --no-wait")));
+        well(
+            &site.database(
+                "upgrade",
+                &format!("--to {to} --way {way} --yes --reason newer --no-wait"),
+            ),
+        );
         let (line, deadline) = (format!("stage={stage}"), Instant::now() + LONG);
         while !site.rig.log(watched)[seen..].contains(&line) {
             assert!(Instant::now() < deadline, "{stage} did not come: {}", site.cutover());
@@ -183,9 +191,10 @@ async fn an_upgrade_that_is_interrupted_in_any_stage_ends_on_one_version_with_al
         site.rig.cluster.lab = regent_lab::heal(site.rig.dir()).await.unwrap().0;
         within(LONG, "its end", async || site.cutover()["state"] != "open").await;
         load.progress(50).await;
-        site.rig.redundant().await;
+        well(&site.rig.cluster.verb(&["wait", SERVICE, "--within", "60s"]));
         load.all_kept(&site.rig).await;
         let cutover = site.cutover();
+        eprint!("{} led, {} leads; ", site.rig.name(primary), site.rig.role().await.holder);
         eprintln!(
             "{fault} in {stage}: {} in {} {}",
             cutover["state"], cutover["stage"], cutover["given_up"]

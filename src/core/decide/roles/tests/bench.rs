@@ -506,6 +506,7 @@ impl Bench {
                 let (timeline, switch) = (sim.wal.timeline, Lsn(forked_at));
                 let epoch = *epoch;
                 let service = service();
+                sim.world.unrouted = false;
                 self.say(who, Command::RecordPromotion { service, epoch, timeline, switch });
             }
             _ => {}

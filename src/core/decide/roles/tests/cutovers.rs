@@ -48,7 +48,10 @@ impl Bench {
     /// The agent takes its order, and reports its stage if its halt is in force.
     fn take_part(&mut self, who: &'static str) {
         let order = self.cutover().order_for(&name(who));
+        let role = self.role();
+        let unrouted = role.promoted.is_some() && !role.routes_open && role.fence.is_none();
         let sim = self.agents.get_mut(who).unwrap();
+        sim.world.unrouted = unrouted;
         sim.world.halt = if order.halts { Halt::Server } else { Halt::No };
         if order.is_due && !sim.cut && (!order.halts || sim.world.run == Run::Down) {
             let (nonce, said) =
