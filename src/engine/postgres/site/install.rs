@@ -20,6 +20,8 @@ use crate::postgres::link::get;
 use crate::postgres::partitions::{Catalog, Kind, check};
 use crate::postgres::scram;
 
+/// How often the command looks for a stopped stream, ten times a second.
+const STREAM_LOOKS: u32 = 100;
 const SCHEMA: &str = include_str!("schema.sql");
 /// Clients queue behind a statement that waits for a table's lock, so it gives up soon and tries again.
 const SETTINGS: &str = "SET search_path = pg_catalog; SET standard_conforming_strings = on;
@@ -176,6 +178,24 @@ impl Found {
             unfinished: set("unfinished")?,
             unguarded: set("unguarded")?,
         }))
+    }
+
+    /// A migration stops the stream into the site that gets it last. The agent starts that stream again
+    /// within seconds, so a command that follows the migration at once waits for it.
+    async fn comes_to_listen(&self, say: &(dyn Fn(String) + Sync)) -> Result<bool, SiteError> {
+        let Some(installed) = &self.installed else { return Ok(false) };
+        if installed.listens || !installed.is_ready {
+            return Ok(installed.listens);
+        }
+        say(format!("waiting for the stream into {}", self.name));
+        let sql = "SELECT EXISTS (SELECT FROM regent.subscription WHERE is_enabled) AS listens";
+        for _ in 0..STREAM_LOOKS {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            if get(&self.row(sql).await?, "listens")? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn row(&self, sql: &str) -> Result<Row, SqlError> {
@@ -355,13 +375,15 @@ pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added,
     let all = sites.iter().flat_map(|site| site.wanted.keys());
     let new: BTreeSet<_> =
         all.filter(|table| !sites.iter().all(|site| is_done(site, table))).cloned().collect();
-    let mut are_empty = sites.len() == 2
-        && sites.iter().all(|site| site.installed.as_ref().is_some_and(|it| it.listens));
+    let mut are_empty = sites.len() == 2 && !new.is_empty();
     for site in &sites {
-        are_empty &= site.with_rows(new.iter()).await?.is_none();
+        are_empty &= site.installed.is_some() && site.with_rows(new.iter()).await?.is_none();
+    }
+    for site in &sites {
+        are_empty = are_empty && site.comes_to_listen(say).await?;
     }
     let mut added = Added { tables: new.iter().cloned().collect(), ..Added::default() };
-    if !new.is_empty() && are_empty {
+    if are_empty {
         say(format!("adding {} empty tables", new.len()));
         add_empty(spec, &sites, &new).await?;
     } else if !new.is_empty() {

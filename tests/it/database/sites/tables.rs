@@ -60,6 +60,8 @@ pub(super) async fn a_migration_adds_a_table_and_a_column(pair: &Pair) {
     assert!(said(&pair.add(&[])).contains("migrate both sites first"));
     // The other site lacks the column, and waits.
     eu.batch_execute("INSERT INTO currencies VALUES ('CHF', 'franc')").await.unwrap();
+    let stopped = "SELECT count(*)::text FROM pg_subscription WHERE NOT subenabled";
+    until("the stop of the stream", async || column(&us, stopped).await != ["0"]).await;
     us.batch_execute(&format!("{table}; ALTER TABLE currencies ADD COLUMN name text"))
         .await
         .unwrap();
