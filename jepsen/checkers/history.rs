@@ -24,8 +24,12 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use crate::read::{ReadError, read};
+
 /// The incarnation of the cluster, and the revision of a grant. A higher one is a later one.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Epoch(pub u64, pub u64);
 
 impl std::fmt::Display for Epoch {

@@ -1,12 +1,26 @@
 //! regent-checkers: recorded histories in, a verdict out.
 //!
-//! No checker reads a clock, a socket or the product's state, and this crate uses no crate of Regent. The same
-//! files give the same verdict on every machine.
+//! No checker reads a socket or the product's state, and this crate uses no crate of Regent. The same
+//! files give the same verdict on every machine. Only a search that runs out of time differs: it is a gap.
 
+mod append;
+mod audit;
+mod bank;
+mod call;
+mod election;
+mod epochs;
+pub mod export;
 pub mod history;
+mod plant;
 pub mod promises;
+mod read;
+mod routes;
+mod run;
+mod tally;
 pub mod verdict;
+mod watch;
 
-pub use history::{Epoch, Kind, Op, Workload};
+pub use history::{Epoch, Kind, Op, ReadError, Workload};
 pub use promises::Promises;
+pub use run::check_dir;
 pub use verdict::{Check, Finding};

@@ -1,0 +1,40 @@
+//! The checker of `append`: lists in PostgreSQL lose no acknowledged element, and stay isolated (S1, S2).
+//!
+//! | module | question |
+//! |---|---|
+//! | `lists` | Which elements were sent, and which of them are in the last reads? |
+//! | `loss` | Does a grant allow each loss? |
+//! | `isolation` | Is the rest of the history snapshot isolated, and are its writes in real-time order? |
+//! | `measure` | How much does the history prove? |
+
+mod isolation;
+mod lists;
+mod loss;
+mod measure;
+mod plants;
+#[cfg(test)]
+mod tests;
+mod txn;
+
+pub(crate) use plants::plants;
+pub(crate) use txn::writes;
+
+use crate::call::Call;
+use crate::epochs::{self, Terms};
+use crate::promises::Promises;
+use crate::tally::Tally;
+
+pub(crate) fn check(calls: &[Call<'_>], promises: &Promises, tally: &mut Tally) {
+    let writes = writes(calls);
+    tally.count("writes", writes.len());
+    epochs::check_order(&writes, promises, tally);
+    epochs::check_writers(&writes, promises, tally);
+    let Some(lists) = lists::Lists::of(calls, tally) else { return };
+    lists.check(tally);
+    loss::check(&lists, promises, tally);
+    measure::count(&lists, &Terms::of(&writes), promises, tally);
+    // After a finding, the search for cycles would only repeat it in words that are harder to read.
+    if tally.check.findings.is_empty() {
+        isolation::check(&lists, promises, tally);
+    }
+}

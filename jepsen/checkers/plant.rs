@@ -1,0 +1,34 @@
+//! Planted errors: each checker must object to a history that is wrong on purpose.
+//!
+//! A checker that has gone blind passes every run, for example after a client renamed a field. A planted
+//! error shows this with the run's own data. It never reaches a file.
+
+use crate::call::Call;
+use crate::history::Op;
+
+/// One error, as lines that take the place of recorded ones.
+#[derive(Debug)]
+pub(crate) struct Plant {
+    /// What is wrong, such as `a dropped event`.
+    pub what: &'static str,
+    /// The checker must object with one of these rules.
+    pub rules: &'static [&'static str],
+    /// The new lines with their places. Empty: the history is too thin for this error.
+    pub lines: Vec<(usize, Op)>,
+}
+
+impl Plant {
+    /// Puts the error into the history. A second call takes it out again, which saves a large copy.
+    pub fn toggle(&mut self, ops: &mut [Op]) {
+        for (place, line) in &mut self.lines {
+            std::mem::swap(&mut ops[*place], line);
+        }
+    }
+}
+
+/// The last line of an operation after a change, with its place.
+pub(crate) fn edited(call: &Call<'_>, change: impl FnOnce(&mut Op)) -> (usize, Op) {
+    let mut line = call.end.clone();
+    change(&mut line);
+    (call.place, line)
+}
