@@ -1,55 +1,141 @@
 //! A [`Disk`] as a directory of this machine.
+//!
+//! An unmount must never wait for the processes that use the disk, because a test may have frozen
+//! them. fuser's own unmount fails while a file is open, so this file mounts and unmounts by itself.
 
-use std::ffi::OsStr;
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use fuser::{
-    BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
-    Generation, INodeNo, LockOwner, MountOption, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate,
-    ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
-};
+use fuser::{Config, Session, SessionACL};
+use nix::mount::{MsFlags, mount};
+use nix::unistd::{getgid, getuid};
+use parking_lot::Mutex;
 
-use crate::disk::{Content, Directory, Disk, File, Inode};
+use crate::calls::Calls;
+use crate::disk::{Cable, Disk};
+use crate::unmount::{SOURCE, detach, mount_point, source_at};
 
-/// Nothing is cached by the kernel beyond one mount; each cut is followed by a new one.
-const TTL: Duration = Duration::ZERO;
-const BLOCK: u32 = 4096;
-/// Blocks said to be free: far more than any test writes.
-const FREE: u64 = 16 << 20;
-
-/// A mounted disk; unmounts when dropped, also when a test panics.
+/// A mounted disk, open to all users as far as owners and modes allow.
+///
+/// Clones share the mount. The last one unmounts it lazily when dropped, also when a test panics.
+/// A process that is killed leaves a dead mount: see [`unmount_leftover`](crate::unmount_leftover).
+#[derive(Clone)]
 pub struct Mount {
     /// Where.
     pub path: PathBuf,
-    session: Option<BackgroundSession>,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    disk: Disk,
+    point: PathBuf,
+    /// None only after a failed [`Mount::power_on`].
+    connection: Mutex<Option<Connection>>,
+    removes_directory: bool,
+}
+
+/// One entry in the kernel's table of mounts.
+struct Connection {
+    point: PathBuf,
+    /// Unique on this machine, so that a drop never removes a later mount at the same path.
+    source: String,
+    cable: Cable,
 }
 
 impl Mount {
-    /// Mounts `disk` at `path`, which is made when it is missing, and gives it power.
+    /// Mounts `disk` at `path` and gives it power. The directory is made if it is missing, and is
+    /// removed after the unmount if it is empty.
     ///
     /// # Panics
     /// When it cannot be mounted.
     pub fn at(disk: &Disk, path: &Path) -> Self {
-        std::fs::create_dir_all(path).expect("a directory to mount on");
-        disk.power_up();
-        let mut config = Config::default();
-        config.mount_options = vec![MountOption::FSName("regent-forgetful".into())];
-        let session = fuser::spawn_mount(Mounted(disk.clone()), path, &config)
-            .expect("cannot mount: needs root, or REGENT_NO_FUSE=1 to go without this test");
-        Self { path: path.to_owned(), session: Some(session) }
+        fs::create_dir_all(path).expect("a directory to mount on");
+        Self::new(disk, path, true)
+            .expect("cannot mount: needs root, or REGENT_NO_FUSE=1 to go without this test")
+    }
+
+    /// Mounts `disk` over the existing directory `path` and gives it power. The old content of the
+    /// directory is hidden, and is back unchanged after the unmount.
+    ///
+    /// # Errors
+    /// A disk is mounted there already, or the kernel refuses.
+    pub fn over(disk: &Disk, path: &Path) -> io::Result<Self> {
+        Self::new(disk, path, false)
+    }
+
+    fn new(disk: &Disk, path: &Path, removes_directory: bool) -> io::Result<Self> {
+        let point = mount_point(path)?;
+        let connection = Mutex::new(Some(Connection::open(disk, &point)?));
+        let shared = Shared { disk: disk.clone(), point, connection, removes_directory };
+        Ok(Self { path: path.to_owned(), shared: Arc::new(shared) })
+    }
+
+    /// The disk, with its switches and counters.
+    pub fn disk(&self) -> &Disk {
+        &self.shared.disk
+    }
+
+    /// Gives the disk power again after [`Disk::cut_power`], with a new mount at the same path.
+    /// Files and working directories from before stay dead. No process may use the path meanwhile,
+    /// because the directory below shows for an instant.
+    ///
+    /// # Errors
+    /// The kernel refuses. Nothing is mounted then.
+    pub fn power_on(&self) -> io::Result<()> {
+        let mut connection = self.shared.connection.lock();
+        *connection = None;
+        *connection = Some(Connection::open(&self.shared.disk, &self.shared.point)?);
+        Ok(())
     }
 }
 
-impl Drop for Mount {
+impl Drop for Shared {
     fn drop(&mut self) {
-        if let Some(session) = self.session.take()
-            && let Err(error) = session.umount_and_join()
-        {
-            eprintln!("cannot unmount {}: {error}", self.path.display());
+        *self.connection.get_mut() = None;
+        if self.removes_directory {
+            let _ = fs::remove_dir(&self.point);
         }
-        let _ = std::fs::remove_dir(&self.path);
+    }
+}
+
+impl Connection {
+    fn open(disk: &Disk, point: &Path) -> io::Result<Self> {
+        static MOUNT_COUNT: AtomicU64 = AtomicU64::new(0);
+        if source_at(point)?.is_some_and(|source| source.starts_with(SOURCE)) {
+            let why = format!("a disk is mounted at {} already", point.display());
+            return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+        }
+        let number = MOUNT_COUNT.fetch_add(1, Ordering::Relaxed);
+        let source = format!("{SOURCE}-{}-{number}", std::process::id());
+        let fuse = OpenOptions::new().read(true).write(true).open("/dev/fuse")?;
+        let (fd, uid, gid) = (fuse.as_raw_fd(), getuid(), getgid());
+        let options = format!(
+            "fd={fd},rootmode=40000,user_id={uid},group_id={gid},allow_other,default_permissions"
+        );
+        let flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOATIME;
+        mount(Some(source.as_str()), point, Some("fuse"), flags, Some(options.as_str()))?;
+        let connection = Self { point: point.to_owned(), source, cable: disk.power_up() };
+        let calls = Calls::new(connection.cable.clone());
+        // The thread ends by itself when the unmount closes the connection.
+        Session::from_fd(calls, fuse.into(), SessionACL::All, Config::default())?.spawn()?;
+        Ok(connection)
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.cable.unplug();
+        let outcome = source_at(&self.point).and_then(|source| match source {
+            Some(source) if source == self.source => detach(&self.point),
+            _ => Ok(()),
+        });
+        if let Err(error) = outcome {
+            eprintln!("cannot unmount {}: {error}", self.point.display());
+        }
     }
 }
 
@@ -67,266 +153,4 @@ pub fn go_without() -> bool {
         "/dev/fuse is missing: load the module fuse, or set REGENT_NO_FUSE=1 to go without"
     );
     false
-}
-
-struct Mounted(Disk);
-
-impl Mounted {
-    fn attributes(&self, number: u64) -> Result<FileAttr, Errno> {
-        let (kind, size) = self.0.with(|content| {
-            Ok(match content.inode(number)? {
-                Inode::File(file) => (FileType::RegularFile, file.len() as u64),
-                Inode::Directory(_) => (FileType::Directory, 0),
-            })
-        })?;
-        let epoch = SystemTime::UNIX_EPOCH;
-        Ok(FileAttr {
-            ino: INodeNo(number),
-            size,
-            blocks: size.div_ceil(512),
-            atime: epoch,
-            mtime: epoch,
-            ctime: epoch,
-            crtime: epoch,
-            kind,
-            perm: 0o755,
-            nlink: 1,
-            uid: 0,
-            gid: 0,
-            rdev: 0,
-            blksize: BLOCK,
-            flags: 0,
-        })
-    }
-
-    fn entry(&self, number: Result<u64, Errno>, reply: ReplyEntry) {
-        match number.and_then(|number| self.attributes(number)) {
-            Ok(attributes) => reply.entry(&TTL, &attributes, Generation(0)),
-            Err(error) => reply.error(error),
-        }
-    }
-}
-
-fn answer(reply: ReplyEmpty, outcome: Result<(), Errno>) {
-    match outcome {
-        Ok(()) => reply.ok(),
-        Err(error) => reply.error(error),
-    }
-}
-
-impl Filesystem for Mounted {
-    fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        self.entry(self.0.with(|content| content.look_up(parent.0, name)), reply);
-    }
-
-    fn getattr(&self, _req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
-        match self.attributes(ino.0) {
-            Ok(attributes) => reply.attr(&TTL, &attributes),
-            Err(error) => reply.error(error),
-        }
-    }
-
-    fn setattr(
-        &self,
-        _req: &Request,
-        ino: INodeNo,
-        _mode: Option<u32>,
-        _uid: Option<u32>,
-        _gid: Option<u32>,
-        size: Option<u64>,
-        _atime: Option<TimeOrNow>,
-        _mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
-        _fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<fuser::BsdFileFlags>,
-        reply: ReplyAttr,
-    ) {
-        let done = self.0.with(|content| {
-            if let Some(size) = size {
-                content.file(ino.0)?.resize(size as usize);
-            }
-            Ok(())
-        });
-        match done.and_then(|()| self.attributes(ino.0)) {
-            Ok(attributes) => reply.attr(&TTL, &attributes),
-            Err(error) => reply.error(error),
-        }
-    }
-
-    fn mkdir(
-        &self,
-        _req: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        _mode: u32,
-        _umask: u32,
-        reply: ReplyEntry,
-    ) {
-        let made = Inode::Directory(Directory::default());
-        self.entry(self.0.with(|content| content.make(parent.0, name, made)), reply);
-    }
-
-    fn create(
-        &self,
-        _req: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        _mode: u32,
-        _umask: u32,
-        _flags: i32,
-        reply: ReplyCreate,
-    ) {
-        let made = Inode::File(File::default());
-        let number = self.0.with(|content| content.make(parent.0, name, made));
-        match number.and_then(|number| self.attributes(number)) {
-            Ok(attributes) => {
-                let (handle, flags) = (FileHandle(0), FopenFlags::empty());
-                reply.created(&TTL, &attributes, Generation(0), handle, flags);
-            }
-            Err(error) => reply.error(error),
-        }
-    }
-
-    fn read(
-        &self,
-        _req: &Request,
-        ino: INodeNo,
-        _fh: FileHandle,
-        offset: u64,
-        size: u32,
-        _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
-        reply: ReplyData,
-    ) {
-        let read =
-            |content: &mut Content| Ok(content.file(ino.0)?.read(offset as usize, size as usize));
-        match self.0.with(read) {
-            Ok(bytes) => reply.data(&bytes),
-            Err(error) => reply.error(error),
-        }
-    }
-
-    fn write(
-        &self,
-        _req: &Request,
-        ino: INodeNo,
-        _fh: FileHandle,
-        offset: u64,
-        data: &[u8],
-        _write_flags: WriteFlags,
-        _flags: OpenFlags,
-        _lock_owner: Option<LockOwner>,
-        reply: ReplyWrite,
-    ) {
-        let done = self.0.with(|content| {
-            content.file(ino.0)?.write(offset as usize, data);
-            Ok(())
-        });
-        match done {
-            Ok(()) => reply.written(data.len() as u32),
-            Err(error) => reply.error(error),
-        }
-    }
-
-    fn fallocate(
-        &self,
-        _req: &Request,
-        ino: INodeNo,
-        _fh: FileHandle,
-        offset: u64,
-        length: u64,
-        _mode: i32,
-        reply: ReplyEmpty,
-    ) {
-        let done = self.0.with(|content| {
-            content.file(ino.0)?.grow((offset + length) as usize);
-            Ok(())
-        });
-        answer(reply, done);
-    }
-
-    fn flush(
-        &self,
-        _req: &Request,
-        _ino: INodeNo,
-        _fh: FileHandle,
-        _lock_owner: LockOwner,
-        reply: ReplyEmpty,
-    ) {
-        // Closing a file syncs nothing.
-        reply.ok();
-    }
-
-    fn fsync(&self, _req: &Request, ino: INodeNo, _fh: FileHandle, _data: bool, reply: ReplyEmpty) {
-        answer(reply, self.0.with(|content| content.sync(ino.0)));
-    }
-
-    fn fsyncdir(
-        &self,
-        _req: &Request,
-        ino: INodeNo,
-        _fh: FileHandle,
-        _data: bool,
-        reply: ReplyEmpty,
-    ) {
-        answer(reply, self.0.with(|content| content.sync(ino.0)));
-    }
-
-    fn unlink(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        answer(reply, self.0.with(|content| content.unlink(parent.0, name).map(|_| ())));
-    }
-
-    fn rmdir(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        answer(reply, self.0.with(|content| content.remove_directory(parent.0, name)));
-    }
-
-    fn rename(
-        &self,
-        _req: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        newparent: INodeNo,
-        newname: &OsStr,
-        _flags: RenameFlags,
-        reply: ReplyEmpty,
-    ) {
-        let (from, to) = ((parent.0, name), (newparent.0, newname));
-        answer(reply, self.0.with(|content| content.rename(from, to)));
-    }
-
-    fn readdir(
-        &self,
-        _req: &Request,
-        ino: INodeNo,
-        _fh: FileHandle,
-        offset: u64,
-        mut reply: ReplyDirectory,
-    ) {
-        let listed = self.0.with(|content| {
-            let names = content.directory(ino.0)?.seen.clone();
-            let kind = |number| match content.inode(number) {
-                Ok(Inode::Directory(_)) => FileType::Directory,
-                _ => FileType::RegularFile,
-            };
-            Ok(names.into_iter().map(|(name, n)| (name, n, kind(n))).collect::<Vec<_>>())
-        });
-        match listed {
-            Ok(names) => {
-                for (nth, (name, number, kind)) in names.iter().enumerate().skip(offset as usize) {
-                    if reply.add(INodeNo(*number), nth as u64 + 1, *kind, name) {
-                        break;
-                    }
-                }
-                reply.ok();
-            }
-            Err(error) => reply.error(error),
-        }
-    }
-
-    fn statfs(&self, _req: &Request, _ino: INodeNo, reply: ReplyStatfs) {
-        reply.statfs(FREE, FREE, FREE, FREE, FREE, BLOCK, 255, BLOCK);
-    }
 }

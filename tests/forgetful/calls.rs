@@ -1,0 +1,383 @@
+//! Translates the calls of FUSE into operations of a disk.
+//!
+//! No call may block here: see [`crate::device`]. The kernel has checked the access rights already.
+//! The file is long because a trait has one implementation, and this trait has long signatures.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+
+use fuser::{
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
+    OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty,
+    ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow, WriteFlags,
+};
+use nix::libc;
+use parking_lot::Mutex;
+
+use crate::device::{Call, Device};
+use crate::disk::Cable;
+use crate::file::{BLOCK, File, WHOLE};
+use crate::inode::{Access, Body, Directory, Inode};
+use crate::tree::Name;
+
+/// How long the kernel caches names and attributes, which saves most calls of a query. Only a
+/// power cut changes them behind the kernel, so a `stat` may still succeed this long after one.
+const TTL: Duration = Duration::from_secs(1);
+/// Blocks said to be free: far more than any test writes.
+const FREE: u64 = 16 << 20;
+/// Each read reaches the disk, so it sees a flipped bit or a power cut at once. Closing a file syncs
+/// nothing, and so it never waits for a stalled sync.
+const OPENED: FopenFlags = FopenFlags::FOPEN_DIRECT_IO.union(FopenFlags::FOPEN_NOFLUSH);
+
+type Listing = Vec<(OsString, INodeNo, FileType)>;
+
+pub(crate) struct Calls {
+    cable: Cable,
+    /// The names of each open directory as of its first read. With an offset into the live names, a
+    /// process that removes what it lists would skip some.
+    listings: Mutex<BTreeMap<u64, Listing>>,
+    opened_count: AtomicU64,
+}
+
+impl Calls {
+    pub fn new(cable: Cable) -> Self {
+        Self { cable, listings: Mutex::default(), opened_count: AtomicU64::new(0) }
+    }
+
+    fn make(&self, by: &Request, at: Name, mode: u32, body: Body) -> Result<FileAttr, Errno> {
+        let inode = Inode::new(body, Access { uid: by.uid(), gid: by.gid(), mode });
+        self.cable.with(|device| {
+            device.need_space()?;
+            let number = device.tree.make(at, inode)?;
+            device.tree.lend(number)
+        })
+    }
+
+    fn sync(&self, ino: INodeNo, reply: ReplyEmpty) {
+        let work = move |device: Result<&mut Device, Errno>| {
+            answer(reply, device.and_then(|device| device.sync(ino, WHOLE)));
+        };
+        self.cable.submit(Call::Sync, Box::new(work));
+    }
+}
+
+fn list(device: &mut Device, ino: INodeNo) -> Result<Listing, Errno> {
+    let tree = &mut device.tree;
+    let parent = tree.inode(ino)?.place.as_ref().map_or(ino, |place| place.parent);
+    let mut listing =
+        vec![(".".into(), ino, FileType::Directory), ("..".into(), parent, FileType::Directory)];
+    for (name, number) in tree.directory(ino)?.seen.clone() {
+        listing.push((name, number, tree.inode(number)?.attributes(number).kind));
+    }
+    Ok(listing)
+}
+
+fn answer(reply: ReplyEmpty, outcome: Result<(), Errno>) {
+    match outcome {
+        Ok(()) => reply.ok(),
+        Err(error) => reply.error(error),
+    }
+}
+
+fn answer_entry(reply: ReplyEntry, outcome: Result<FileAttr, Errno>) {
+    match outcome {
+        Ok(attributes) => reply.entry(&TTL, &attributes, Generation(0)),
+        Err(error) => reply.error(error),
+    }
+}
+
+fn answer_attributes(reply: ReplyAttr, outcome: Result<FileAttr, Errno>) {
+    match outcome {
+        Ok(attributes) => reply.attr(&TTL, &attributes),
+        Err(error) => reply.error(error),
+    }
+}
+
+fn answer_data(reply: ReplyData, outcome: Result<Vec<u8>, Errno>) {
+    match outcome {
+        Ok(bytes) => reply.data(&bytes),
+        Err(error) => reply.error(error),
+    }
+}
+
+impl Filesystem for Calls {
+    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let found = self.cable.with(|device| {
+            let number = device.tree.look_up((parent, name))?;
+            device.tree.lend(number)
+        });
+        answer_entry(reply, found);
+    }
+
+    fn forget(&self, _: &Request, ino: INodeNo, count: u64) {
+        // A power cut has dropped all references of this mount already.
+        let _ = self.cable.with(|device| {
+            let lower = |it: &mut Inode| it.lookup_count = it.lookup_count.saturating_sub(count);
+            device.tree.release(ino, lower);
+            Ok(())
+        });
+    }
+
+    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let found = self.cable.with(|device| Ok(device.tree.inode(ino)?.attributes(ino)));
+        answer_attributes(reply, found);
+    }
+
+    fn setattr(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        _atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        _: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _: Option<fuser::BsdFileFlags>,
+        reply: ReplyAttr,
+    ) {
+        let changed = self.cable.with(|device| {
+            if let Some(size) = size {
+                device.change(ino, size as usize)?.resize(size as usize);
+            }
+            let inode = device.tree.inode(ino)?;
+            inode.access = Access {
+                uid: uid.unwrap_or(inode.access.uid),
+                gid: gid.unwrap_or(inode.access.gid),
+                mode: mode.unwrap_or(inode.access.mode),
+            };
+            inode.modified_at = match mtime {
+                Some(TimeOrNow::SpecificTime(time)) => time,
+                Some(TimeOrNow::Now) => SystemTime::now(),
+                None => inode.modified_at,
+            };
+            Ok(inode.attributes(ino))
+        });
+        answer_attributes(reply, changed);
+    }
+
+    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
+        let target = self.cable.with(|device| match &device.tree.inode(ino)?.body {
+            Body::Symlink(target) => Ok(target.as_os_str().as_bytes().to_vec()),
+            _ => Err(Errno::EINVAL),
+        });
+        answer_data(reply, target);
+    }
+
+    fn mknod(
+        &self,
+        by: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        _rdev: u32,
+        reply: ReplyEntry,
+    ) {
+        let made = Body::of_mode(mode).and_then(|body| self.make(by, (parent, name), mode, body));
+        answer_entry(reply, made);
+    }
+
+    fn mkdir(
+        &self,
+        by: &Request,
+        dir: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        reply: ReplyEntry,
+    ) {
+        let body = Body::Directory(Directory::default());
+        answer_entry(reply, self.make(by, (dir, name), mode, body));
+    }
+
+    fn symlink(&self, by: &Request, dir: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+        answer_entry(reply, self.make(by, (dir, name), 0o777, Body::Symlink(target.to_owned())));
+    }
+
+    fn link(&self, _: &Request, ino: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let linked = self.cable.with(|device| {
+            device.need_space()?;
+            device.tree.link(ino, (parent, name))?;
+            device.tree.lend(ino)
+        });
+        answer_entry(reply, linked);
+    }
+
+    fn create(
+        &self,
+        by: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _umask: u32,
+        _flags: i32,
+        reply: ReplyCreate,
+    ) {
+        match self.make(by, (parent, name), mode, Body::File(File::default())) {
+            Ok(attributes) => {
+                reply.created(&TTL, &attributes, Generation(0), FileHandle(0), OPENED)
+            }
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        match self.cable.with(|_| Ok(())) {
+            Ok(()) => reply.opened(FileHandle(0), OPENED),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let (at, len) = (offset as usize, size as usize);
+        answer_data(reply, self.cable.with(|device| Ok(device.tree.file(ino)?.read(at, len))));
+    }
+
+    fn write(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        data: &[u8],
+        _: WriteFlags,
+        flags: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        // O_SYNC includes this bit. The kernel sends no fsync after a write that bypasses its cache.
+        let call = if flags.0 & libc::O_DSYNC == 0 { Call::Write } else { Call::Sync };
+        let (bytes, data) = (offset as usize..offset as usize + data.len(), data.to_vec());
+        let work = move |device: Result<&mut Device, Errno>| {
+            let outcome = device.and_then(|device| {
+                device.change(ino, bytes.end)?.write(bytes.start, &data);
+                if call == Call::Sync { device.sync(ino, bytes) } else { Ok(()) }
+            });
+            match outcome {
+                Ok(()) => reply.written(data.len() as u32),
+                Err(error) => reply.error(error),
+            }
+        };
+        self.cable.submit(call, Box::new(work));
+    }
+
+    fn fallocate(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let end = (offset + length) as usize;
+        let done = self.cable.with(|device| match mode {
+            0 => device.change(ino, end).map(|file| file.grow(end)),
+            libc::FALLOC_FL_KEEP_SIZE => device.change(ino, end).map(|_| ()),
+            _ => Err(Errno::EOPNOTSUPP),
+        });
+        answer(reply, done);
+    }
+
+    fn fsync(&self, _: &Request, ino: INodeNo, _: FileHandle, _data: bool, reply: ReplyEmpty) {
+        self.sync(ino, reply);
+    }
+
+    fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _data: bool, reply: ReplyEmpty) {
+        self.sync(ino, reply);
+    }
+
+    fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        answer(reply, self.cable.with(|device| device.tree.remove((parent, name))));
+    }
+
+    fn rmdir(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        answer(reply, self.cable.with(|device| device.tree.remove((parent, name))));
+    }
+
+    fn rename(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        new_parent: INodeNo,
+        new_name: &OsStr,
+        flags: RenameFlags,
+        reply: ReplyEmpty,
+    ) {
+        // The kernel enforces RENAME_NOREPLACE by itself.
+        if !RenameFlags::RENAME_NOREPLACE.contains(flags) {
+            return reply.error(Errno::EINVAL);
+        }
+        let (from, to) = ((parent, name), (new_parent, new_name));
+        answer(reply, self.cable.with(|device| device.tree.rename(from, to)));
+    }
+
+    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        let handle = FileHandle(self.opened_count.fetch_add(1, Ordering::Relaxed));
+        match self.cable.with(|_| Ok(())) {
+            Ok(()) => reply.opened(handle, FopenFlags::empty()),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn readdir(
+        &self,
+        _: &Request,
+        ino: INodeNo,
+        handle: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectory,
+    ) {
+        let listed = self.cable.with(|device| {
+            let mut listings = self.listings.lock();
+            let listing = listings.entry(handle.0).or_default();
+            if offset == 0 || listing.is_empty() {
+                *listing = list(device, ino)?;
+            }
+            for (next, (name, number, kind)) in (1..).zip(&*listing).skip(offset as usize) {
+                if reply.add(*number, next, *kind, name) {
+                    break;
+                }
+            }
+            Ok(())
+        });
+        match listed {
+            Ok(()) => reply.ok(),
+            Err(error) => reply.error(error),
+        }
+    }
+
+    fn releasedir(&self, _: &Request, _: INodeNo, it: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
+        self.listings.lock().remove(&it.0);
+        reply.ok();
+    }
+
+    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
+        match self.cable.with(|device| Ok(if device.switches.is_full { 0 } else { FREE })) {
+            Ok(free) => reply.statfs(FREE, free, free, FREE, free, BLOCK as u32, 255, BLOCK as u32),
+            Err(error) => reply.error(error),
+        }
+    }
+}
