@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! epoch 2        ├──x──┤
-//! epoch 1     ├────y─────┤   ├──z──┤      y overlaps x and proves nothing; z breaks the order
+//! epoch 1     ├────y─────┤   ├──z──┤      y overlaps x; z breaks the order
 //! ```
 //! A pause of a client only widens its operation, so it never causes a finding. Epochs of different
 //! scopes are never compared.

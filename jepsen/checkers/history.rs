@@ -5,7 +5,7 @@
 //!
 //! | workload | `f` | `value` of `ok` | other fields of `ok` |
 //! |---|---|---|---|
-//! | `append` | `txn` | `[["append",7,31],["r",9,[2,5]]]`; a list that does not exist is `null` | `at`, `epoch`, `path`, `scope`, `last` |
+//! | `append` | `txn` | `[["append",7,31],["r",9,[2,5]]]` | `at`, `epoch`, `path`, `scope`, `last` |
 //! | `bank` | `transfer` | `{"from":1,"to":2,"amount":5}` | `at`, `epoch`, `path`, `scope` |
 //! | `bank` | `read` | `{"0":100,"1":95}`: all accounts | `at`, `epoch`, `path`, `scope` |
 //! | `lease` | `held` | `true`; answers "no" are not recorded | `epoch`, `scope` |
@@ -13,13 +13,15 @@
 //! | `election` | `campaign` | the first value, a unique number | `epoch` that it won, `scope` |
 //! | `election` | `proclaim` | a unique number; `fail`: refused | `epoch` (also in `invoke`), `scope` |
 //! | `election` | `resign` | `null` | `epoch` (also in `invoke`), `scope` |
-//! | `election` | `read` | the holder's value; `null`: the answer names no holder | highest `epoch` ever, `scope` |
+//! | `election` | `read` | the holder's value; `null`: no holder is named | highest `epoch` ever, `scope` |
 //! | `watch` | `change` | `{"revision":81,"name":"w/3"}`: a writer's change was acknowledged | |
-//! | `watch` | `snapshot` | `{"revision":80}`: events follow from after it; a later one means "compacted" | `path` |
+//! | `watch` | `snapshot` | `{"revision":80}`: events follow it; a later one means "compacted" | `path` |
 //! | `watch` | `event` | `{"revision":81,"name":"w/3"}` | `path`: the watcher |
-//! | `routes` | `route` | `{"primary":"pg2","version":7}`; each may be `null` | `path`, `scope`, `epoch` if told |
+//! | `routes` | `route` | `{"primary":"pg2","version":7}` | `path`, `scope`, `epoch` if told |
 //! | `audit` | `change` | as in `watch`; `invoke` and `info` have the name, which is unique | |
 //! | `audit` | `export` | how many records `audit-export.jsonl` has | |
+//!
+//! A list that does not exist is `null`. So is a primary or a version that a route does not tell.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -11,6 +11,8 @@ mod election;
 mod epochs;
 pub mod export;
 pub mod history;
+#[cfg(test)]
+mod known_tests;
 mod plant;
 pub mod promises;
 mod read;

@@ -3,6 +3,9 @@
 //! A session may lapse at any time, so a refusal proves nothing and is no step. A grant may be *silent*:
 //! its campaign is still open, has given up, or reports only a later grant. The first read that shows
 //! the epoch then takes the place of that grant.
+//!
+//! A resignation ends the right to proclaim, but reads may still show the value. The client library
+//! answers without asking a node when the lease is already lost.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,17 +17,9 @@ use crate::promises::Promises;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct State {
     epoch: Epoch,
-    holder: Holder,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum Holder {
-    /// It resigned, or there never was one.
-    #[default]
-    Gone,
-    /// The grant was silent, and no read has shown its value.
-    Unseen,
-    Shows(i64),
+    /// `None`: the grant was silent, and no read has shown its value.
+    value: Option<i64>,
+    is_resigned: bool,
 }
 
 /// What an operation claims.
@@ -62,27 +57,33 @@ pub(super) struct Timed {
 impl State {
     /// The state after `step`. `None`: the step is impossible here.
     pub fn after(self, step: Step) -> Option<Self> {
-        let with = |epoch, holder| Some(Self { epoch, holder });
-        let is_held = |epoch| epoch == self.epoch && self.holder != Holder::Gone;
+        let granted = |epoch, value| Self { epoch, value, is_resigned: false };
         match step {
-            Step::Grant { epoch, value } if epoch > self.epoch => with(epoch, Holder::Shows(value)),
-            Step::Grant { .. } => None,
-            Step::Proclaim { epoch, value, .. } if is_held(epoch) => {
-                with(epoch, Holder::Shows(value))
+            Step::Grant { epoch, value } => {
+                (epoch > self.epoch).then(|| granted(epoch, Some(value)))
             }
-            Step::Proclaim { is_sure, .. } => (!is_sure).then_some(self),
-            Step::Resign { epoch } if epoch == self.epoch => with(epoch, Holder::Gone),
-            Step::Resign { .. } => Some(self),
+            Step::Proclaim { epoch, is_sure: true, .. }
+                if epoch != self.epoch || self.is_resigned =>
+            {
+                None
+            }
+            Step::Proclaim { epoch, value, .. } if epoch == self.epoch => {
+                Some(Self { value: Some(value), ..self })
+            }
+            Step::Resign { epoch } if epoch == self.epoch => {
+                Some(Self { is_resigned: true, ..self })
+            }
+            Step::Proclaim { .. } | Step::Resign { .. } => Some(self),
             Step::Read { epoch, value, may_be_grant } if epoch > self.epoch => {
-                with(epoch, value.map_or(Holder::Unseen, Holder::Shows)).filter(|_| may_be_grant)
+                may_be_grant.then(|| granted(epoch, value))
             }
             Step::Read { epoch, .. } if epoch < self.epoch => None,
             // A node names no holder when it cannot prove the lease (C3).
-            Step::Read { value: None, .. } => Some(self),
-            Step::Read { epoch, value: Some(value), may_be_grant } => match self.holder {
-                Holder::Unseen if may_be_grant => with(epoch, Holder::Shows(value)),
-                holder => (holder == Holder::Shows(value)).then_some(self),
-            },
+            Step::Read { value, .. } if value.is_none() || value == self.value => Some(self),
+            Step::Read { epoch, value, may_be_grant } => {
+                let was_silent = self.value.is_none() && epoch != Epoch::default();
+                (was_silent && may_be_grant).then_some(Self { value, ..self })
+            }
         }
     }
 }
