@@ -186,7 +186,13 @@ impl Tls {
     /// `None`: the files say what is in force.
     fn take(&self, read: Result<Option<Material>, TlsError>) -> Result<bool, TlsError> {
         if let Ok(Some(new)) = read {
-            self.material.store(Arc::new(new));
+            let before = self.material.swap(Arc::new(new));
+            // A peer knows this process by the certificate of their handshake, for as long as they talk.
+            if before.principal != self.principal() {
+                let (was, is) = (&before.principal, self.principal());
+                tracing::warn!(%was, %is, "the certificate has another identity: all connections begin anew");
+                self.registry.end_all();
+            }
             let ended = self.registry.end_unaccepted(&self.material.load());
             self.stats.count_revoked(ended);
             return Ok(true);

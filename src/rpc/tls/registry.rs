@@ -74,6 +74,14 @@ impl Registry {
         self.end(|open| material.accepts(&open.chain, &open.facts))
     }
 
+    /// Ends every connection.
+    pub fn end_all(&self) {
+        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let all: Vec<_> = table.values().map(|open| Arc::clone(&open.kill)).collect();
+        drop(table);
+        all.iter().for_each(|kill| kill.kill());
+    }
+
     /// Ends every connection whose certificate has run out.
     pub fn end_expired(&self) -> u64 {
         let now = wall_seconds();

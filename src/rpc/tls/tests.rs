@@ -314,6 +314,28 @@ async fn the_dialling_side_ends_its_connection_to_a_revoked_node() {
 }
 
 #[tokio::test]
+async fn a_corrected_identity_ends_open_connections_and_a_renewed_one_does_not() {
+    let pki = Pki::new();
+    let (node, eve) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "eve"));
+    let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
+    let mut open = talk(&eve, addr, &ExpectPeer::AnyNode).await.unwrap();
+    let issue = |name: &str| {
+        let request =
+            crate::pki::Request { force: true, ..crate::pki::Request::new(Role::Client, name) };
+        crate::pki::issue(pki.dir(), &request).unwrap()
+    };
+    let own = issue("eve");
+    assert!(eve.reload().unwrap());
+    echo(&mut open).await.unwrap();
+    let other = issue("bob");
+    std::fs::rename(other.cert, own.cert).unwrap();
+    std::fs::rename(other.key, own.key).unwrap();
+    assert!(eve.reload().unwrap());
+    assert!(echo(&mut open).await.is_err());
+    talk(&eve, addr, &ExpectPeer::AnyNode).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_deny_list_that_goes_away_lifts_nothing_and_is_missed() {
     let pki = Pki::new();
     let (node, eve) = (pki.tls(Role::Node, "1"), pki.tls(Role::Client, "eve"));
