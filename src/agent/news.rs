@@ -1,6 +1,7 @@
 //! What the fencer says without being asked, and what follows from it.
 
 use regent_core::agent::{Right, Step};
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_rpc::client::SessionLease;
 
 use crate::guard::News;
@@ -35,7 +36,7 @@ impl Agent {
                     self.tools.has_died = !in_order;
                     self.outbox.reported = None;
                 }
-                if !is_standby {
+                if !is_standby && !leaves_out(Mutant::RenewalAfterCrash) {
                     self.renounce();
                 }
             }

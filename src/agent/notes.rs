@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::agent::Notebook;
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_engine::could_not_ask;
 use regent_fencer::two_slot;
 
@@ -78,7 +79,10 @@ impl Notes {
         let mut book = self.book.clone();
         let result = change(&mut book);
         if book != self.book {
-            self.writer.write(serde_json::to_vec_pretty(&book)?, self.patience)?;
+            let is_fenced = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
+            if !(is_fenced && leaves_out(Mutant::PledgeSynced)) {
+                self.writer.write(serde_json::to_vec_pretty(&book)?, self.patience)?;
+            }
             self.book = book;
         }
         Ok(result)

@@ -420,6 +420,7 @@ impl Agent {
         match outcome {
             Ok(change) => {
                 tracing::info!(?step, "done");
+                regent_faults::reach("after", step);
                 self.work.failures = 0;
                 self.local.problem.clear();
                 change(&mut self.local);
@@ -506,16 +507,18 @@ impl Agent {
     }
 
     fn take(&mut self, step: Step) {
+        regent_faults::reach("before", &step);
         match step {
             Step::Rest => self.local.doing.clear(),
             Step::Stuck(why) => self.local.doing = why.to_owned(),
-            Step::Pledge(pledge) => {
-                let noted = self.notes.change(|book| book.pledge(pledge));
+            Step::Pledge(ref pledge) => {
+                let noted = self.notes.change(|book| book.pledge(pledge.clone()));
                 if let Err(error) = noted {
                     tracing::error!(%error, "the notebook cannot be written: nothing is promised");
                     self.work.not_before = Some(Instant::now() + TRY_AGAIN);
                     return;
                 }
+                regent_faults::reach("after", &step);
                 self.send_receipt();
             }
             Step::SendReceipt => self.send_receipt(),

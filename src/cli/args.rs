@@ -127,6 +127,8 @@ pub enum Command {
     /// Measure a cluster
     #[command(subcommand)]
     Bench(command::bench::Verb),
+    /// Test your own cluster with recorded histories and checkers, and write a report
+    Selftest(command::selftest::Args),
     /// Run a whole test cluster on this machine
     #[command(subcommand)]
     Lab(command::lab::Verb),

@@ -152,10 +152,19 @@ impl Cluster {
     /// # Errors
     /// A certificate cannot be used, or an endpoint is no `host:port`.
     pub fn client(&self) -> Outcome<Client> {
+        self.client_from(0)
+    }
+
+    /// The same, which tries the endpoint at this place first.
+    ///
+    /// # Errors
+    /// As [`Cluster::client`].
+    pub fn client_from(&self, first: usize) -> Outcome<Client> {
+        let mut endpoints = self.settings.endpoints.clone();
+        endpoints.rotate_left(first % self.settings.endpoints.len().max(1));
         let tls = Arc::clone(&self.dialer.tls);
         let options = ClientOptions { timeout: self.settings.timeout, ..ClientOptions::default() };
-        Client::new(&self.settings.endpoints, tls, options)
-            .or_usage(|| "cannot use these endpoints".to_owned())
+        Client::new(&endpoints, tls, options).or_usage(|| "cannot use these endpoints".to_owned())
     }
 
     /// The settings in force.

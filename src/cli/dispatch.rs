@@ -56,6 +56,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Deploy(args) => deploy::run(context, args),
             Command::Pki(verb) => pki::run(context, verb).await,
             Command::Bench(verb) => bench::run(context, verb).await,
+            Command::Selftest(args) => crate::command::selftest::run(context, args).await,
             Command::Lab(verb) => lab::run(context, verb).await,
             Command::Demo(args) => demo::run(context, args).await,
             Command::Completions(args) => completions::run(context, &args),

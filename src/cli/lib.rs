@@ -40,6 +40,7 @@ use crate::context::Context;
 
 /// Parses the command line, runs the verb, prints the error if there is one.
 pub fn main() -> ExitCode {
+    regent_faults::begin();
     if let Some(code) = as_fencer() {
         return code;
     }

@@ -1,7 +1,8 @@
-//! Rules that the simulator leaves out, one at a time, to show that it would notice (`tests/sim`).
+//! Rules that the simulator and the fault suite leave out, one at a time, to show that they would notice.
 //!
 //! Without the feature `mutants`, which the product does not enable, [`leaves_out`] is `false` and
-//! nothing can change that. With it a thread says which rule its own runs leave out.
+//! nothing can change that. With it a thread says which rule its own runs leave out, or a test build
+//! says so for its whole process.
 
 /// One rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,10 +162,20 @@ pub enum Mutant {
     CanaryAlone,
     /// A planned move goes on after one of its switchovers has failed.
     FailureStopsMove,
+    /// S10: the log acknowledges an entry before its fdatasync.
+    LogSynced,
+    /// S11: a leader answers a read without asking a quorum.
+    ReadIndex,
+    /// S12: a watch goes on one revision late.
+    WatchResumes,
+    /// F1: the fencer kills the postmaster, and not its children.
+    KillsAll,
+    /// S4: a guard admits every epoch.
+    GuardCompares,
 }
 
 impl Mutant {
-    /// Every one, with its name on a command line.
+    /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
     pub const ALL: [(Self, &'static str); 72] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
@@ -240,6 +251,15 @@ impl Mutant {
         (Self::FailureStopsMove, "failure-stops-move"),
     ];
 
+    /// The rules that only the fault suite leaves out (`jepsen/`).
+    pub const OF_PROCESSES: [(Self, &'static str); 5] = [
+        (Self::LogSynced, "log-synced"),
+        (Self::ReadIndex, "read-index"),
+        (Self::WatchResumes, "watch-resumes"),
+        (Self::KillsAll, "kills-all"),
+        (Self::GuardCompares, "guard-compares"),
+    ];
+
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
     pub const OF_THE_CORE: [Self; 31] = [
@@ -278,13 +298,15 @@ impl Mutant {
 
     /// The one with this name.
     pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(_, known)| *known == name).map(|(mutant, _)| *mutant)
+        let mut all = Self::ALL.iter().chain(&Self::OF_PROCESSES);
+        all.find(|(_, known)| *known == name).map(|(mutant, _)| *mutant)
     }
 }
 
 #[cfg(any(test, feature = "mutants"))]
 mod switch {
     use std::cell::Cell;
+    use std::sync::OnceLock;
 
     use super::Mutant;
 
@@ -292,9 +314,16 @@ mod switch {
         static LEFT_OUT: Cell<Option<Mutant>> = const { Cell::new(None) };
     }
 
+    static IN_THIS_PROCESS: OnceLock<Mutant> = OnceLock::new();
+
     /// Whether this thread leaves the rule out.
     pub fn leaves_out(rule: Mutant) -> bool {
-        LEFT_OUT.get() == Some(rule)
+        LEFT_OUT.get() == Some(rule) || IN_THIS_PROCESS.get() == Some(&rule)
+    }
+
+    /// Every thread leaves the rule out from now on. Only the first call counts.
+    pub fn leave_out_in_this_process(rule: Mutant) {
+        IN_THIS_PROCESS.get_or_init(|| rule);
     }
 
     /// Runs `body` without this rule.
@@ -307,7 +336,7 @@ mod switch {
 }
 
 #[cfg(any(test, feature = "mutants"))]
-pub use switch::{leaves_out, with};
+pub use switch::{leave_out_in_this_process, leaves_out, with};
 
 /// Whether the rule is left out: never.
 #[cfg(not(any(test, feature = "mutants")))]

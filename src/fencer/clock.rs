@@ -6,10 +6,10 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 
 /// CLOCK_BOOTTIME and CLOCK_MONOTONIC_RAW, read one right after the other, in microseconds.
 pub fn now() -> Reading {
-    Reading {
+    regent_faults::shown(Reading {
         boottime_us: micros(clock_gettime(ClockId::Boottime)),
         raw_us: micros(clock_gettime(ClockId::MonotonicRaw)),
-    }
+    })
 }
 
 fn micros(time: Timespec) -> u64 {

@@ -160,7 +160,8 @@ impl Keeper {
     fn set(&mut self, until_us: u64) -> nix::Result<()> {
         // To the kernel, zero is none.
         let until_us = if until_us == NEVER { 0 } else { until_us.max(1) };
-        let until = TimeSpec::from_duration(Duration::from_micros(until_us));
+        let until =
+            TimeSpec::from_duration(Duration::from_micros(regent_faults::kernel_us(until_us)));
         self.timer.set(Expiration::OneShot(until), TimerSetTimeFlags::TFD_TIMER_ABSTIME)
     }
 }

@@ -10,7 +10,7 @@ use regent_core::authz::Role;
 use regent_rpc::pki;
 
 use crate::databases::{DatabaseError, Revived, Wanted};
-use crate::layout::{IDENTITIES, LAB_VERSION, Lab, LabNode, OpenError, Profile};
+use crate::layout::{IDENTITIES, LAB_VERSION, Lab, LabNode, Launcher, OpenError, Profile};
 use crate::network::{self, Machine, Network, NetworkError};
 use crate::observe::{Connections, View, view, view_nodes};
 use crate::process::{Fault, Life, Process};
@@ -47,6 +47,8 @@ pub struct Plan {
     pub profile: Profile,
     /// Every node and instance in a network namespace of its own, with links that can be cut.
     pub network: bool,
+    /// What starts the processes of its machines; `None`: the lab itself.
+    pub launcher: Option<Launcher>,
 }
 
 /// Why a lab could not be made, mended or removed.
@@ -227,6 +229,7 @@ async fn make(plan: &Plan, dir: &Path) -> Result<(Lab, View), LabError> {
         nodes: nodes.collect(),
         databases: None,
         network,
+        launcher: plan.launcher.clone(),
     };
     join(&mut lab)?;
     certificates(&lab)?;
@@ -304,10 +307,8 @@ fn start(lab: &mut Lab, at: usize) -> Result<(), LabError> {
     let what = || format!("start node {}", node.id);
     let mut words: Vec<OsString> = vec!["server".into(), "--config".into()];
     words.push(node.config.clone().into());
-    let begin = || spawn::detached(&lab.binary, &words, &lab.dir, &node.log);
-    let process = network::within(lab.space(&node.machine()).as_deref(), begin)
-        .and_then(|started| started)
-        .map_err(system(what()))?;
+    let process =
+        lab.start_on(&node.machine(), &lab.binary, &words, &node.log).map_err(system(what()))?;
     lab.nodes[at].process = Some(process);
     lab.save().map_err(system(format!("write into {}", lab.dir.display())))
 }

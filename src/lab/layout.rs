@@ -3,6 +3,7 @@
 //! `lab.json` is the lab: it is replaced whole (written beside, then renamed), so that a reader
 //! never sees half of it, and it names every process that was started.
 
+use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -11,8 +12,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use crate::databases::Databases;
-use crate::network::Network;
+use crate::network::{self, Network};
 use crate::process::Process;
+use crate::spawn;
 
 /// Version of [`Lab`]'s form on disk.
 pub const LAB_VERSION: u32 = 1;
@@ -65,6 +67,20 @@ pub struct Lab {
     /// Its own network; `None`: everything shares the machine's loopback.
     #[serde(default)]
     pub network: Option<Network>,
+    /// What starts the processes of its machines; `None`: the lab itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub launcher: Option<Launcher>,
+}
+
+/// A program that prepares a machine, such as its clocks, and then replaces itself with the machine's process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Launcher {
+    /// The program.
+    pub program: PathBuf,
+    /// Its first arguments. The name of the machine, the lab's binary and the binary's arguments follow.
+    pub words: Vec<String>,
+    /// The binaries that it may run in place of the lab's.
+    pub binaries: Vec<PathBuf>,
 }
 
 /// One node of a lab.
@@ -97,9 +113,11 @@ pub(crate) fn only_region() -> String {
 }
 
 impl LabNode {
-    /// Its machine's name in the lab's network.
+    /// Its machine's name in the lab's network, which is the name of its folder. A node that returns under a
+    /// new id keeps it.
     pub fn machine(&self) -> String {
-        format!("node-{}", self.id)
+        let folder = self.config.parent().and_then(Path::file_name);
+        folder.map_or_else(|| format!("node-{}", self.id), |name| name.display().to_string())
     }
 }
 
@@ -241,6 +259,29 @@ impl Lab {
     /// The network namespace of one of its machines; `None`: the caller's.
     pub fn space(&self, machine: &str) -> Option<String> {
         self.network.as_ref().map(|network| network.space(machine))
+    }
+
+    /// Starts `program` on one of its machines, with the output appended to `log`.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn start_on(
+        &self,
+        machine: &str,
+        program: &Path,
+        words: &[OsString],
+        log: &Path,
+    ) -> io::Result<Process> {
+        let begin = || match &self.launcher {
+            None => spawn::detached(program, words, &self.dir, log),
+            Some(launcher) => {
+                let mut all: Vec<OsString> = launcher.words.iter().map(OsString::from).collect();
+                all.extend([machine.into(), program.into()]);
+                all.extend_from_slice(words);
+                spawn::detached(&launcher.program, &all, &self.dir, log)
+            }
+        };
+        network::within(self.space(machine).as_deref(), begin)?
     }
 
     /// The node with this id.

@@ -26,5 +26,5 @@ pub mod spawn;
 pub mod writer;
 
 pub use cluster::{Healed, LabError, Plan, down, heal, restart, signal, up, up_with, wait_ready};
-pub use layout::{Lab, LabNode, Profile};
+pub use layout::{Lab, LabNode, Launcher, Profile};
 pub use observe::{Connections, View, view, view_nodes};

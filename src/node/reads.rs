@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
 use regent_core::id::Revision;
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::state::State;
 use regent_core::time::Reading;
 use regent_raft::Consensus;
@@ -188,6 +189,9 @@ impl Rounds {
 
     async fn round(&self) -> Result<Revision, Status> {
         if self.leadership.is_here() {
+            if leaves_out(Mutant::ReadIndex) {
+                return Ok(self.consensus.state().read().revision());
+            }
             let here = self.consensus.read_index(ROUND_TIMEOUT).await;
             return here.map_err(error_status::consensus);
         }

@@ -147,7 +147,10 @@ impl NodeContext {
     /// follows was decided in the belief that it does.
     async fn propose_role(self: &Arc<Self>, service: &ServiceName, commands: Vec<Command>) -> bool {
         for command in commands {
-            match self.propose_as_cluster(&command).await {
+            regent_faults::reach("before", &command);
+            let reply = self.propose_as_cluster(&command).await;
+            regent_faults::reach("after", &command);
+            match reply {
                 Some(Reply::Rejected(why)) => {
                     tracing::info!(%service, %why, "a proposal of the leader was rejected");
                     return false;

@@ -28,15 +28,16 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now(&self) -> Reading {
-        Reading {
+        regent_faults::shown(Reading {
             boottime_us: micros(clock_gettime(ClockId::Boottime)),
             raw_us: micros(clock_gettime(ClockId::MonotonicRaw)),
-        }
+        })
     }
 
     fn wall(&self) -> WallMs {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        WallMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        let ahead_ms = regent_faults::false_clock().map_or(0, |clock| clock.wall_ms);
+        WallMs(u64::try_from(since.as_millis()).unwrap_or(u64::MAX).saturating_add_signed(ahead_ms))
     }
 }
 

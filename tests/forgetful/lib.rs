@@ -33,4 +33,4 @@ pub use cut::Forgotten;
 pub use device::{Counters, Stall};
 pub use disk::Disk;
 pub use mount::{Mount, go_without};
-pub use unmount::unmount_leftover;
+pub use unmount::{SOURCE, unmount_leftover};

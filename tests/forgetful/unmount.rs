@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::mount::{MntFlags, umount2};
 
 /// How the source of each mount begins in the kernel's table.
-pub(crate) const SOURCE: &str = "regent-forgetful";
+pub const SOURCE: &str = "regent-forgetful";
 
 /// Unmounts what a killed process left at `path`, and returns whether there was such a mount.
 ///

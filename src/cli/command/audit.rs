@@ -163,7 +163,7 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
 }
 
 /// Hands every record to `each`, in order.
-async fn stream(
+pub(super) async fn stream(
     cluster: &Cluster,
     request: v1::ListAuditRequest,
     mut each: impl FnMut(v1::AuditRecord) -> Outcome,
@@ -184,7 +184,7 @@ async fn stream(
     }
 }
 
-async fn head(cluster: &Cluster) -> Outcome<v1::AuditHeadResponse> {
+pub(super) async fn head(cluster: &Cluster) -> Outcome<v1::AuditHeadResponse> {
     cluster
         .ask("read the head of the audit chain", |channel| async move {
             AuditServiceClient::new(channel).audit_head(v1::AuditHeadRequest {}).await

@@ -27,6 +27,7 @@ pub mod recover;
 pub mod recovery;
 pub mod restore;
 pub mod routes;
+pub mod selftest;
 pub mod server;
 pub mod services;
 pub mod simulate;

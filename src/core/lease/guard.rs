@@ -3,6 +3,7 @@
 //! between its check and its act does no harm, whatever its clock says.
 
 use crate::id::Epoch;
+use crate::mutant::{Mutant, leaves_out};
 
 /// Refused: a higher epoch has acted here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -41,7 +42,7 @@ impl EpochGuard {
     /// # Errors
     /// [`EpochOver`] when a higher epoch was admitted before: nothing may be done for this request.
     pub fn admit(&mut self, epoch: Epoch) -> Result<(), EpochOver> {
-        if epoch < self.highest {
+        if epoch < self.highest && !leaves_out(Mutant::GuardCompares) {
             return Err(EpochOver { given: epoch, highest: self.highest });
         }
         self.highest = epoch;

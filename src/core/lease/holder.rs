@@ -14,6 +14,7 @@ use std::collections::{BTreeSet, VecDeque};
 use super::Rules;
 use crate::command::Renewal;
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
+use crate::mutant::{Mutant, leaves_out};
 use crate::reply::RenewalOutcome;
 use crate::time::{Micros, Reading};
 
@@ -135,7 +136,10 @@ pub struct HolderClock {
 impl HolderClock {
     /// A clock for a session just opened; nothing is held.
     pub fn new(of: HolderSession, rules: Rules) -> Self {
-        let length = rules.short(of.ttl_ms).saturating_sub(Micros::from_ms(of.fence_budget_ms));
+        let rho_ppm = if leaves_out(Mutant::HolderMargin) { 0 } else { rules.rho_ppm };
+        let budget_ms = if leaves_out(Mutant::FenceBudget) { 0 } else { of.fence_budget_ms };
+        let short = Rules { rho_ppm, ..rules }.short(of.ttl_ms);
+        let length = short.saturating_sub(Micros::from_ms(budget_ms));
         Self {
             of,
             length,

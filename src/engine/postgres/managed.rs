@@ -18,6 +18,7 @@ use super::secure::TlsFiles;
 use super::slots::slot_name;
 use crate::error::DiskError;
 use crate::orders::{NOBODY, SyncNames, Upstream};
+use regent_core::mutant::{Mutant, leaves_out};
 
 pub(super) const FILE: &str = "regent.conf";
 const HEADER: &str =
@@ -209,6 +210,10 @@ impl Managed {
         ];
         for (key, value) in fixed {
             self.set(key, value);
+        }
+        if leaves_out(Mutant::ClosedOnDisk) {
+            self.set("listen_addresses", "*");
+            self.set("hba_file", options.data_dir.join(super::hba::IN_USE).display());
         }
         // Earlier releases set it for all receivers, and cut slow subscribers off.
         self.map.remove("wal_sender_timeout");

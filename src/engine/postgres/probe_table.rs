@@ -34,6 +34,11 @@ impl Login {
 }
 
 impl Session {
+    /// The driver's own client, for statements of the caller.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Plain queries take one round trip, and pass any pooler.
     async fn ask(&self, what: &'static str, sql: &str) -> Result<BTreeSet<u64>, SqlError> {
         let answers = self

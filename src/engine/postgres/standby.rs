@@ -20,6 +20,7 @@
 
 use std::time::Duration;
 
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::{Lsn, Position};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::types::PgLsn;
@@ -108,6 +109,20 @@ pub(super) async fn pause(by: Instant, what: &'static str) -> Result<(), ChangeE
 
 /// Ends the stream, and returns when none can begin.
 pub(super) async fn detach(
+    pg: &Postgres,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<(), ChangeError> {
+    if !leaves_out(Mutant::DetachedOnDisk) {
+        return end_stream(pg, postmaster, by).await;
+    }
+    let load = pg.change(|options, programs| Managed::load(&options.data_dir, programs.owner));
+    let before = load.await?;
+    end_stream(pg, postmaster, by).await?;
+    Ok(pg.change(move |_, _| before.store()).await?)
+}
+
+async fn end_stream(
     pg: &Postgres,
     postmaster: &dyn Postmaster,
     by: Instant,

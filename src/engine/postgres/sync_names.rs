@@ -38,6 +38,7 @@ use super::{CANARY, PROBE, PROBE_NAME, Postgres, reload};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, CommitError, DiskError};
 use crate::orders::SyncNames;
+use regent_core::mutant::{Mutant, leaves_out};
 
 /// Walsenders that may still act under old names: those of priority above 0, and those older than
 /// the reload that have no answer yet, whose priority does not show.
@@ -181,7 +182,8 @@ pub(super) async fn set(
     for lane in [&pg.probe, &pg.canary] {
         lane.open(&pg.options, by).await?;
     }
-    if *names != SyncNames::Unprotected {
+    let passes = leaves_out(Mutant::NamesThroughNobody) && *names != SyncNames::Blocked;
+    if *names != SyncNames::Unprotected && !passes {
         block(pg, &link, postmaster, by).await?;
     }
     if *names == SyncNames::Blocked {

@@ -198,6 +198,7 @@ impl<'a> Init<'a> {
         let last = self.last_instant();
         self.kernel.want(last);
         let until = self.lease.view().until.map_or(0, |until| until.boottime_us.max(1));
+        let until = regent_faults::kernel_us(until);
         let spec = Itimerspec { it_interval: clock::timespec(0), it_value: clock::timespec(until) };
         let _ = timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &spec);
         let mut fds = vec![

@@ -60,13 +60,24 @@ pub async fn make(
     say: &(dyn Fn(String) + Sync),
 ) -> Result<(), DatabaseError> {
     lay_out(lab, wanted, &ground, say).await?;
-    let databases = lab.databases.clone().ok_or_else(|| size(wanted))?;
-    for service in databases.services() {
-        let first = service.instances.first().ok_or_else(|| size(wanted))?;
+    make_first_data(lab, say).await?;
+    begin(lab, &ground, say).await
+}
+
+/// Makes the first data directory of each service that was laid out.
+///
+/// # Errors
+/// [`DatabaseError`].
+pub async fn make_first_data(
+    lab: &Lab,
+    say: &(dyn Fn(String) + Sync),
+) -> Result<(), DatabaseError> {
+    for service in lab.databases.iter().flat_map(Databases::services) {
+        let first = &service.instances[0];
         say(format!("making the first data directory, of {}", first.id));
         init(lab, &service, first).await?;
     }
-    begin(lab, &ground, say).await
+    Ok(())
 }
 
 /// Makes what the instances need but their data: files, certificates, declaration.
@@ -397,9 +408,8 @@ pub fn start_agent(lab: &mut Lab, at: usize) -> Result<(), DatabaseError> {
     };
     let mut words: Vec<OsString> = vec!["agent".into(), "--config".into()];
     words.push(instance.config().into());
-    let begin = || spawn::detached(&lab.binary, &words, &lab.dir, &instance.log());
-    let process = network::within(lab.space(&instance.id).as_deref(), begin)
-        .and_then(|started| started)
+    let process = lab
+        .start_on(&instance.id, &lab.binary, &words, &instance.log())
         .map_err(system(format!("start the agent of {}", instance.id)))?;
     if let Some(instance) = lab.databases.as_mut().and_then(|all| all.instances.get_mut(at)) {
         instance.process = Some(process);

@@ -28,7 +28,9 @@ use serde::{Deserialize, Serialize};
 pub use end::end;
 pub use ground::Ground;
 pub use look::{DatabasesView, InstanceView, view};
-pub use make::{REDUNDANT, Revived, begin, lay_out, make, revive, start_agent, wait_redundant};
+pub use make::{
+    REDUNDANT, Revived, begin, lay_out, make, make_first_data, revive, start_agent, wait_redundant,
+};
 pub use proxy::{Front, Proxy, ProxyView};
 
 use crate::process::{Fault, Process};
@@ -335,6 +337,7 @@ pub(crate) mod tests {
             profile: Profile::Lan,
             nodes: vec![node],
             network: None,
+            launcher: None,
             databases: Some(Databases {
                 service: SERVICE.into(),
                 mode: Mode::Quorum,

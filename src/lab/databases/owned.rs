@@ -56,7 +56,9 @@ pub fn if_of(lab: &Lab, instance: &LabInstance, pid: u32) -> Option<Process> {
     let process = Process::identify(pid).ok().filter(Process::is_alive)?;
     let seen = Seen::read(pid)?;
     let bin_dir = lab.databases.as_ref().map(|databases| databases.bin_dir.as_path());
-    seen.is_of(&instance.dir, &lab.binary, bin_dir).then_some(process)
+    let others = lab.launcher.iter().flat_map(|launcher| &launcher.binaries);
+    let mut binaries = [&lab.binary].into_iter().chain(others);
+    binaries.any(|binary| seen.is_of(&instance.dir, binary, bin_dir)).then_some(process)
 }
 
 /// What the kernel says of a process.

@@ -69,7 +69,47 @@ impl Network {
     /// # Errors
     /// The switch refused.
     pub fn mend(&self) -> Result<(), NetworkError> {
-        space::nft("mend links", &self.space("switch"), "flush set bridge regent cut\n").map(|_| ())
+        let script =
+            "flush set bridge regent cut\nadd table bridge drops\ndelete table bridge drops\n";
+        space::nft("mend links", &self.space("switch"), script).map(|_| ())
+    }
+
+    /// Drops `percent` of the packets of these cuts, under a name of its own. Cuts with names can overlap, and
+    /// each ends by itself: [`Network::stop_dropping`].
+    ///
+    /// # Errors
+    /// A name is not known, or the switch refused.
+    pub fn drop_packets(&self, name: &str, cuts: &[Cut], percent: u8) -> Result<(), NetworkError> {
+        let mut pairs = BTreeSet::new();
+        for cut in cuts {
+            pairs
+                .extend(self.pairs(cut)?.iter().map(|pair| format!("{} . {}", pair.from, pair.to)));
+        }
+        let mut script = format!(
+            "add table bridge drops\n\
+             add chain bridge drops {name} {{ type filter hook forward priority 0; }}\n"
+        );
+        if !pairs.is_empty() {
+            let pairs = Vec::from_iter(pairs).join(", ");
+            let some = format!("numgen random mod 100 < {percent}");
+            let some = if percent < 100 { &some } else { "" };
+            script += &format!(
+                "add rule bridge drops {name} ip saddr . ip daddr {{ {pairs} }} {some} counter drop\n"
+            );
+        }
+        space::nft("drop packets", &self.space("switch"), &script).map(|_| ())
+    }
+
+    /// Ends [`Network::drop_packets`], and returns how many packets it has dropped.
+    ///
+    /// # Errors
+    /// The switch refused.
+    pub fn stop_dropping(&self, name: &str) -> Result<u64, NetworkError> {
+        let (what, switch) = ("stop dropping packets", self.space("switch"));
+        let listed = space::nft(what, &switch, &format!("list chain bridge drops {name}\n"))?;
+        space::nft(what, &switch, &format!("delete chain bridge drops {name}\n"))?;
+        let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
+        Ok(words.nth(1).and_then(|count| count.parse().ok()).unwrap_or(0))
     }
 
     fn pairs(&self, cut: &Cut) -> Result<Vec<Pair>, NetworkError> {

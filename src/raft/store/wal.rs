@@ -26,6 +26,7 @@ use super::segment::{
     self, AHEAD_NAME, HEADER_BYTES, NEW_NAME, Preparation, SegmentHeader, ZeroedFile,
 };
 use super::vfs::{VFile, Vfs, is_exhausted};
+use regent_core::mutant::{Mutant, leaves_out};
 
 pub use super::outcome::{OpenError, Recovered, WalError, WalOptions};
 
@@ -239,6 +240,7 @@ impl Wal {
             return Ok(());
         };
         let skip = sabotage::is(Sabotage::AckBeforeSync)
+            || (leaves_out(Mutant::LogSynced) && !pending.only_votes)
             || (sabotage::is(Sabotage::VoteNotSynced) && pending.only_votes);
         if !skip && let Err(error) = self.file.sync_data() {
             return Err(self.fail(&format!("cannot sync the log: {error}")));

@@ -86,8 +86,8 @@ impl Authority {
         Ok(Self { trust, issuer, not_after })
     }
 
-    /// Signs a leaf for `spiffe`, valid for `days` but never longer than the CA.
-    pub fn issue(&self, spiffe: &str, names: &[String], days: u32) -> Result<Pair, PkiError> {
+    /// Signs a leaf for `spiffe`, valid for `life` but never longer than the CA.
+    pub fn issue(&self, spiffe: &str, names: &[String], life: Duration) -> Result<Pair, PkiError> {
         // A certificate that is renewed gives each address twice: see `addresses_as_names`.
         let names: BTreeSet<String> = names.iter().cloned().collect();
         let mut params = CertificateParams::new(names.into_iter().collect::<Vec<_>>())?;
@@ -102,7 +102,8 @@ impl Authority {
         params.serial_number = Some(SerialNumber::from_slice(&serial()));
         let now = OffsetDateTime::now_utc();
         params.not_before = now - BACKDATE;
-        params.not_after = self.not_after.min(now + time::Duration::days(i64::from(days)));
+        params.not_after =
+            self.not_after.min(now.saturating_add(life.try_into().unwrap_or(time::Duration::MAX)));
         let key = KeyPair::generate()?;
         let valid_for = (params.not_after - now).try_into().unwrap_or(Duration::ZERO);
         let cert = params.signed_by(&key, &self.issuer)?;

@@ -133,6 +133,14 @@ impl Request {
 /// [`PkiError::Exists`] when there is one and `force` is not set; a name that is none; a CA that
 /// is missing or has run out.
 pub fn issue(dir: &Path, request: &Request) -> Result<Issued, PkiError> {
+    issue_for(dir, request, days_long(request.days))
+}
+
+/// The same, valid for `life` in place of the request's days.
+///
+/// # Errors
+/// As [`issue`].
+pub fn issue_for(dir: &Path, request: &Request, life: Duration) -> Result<Issued, PkiError> {
     let ca = Authority::read(dir, "ca")?;
     let spiffe = format!("spiffe://{}/{}/{}", ca.trust, request.role, request.name);
     check_name(&request.name)?;
@@ -141,7 +149,7 @@ pub fn issue(dir: &Path, request: &Request) -> Result<Issued, PkiError> {
     }
     let stem = format!("{}-{}", request.role, request.name.replace('/', "+"));
     let (cert, key) = (dir.join(format!("{stem}.crt")), dir.join(format!("{stem}.key")));
-    let leaf = ca.issue(&spiffe, &request.names, request.days)?;
+    let leaf = ca.issue(&spiffe, &request.names, life)?;
     if request.force {
         write_over(&key, &leaf.key_pem, files::SECRET)?;
     } else {

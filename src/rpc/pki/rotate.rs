@@ -93,7 +93,7 @@ fn switch(dir: &Path) -> Result<Rotated, PkiError> {
     for cert in leaves(dir)? {
         let key = cert.with_extension("key");
         let Some(old) = Leaf::read(&cert)? else { continue };
-        let pair = ca.issue(&old.spiffe, &old.names, old.days)?;
+        let pair = ca.issue(&old.spiffe, &old.names, super::days_long(old.days))?;
         write_over(&key, &pair.key_pem, files::SECRET)?;
         write_over(&cert, &pair.cert_pem, files::PUBLIC)?;
         written.extend([cert, key]);

@@ -250,6 +250,7 @@ async fn up(context: &Context, args: Up) -> Outcome {
         delays: args.delay,
         profile: args.profile.into(),
         network: args.network,
+        launcher: None,
     };
     let failed = |error| from_lab("cannot make the lab", error);
     let (lab, view) = if args.nodes_only {
@@ -522,6 +523,7 @@ mod tests {
                 nodes: (1..=3).map(node).collect(),
                 databases: None,
                 network: None,
+                launcher: None,
             };
             let text = regent_lab::config::text(&lab, &lab.nodes[1]).expect("plain data");
             let config = NodeConfig::parse(&text).expect("the node reads it");

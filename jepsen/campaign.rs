@@ -1,0 +1,241 @@
+//! Many runs: a soak, all named plans, the mutations, and the repeats and shrinking of one plan.
+//!
+//! A series is saved after each run, and goes on from there while the product's sources are the same.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use regent_report::evidence::{MUTATIONS, PLANS};
+use regent_report::series::{Series, Summary};
+use regent_report::{Floors, Outcome, records};
+
+use crate::error::{Doing as _, Result};
+use crate::interrupt;
+use crate::plan::shrink::shrink;
+use crate::plan::{Family, Layout, Mode, Plan, Wish, draw};
+use crate::run::{Setup, is_test_build, run};
+
+/// Each episode of a soak has a new lab and a new seed.
+const EPISODE_S: u64 = 900;
+const ROLE_CHANGES_AN_HOUR: u64 = 100;
+/// A checker must object within so many runs without a rule.
+const MUTANT_RUNS: usize = 10;
+/// A smaller plan is kept if one of so many runs fails.
+const SHRINK_RUNS: usize = 5;
+/// So many void runs in a row end a soak, because the next ones would be void too.
+const VOID_RUNS: usize = 3;
+
+/// What all series share.
+pub struct Campaign {
+    pub setup: Setup,
+    /// The binary for plans that need switches, if the one under test has none.
+    pub test_build: Option<PathBuf>,
+    /// The folder `jepsen`.
+    pub home: PathBuf,
+}
+
+/// A soak.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Soak {
+    /// In quorum mode; some episodes have regions or two sites
+    Quorum,
+    /// In lease mode
+    Lease,
+    /// Both modes in turn, while machines change between the previous release and this one
+    Previous,
+}
+
+/// The worst outcome of some runs.
+fn worst(outcomes: impl IntoIterator<Item = Outcome>) -> Outcome {
+    let all: Vec<_> = outcomes.into_iter().collect();
+    let ranks = [Outcome::Violation, Outcome::Broken, Outcome::Void];
+    ranks.into_iter().find(|it| all.contains(it)).unwrap_or(Outcome::Pass)
+}
+
+impl Campaign {
+    /// Runs a plan with the binary that it needs.
+    pub fn run(&self, plan: &Plan, mutant: &str) -> Result<(Summary, PathBuf)> {
+        let needs_switches = plan.needs_test_build() || !mutant.is_empty();
+        let binary =
+            self.test_build.as_ref().filter(|_| needs_switches).unwrap_or(&self.setup.binary);
+        run(
+            plan,
+            &Setup { binary: binary.clone(), mutant: mutant.to_owned(), ..self.setup.clone() },
+        )
+    }
+
+    /// The families that the binary under test allows.
+    pub fn families(&self) -> Result<Vec<Family>> {
+        let has_switches = is_test_build(&self.setup.binary)?;
+        let allowed = |it: &Family| {
+            *it != Family::Upgrade && (has_switches || !Family::OF_TEST_BUILDS.contains(it))
+        };
+        Ok(Family::ALL.into_iter().filter(allowed).collect())
+    }
+
+    /// The runs of a series that tested the present sources.
+    fn series(&self, stem: &str, command: String) -> Result<(Series, PathBuf)> {
+        let file = self.home.join("results").join(format!("{stem}.json"));
+        let mut series = Series { command, ..Series::read(&file)? };
+        series.runs.retain(|run| run.subject.code == self.setup.code);
+        Ok((series, file))
+    }
+
+    /// Runs a plan, and adds the run to a series. Only the files of a run that needs a look stay.
+    fn add(&self, series: &mut Series, file: &Path, plan: &Plan, mutant: &str) -> Result<Outcome> {
+        let (summary, dir) = self.run(plan, mutant)?;
+        let outcome = summary.outcome;
+        if !interrupt::has_come() {
+            series.runs.push(summary);
+            records::write(file, series)?;
+        }
+        if outcome == Outcome::Pass && plan.seconds > 0 {
+            // An episode leaves some hundred megabytes.
+            let histories = std::fs::read_dir(dir)?.flatten().map(|entry| entry.path());
+            let histories =
+                histories.filter(|path| path.extension().is_some_and(|it| it == "jsonl"));
+            crate::stage::said(std::process::Command::new("gzip").arg("-1").args(histories))?;
+        }
+        Ok(outcome)
+    }
+
+    /// Runs episodes until the soak has its floors, or for `limit`. It stops at the first violation.
+    pub fn soak(&self, soak: Soak, hours: u64, limit: Option<Duration>) -> Result<Outcome> {
+        let name = format!("{soak:?}").to_lowercase();
+        let (mut series, file) =
+            self.series(&format!("soak-{name}"), format!("make soak HOURS={hours} SOAK={name}"))?;
+        let families = Family::ALL
+            .into_iter()
+            .filter(|it| (*it == Family::Upgrade) == (soak == Soak::Previous));
+        let families = families.map(|it| it.to_string()).collect();
+        series.seconds = hours * 3_600;
+        series.floors =
+            Floors { role_changes: hours * ROLE_CHANGES_AN_HOUR, families, ..Floors::default() };
+        let (began, mut voids) = (Instant::now(), 0);
+        while !series.lacks().is_empty()
+            && series.runs.iter().all(|run| run.outcome != Outcome::Violation)
+        {
+            let left_s =
+                limit.map_or(u64::MAX, |limit| limit.saturating_sub(began.elapsed()).as_secs());
+            if left_s < EPISODE_S / 3 || voids == VOID_RUNS || interrupt::has_come() {
+                eprintln!("== the soak stops, and still lacks {}", series.lacks().join(", "));
+                return Ok(Outcome::Void);
+            }
+            eprintln!(
+                "== episode {}; the soak lacks {}",
+                series.runs.len() + 1,
+                series.lacks().join(", ")
+            );
+            let plan = draw(&self.episode(soak, series.runs.len(), EPISODE_S.min(left_s))?);
+            voids = if self.add(&mut series, &file, &plan, "")? == Outcome::Pass {
+                0
+            } else {
+                voids + 1
+            };
+        }
+        Ok(worst(series.runs.iter().map(|run| run.outcome).filter(|it| *it == Outcome::Violation)))
+    }
+
+    fn episode(&self, soak: Soak, number: usize, seconds: u64) -> Result<Wish> {
+        let mut families = self.families()?;
+        families.retain(|it| !Family::OF_TEST_BUILDS.contains(it));
+        let (mode, layout) = match (soak, number % 6) {
+            (Soak::Quorum, 2) => (Mode::Quorum, Layout::Regions),
+            (Soak::Quorum, 5) => (Mode::Quorum, Layout::Sites),
+            (Soak::Quorum, _) | (Soak::Previous, 0 | 2 | 4) => (Mode::Quorum, Layout::Zones),
+            (Soak::Lease | Soak::Previous, _) => (Mode::Lease, Layout::Zones),
+        };
+        match soak {
+            // Twice, so that it has more turns. The previous release has no switches.
+            Soak::Previous => families.extend([Family::Upgrade; 2]),
+            _ if number.is_multiple_of(3) => families.extend(Family::OF_TEST_BUILDS),
+            _ => {}
+        }
+        Ok(Wish { seed: rand::random_range(1..1_000_000_000), layout, mode, seconds, families })
+    }
+
+    /// Runs each named plan that has not passed on these sources yet.
+    pub fn plans(&self) -> Result<Outcome> {
+        let (mut series, file) = self.series(PLANS, "jepsen/run plans".to_owned())?;
+        let mut outcomes = Vec::new();
+        for plan in Plan::all_in(&self.home.join("plans"))? {
+            if interrupt::has_come() {
+                return Ok(Outcome::Broken);
+            }
+            if !series.passed().any(|run| run.subject.plan == plan.name) {
+                outcomes.push(self.add(&mut series, &file, &plan, "")?);
+            }
+        }
+        let earlier =
+            series.runs.iter().map(|run| run.outcome).filter(|it| *it == Outcome::Violation);
+        Ok(worst(earlier.chain(outcomes)))
+    }
+
+    /// Runs each plan without each rule that it names, until a checker objects. `only` empty: all rules.
+    pub fn mutations(&self, only: &[String]) -> Result<Outcome> {
+        let (mut series, file) = self.series(MUTATIONS, "jepsen/run mutations".to_owned())?;
+        let mut outcome = Outcome::Pass;
+        for plan in Plan::all_in(&self.home.join("plans"))? {
+            for rule in plan.finds.iter().filter(|rule| only.is_empty() || only.contains(rule)) {
+                let runs = |series: &Series| -> Vec<Outcome> {
+                    series
+                        .runs
+                        .iter()
+                        .filter(|run| run.subject.mutant == *rule)
+                        .map(|run| run.outcome)
+                        .collect()
+                };
+                while !runs(&series).contains(&Outcome::Violation) {
+                    if runs(&series).len() >= MUTANT_RUNS || interrupt::has_come() {
+                        println!("no checker has missed the rule {rule}");
+                        outcome = Outcome::Void;
+                        break;
+                    }
+                    self.add(&mut series, &file, &plan, rule)?;
+                }
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Runs a plan several times, and prints how many runs failed.
+    pub fn replay(&self, plan: &Plan, mutant: &str, times: usize) -> Result<Outcome> {
+        let runs = (0..times).take_while(|_| !interrupt::has_come());
+        let outcomes =
+            runs.map(|_| Ok(self.run(plan, mutant)?.0.outcome)).collect::<Result<Vec<_>>>()?;
+        let failed = outcomes.iter().filter(|it| **it == Outcome::Violation).count();
+        println!("{failed} of {} runs found a violation", outcomes.len());
+        Ok(worst(outcomes))
+    }
+
+    /// Makes the plan of a failed run smaller, and writes it to `plans/`.
+    pub fn shrink(&self, dir: &Path, mutant: &str, limit: Duration) -> Result<Outcome> {
+        let mut plan = Plan { seconds: 0, floors: Floors::default(), ..Plan::read(dir)? };
+        let hits: Vec<regent_report::Hit> = records::read_lines(&dir.join(records::FAULTS))?;
+        plan.rounds.truncate(hits.last().doing("find a fault in this run")?.round);
+        let began = Instant::now();
+        let fails = |plan: &Plan| {
+            for _ in 0..SHRINK_RUNS {
+                let goes_on = began.elapsed() < limit && !interrupt::has_come();
+                if goes_on.then(|| self.run(plan, mutant).ok()).flatten()?.0.outcome
+                    == Outcome::Violation
+                {
+                    return Some(true);
+                }
+            }
+            Some(false)
+        };
+        let name = format!("{}-{}-shrunk", plan.name, plan.seed);
+        let about = "Say here which bug this plan has found.".to_owned();
+        let small = Plan { name: String::new(), about, ..shrink(plan, fails) };
+        let file = self.home.join("plans").join(format!("{name}.json"));
+        records::write(&file, &small)?;
+        println!(
+            "{} faults in {} rounds are left: {}",
+            small.rounds.concat().len(),
+            small.rounds.len(),
+            file.display()
+        );
+        Ok(Outcome::Pass)
+    }
+}

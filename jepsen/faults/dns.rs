@@ -1,0 +1,20 @@
+//! A resolver that is silent, fails, or gives an old address. The evidence is the queries that it got.
+
+use regent_lab::process::Fault as Signal;
+
+use super::Strike;
+use super::strike::counted;
+use crate::error::Result;
+use crate::plan::Answers;
+
+pub fn spoil(strike: &Strike, answers: Answers) -> Result<String> {
+    let (stage, machine) = (strike.stage, strike.machine()?);
+    let address = stage.address(machine)?;
+    stage.resolver.fail_for(address, answers);
+    strike.begin();
+    // An open connection needs no name. So the agent starts anew.
+    let restarted = stage.restart(machine, Signal::Kill);
+    strike.hold();
+    let queries = stage.resolver.mend_for(address);
+    restarted.and_then(|()| counted(queries, "queries answered so"))
+}

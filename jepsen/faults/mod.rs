@@ -1,0 +1,60 @@
+//! The faults, one file for each family.
+//!
+//! A fault is a function that does something, waits, and undoes it. It returns the evidence of its hit, or why it
+//! has missed. A fault without evidence counts for no floor.
+
+mod certificate;
+mod clock;
+mod disk;
+mod dns;
+mod membership;
+mod network;
+mod people;
+mod scarcity;
+mod signal;
+mod step;
+mod strike;
+mod upgrade;
+
+pub use strike::{Strike, round};
+
+use crate::error::Result;
+use crate::plan::Fault;
+
+fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
+    match fault {
+        Fault::Kill { part } => signal::kill(strike, *part),
+        Fault::Stop => signal::stop(strike),
+        Fault::Freeze { part } => signal::freeze(strike, *part),
+        Fault::Cut { from, one_way, flap_ms } => network::cut(strike, from, *one_way, *flap_ms),
+        Fault::Ring => network::ring(strike),
+        Fault::Lose { percent } => network::lose(strike, *percent),
+        Fault::Delay { round_trip_ms } => network::delay(strike, *round_trip_ms),
+        Fault::PowerCut => disk::cut_power(strike),
+        Fault::SlowSync { delay_ms } => disk::slow(strike, *delay_ms),
+        Fault::StallSync => disk::stall(strike),
+        Fault::FailSync => disk::fail_syncs(strike),
+        Fault::FullDisk => disk::fill(strike),
+        Fault::FlipBit => disk::flip_bit(strike),
+        Fault::ClockRate { ppm } => clock::change_rate(strike, *ppm),
+        Fault::ClockJump { ahead_ms, wall_ms } => clock::jump(strike, *ahead_ms, *wall_ms),
+        Fault::Certificate { is } => certificate::spoil(strike, *is),
+        Fault::NewAuthority => certificate::rotate(strike),
+        Fault::NoDescriptors => scarcity::descriptors(strike),
+        Fault::NoMemory => scarcity::memory(strike),
+        Fault::BusyProcessors => scarcity::processors(strike),
+        Fault::Resolver { answers } => dns::spoil(strike, *answers),
+        Fault::MoveLeader => membership::move_leader(strike),
+        Fault::Replace => membership::replace(strike),
+        Fault::Restore => membership::restore(strike),
+        Fault::Upgrade { for_good } => upgrade::change(strike, *for_good),
+        Fault::Switchover => people::switch_over(strike),
+        Fault::Pause => people::pause(strike),
+        Fault::Approve => people::approve(strike),
+        Fault::Drill { kills } => people::drill(strike, *kills),
+        Fault::HandOver => people::hand_over(strike),
+        Fault::Reconnects => people::reconnect(strike),
+        Fault::StartByHand { after_ms } => people::start_by_hand(strike, *after_ms),
+        Fault::Step { at, then } => step::stop_at(strike, at, then.as_deref()),
+    }
+}

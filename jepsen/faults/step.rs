@@ -1,0 +1,59 @@
+//! A fault at a step of an agent or of the leader, in a test build. The evidence is a process in state T.
+
+use std::fs;
+use std::time::Duration;
+
+use regent_faults::{REACHED, STEP};
+use regent_lab::process::{Fault as Signal, Life};
+
+use super::Strike;
+use crate::error::{Doing as _, Result};
+use crate::interrupt;
+use crate::plan::Fault;
+use crate::stage::retry;
+
+/// The other faults of the round lead to the step within this time, or never.
+const REACHES: Duration = Duration::from_secs(9);
+const STOPS: Duration = Duration::from_secs(1);
+/// The fault that follows is in force by then.
+const THEN: Duration = Duration::from_millis(300);
+
+pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>) -> Result<String> {
+    let stage = strike.stage;
+    let file = |machine: &String, name: &str| stage.machine(machine).dir.join(name);
+    for machine in &strike.on {
+        drop(fs::remove_file(file(machine, REACHED)));
+        fs::write(file(machine, STEP), at)?;
+    }
+    let has_reached = |machine: &&String| file(machine, REACHED).exists();
+    let first = retry(REACHES, || strike.on.iter().find(has_reached).doing("see the step reached"));
+    strike.on.iter().for_each(|machine| drop(fs::remove_file(file(machine, STEP))));
+    strike.begin();
+    // Several machines may have reached the step. Each of them stops a moment after its file says so.
+    let stopped = |machine: &String| {
+        let is_stopped = |process: &regent_lab::process::Process| process.life() == Life::Frozen;
+        retry(STOPS, || stage.first_process(machine).filter(is_stopped).doing("see state T")).ok()
+    };
+    let all: Vec<_> =
+        strike.on.iter().filter(has_reached).filter_map(|it| Some((it, stopped(it)?))).collect();
+    let thaw = |only_others: bool| {
+        let some =
+            all.iter().filter(|(machine, _)| !only_others || first.as_ref().ok() != Some(machine));
+        some.for_each(|(_, process)| stage.must(process.signal(Signal::Thaw).map_err(Into::into)));
+    };
+    thaw(true);
+    let machine = first.clone()?;
+    all.iter().find(|(stopped, _)| *stopped == machine).doing("see state T")?;
+    let followed = std::thread::scope(|scope| {
+        let follows =
+            then.map(|fault| scope.spawn(|| super::apply(&strike.narrowed(machine), fault)));
+        if follows.is_some() {
+            interrupt::sleep(THEN)
+        } else {
+            strike.hold()
+        }
+        thaw(false);
+        follows.and_then(|thread| thread.join().ok()).transpose()
+    })?;
+    Ok(format!("{machine} was in state T. {}", followed.unwrap_or_default()))
+}

@@ -1,0 +1,51 @@
+//! Machines change between the previous release and this one. The evidence is the program of the new process.
+
+use std::time::Duration;
+
+use regent_lab::process::Fault as Signal;
+
+use super::Strike;
+use crate::error::{Doing as _, Result, fail};
+use crate::plan::Role;
+use crate::stage::retry;
+
+const START: Duration = Duration::from_secs(10);
+
+pub fn change(strike: &Strike, for_good: bool) -> Result<String> {
+    let stage = strike.stage;
+    if !stage.plan.previous {
+        return fail("the plan does not begin on the previous release");
+    }
+    let is_new = |machine: &String| stage.machine(machine).binary().is_some();
+    let mut evidence = Vec::new();
+    for machine in &strike.on {
+        let nodes = strike.cast.machines(stage, &[Role::Nodes])?;
+        let old_nodes: Vec<_> = nodes.iter().filter(|node| !is_new(node)).collect();
+        // The feature level rises once no node is old, and then no machine can go back.
+        let goes_back = is_new(machine) && !for_good && !old_nodes.is_empty();
+        if !goes_back && (is_new(machine) || old_nodes == [machine] && !for_good) {
+            continue;
+        }
+        let binary = if goes_back { stage.lab().binary } else { stage.binary.clone() };
+        stage.machine(machine).install(Some(binary.as_path()).filter(|_| !goes_back))?;
+        strike.begin();
+        stage.restart(machine, Signal::Terminate)?;
+        retry(START, || {
+            let process = stage.first_process(machine).doing("find the new process")?;
+            let program = std::fs::read_link(format!("/proc/{}/exe", process.pid))?;
+            (program == binary).then_some(()).doing("find the new program")
+        })?;
+        evidence.push(format!(
+            "{machine} runs {}",
+            if goes_back { "the previous release" } else { "this release" }
+        ));
+        if stage.node(machine).is_some() {
+            drop(retry(START, || stage.leader()));
+        }
+    }
+    if evidence.is_empty() {
+        fail("no machine could change its release")
+    } else {
+        Ok(evidence.join(", "))
+    }
+}

@@ -1,0 +1,188 @@
+//! A plan: the lab of a run, and its rounds of faults. It is `plan.json`.
+//!
+//! Each round begins in a healthy cluster. So a plan names its targets by their roles in that moment, and its
+//! times from that moment. Real processes are not deterministic, and two runs of one plan differ.
+
+mod draw;
+mod fault;
+pub mod shrink;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use regent_checkers::Workload;
+use regent_report::Floors;
+use regent_report::records::{self, FORMAT};
+use serde::{Deserialize, Serialize};
+
+pub use draw::{Wish, draw};
+pub use fault::{Act, Answers, Certificate, Family, Fault, Part, Role};
+
+use crate::error::{Result, fail};
+
+/// Its file in the directory of a run.
+pub const FILE: &str = "plan.json";
+
+/// One plan.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Plan {
+    pub format: u32,
+    pub name: String,
+    /// The kind of bug that it looks for.
+    pub about: String,
+    /// The seed that it was drawn from; 0: a person wrote it.
+    pub seed: u64,
+    /// The rules that a run of it must miss when they are left out.
+    pub finds: Vec<String>,
+    pub layout: Layout,
+    pub mode: Mode,
+    /// The lease of the primary.
+    pub ttl_ms: u64,
+    pub holders: Holders,
+    /// All machines begin with the previous release.
+    pub previous: bool,
+    /// Clocks leave the assumption A1.
+    pub beyond_clocks: bool,
+    /// Workloads that do not run.
+    pub without: BTreeSet<Workload>,
+    /// No round begins after so many seconds of faults, once the floors are met. 0: all rounds run.
+    pub seconds: u64,
+    pub floors: Floors,
+    pub rounds: Vec<Vec<Act>>,
+}
+
+/// The machines of a lab.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Layout {
+    /// Three nodes and three instances, in three zones
+    #[default]
+    Zones,
+    /// Three regions, 40 ms apart. Only the three instances of the first may be primary, and not the fourth
+    Regions,
+    /// An active-active pair of two services, with three instances each
+    Sites,
+}
+
+/// How commits are replicated.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// A commit waits for a standby
+    #[default]
+    Quorum,
+    /// Replication is asynchronous
+    Lease,
+}
+
+impl Mode {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Quorum => "quorum",
+            Self::Lease => "lease",
+        }
+    }
+}
+
+/// The holders of the workload `lease`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
+#[serde(default, deny_unknown_fields)]
+pub struct Holders {
+    #[arg(long)]
+    pub ttl_ms: u64,
+    /// How long an act of a holder may take.
+    #[arg(long)]
+    pub budget_ms: u64,
+    /// A holder resigns after about this long.
+    #[arg(long)]
+    pub tenure_ms: u64,
+}
+
+impl Default for Holders {
+    fn default() -> Self {
+        Self { ttl_ms: 3_000, budget_ms: 700, tenure_ms: 8_000 }
+    }
+}
+
+impl Default for Plan {
+    fn default() -> Self {
+        Self {
+            format: FORMAT,
+            name: String::new(),
+            about: String::new(),
+            seed: 0,
+            finds: Vec::new(),
+            layout: Layout::Zones,
+            mode: Mode::Quorum,
+            ttl_ms: 3_000,
+            holders: Holders::default(),
+            previous: false,
+            beyond_clocks: false,
+            without: BTreeSet::new(),
+            seconds: 0,
+            floors: Floors::default(),
+            rounds: Vec::new(),
+        }
+    }
+}
+
+impl Plan {
+    /// Reads a plan's file, or the plan of a run's directory. A plan without a name gets the name of its file.
+    pub fn read(path: &Path) -> Result<Self> {
+        let file = if path.is_dir() { path.join(FILE) } else { path.to_owned() };
+        let mut plan: Self = records::read(&file)?;
+        if plan.format > FORMAT {
+            return Err(records::FileError::Format { path: file, found: plan.format }.into());
+        }
+        if plan.name.is_empty() {
+            plan.name = file.file_stem().unwrap_or_default().display().to_string();
+        }
+        if let Some(rule) =
+            plan.finds.iter().find(|it| regent_core::mutant::Mutant::named(it).is_none())
+        {
+            return fail(format!("{} names the rule {rule}, which does not exist", file.display()));
+        }
+        Ok(plan)
+    }
+
+    /// All plans of a folder, by name.
+    pub fn all_in(folder: &Path) -> Result<Vec<Self>> {
+        let entries = std::fs::read_dir(folder).map_err(records::of(folder))?;
+        let files: BTreeSet<_> = entries.flatten().map(|entry| entry.path()).collect();
+        files.iter().map(|file| Self::read(file)).collect()
+    }
+
+    /// Whether one of its faults is of this family.
+    pub fn has(&self, family: Family) -> bool {
+        self.rounds.iter().flatten().any(|act| act.fault.families().any(|one| one == family))
+    }
+
+    /// Whether its faults need the switches of a test build.
+    pub fn needs_test_build(&self) -> bool {
+        Family::OF_TEST_BUILDS.into_iter().any(|family| self.has(family))
+    }
+
+    /// Whether it runs this workload.
+    pub fn runs(&self, workload: Workload) -> bool {
+        let in_sites = !matches!(workload, Workload::Bank | Workload::Routes);
+        !self.without.contains(&workload) && (self.layout != Layout::Sites || in_sites)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn each_named_plan_is_read_and_says_what_it_looks_for() {
+        let plans = Plan::all_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("plans")).unwrap();
+        assert!(plans.len() >= 11);
+        for plan in plans {
+            assert!(plan.about.ends_with('.') && !plan.rounds.is_empty(), "{}", plan.name);
+            let again: Plan = serde_json::from_value(serde_json::to_value(&plan).unwrap()).unwrap();
+            assert_eq!(again, plan);
+        }
+    }
+}

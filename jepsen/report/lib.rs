@@ -1,0 +1,17 @@
+//! regent-report: the files of a run, the verdict that follows from them, and pages for people.
+//!
+//! It reads files and nothing else, so a run can be judged again on another machine.
+//!
+//! - [`records`]: what a run writes beside its histories. [`verdict`]: checkers and floors.
+//! - [`page`]: `report.html`. [`series`]: published results. [`evidence`]: their tables in the manual.
+
+pub mod evidence;
+mod floors;
+pub mod page;
+pub mod records;
+pub mod series;
+mod timeline;
+pub mod verdict;
+
+pub use records::{FileError, Floors, Hit, Run, Sighting};
+pub use verdict::{Outcome, Verdict, judge};

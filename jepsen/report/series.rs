@@ -1,0 +1,122 @@
+//! Published results: one file in `jepsen/results` for each series of runs, with a summary of each run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use regent_checkers::Workload;
+use serde::{Deserialize, Serialize};
+
+use crate::records::{self, FORMAT, FileError, Floors, Subject};
+use crate::verdict::{Outcome, Verdict};
+
+/// Runs that belong together, such as the episodes of a soak.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Series {
+    /// [`FORMAT`].
+    pub format: u32,
+    /// The command that makes it.
+    pub command: String,
+    /// How long its passed runs must take together.
+    pub seconds: u64,
+    /// What its passed runs must reach together.
+    pub floors: Floors,
+    /// Every run, also the void ones.
+    pub runs: Vec<Summary>,
+}
+
+/// One run.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Summary {
+    /// Plan and binaries.
+    #[serde(flatten)]
+    pub subject: Subject,
+    /// When it began.
+    pub began_unix_ms: u64,
+    /// How long its clients ran.
+    pub seconds: u64,
+    /// How it ended.
+    pub outcome: Outcome,
+    /// Changes of the epoch under which writes were acknowledged.
+    pub role_changes: u64,
+    /// The faults with evidence, by family.
+    pub hits: BTreeMap<String, u64>,
+    /// The acknowledged operations of each workload.
+    pub acknowledged: BTreeMap<Workload, u64>,
+    /// The acknowledged transactions that were lost within a bound that was shown.
+    pub lost: u64,
+    /// The broken rules as `workload/rule`, or why it is void or broken.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub why: BTreeSet<String>,
+    /// SHA-256 over its histories.
+    pub histories_sha256: String,
+}
+
+impl Summary {
+    /// The summary of a run.
+    pub fn of(verdict: &Verdict, histories_sha256: String) -> Self {
+        let run = &verdict.run;
+        let rules = verdict.findings().map(|(workload, finding)| {
+            format!("{}/{}", workload.map_or("cluster", Workload::name), finding.rule)
+        });
+        Self {
+            subject: run.subject.clone(),
+            began_unix_ms: run.began_unix_ms,
+            seconds: run.ended_ns.saturating_sub(run.load_ns) / 1_000_000_000,
+            outcome: verdict.outcome,
+            role_changes: verdict.role_changes,
+            hits: verdict.hits.clone(),
+            acknowledged: verdict.acknowledged.clone(),
+            lost: crate::floors::of_append(&verdict.checks, "lost").unwrap_or(0),
+            why: match verdict.outcome {
+                Outcome::Violation => rules.collect(),
+                Outcome::Broken => [run.broken.clone()].into(),
+                Outcome::Void | Outcome::Pass => verdict.gaps.iter().cloned().collect(),
+            },
+            histories_sha256,
+        }
+    }
+}
+
+impl Series {
+    /// Reads a series. A file that does not exist is an empty one.
+    ///
+    /// # Errors
+    /// [`FileError`].
+    pub fn read(path: &Path) -> Result<Self, FileError> {
+        if !path.exists() {
+            return Ok(Self { format: FORMAT, ..Self::default() });
+        }
+        let series: Self = records::read(path)?;
+        match series.format {
+            ..=FORMAT => Ok(series),
+            found => Err(FileError::Format { path: path.to_owned(), found }),
+        }
+    }
+
+    /// The runs that passed. Only they count for the floors.
+    pub fn passed(&self) -> impl Iterator<Item = &Summary> {
+        self.runs.iter().filter(|run| run.outcome == Outcome::Pass)
+    }
+
+    /// The sum over the runs that passed.
+    pub fn sum(&self, count: impl Fn(&Summary) -> u64) -> u64 {
+        self.passed().map(count).sum()
+    }
+
+    /// What it still lacks.
+    pub fn lacks(&self) -> Vec<String> {
+        let (seconds, changes) = (self.sum(|run| run.seconds), self.sum(|run| run.role_changes));
+        let mut lacks = Vec::new();
+        if seconds < self.seconds {
+            lacks.push(format!("{} minutes", (self.seconds - seconds).div_ceil(60)));
+        }
+        if changes < self.floors.role_changes {
+            lacks.push(format!("{} role changes", self.floors.role_changes - changes));
+        }
+        let has_hit = |family: &&String| self.passed().any(|run| run.hits.contains_key(*family));
+        let missing = self.floors.families.iter().filter(|family| !has_hit(family));
+        lacks.extend(missing.map(|family| format!("the family {family}")));
+        lacks
+    }
+}

@@ -1,0 +1,285 @@
+//! One run: make the stage, start the clients, do the rounds, read everything back, and judge.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use regent_checkers::{Finding, Promises, Workload};
+use regent_clients::{Clock, bank, journal};
+use regent_report::records::{self, FAULTS, FORMAT, LOGS, PRODUCT, PROMISES, RUN, Subject};
+use regent_report::series::Summary;
+use regent_report::verdict::PAGE;
+use regent_report::{Floors, Hit, Run, judge};
+use sha2::{Digest as _, Sha256};
+
+use crate::error::{Doing as _, Result, fail};
+use crate::plan::{self, Layout, Plan};
+use crate::stage::load::Load;
+use crate::stage::observe::Observer;
+use crate::stage::{self, Stage};
+use crate::{faults, interrupt};
+
+/// The clients run without faults first, which shows their rates.
+const QUIET: Duration = Duration::from_secs(6);
+/// Between two rounds, so that writes of the new epoch depend on those of the old one.
+const CALM: Duration = Duration::from_millis(700);
+/// The least acknowledged operations a second in the quiet time.
+const RATES: [(Workload, u64); 8] = [
+    (Workload::Append, 100),
+    (Workload::Bank, 20),
+    (Workload::Lease, 50),
+    (Workload::Resource, 5),
+    (Workload::Election, 50),
+    (Workload::Watch, 10),
+    (Workload::Routes, 20),
+    (Workload::Audit, 3),
+];
+
+/// What a run needs beside its plan.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// The binary under test.
+    pub binary: PathBuf,
+    /// The binary of the previous release.
+    pub previous: Option<PathBuf>,
+    /// The programs of a PostgreSQL that can be a site.
+    pub sites_postgres: Option<PathBuf>,
+    /// The rule that all processes leave out; empty: none.
+    pub mutant: String,
+    /// Each run gets a directory in this one.
+    pub out: PathBuf,
+    /// Labs are made in this directory.
+    pub scratch: PathBuf,
+    pub commit: String,
+    pub code: String,
+}
+
+/// Whether a binary has the switches of a test build.
+pub fn is_test_build(binary: &Path) -> Result<bool> {
+    let output =
+        Command::new(binary).arg("--version").env(regent_faults::DIR, "/nonexistent").output();
+    let output = output.doing(format!("run {}", binary.display()))?;
+    Ok(String::from_utf8_lossy(&output.stderr).contains(regent_faults::NOTICE))
+}
+
+fn sha256(files: impl IntoIterator<Item = PathBuf>) -> Result<String> {
+    let mut hash = Sha256::new();
+    for file in files {
+        std::io::copy(&mut fs::File::open(&file).map_err(records::of(&file))?, &mut hash)?;
+    }
+    Ok(format!("{:x}", hash.finalize()))
+}
+
+fn unix_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Runs a plan, prints its verdict, and returns its summary and its directory.
+pub fn run(plan: &Plan, setup: &Setup) -> Result<(Summary, PathBuf)> {
+    let test_build = is_test_build(&setup.binary)?;
+    if !test_build && (plan.needs_test_build() || !setup.mutant.is_empty()) {
+        return fail(format!(
+            "the plan {} needs a test build, and {} is none",
+            plan.name,
+            setup.binary.display()
+        ));
+    }
+    let subject = Subject {
+        plan: plan.name.clone(),
+        seed: plan.seed,
+        mode: plan.mode.name().to_owned(),
+        commit: setup.commit.clone(),
+        code: setup.code.clone(),
+        binary_sha256: sha256([setup.binary.clone()])?,
+        test_build,
+        previous_sha256: setup
+            .previous
+            .clone()
+            .filter(|_| plan.previous)
+            .map(|it| sha256([it]))
+            .transpose()?
+            .unwrap_or_default(),
+        mutant: setup.mutant.clone(),
+    };
+    let (began_unix_ms, clock) = (unix_ms(), Clock::begin());
+    let dir = setup.out.join(format!("{}-{}", began_unix_ms / 1_000, plan.name));
+    let base = setup.scratch.join(format!("regent-jepsen-{}", std::process::id()));
+    [&dir, &base]
+        .into_iter()
+        .try_for_each(|it| fs::create_dir_all(it).doing(format!("make {}", it.display())))?;
+    let (dir, base) = (dir.canonicalize()?, base.canonicalize()?);
+    records::write(&dir.join(plan::FILE), plan)?;
+    records::write(&dir.join(PROMISES), &Promises::default())?;
+    let mutant = if setup.mutant.is_empty() {
+        String::new()
+    } else {
+        format!(" --without {}", setup.mutant)
+    };
+    let replay = format!("jepsen/run replay {}{mutant}", dir.display());
+    let mut run = Run { format: FORMAT, subject, replay, began_unix_ms, ..Run::default() };
+    eprintln!("== {}: making the lab in {}", plan.name, base.display());
+    let stage = Stage::up(plan, setup, &dir, &base, clock).doing("make the lab");
+    let played = stage.as_ref().map_err(Clone::clone).and_then(|stage| play(stage, &mut run));
+    // The disks stay mounted until the processes on them have ended.
+    let cleaned =
+        stage::clean(&base, Some(&dir)).doing(format!("remove the lab in {}", base.display()));
+    drop(stage);
+    run.broken = played.and(cleaned).err().map(|error| error.0).unwrap_or_default();
+    run.findings.extend(panics(&dir.join(LOGS), run.ended_ns));
+    records::write(&dir.join(RUN), &run)?;
+    journal::merge(&dir)?;
+    eprintln!("== checking the histories");
+    let verdict = judge(&dir)?;
+    println!("{}report     {}", verdict.text(), dir.join(PAGE).display());
+    let histories = Workload::ALL.map(|it| dir.join(format!("{}.jsonl", it.name())));
+    Ok((Summary::of(&verdict, sha256(histories.into_iter().filter(|it| it.exists()))?), dir))
+}
+
+fn play(stage: &Stage, run: &mut Run) -> Result {
+    let (observer, mut hits) = (Observer::default(), Vec::new());
+    let played = std::thread::scope(|scope| {
+        scope.spawn(|| observer.watch(stage));
+        // The observer must end even after a panic, or the lab would stay.
+        let played = scope.spawn(|| {
+            let _runtime = stage.runtime.enter();
+            with_clients(stage, &observer, run, &mut hits)
+        });
+        let played = played.join();
+        observer.end();
+        played.ok().doing("finish the run")?
+    });
+    run.ended_ns = stage.clock.now_ns();
+    let promises = Promises {
+        ttl_ms: stage.plan.ttl_ms,
+        bank_total: bank::TOTAL,
+        may_lead: stage.may_lead(),
+        beyond_clocks: stage.plan.beyond_clocks,
+        grants: observer.grants(),
+        ..Promises::default()
+    };
+    records::write(&stage.run.join(PROMISES), &promises)?;
+    records::write_lines(&stage.run.join(FAULTS), &hits)?;
+    records::write_lines(&stage.run.join(PRODUCT), &observer.sightings())?;
+    played
+}
+
+fn with_clients(stage: &Stage, observer: &Observer, run: &mut Run, hits: &mut Vec<Hit>) -> Result {
+    let load = Load::start(stage).doing("start the clients")?;
+    run.floors = floors(&stage.plan, &load);
+    let rounds =
+        stage.recover(&load).doing("see a healthy lab before the first fault").and_then(|()| {
+            run.load_ns = stage.clock.now_ns();
+            interrupt::sleep(QUIET);
+            run.faults_ns = stage.clock.now_ns();
+            rounds(stage, observer, &load, run, hits)
+        });
+    let gaps = load.end(stage);
+    let client = stage.client(&stage.lab().endpoints(), QUIET)?;
+    let listed = stage::retry(QUIET, || observer.list_decisions(stage, &client));
+    run.gaps
+        .extend(gaps?.into_iter().chain(listed.doing("list the decisions").err().map(|it| it.0)));
+    rounds
+}
+
+fn floors(plan: &Plan, load: &Load) -> Floors {
+    // Each call to the nodes crosses between regions there.
+    let least = |(workload, rate): (Workload, u64)| match workload {
+        Workload::Election | Workload::Watch | Workload::Audit
+            if plan.layout == Layout::Regions =>
+        {
+            (workload, rate / 2)
+        }
+        _ => (workload, rate),
+    };
+    let rates = RATES.into_iter().filter(|(workload, _)| plan.runs(*workload)).map(least).collect();
+    Floors { rates, paths: load.paths.clone(), ..plan.floors.clone() }
+}
+
+fn rounds(
+    stage: &Stage,
+    observer: &Observer,
+    load: &Load,
+    run: &mut Run,
+    hits: &mut Vec<Hit>,
+) -> Result {
+    let (plan, first_grants) = (&stage.plan, observer.grants().len());
+    let seconds = || (stage.clock.now_ns() - run.faults_ns) / 1_000_000_000;
+    for (number, acts) in (1..).zip(&plan.rounds) {
+        // A grant may be followed by no write, so the run aims above its floor.
+        let has_enough = has_floors(&plan.floors, hits)
+            && (observer.grants().len() - first_grants) as u64 > plan.floors.role_changes;
+        if plan.seconds > 0 && seconds() >= if has_enough { plan.seconds } else { 2 * plan.seconds }
+        {
+            break;
+        }
+        let round = faults::round(stage, number, acts)?;
+        for hit in &round {
+            let note = if hit.evidence.is_empty() {
+                format!(" (MISSED: {})", hit.missed)
+            } else {
+                String::new()
+            };
+            eprintln!(
+                "{:>4} s  round {number}: {}{note}",
+                (hit.begun_ns - run.faults_ns) / 1_000_000_000,
+                hit.what
+            );
+        }
+        hits.extend(round);
+        stage.check()?;
+        let recovered = stage.recover(load);
+        stage.check()?;
+        if interrupt::has_come() {
+            return fail("the run was interrupted");
+        }
+        if let Err(lack) = recovered {
+            keep_explanation(stage)?;
+            let text = format!(
+                "Round {number}: {lack}. The file explain.txt has the state of the cluster."
+            );
+            run.findings.push(Finding {
+                rule: "liveness".into(),
+                text,
+                time: stage.clock.now_ns(),
+                lines: Vec::new(),
+            });
+            break;
+        }
+        interrupt::sleep(CALM);
+    }
+    Ok(())
+}
+
+fn has_floors(floors: &Floors, hits: &[Hit]) -> bool {
+    let hit = hits.iter().filter(|hit| !hit.evidence.is_empty());
+    let families: std::collections::BTreeSet<_> =
+        hit.clone().map(|hit| hit.family.clone()).collect();
+    hit.count() as u64 >= floors.hits
+        && families.len() as u64 >= floors.family_count
+        && families.is_superset(&floors.families)
+}
+
+fn keep_explanation(stage: &Stage) -> Result {
+    let mut verbs = vec!["status".to_owned(), "partitions list".to_owned()];
+    for site in stage.databases().services() {
+        verbs.extend(["explain", "operations show"].map(|verb| format!("{verb} {}", site.service)));
+    }
+    let said = |verb: &String| {
+        let words: Vec<_> = verb.split(' ').collect();
+        format!("$ regent {verb}\n{}\n", stage.verb(&words).unwrap_or_else(|error| error.0))
+    };
+    Ok(fs::write(stage.run.join("explain.txt"), verbs.iter().map(said).collect::<String>())?)
+}
+
+/// The first panic in each log. No fault excuses one.
+fn panics(logs: &Path, time: u64) -> Vec<Finding> {
+    let first = |entry: fs::DirEntry| {
+        let text = String::from_utf8_lossy(&fs::read(entry.path()).ok()?).into_owned();
+        let said = text[text.find("panicked at")?..].lines().take(2).collect::<Vec<_>>().join(" ");
+        let text = format!("{}: {said}", entry.file_name().display());
+        Some(Finding { rule: "panic".to_owned(), text, time, lines: Vec::new() })
+    };
+    fs::read_dir(logs).into_iter().flatten().flatten().filter_map(first).collect()
+}

@@ -1,0 +1,92 @@
+//! Ending a stage. No process, namespace or mount stays, and the logs go to the directory of the run.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use regent_lab::Lab;
+use regent_lab::process::{Fault as Signal, Process};
+use regent_report::records::{self, LOGS};
+
+use super::{HOLDERS, Stage};
+use crate::error::Result;
+use crate::plan::Part;
+
+/// The file with the processes that the lab's own file does not name.
+pub(super) const OTHERS: &str = "others.json";
+/// The folder with an empty file for each segment of shared memory that a server of the lab has had.
+const SEGMENTS: &str = "segments";
+const POSIX: &str = "/dev/shm/PostgreSQL.";
+
+impl Stage {
+    /// Notes the shared memory of the servers. A killed server leaves it behind, and a rewind or a power cut
+    /// makes its next start forget it.
+    pub fn note_shared_memory(&self) -> Result {
+        let folder = self.base.join(SEGMENTS);
+        fs::create_dir_all(&folder)?;
+        for server in
+            self.databases().instances.iter().flat_map(|it| self.processes(&it.id, Part::Postgres))
+        {
+            let maps = fs::read_to_string(format!("/proc/{}/maps", server.pid)).unwrap_or_default();
+            for line in maps.lines() {
+                let name = match line.split_whitespace().collect::<Vec<_>>()[..] {
+                    [_, _, _, _, id, path, _] if path.starts_with("/SYSV") => format!("sysv-{id}"),
+                    [_, _, _, _, _, path] if path.starts_with(POSIX) => {
+                        path.replace(POSIX, "posix-")
+                    }
+                    _ => continue,
+                };
+                fs::write(folder.join(name), "")?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the holders, so that their histories are complete.
+    pub fn end_holders(&self) -> Result {
+        HOLDERS.into_iter().try_for_each(|holder| self.kill_all(holder).map(drop))
+    }
+}
+
+/// Removes what a stage in `base` has left, even if its suite was killed. With `run`, the logs go there first.
+pub fn clean(base: &Path, run: Option<&Path>) -> Result {
+    let others: BTreeMap<String, Process> = records::read(&base.join(OTHERS)).unwrap_or_default();
+    others.values().try_for_each(|process| process.signal(Signal::Kill).map(drop))?;
+    let saved = run.map_or(Ok(()), |run| save_logs(base, &run.join(LOGS)));
+    if let Ok(lab) = Lab::open(&base.join("lab")) {
+        let runtime = tokio::runtime::Handle::current();
+        runtime.block_on(regent_lab::databases::end(&lab))?;
+        for node in &lab.nodes {
+            regent_lab::signal(node, Signal::Kill)?;
+            regent_forgetful::unmount_leftover(&node.data_dir)?;
+        }
+        for instance in lab.databases.iter().flat_map(|all| &all.instances) {
+            regent_forgetful::unmount_leftover(&instance.dir)?;
+        }
+        runtime.block_on(regent_lab::down(&lab.dir))?;
+    }
+    free_shared_memory(&base.join(SEGMENTS));
+    fs::remove_dir_all(base)?;
+    saved
+}
+
+/// Most segments are gone already, so errors say nothing.
+fn free_shared_memory(noted: &Path) {
+    for entry in fs::read_dir(noted).into_iter().flatten().flatten() {
+        match entry.file_name().to_string_lossy().split_once('-') {
+            Some(("sysv", id)) => drop(Command::new("ipcrm").args(["-m", id]).output()),
+            Some((_, number)) => drop(fs::remove_file(format!("{POSIX}{number}"))),
+            None => {}
+        }
+    }
+}
+
+fn save_logs(base: &Path, into: &Path) -> Result {
+    fs::create_dir_all(into)?;
+    for entry in fs::read_dir(base.join("logs")).into_iter().flatten() {
+        let entry = entry?;
+        fs::copy(entry.path(), into.join(entry.file_name()))?;
+    }
+    Ok(())
+}

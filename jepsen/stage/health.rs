@@ -1,0 +1,127 @@
+//! Liveness: after the faults of a round are over, the cluster must become healthy in time.
+//!
+//! Meanwhile the suite does what a site's units and operators would do, and no more. It starts processes that
+//! have ended, and grants an approval that stays open.
+
+use std::time::{Duration, Instant};
+
+use regent_checkers::{Op, Workload};
+use regent_core::id::{Revision, ServiceName};
+use regent_lab::databases::look::redundant;
+use regent_lab::{Connections, wait_ready};
+use regent_rpc::convert::common::Freshness;
+
+use super::Stage;
+use super::load::Load;
+use crate::error::{Doing as _, Error, Result, fail};
+use crate::interrupt;
+use crate::plan::Layout;
+
+/// Within this time one primary takes writes on every path, routes agree, and elections grant.
+const SERVES: Duration = Duration::from_secs(30);
+/// Within this time all nodes follow one leader, and all standbys stream.
+const REDUNDANT: Duration = Duration::from_secs(90);
+/// The product gets this long to do without an approval.
+const OPERATOR: Duration = Duration::from_secs(10);
+const LOOK: Duration = Duration::from_millis(100);
+
+impl Stage {
+    /// Waits until the cluster is healthy. An error says what it lacks, and after how long.
+    pub fn recover(&self, load: &Load) -> Result {
+        let (began, since_ns) = (Instant::now(), self.clock.now_ns());
+        let mut has_served = false;
+        loop {
+            self.machines().iter().for_each(|machine| self.start(machine));
+            let serves = self.serves(load, since_ns);
+            has_served |= serves.is_ok();
+            let Err(lack) = serves.and_then(|()| self.is_redundant()) else { return Ok(()) };
+            let limit = if has_served { REDUNDANT } else { SERVES };
+            if began.elapsed() > limit || interrupt::has_come() {
+                return fail(format!(
+                    "{} s after the end of all faults, {lack}",
+                    began.elapsed().as_secs()
+                ));
+            }
+            if began.elapsed() > OPERATOR {
+                // Most often there is no question.
+                drop(self.approve());
+            }
+            std::thread::sleep(LOOK);
+        }
+    }
+
+    fn serves(&self, load: &Load, since_ns: u64) -> Result {
+        let newest = |workload: Workload| -> Vec<Op> {
+            load.journals.get(&workload).map(regent_clients::Journal::newest).unwrap_or_default()
+        };
+        let mut writes = [newest(Workload::Append), newest(Workload::Bank)].concat();
+        writes.retain(|op| op.time > since_ns);
+        for path in &load.paths {
+            let is_newest =
+                |op: &&Op| writes.iter().all(|it| it.scope != op.scope || it.epoch <= op.epoch);
+            if !writes.iter().filter(is_newest).any(|op| op.path == *path) {
+                return fail(format!("no primary acknowledges through {path}"));
+            }
+        }
+        let primary = writes.iter().max_by_key(|op| op.epoch).map(|op| op.at.as_str());
+        for op in newest(Workload::Routes) {
+            let is_of_another =
+                op.path.strip_prefix("agent/").is_some_and(|own| Some(own) != primary);
+            let named = op.value["primary"].as_str();
+            if op.time < since_ns
+                || primary.is_some() && named != primary.filter(|_| !is_of_another)
+            {
+                return fail(format!(
+                    "{} names {named:?} as the primary, which is {primary:?}",
+                    op.path
+                ));
+            }
+        }
+        let has_granted =
+            newest(Workload::Election).iter().any(|op| op.f == "campaign" && op.time > since_ns);
+        if self.plan.runs(Workload::Election) && !has_granted {
+            return fail("no election is granted");
+        }
+        if self.plan.runs(Workload::Lease) {
+            self.holder_now()?;
+        }
+        Ok(())
+    }
+
+    fn is_redundant(&self) -> Result {
+        let lab = self.lab();
+        self.runtime.block_on(async {
+            redundant(&lab).await.map_err(Error)?;
+            wait_ready(&lab, &Connections::new(&lab, &lab.certificates().admin)?, Duration::ZERO)
+                .await?;
+            let client = self.client(&lab.endpoints(), SERVES / 10)?;
+            let roles = client.list_roles(None, Freshness::Linearizable).await?.roles;
+            if let Some(role) =
+                roles.iter().find(|role| role.fence.is_some() || role.paused.is_some())
+            {
+                return fail(format!("{} is paused, or has an open fence", role.service));
+            }
+            let busy = if self.plan.layout == Layout::Sites {
+                Self::pair(&client).await?.busy
+            } else {
+                String::new()
+            };
+            if busy.is_empty() { Ok(()) } else { fail(format!("the pair is busy: {busy}")) }
+        })
+    }
+
+    /// Grants an approval that is open, and says which. The grant still waits for a proof of the fence.
+    pub fn approve(&self) -> Result<String> {
+        let client = self.client(&self.lab().endpoints(), Duration::from_secs(1))?;
+        self.runtime.block_on(async {
+            let open =
+                client.list_approvals(None, false, Freshness::Linearizable).await?.operations;
+            let of_a_service = open.into_iter().find(|operation| operation.service != super::PAIR);
+            let operation = of_a_service.doing("find an open approval")?;
+            let approval = operation.approval.doing("find an open approval")?;
+            let service = ServiceName::parse(&operation.service)?;
+            client.answer_approval(&service, Revision(approval.id), true, "jepsen").await?;
+            Ok(format!("approval {} is granted: {}", approval.id, approval.question))
+        })
+    }
+}

@@ -1,0 +1,225 @@
+//! Making the stage of a plan.
+
+use std::fs::{self, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use regent_clients::Clock;
+use regent_core::command::Expect;
+use regent_core::id::ServiceName;
+use regent_forgetful::{Disk, Mount};
+use regent_lab::databases::{self, Front, Ground, Wanted};
+use regent_lab::process::Fault as Signal;
+use regent_lab::regions::{Counts, Delay};
+use regent_lab::{Connections, Lab, LabNode, Launcher, Profile, network};
+use regent_rpc::convert::common::Freshness;
+use regent_rpc::convert::topology::spec_in;
+
+use super::machine::Machine;
+use super::resolver::DOMAIN;
+use super::{DNS, HOLDERS, Stage};
+use crate::error::{Doing as _, Error, Result};
+use crate::plan::{Family, Layout, Mode, Plan};
+use crate::run::Setup;
+
+/// The only region that may have the primary in the layout `regions`.
+pub const HOME: &str = "eu";
+const READY: Duration = Duration::from_secs(30);
+/// The last bytes of the holders' addresses follow this one.
+const FIRST_HOLDER: u8 = 50;
+
+fn counts(text: &str) -> Counts {
+    text.parse().expect("a constant")
+}
+
+fn lab_plan(plan: &Plan, setup: &Setup, base: &Path) -> Result<regent_lab::Plan> {
+    let launcher = Launcher {
+        program: std::env::current_exe()?,
+        words: vec!["enter".to_owned(), base.join("machines").display().to_string()],
+        binaries: vec![setup.binary.clone()],
+    };
+    let binary = if plan.previous {
+        setup.previous.clone().doing("run without --previous")?
+    } else {
+        setup.binary.clone()
+    };
+    let lab = regent_lab::Plan {
+        dir: base.join("lab"),
+        binary,
+        nodes: 3,
+        network: true,
+        launcher: Some(launcher),
+        ..regent_lab::Plan::default()
+    };
+    if plan.layout != Layout::Regions {
+        return Ok(lab);
+    }
+    let delay = Delay { between: (HOME.into(), "us".into()), one_way: Duration::from_millis(20) };
+    let regions = counts("eu:1,us:1,ap:1").regions;
+    Ok(regent_lab::Plan { regions, delays: vec![delay], profile: Profile::Wan, ..lab })
+}
+
+fn wanted(plan: &Plan) -> Wanted {
+    Wanted {
+        instances: counts(match plan.layout {
+            Layout::Zones => "3",
+            Layout::Regions => "eu:3,us:1",
+            Layout::Sites => "eu:3,us:3",
+        }),
+        mode: match plan.mode {
+            Mode::Quorum => regent_core::spec::Mode::Quorum,
+            Mode::Lease => regent_core::spec::Mode::Lease,
+        },
+        ttl: Duration::from_millis(plan.ttl_ms),
+        haproxy: if plan.layout == Layout::Sites { Front::Off } else { Front::Require },
+        envoy: None,
+        keep: false,
+        sites: plan.layout == Layout::Sites,
+    }
+}
+
+impl Stage {
+    /// Makes the lab of a plan in `base`, and waits until it is healthy. After an error, [`super::clean`] removes
+    /// what was made.
+    pub fn up(plan: &Plan, setup: &Setup, run: &Path, base: &Path, clock: Clock) -> Result<Self> {
+        let (runtime, wanted) = (tokio::runtime::Handle::current(), wanted(plan));
+        let mut ground = Ground::survey(&wanted)?;
+        if plan.layout == Layout::Sites {
+            ground.bin_dir =
+                setup.sites_postgres.clone().doing("make sites without --sites-postgres")?;
+        }
+        let machines = (1..=3).map(|id| format!("node-{id}")).chain(HOLDERS.map(str::to_owned));
+        for name in machines.chain((1..=wanted.instances.total).map(|at| format!("pg{at}"))) {
+            Machine::make(base.join("machines").join(name), &setup.mutant)?;
+        }
+        // PostgreSQL's user must get to its log.
+        fs::create_dir(base.join("logs"))?;
+        fs::set_permissions(base.join("logs"), Permissions::from_mode(0o755))?;
+        let (mut lab, _) = runtime.block_on(regent_lab::up(&lab_plan(plan, setup, base)?))?;
+        runtime.block_on(databases::lay_out(&mut lab, &wanted, &ground, &|_| {}))?;
+        join_holders(&mut lab)?;
+        let places = [run.to_owned(), base.to_owned(), setup.binary.clone()];
+        let stage = Self::of(lab, plan.clone(), places, clock)?;
+        stage.prepare_nodes()?;
+        stage.prepare_instances(&ground)?;
+        stage.change_lab(|lab| Ok(runtime.block_on(databases::begin(lab, &ground, &|_| {}))?))?;
+        if plan.layout == Layout::Regions {
+            runtime.block_on(stage.keep_primaries_at_home())?;
+        }
+        Ok(stage)
+    }
+
+    /// Writes the configuration of a node. With `joins` the node does not begin a cluster.
+    pub fn configure(&self, node: &LabNode, joins: bool) -> Result {
+        let whole = regent_lab::config::text(&self.lab(), node)?;
+        let own = whole.split_once("[[initial_members]]").map_or("", |(own, _)| own);
+        let mut file = fs::File::create(&node.config)?;
+        if joins {
+            write!(file, "join = true\n{own}")?
+        } else {
+            write!(file, "{whole}")?
+        }
+        let (address, (port, zone)) = (self.address(&node.machine())?, DNS);
+        Ok(write!(file, "\n[dns]\nlisten = \"{address}:{port}\"\nzone = \"{zone}\"\n")?)
+    }
+
+    /// Starts the nodes again, with DNS and on their disks.
+    fn prepare_nodes(&self) -> Result {
+        let nodes = self.lab().nodes;
+        nodes.iter().try_for_each(|node| regent_lab::signal(node, Signal::Kill).map(drop))?;
+        for node in &nodes {
+            self.kill_all(&node.machine())?;
+            self.configure(node, false)?;
+            symlink(&node.log, self.base.join("logs").join(format!("{}.log", node.machine())))?;
+            self.mount(&node.machine(), &node.data_dir)?;
+        }
+        nodes.iter().try_for_each(|node| self.start_anyway(&node.machine()))?;
+        let lab = self.lab();
+        self.runtime.block_on(async {
+            let connections = Connections::new(&lab, &lab.certificates().admin)?;
+            Ok(regent_lab::wait_ready(&lab, &connections, READY).await.map(drop)?)
+        })
+    }
+
+    fn prepare_instances(&self, ground: &Ground) -> Result {
+        let lab = self.lab();
+        self.runtime.block_on(databases::make_first_data(&lab, &|_| {}))?;
+        if self.plan.has(Family::Dns) {
+            self.resolve_names()?;
+        }
+        for instance in self.databases().instances {
+            // A fault of the disk must not take the logs.
+            let server_log = self.base.join("logs").join(format!("{}-postgres.log", instance.id));
+            fs::write(&server_log, "")?;
+            let owner = ground.owner.as_ref();
+            std::os::unix::fs::chown(&server_log, owner.map(|it| it.uid), owner.map(|it| it.gid))?;
+            symlink(server_log, instance.data_dir().with_extension("log"))?;
+            symlink(self.log(&instance.id), instance.log())?;
+            self.mount(&instance.id, &instance.dir)?;
+        }
+        Ok(())
+    }
+
+    /// Gives the agents names of the nodes in place of addresses, and a resolver for them.
+    fn resolve_names(&self) -> Result {
+        let address = self.network.address_of_client();
+        let socket = self.runtime.block_on(tokio::net::UdpSocket::bind((address, 53)));
+        let socket = socket.doing(format!("listen on {address}:53"))?;
+        self.runtime.spawn(self.resolver.clone().serve(socket, self.network.clone()));
+        for instance in self.databases().instances {
+            self.machine(&instance.id).use_resolver(address)?;
+            let mut text = fs::read_to_string(instance.config())?;
+            for node in self.lab().nodes {
+                text = text.replace(
+                    &node.grpc,
+                    &format!("{}.{DOMAIN}:{}", node.machine(), network::port::GRPC),
+                );
+            }
+            fs::write(instance.config(), text)?;
+        }
+        Ok(())
+    }
+
+    /// Puts a disk with switches under a directory, if the plan has faults of disks.
+    fn mount(&self, machine: &str, dir: &Path) -> Result {
+        if self.plan.has(Family::Disk) {
+            let disk = Disk::copy_of(dir)?;
+            disk.keep_names_of_synced_files(&PathBuf::from("data"));
+            let mount = Mount::over(&disk, dir).doing("mount a disk with FUSE")?;
+            self.disks.lock().insert(machine.to_owned(), mount);
+        }
+        Ok(())
+    }
+
+    async fn keep_primaries_at_home(&self) -> Result {
+        let client = self.client(&self.lab().endpoints(), READY)?;
+        let name = ServiceName::parse(&self.databases().service)?;
+        let shown = client.get_service(&name, Freshness::Linearizable).await?;
+        let spec = shown.service.and_then(|service| service.spec).doing("read the service")?;
+        let mut spec = spec_in(spec).map_err(|error| Error(format!("{error:?}")))?;
+        spec.policy.placement.primary_regions = vec![HOME.to_owned()];
+        Ok(client.apply_service(&spec, Expect::Any, false).await.map(drop)?)
+    }
+
+    /// The instances that the policy allows as primary; empty: all.
+    pub fn may_lead(&self) -> Vec<String> {
+        let at_home = self.databases().instances.into_iter().filter(|one| one.region == HOME);
+        at_home.filter(|_| self.plan.layout == Layout::Regions).map(|one| one.id).collect()
+    }
+}
+
+/// Gives each holder a machine in the lab's network, in the region of the suite.
+fn join_holders(lab: &mut Lab) -> Result {
+    let region = lab.nodes[0].region.clone();
+    let network = lab.network.as_mut().doing("find the lab's network")?;
+    for (at, name) in (FIRST_HOLDER..).zip(HOLDERS) {
+        let (address, region) = (network.address_of_instance(at), region.clone());
+        let machine =
+            network::Machine { name: name.to_owned(), region, zone: "holders".to_owned(), address };
+        network.join(&machine)?;
+        network.machines.push(machine);
+    }
+    Ok(lab.save()?)
+}

@@ -1,0 +1,221 @@
+//! The part of a selftest that needs a scratch service: transactions and routes across switchovers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_checkers::promises::Grant;
+use regent_checkers::{Epoch, Workload};
+use regent_clients::append::{self, Lists};
+use regent_clients::bank;
+use regent_clients::routes::{self, Source};
+use regent_clients::sql::{self, Dialling, Epochs, Link, Scope, Way};
+use regent_core::id::ServiceName;
+use regent_core::spec::ServiceSpec;
+use regent_engine::postgres::probe_table::{Login, Session};
+use regent_rpc::client::{Client, Wanted};
+use regent_rpc::convert::common::Freshness;
+use regent_rpc::convert::topology::spec_in;
+use regent_rpc::pb::v1;
+
+use super::Args;
+use super::session::Clients;
+use crate::connect::{Cluster, from_call};
+use crate::error::{CliError, Context as _, Outcome};
+
+const TAG: &str = "selftest";
+const TABLES: &str = "regent_selftest_";
+const DROP: &str = "DROP TABLE IF EXISTS regent_selftest_lists, regent_selftest_accounts";
+const PAUSE: Duration = Duration::from_millis(20);
+const LOOK: Duration = Duration::from_millis(200);
+const PATIENCE: Duration = Duration::from_secs(10);
+/// A switchover, with the return of the old primary as a standby.
+const SWITCHOVER: Duration = Duration::from_secs(120);
+
+/// The login does not pass notices on. No client of the test cancels a commit, so none gets a warning.
+struct Open(Session);
+
+impl sql::Session for Open {
+    fn client(&self) -> &tokio_postgres::Client {
+        self.0.client()
+    }
+
+    fn warnings(&self) -> u64 {
+        0
+    }
+}
+
+/// The scratch service.
+pub struct Scratch {
+    client: Client,
+    login: Login,
+    /// Its declaration.
+    pub spec: ServiceSpec,
+    scope: Scope,
+    lists: Lists,
+}
+
+impl Scratch {
+    /// Refuses a service without the tag, and makes the tables.
+    pub async fn prepare(cluster: &Cluster, service: &str, args: &Args) -> Outcome<Self> {
+        let name = ServiceName::parse(service)
+            .or_usage(|| format!("{service:?} is no name of a service"))?;
+        let client = cluster.client()?;
+        let shown = client.get_service(&name, Freshness::Linearizable).await;
+        let spec = shown.map_err(|error| from_call(&format!("read {name}"), &error))?.service;
+        let spec = spec_in(spec.and_then(|it| it.spec).unwrap_or_default());
+        let spec = spec.or_internal(|| format!("cannot read the declaration of {name}"))?;
+        if !spec.policy.tags.iter().any(|tag| tag == TAG) {
+            return Err(CliError::refused(format!(
+                "{name} is no scratch service, so nothing was done"
+            ))
+            .because("the test switches its primary over, which ends the sessions of all clients")
+            .hint(format!(
+                "if no application uses it, declare it with `tags = [\"{TAG}\"]` in [policy]"
+            )));
+        }
+        let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+        let login = login.or_usage(|| "cannot use this login".to_owned())?;
+        if login.names_hosts() {
+            return Err(CliError::usage("--dsn names a host")
+                .hint("leave it out: the test connects to each instance"));
+        }
+        let scope = Scope {
+            name: name.to_string(),
+            tables: TABLES,
+            epochs: Epochs::Timeline,
+            instances: Vec::new(),
+        };
+        let scratch = Self { client, login, spec, lists: Lists::of(&scope), scope };
+        let tables = format!("{DROP}; {}; {}", append::table(TABLES), bank::table(TABLES));
+        scratch.on_primary("make the tables", &tables).await?;
+        Ok(scratch)
+    }
+
+    async fn role(&self) -> Outcome<v1::Role> {
+        let roles = self.client.list_roles(Some(&self.spec.name), Freshness::Linearizable).await;
+        Ok(roles
+            .map_err(|error| from_call("ask for the primary", &error))?
+            .roles
+            .pop()
+            .unwrap_or_default())
+    }
+
+    async fn primary(&self) -> Outcome<&regent_core::spec::InstanceSpec> {
+        let holder = self.role().await?.holder;
+        let found = self.spec.instances.iter().find(|one| one.name.as_str() == holder);
+        found.ok_or_else(|| CliError::refused(format!("{} has no primary", self.spec.name)))
+    }
+
+    async fn on_primary(&self, what: &str, sql: &str) -> Outcome {
+        let failed = || format!("cannot {what} in {}", self.spec.name);
+        let session = self.login.open(&self.primary().await?.address, 0).await.or_usage(failed)?;
+        let done = tokio::time::timeout(PATIENCE, session.client().batch_execute(sql)).await;
+        done.or_usage(failed)?.or_usage(failed)
+    }
+
+    fn link(&self, instance: &regent_core::spec::InstanceSpec) -> Link {
+        let (login, address) = (self.login.clone(), instance.address.clone());
+        let dial = move |_| -> Dialling {
+            let (login, address) = (login.clone(), address.clone());
+            Box::pin(async move {
+                let session =
+                    tokio::time::timeout(PATIENCE, login.open(&address, 0)).await.ok()?.ok()?;
+                Some(Box::new(Open(session)) as Box<dyn sql::Session>)
+            })
+        };
+        let path = instance.name.to_string();
+        let way = Way { only: Some(path.clone()), path, dial: Arc::new(dial), patience: PATIENCE };
+        Link::new(way, self.scope.clone())
+    }
+
+    /// Starts clients of each instance, so that two primaries would both get writes.
+    pub fn start(&self, cluster: &Cluster, clients: &mut Clients) -> Outcome {
+        let (appends, transfers) =
+            (clients.journal(Workload::Append)?, clients.journal(Workload::Bank)?);
+        for one in &self.spec.instances {
+            for _ in 0..3 {
+                let lists = self.lists.clone();
+                clients.crew.start("append", |running| {
+                    append::run(self.link(one), lists, PAUSE, appends.clone(), running)
+                });
+            }
+            clients.crew.start("bank", |running| {
+                bank::run(self.link(one), 2 * PAUSE, transfers.clone(), running)
+            });
+        }
+        let journal = clients.journal(Workload::Routes)?;
+        for (at, path) in cluster.settings().endpoints.iter().enumerate() {
+            let (source, service) =
+                (Source::Node(cluster.client_from(at)?), self.scope.name.clone());
+            clients.crew.start("routes", |running| {
+                routes::ask(source, path.clone(), service, LOOK, journal.clone(), running)
+            });
+        }
+        Ok(())
+    }
+
+    /// Switches the primary over, and waits until the operation is over. Returns the evidence.
+    pub async fn switch_over(&self) -> Result<String, String> {
+        let wanted = Wanted {
+            service: self.spec.name.clone(),
+            to: None,
+            reason: TAG.to_owned(),
+            seen: None,
+        };
+        let before = self.role().await.map_err(|error| error.what)?.epoch;
+        self.client.switchover(&wanted).await.map_err(|error| error.to_string())?;
+        let over = async {
+            loop {
+                tokio::time::sleep(LOOK).await;
+                if let Some(operation) = self.newest_operation().await.filter(|it| it.over) {
+                    return operation;
+                }
+            }
+        };
+        match tokio::time::timeout(SWITCHOVER, over).await {
+            Ok(done) if done.epoch.is_some() && done.epoch != before => {
+                Ok(format!("{} is primary", done.to))
+            }
+            Ok(done) => Err(format!("the switchover has ended as {}", done.phase)),
+            Err(_) => Err("the switchover has not ended".to_owned()),
+        }
+    }
+
+    async fn newest_operation(&self) -> Option<v1::Operation> {
+        let all = self.client.list_operations(Some(&self.spec.name), Freshness::Linearizable).await;
+        all.ok()?.operations.pop()
+    }
+
+    /// The grant in force, with its timeline in place of its epoch.
+    pub async fn grant(&self) -> Option<Grant> {
+        let role = self.role().await.ok()?;
+        let timeline = role
+            .promotion
+            .filter(|it| role.epoch.is_some_and(|epoch| it.revision > epoch.revision))?
+            .timeline;
+        let operation = self.newest_operation().await.filter(|it| it.epoch == role.epoch);
+        Some(Grant {
+            scope: self.scope.name.clone(),
+            epoch: Epoch(0, timeline.into()),
+            instances: vec![role.holder],
+            not_before_ns: 0,
+            loss_ms: operation
+                .and_then(|it| it.loss)
+                .map(|loss| loss.ms.unwrap_or(u64::MAX))
+                .filter(|ms| *ms > 0),
+        })
+    }
+
+    /// Reads all lists from the primary.
+    pub async fn read_all(&self, clients: &mut Clients) -> Outcome {
+        let (link, journal) =
+            (self.link(self.primary().await?), clients.journal(Workload::Append)?);
+        let has_read = append::read_all(link, &self.lists, &journal).await;
+        if has_read { Ok(()) } else { Err(CliError::refused("the last reads have failed")) }
+    }
+
+    /// Drops the tables.
+    pub async fn clean(&self) -> Outcome {
+        self.on_primary("drop the tables regent_selftest_*", DROP).await
+    }
+}
