@@ -8,9 +8,10 @@ mod resource;
 mod sites;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
 use parking_lot::Mutex;
@@ -50,12 +51,31 @@ struct Args {
     /// At depth databases: what breaks often.
     #[arg(long, default_value_t = databases::Profile::Mixed)]
     profile: databases::Profile,
+    /// In the profile proofs: what happens to each primary; by default the seed chooses.
+    #[arg(long, value_enum)]
+    aim: Option<databases::Aim>,
     /// At depth databases: only this mode, lease or quorum.
     #[arg(long)]
     mode: Option<String>,
     /// At depth databases: do not ask that an instance serves in the end (S13).
     #[arg(long)]
     safety_only: bool,
+    /// At depth databases: run seeds until enough role changes have completed, and keep the counts in
+    /// this JSON file. A campaign goes on from the file if its code is the same.
+    #[arg(long, value_name = "FILE", requires = "code", conflicts_with_all = CHOSEN_BY_CAMPAIGN)]
+    campaign: Option<PathBuf>,
+    /// Of a campaign: any text that names the code under test.
+    #[arg(long, requires = "campaign")]
+    code: Option<String>,
+    /// Of a campaign: the least number of completed role changes.
+    #[arg(long, default_value_t = 100_000, requires = "campaign")]
+    role_changes: u64,
+    /// Of a campaign: the least number for each kind of proof.
+    #[arg(long, default_value_t = 10_000, requires = "campaign")]
+    per_proof: u64,
+    /// Of a campaign: begin no block of seeds after this time.
+    #[arg(long, requires = "campaign")]
+    minutes: Option<u64>,
     /// Print every event.
     #[arg(long)]
     trace: bool,
@@ -70,6 +90,10 @@ struct Args {
     #[arg(long)]
     jobs: Option<usize>,
 }
+
+/// The arguments that a campaign sets by itself.
+const CHOSEN_BY_CAMPAIGN: [&str; 9] =
+    ["seeds", "from", "seconds", "class", "profile", "aim", "mode", "safety_only", "trace"];
 
 /// Virtual seconds of a seed at depth nodes.
 const NODES_SECONDS: u64 = 20;
@@ -93,6 +117,10 @@ fn main() -> ExitCode {
     if args.trace_engine {
         let level = tracing::Level::DEBUG;
         tracing_subscriber::fmt().with_max_level(level).without_time().with_ansi(false).init();
+    }
+    if args.campaign.is_some() && args.depth != Depth::Databases {
+        eprintln!("--campaign needs --depth databases");
+        return ExitCode::from(2);
     }
     if args.depth == Depth::Agents {
         return run_agents(&args);
@@ -190,27 +218,28 @@ fn run_databases(args: &Args) -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    let usual = databases::Options::default();
-    let duration_ms = args.seconds.map_or(usual.duration_ms, |seconds| seconds * 1_000);
-    let (class, profile, trace) = (args.class, args.profile, args.trace);
     let mutant = mutant.and_then(|(_, mutant)| mutant);
-    let liveness = !args.safety_only;
-    let options =
-        databases::Options { duration_ms, class, profile, mode, liveness, mutant, trace, ..usual };
-    let mut said = format!(" --profile {profile}");
-    for (flag, is_set) in [("safety-only", !liveness)] {
-        if is_set {
-            said.push_str(&format!(" --{flag}"));
-        }
-    }
-    for (flag, value) in [("mode", &args.mode), ("mutant", &args.mutant)] {
-        if let Some(value) = value {
-            said.push_str(&format!(" --{flag} {value}"));
-        }
-    }
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = if args.trace { 1 } else { args.jobs.unwrap_or(cores) };
-    databases::run_many(args.from, args.seeds, jobs, &options, &said)
+    if let Some((file, code)) = args.campaign.clone().zip(args.code.clone()) {
+        let floors =
+            databases::Floors { role_changes: args.role_changes, per_proof: args.per_proof };
+        let time = args.minutes.map(|minutes| Duration::from_secs(minutes.saturating_mul(60)));
+        return databases::Campaign { file, code, floors, time, mutant, jobs }.run();
+    }
+    let usual = databases::Options::default();
+    let options = databases::Options {
+        duration_ms: args.seconds.map_or(usual.duration_ms, |seconds| seconds * 1_000),
+        class: args.class,
+        profile: args.profile,
+        aim: args.aim,
+        mode,
+        liveness: !args.safety_only,
+        mutant,
+        trace: args.trace,
+        ..usual
+    };
+    databases::run_many(args.from, args.seeds, jobs, &options)
 }
 
 fn run_sites(args: &Args) -> ExitCode {

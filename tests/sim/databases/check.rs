@@ -61,6 +61,8 @@ pub struct Check {
     last_ack: Time,
     grants: BTreeMap<Epoch, Grant>,
     confirmed: BTreeSet<Epoch>,
+    /// The proofs of each grant under which no write was acknowledged yet.
+    unserved: BTreeMap<Epoch, (OutProof, CompleteProof)>,
     /// The highest directive on each disk.
     seen: BTreeMap<(usize, u64), DirectiveNumber>,
     /// When each instance last acknowledged a write.
@@ -94,6 +96,7 @@ impl Check {
             last_ack: 0,
             grants: BTreeMap::new(),
             confirmed: BTreeSet::new(),
+            unserved: BTreeMap::new(),
             seen: BTreeMap::new(),
             last_of: BTreeMap::new(),
             primary_ended: BTreeMap::new(),
@@ -223,6 +226,9 @@ impl World {
         self.check.highest = highest.max(epoch);
         if epoch >= highest {
             self.check.last_ack = self.now;
+            if let Some((out, complete)) = self.check.unserved.remove(&epoch) {
+                self.check.stats.role_changes.completed(out, complete);
+            }
         }
         self.check.last_of.insert(i, self.now);
         let (at, acked) = (self.now, &mut self.check.acked);
@@ -385,6 +391,7 @@ impl World {
                 at: self.now,
                 led: false,
             };
+            self.check.unserved.extend(grant.out.zip(grant.complete).map(|proofs| (epoch, proofs)));
             // Nothing was added to what it may lack since a grant that it did not act on.
             let before = self.check.grants.last_key_value().map(|(_, before)| *before);
             if let Some(before) = before.filter(|it| it.to == grant.to && !it.led)

@@ -4,9 +4,12 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use clap::ValueEnum;
 use parking_lot::Mutex;
+use regent_core::mutant::Mutant;
+use regent_core::spec::Mode;
 
-use super::{Options, Stats, run};
+use super::{Options, Outcome, Stats, run};
 
 #[derive(Default)]
 struct Sum {
@@ -16,21 +19,20 @@ struct Sum {
     stats: Stats,
 }
 
-/// Runs `seeds` seeds from `from` on; `said` is how the options were said, for the replay line.
-pub fn run_many(from: u64, seeds: u64, jobs: usize, options: &Options, said: &str) -> ExitCode {
-    let (next, sum) = (AtomicU64::new(0), Mutex::new(Sum::default()));
+/// Runs `seeds` seeds from `from` on.
+pub fn run_many(from: u64, seeds: u64, jobs: usize, options: &Options) -> ExitCode {
+    let sum = Mutex::new(Sum::default());
     let started = Instant::now();
-    std::thread::scope(|scope| {
-        for _ in 0..jobs.max(1) {
-            scope.spawn(|| {
-                loop {
-                    let n = next.fetch_add(1, Ordering::Relaxed);
-                    if n >= seeds {
-                        return;
-                    }
-                    one(from + n, options, said, &sum);
-                }
-            });
+    for_each_seed(from, seeds, jobs, |seed| {
+        let outcome = run_caught(seed, options);
+        let mut sum = sum.lock();
+        // Added up without regard to order, so that the number of threads does not matter.
+        sum.hash = sum.hash.wrapping_add(outcome.hash);
+        sum.sim_ms += outcome.sim_ms;
+        sum.stats.add(&outcome.stats);
+        if !outcome.violations.is_empty() {
+            sum.failed += 1;
+            print_failure(seed, options, &outcome);
         }
     });
     let sum = sum.into_inner();
@@ -47,30 +49,61 @@ pub fn run_many(from: u64, seeds: u64, jobs: usize, options: &Options, said: &st
     if sum.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn one(seed: u64, options: &Options, said: &str, sum: &Mutex<Sum>) {
-    let outcome = std::panic::catch_unwind(|| run(seed, options));
-    let mut sum = sum.lock();
-    let violations = match outcome {
-        Ok(outcome) => {
-            // Added up without regard to order, so that the number of threads does not matter.
-            sum.hash = sum.hash.wrapping_add(outcome.hash);
-            sum.sim_ms += outcome.sim_ms;
-            sum.stats.add(&outcome.stats);
-            outcome.violations
+/// Calls `each` for `seeds` seeds from `from` on, in `jobs` threads.
+pub(super) fn for_each_seed(from: u64, seeds: u64, jobs: usize, each: impl Fn(u64) + Sync) {
+    let next = AtomicU64::new(0);
+    std::thread::scope(|scope| {
+        for _ in 0..jobs.max(1) {
+            scope.spawn(|| {
+                loop {
+                    let n = next.fetch_add(1, Ordering::Relaxed);
+                    if n >= seeds {
+                        return;
+                    }
+                    each(from + n);
+                }
+            });
         }
-        Err(_) => vec!["it panicked".to_owned()],
-    };
-    if violations.is_empty() {
-        return;
-    }
-    sum.failed += 1;
+    });
+}
+
+/// Runs one seed. A panic is a violation.
+pub(super) fn run_caught(seed: u64, options: &Options) -> Outcome {
+    std::panic::catch_unwind(|| run(seed, options)).unwrap_or_else(|_| Outcome {
+        hash: 0,
+        sim_ms: 0,
+        violations: vec!["it panicked".to_owned()],
+        stats: Stats::default(),
+    })
+}
+
+pub(super) fn print_failure(seed: u64, options: &Options, outcome: &Outcome) {
     println!("seed {seed} FAILED:");
-    for violation in violations {
+    for violation in &outcome.violations {
         println!("  {violation}");
     }
-    let (class, seconds) = (options.class, options.duration_ms / 1_000);
-    println!(
-        "  replay: cargo run -p regent-sim -- --depth databases --seeds 1 --from {seed} --class {class} \
-         --seconds {seconds}{said} --trace"
+    println!("  replay: {}", replay(seed, options));
+}
+
+/// The command that runs this seed again, with a trace.
+pub(super) fn replay(seed: u64, options: &Options) -> String {
+    let Options { class, profile, duration_ms, .. } = options;
+    let mut command = format!(
+        "cargo run -p regent-sim -- --depth databases --seeds 1 --from {seed} --class {class} \
+         --seconds {} --profile {profile}",
+        duration_ms / 1_000
     );
+    if !options.liveness {
+        command.push_str(" --safety-only");
+    }
+    let aim = options.aim.and_then(|aim| aim.to_possible_value());
+    let mode = options.mode.map(|mode| if mode == Mode::Lease { "lease" } else { "quorum" });
+    let mutant = Mutant::ALL.iter().find(|(mutant, _)| Some(*mutant) == options.mutant);
+    let aim = aim.as_ref().map(|aim| aim.get_name());
+    for (flag, value) in [("aim", aim), ("mode", mode), ("mutant", mutant.map(|(_, name)| *name))] {
+        if let Some(value) = value {
+            command.push_str(&format!(" --{flag} {value}"));
+        }
+    }
+    command + " --trace"
 }

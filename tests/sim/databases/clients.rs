@@ -33,13 +33,7 @@ impl World {
             if self.now < since + 8 * SECOND || self.random.chance(900) {
                 return;
             }
-            if let Some((i, _)) = self.writers[w].at.take() {
-                self.give_up(i, |who| matches!(who, Waiter::Writer(of, _) if *of == w));
-                if let Some(server) = self.hosts[i].server.as_mut() {
-                    server.sessions.retain(|of| *of != w);
-                }
-            }
-            self.writers[w].waits = None;
+            self.leave(w);
         }
         if self.writers[w].at.is_none() {
             let i = self.random.index(self.hosts.len());
@@ -60,6 +54,17 @@ impl World {
         self.later(200, Place::Server(i, run), move |world| {
             world.commit_write(i, Kind::Write, Waiter::Writer(w, serial));
         });
+    }
+
+    /// A writer closes its session, and waits for its answer no more.
+    pub fn leave(&mut self, w: usize) {
+        if let Some((i, _)) = self.writers[w].at.take() {
+            self.give_up(i, |who| matches!(who, Waiter::Writer(of, _) if *of == w));
+            if let Some(server) = self.hosts[i].server.as_mut() {
+                server.sessions.retain(|of| *of != w);
+            }
+        }
+        self.writers[w].waits = None;
     }
 
     /// A session was being let in just when clients were shut out: the agent did not see it and did

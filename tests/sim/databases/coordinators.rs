@@ -96,7 +96,7 @@ pub struct Coordinators {
 }
 
 impl Coordinators {
-    pub fn new(machines: Vec<Machine>, rules: Rules) -> Self {
+    pub fn new(machines: Vec<Machine>, rules: Rules, hook_ms: Option<u64>) -> Self {
         let node = |machine| Node {
             machine,
             up: true,
@@ -112,7 +112,7 @@ impl Coordinators {
             term: 1,
             flying: VecDeque::new(),
             facts: Facts::default(),
-            roles: Roles::default(),
+            roles: Roles::with_hook(hook_ms),
             moves: Moves::default(),
             expiry: Expiry::new(),
             busy: None,
@@ -348,7 +348,8 @@ impl World {
             self.propose(leader, Principal::cluster(), &command, Box::new(|_, _| {}));
         }
         for command in decided {
-            let id = self.propose(leader, Principal::cluster(), &command, Box::new(|_, _| {}));
+            let told = self.after_proposal(&command);
+            let id = self.propose(leader, Principal::cluster(), &command, told);
             self.coord.busy = Some((id, self.now));
         }
     }
@@ -477,7 +478,8 @@ impl World {
         }
         self.coord.renewals.clear();
         self.coord.facts.clear();
-        (self.coord.roles, self.coord.expiry) = (Roles::default(), Expiry::new());
+        (self.coord.roles, self.coord.expiry) =
+            (Roles::with_hook(self.plan.hook_ms), Expiry::new());
         self.coord.busy = None;
         self.apply(&[]);
         self.check.stats.leaders += 1;

@@ -21,6 +21,15 @@ impl World {
         nodes.chain(peers).flat_map(|it| [(me, it), (it, me)]).collect()
     }
 
+    /// The links between two instances and all other ends.
+    pub(super) fn border_of_pair(&self, one: usize, other: usize) -> Vec<(End, End)> {
+        let both = [End::Instance(one), End::Instance(other)];
+        let mut cuts = self.ends(one, true);
+        cuts.extend(self.ends(other, true));
+        cuts.retain(|(from, to)| !(both.contains(from) && both.contains(to)));
+        cuts
+    }
+
     fn cut_for(&mut self, cuts: Vec<(End, End)>, lasts: Time) {
         for (from, to) in &cuts {
             self.net.cut(*from, *to);
@@ -132,10 +141,7 @@ impl World {
         let Some(holder) = self.holder() else { return };
         let others = self.others(holder);
         let with = others[self.random.index(others.len())];
-        let both = [End::Instance(holder), End::Instance(with)];
-        let mut cuts = self.ends(holder, true);
-        cuts.extend(self.ends(with, true));
-        cuts.retain(|(from, to)| !(both.contains(from) && both.contains(to)));
+        let cuts = self.border_of_pair(holder, with);
         let lasts = self.random.between(6 * SECOND, 12 * SECOND);
         self.cut_for(cuts, lasts);
         self.later(500 * MS, Place::World, |world| world.fail_over(None));

@@ -114,7 +114,7 @@ impl Profile {
             (NodesGone, 2),
         ];
         let only: &[(Fault, u64)] = match self {
-            Self::Mixed => usual,
+            Self::Mixed | Self::Proofs => usual,
             Self::Quiet => &[(ServerDies, 1)],
             Self::Cuts => &[
                 (CutFromNodes, 6),
@@ -240,6 +240,9 @@ pub fn next(world: &mut World) {
     if world.plan.between == 0 {
         return;
     }
+    if let Some(aim) = world.plan.aim {
+        return world.await_recovery(aim, world.now + 4 * SECOND);
+    }
     if world.now >= world.calm {
         return world.calm_down();
     }
@@ -248,12 +251,17 @@ pub fn next(world: &mut World) {
     world.later(wait.min(world.calm.saturating_sub(world.now) + 1), Place::World, next);
     let count = if world.random.chance(250) { 2 } else { 1 };
     for _ in 0..count {
-        let fault = world.draw();
-        world.strike(fault);
+        world.strike_any();
     }
 }
 
 impl World {
+    /// One fault, by the weights of the seed.
+    pub(super) fn strike_any(&mut self) {
+        let fault = self.draw();
+        self.strike(fault);
+    }
+
     fn draw(&mut self) -> Fault {
         let all: u64 = self.plan.weights.of.iter().map(|(_, weight)| weight).sum();
         let mut at = self.random.below(all);
@@ -514,7 +522,7 @@ impl World {
     }
 
     /// Nothing is broken any more.
-    fn calm_down(&mut self) {
+    pub(super) fn calm_down(&mut self) {
         self.say(|| "-- calm".into());
         self.net = super::net::Net::default();
         self.end_twin();

@@ -15,6 +15,8 @@
 //! same rules. What is a model: PostgreSQL, the kernel, the network, the log.
 
 mod agent;
+mod aims;
+mod campaign;
 mod check;
 mod cli;
 mod clients;
@@ -23,6 +25,7 @@ mod directed;
 mod faults;
 #[cfg(test)]
 mod foresight;
+mod hook;
 mod host;
 mod link;
 mod net;
@@ -32,6 +35,7 @@ mod people;
 mod plan;
 mod postgres;
 mod prepare;
+mod proofs;
 mod readers;
 mod regions;
 mod replaced;
@@ -53,6 +57,8 @@ use regent_core::mutant::Mutant;
 use regent_core::spec::Mode;
 
 pub use crate::agents::Class;
+pub use aims::Aim;
+pub use campaign::{Campaign, Floors};
 pub use cli::run_many;
 
 /// After the last fault an instance must serve within this time, in simulated milliseconds.
@@ -99,11 +105,13 @@ pub enum Profile {
     Lost,
     /// Two regions with a hold limit: one is cut off whole, or evacuated.
     Regions,
+    /// One role change after another, each aimed at one kind of proof.
+    Proofs,
 }
 
 impl Profile {
     /// Every one, with its name on the command line.
-    pub const ALL: [(Self, &'static str); 19] = [
+    pub const ALL: [(Self, &'static str); 20] = [
         (Self::Mixed, "mixed"),
         (Self::Quiet, "quiet"),
         (Self::Cuts, "cuts"),
@@ -123,6 +131,7 @@ impl Profile {
         (Self::Rogue, "rogue"),
         (Self::Lost, "lost"),
         (Self::Regions, "regions"),
+        (Self::Proofs, "proofs"),
     ];
 }
 
@@ -152,6 +161,8 @@ pub struct Options {
     pub class: Class,
     /// What breaks often.
     pub profile: Profile,
+    /// In the profile `proofs`: only this aim; else the seed chooses.
+    pub aim: Option<Aim>,
     /// Only this mode; else the seed chooses.
     pub mode: Option<Mode>,
     /// Whether an instance must serve in the end (S13).
@@ -170,6 +181,7 @@ impl Default for Options {
             duration_ms: 60_000,
             class: Class::Within,
             profile: Profile::Mixed,
+            aim: None,
             mode: None,
             liveness: true,
             pages: true,
@@ -194,6 +206,8 @@ pub struct Stats {
     pub acked: u64,
     /// Epochs granted.
     pub grants: u64,
+    /// Grants under a fence whose holder then acknowledged a write.
+    pub role_changes: proofs::RoleChanges,
     /// Promotions, and starts as a primary.
     pub primaries: u64,
     /// Times that clients were let in.
@@ -265,6 +279,7 @@ impl Stats {
         self.faults += other.faults;
         self.acked += other.acked;
         self.grants += other.grants;
+        self.role_changes.add(&other.role_changes);
         self.primaries += other.primaries;
         self.opened += other.opened;
         self.certificates += other.certificates;

@@ -9,7 +9,7 @@ use regent_core::spec::{
 use regent_core::state::version::{DRAIN_LEVEL, FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL};
 
 use super::faults::Weights;
-use super::{Options, Profile};
+use super::{Aim, Options, Profile};
 use crate::agents::machine::{MS, SECOND, Time};
 use crate::agents::random::Random;
 
@@ -47,6 +47,13 @@ pub struct Plan {
     pub scope: SyncScope,
     /// 0: the hold has no end.
     pub hold_limit_ms: u64,
+    /// How much longer a step takes that stops the server. If the fencer's news of that stop comes after the
+    /// step, the agent forgets that the stop was in order, and does not resign.
+    pub after_stop: Time,
+    /// The timeout of the fence hook; `None`: the nodes have no such hook.
+    pub hook_ms: Option<u64>,
+    /// What happens to each primary, in the profile `proofs`.
+    pub aim: Option<Aim>,
 }
 
 impl Plan {
@@ -56,23 +63,10 @@ impl Plan {
             false => Mode::Lease,
         });
         let quorum = mode == Mode::Quorum;
-        let levels = options.duration_ms * MS;
-        let (level, raised) = match random.below(10) {
-            // Below the newest level a grant has the figures of its proposer, and strangers are believed.
-            _ if [Profile::Rogue, Profile::Twins, Profile::Regions].contains(&options.profile) => {
-                (FEATURE_LEVEL, None)
-            }
-            0..8 if options.profile == Profile::Upgrades => {
-                (ROLES_LEVEL, Some(random.between(levels / 3, levels.max(3 * SECOND))))
-            }
-            _ if options.profile == Profile::Upgrades => (ROLES_LEVEL, None),
-            0 => (ROLES_LEVEL, None),
-            1..3 => (ROLES_LEVEL, Some(random.between(2 * SECOND, levels.max(3 * SECOND)))),
-            _ => (FEATURE_LEVEL, None),
-        };
+        let (level, raised) = Self::draw_level(options, random);
         let instances = [2, 3, 3, 3, 3, 4, 5][random.index(7)];
         let approves = options.profile == Profile::Approvals;
-        Self {
+        let plan = Self {
             mode,
             // Of three, the last one left never has a quorum of its own.
             instances: if approves { instances.max(4) } else { instances },
@@ -108,8 +102,31 @@ impl Plan {
             far: 0,
             hold_limit_ms: 0,
             scope: SyncScope::Everywhere,
+            after_stop: 0,
+            hook_ms: None,
+            aim: None,
+        };
+        match options.profile {
+            Profile::Proofs => plan.aimed(options, random),
+            _ => plan.over_regions(options, random),
         }
-        .over_regions(options, random)
+    }
+
+    /// The feature level at the beginning, and when it is raised.
+    fn draw_level(options: &Options, random: &mut Random) -> (u32, Option<Time>) {
+        let levels = options.duration_ms * MS;
+        match (random.below(10), options.profile) {
+            // Below the newest level a grant has the figures of its proposer, and strangers are believed.
+            (_, Profile::Rogue | Profile::Twins | Profile::Regions | Profile::Proofs) => {
+                (FEATURE_LEVEL, None)
+            }
+            (0..8, Profile::Upgrades) => {
+                (ROLES_LEVEL, Some(random.between(levels / 3, levels.max(3 * SECOND))))
+            }
+            (_, Profile::Upgrades) | (0, _) => (ROLES_LEVEL, None),
+            (1..3, _) => (ROLES_LEVEL, Some(random.between(2 * SECOND, levels.max(3 * SECOND)))),
+            _ => (FEATURE_LEVEL, None),
+        }
     }
 
     /// Some services are in two regions. A region that is short of one host for good has too few standbys.

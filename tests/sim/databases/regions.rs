@@ -15,7 +15,17 @@ impl World {
         else {
             return;
         };
-        let is_inside = |i: &usize| self.plan.region(*i) == self.plan.region(holder);
+        let cuts = self.border_of(holder);
+        for (from, to) in &cuts {
+            self.net.cut(*from, *to);
+        }
+        let lasts = self.random.between(2 * SECOND, 25 * SECOND);
+        self.later(lasts, Place::World, move |world| world.net.heal(&cuts));
+    }
+
+    /// The links between the region of an instance and all other ends.
+    pub(super) fn border_of(&self, of: usize) -> Vec<(End, End)> {
+        let is_inside = |i: &usize| self.plan.region(*i) == self.plan.region(of);
         let (inside, outside): (Vec<_>, Vec<_>) = (0..self.plan.instances).partition(is_inside);
         let outside = outside.into_iter().map(End::Instance).chain(self.nodes());
         let both = |far| {
@@ -24,12 +34,7 @@ impl World {
                 .map(|i| End::Instance(*i))
                 .flat_map(move |near| [(near, far), (far, near)])
         };
-        let cuts: Vec<_> = outside.flat_map(both).collect();
-        for (from, to) in &cuts {
-            self.net.cut(*from, *to);
-        }
-        let lasts = self.random.between(2 * SECOND, 25 * SECOND);
-        self.later(lasts, Place::World, move |world| world.net.heal(&cuts));
+        outside.flat_map(both).collect()
     }
 
     pub(super) fn begin_move(&mut self) {

@@ -146,7 +146,7 @@ impl World {
 
     /// The fencer has stopped the server; its agent hears of it.
     fn ended(&mut self, at: At, change: impl FnOnce(&mut Local) + 'static) {
-        let wait = self.random.between(100, 2 * MS);
+        let wait = self.plan.after_stop + self.random.between(100, 2 * MS);
         self.then(at, wait, move |world| world.done(at.i, at.id, Ok(Box::new(change))));
     }
 

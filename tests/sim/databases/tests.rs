@@ -251,3 +251,12 @@ fn a_timeline_number_that_repeats_is_noticed() {
     });
     assert!(noticed);
 }
+
+#[test]
+fn a_fence_hook_that_failed_and_counts_as_a_proof_is_noticed() {
+    let (aim, mutant) = (Some(Aim::Hook), Some(Mutant::HookVerified));
+    let options =
+        Options { profile: Profile::Proofs, aim, mutant, pages: false, ..Options::default() };
+    let breaks = |seed| run(seed, &options).violations.iter().any(|it| it.starts_with("S1"));
+    assert!((1..=100).any(breaks));
+}

@@ -133,7 +133,7 @@ impl World {
             // Any other seed than that of the world.
             beside: Random::new(!seed),
             net: Net::default(),
-            coord: Coordinators::new(nodes, Rules::LAW),
+            coord: Coordinators::new(nodes, Rules::LAW, plan.hook_ms),
             hosts,
             writers: (0..plan.writers).map(|_| Writer::default()).collect(),
             readers: (0..READERS).map(|_| Reader::default()).collect(),
