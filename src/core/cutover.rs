@@ -208,7 +208,12 @@ impl CutoverOrder {
     /// R2: whether this order is older than one that the agent has taken. A node that lags can send such an
     /// order, and the agent would start a server that it has reported as stopped.
     pub fn is_before(&self, taken: &Self) -> bool {
-        let rank = |it: &Self| (it.id, it.stage, it.is_over, !it.is_due);
+        // A discard is asked about before its `Build`, and has no later stage.
+        let stage = |it: &Self| match (&it.goal, it.stage) {
+            (Goal::Discard, Stage::Build) => Stage::Ready,
+            (_, stage) => stage,
+        };
+        let rank = |it: &Self| (it.id, stage(it), it.is_over, !it.is_due);
         rank(self) < rank(taken)
     }
 }

@@ -213,6 +213,21 @@ fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
     }
 }
 
+#[test]
+fn an_agent_takes_the_order_to_discard_after_approvers_were_asked() {
+    let mut guarded = spec(Mode::Quorum);
+    guarded.policy.approvals = Approvals { two_person: true, ..Approvals::default() };
+    let mut bench = Bench::established(guarded);
+    bench.begin(Goal::Discard, Depth::Whole);
+    bench.go(2_000, |row| row.stage == Stage::Ask);
+    let asked = bench.cutover().order_for(&name("a"));
+    let approve = CutoverChange::Approve { id: asked.id, reason: "read".into() };
+    bench.change(&Principal::new(Role::Approver, "bob"), approve);
+    let allowed = bench.cutover().order_for(&name("a"));
+    assert_eq!((asked.stage, allowed.stage), (Stage::Ask, Stage::Build));
+    assert!(asked.is_before(&allowed) && !allowed.is_before(&asked));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
