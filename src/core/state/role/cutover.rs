@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use super::row::{Operation, ServiceRole};
 use super::{enter, first, out, owed, save};
 use crate::id::{InstanceName, Revision, ServiceName};
-use crate::role::{Order, Phase};
+use crate::role::{Order, Phase, SyncSet};
+use crate::spec::ServiceSpec;
 use crate::state::journal::Draft;
 use crate::state::session;
 
@@ -77,4 +78,17 @@ pub(in crate::state) fn grant(
     let outcome = format!("{candidate} under epoch {}: all servers had stopped", draft.epoch());
     first::establish(draft, &service, role, candidate, swapped);
     draft.note("role.granted", name.as_str(), &format!("cutover {id}"), &outcome);
+}
+
+/// R4: kept standbys may lag, and one that has not swapped may be the only one with a commit. So a failover
+/// needs the receipts of all standbys until the first set on the kept data is covered.
+pub(in crate::state) fn count_all_standbys(draft: &mut Draft<'_>, spec: &ServiceSpec) {
+    let Some(mut role) = role_of(draft, &spec.name) else { return };
+    let (Some(holder), Some(first)) = (&role.holder, &role.set) else { return };
+    let peers = spec.peers(holder).map(|one| one.name.clone()).collect();
+    let (members, _) = super::grant::first_names(draft, spec, holder, peers);
+    if members != first.members {
+        role.uncovered_sets.push(SyncSet { members, k: 1, ..first.clone() });
+        save(draft, &spec.name, role);
+    }
 }

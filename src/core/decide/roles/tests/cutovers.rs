@@ -228,6 +228,20 @@ fn an_agent_takes_the_order_to_discard_after_approvers_were_asked() {
     assert!(asked.is_before(&allowed) && !allowed.is_before(&asked));
 }
 
+#[test]
+fn a_failover_on_kept_data_waits_for_a_standby_that_has_not_swapped() {
+    let mut bench = Bench::at_stage(UPGRADE, Stage::Swap);
+    bench.go(3_000, |_| false);
+    bench.begin(Goal::Back, Depth::Whole);
+    bench.go(5_000, |row| row.stage == Stage::Swap);
+    bench.agents.get_mut("b").unwrap().cut = true;
+    bench.go(9_000, |row| !row.is_open());
+    assert!(bench.holder() == "a" && bench.cutover().owes_swap(&name("b")));
+    bench.agents.get_mut("a").unwrap().cut = true;
+    bench.go(9_000, |_| false);
+    assert_eq!(bench.holder(), "a", "only the kept data of a and b may have the last commit");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
