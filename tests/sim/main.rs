@@ -86,6 +86,9 @@ struct Args {
     /// The seeds are then expected to fail.
     #[arg(long)]
     mutant: Option<String>,
+    /// In the profile cutovers: leave out a rule of the agent. The seeds are then expected to fail.
+    #[arg(long, value_enum, conflicts_with = "campaign")]
+    omit: Option<databases::Rule>,
     /// Threads; by default one per core.
     #[arg(long)]
     jobs: Option<usize>,
@@ -233,6 +236,7 @@ fn run_databases(args: &Args) -> ExitCode {
         class: args.class,
         profile: args.profile,
         aim: args.aim,
+        omitted: args.omit,
         mode,
         liveness: !args.safety_only,
         mutant,

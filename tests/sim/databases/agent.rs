@@ -20,6 +20,7 @@ use regent_core::spec::Policy;
 use regent_core::time::{Micros, Reading};
 use regent_fencer::Arm;
 
+use super::cutovers::Part;
 use super::host::{FENCE_BUDGET_MS, News, Status};
 use super::net::End;
 use super::plan::{index_of, instance_name};
@@ -110,6 +111,7 @@ pub struct Agent {
     pub(super) linking: u64,
     /// The session that is being opened.
     pub(super) opening: u64,
+    pub(super) cutover: Part,
 }
 
 impl Agent {
@@ -228,6 +230,7 @@ impl World {
             renewals: 0,
             linking: 0,
             opening: 0,
+            cutover: Part::default(),
         };
         host.agent = Some(agent);
         self.say(|| format!("{i}: an agent starts, {nonce:?}"));
@@ -420,6 +423,7 @@ impl World {
         self.rights(i);
         self.set_pace(i);
         self.carry(i);
+        self.halt(i);
         let (now, read) = (self.now, self.hosts[i].machine.read(self.now));
         let agent = self.agent(i);
         let upstream = agent.book.directive.as_ref().and_then(|it| match &it.order {
@@ -444,6 +448,7 @@ impl World {
             self.later(MS, place, move |world| world.certifies(i));
         }
         self.prepare(i);
+        self.look_after_cutover(i);
         self.report(i);
         self.publish(i);
     }

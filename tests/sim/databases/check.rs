@@ -22,11 +22,11 @@ use crate::agents::machine::{MS, SECOND, Time};
 
 /// A write that a client was told is done.
 #[derive(Clone, Copy, Debug)]
-struct Acked {
-    end: usize,
-    id: u64,
+pub(super) struct Acked {
+    pub end: usize,
+    pub id: u64,
     epoch: Epoch,
-    at: Time,
+    pub at: Time,
     /// It waited for standbys.
     waited: bool,
     /// People have given up the sets that it was acknowledged under, and nothing covers it since. Below
@@ -56,7 +56,7 @@ pub struct Check {
     class: Class,
     pub stats: Stats,
     pub violations: Vec<String>,
-    acked: Vec<Acked>,
+    pub(super) acked: Vec<Acked>,
     highest: Epoch,
     last_ack: Time,
     grants: BTreeMap<Epoch, Grant>,
@@ -181,6 +181,7 @@ impl World {
     /// A client was told that its write is done.
     pub fn judge_write(&mut self, i: usize, end: usize, id: u64, waited: bool) {
         let epoch = self.hosts[i].dir.wal.epoch(end);
+        self.judge_data(i);
         self.trace(&[30, i as u64, id]);
         let quorum = self.plan.mode == Mode::Quorum && waited;
         let highest = self.check.highest;
@@ -257,6 +258,7 @@ impl World {
         let led = self.hosts[i].book.as_ref().map_or(Epoch::NONE, |book| book.led);
         let at = format!("at {}.{:06} s", self.now / SECOND, self.now % SECOND);
         self.check.stats.primaries += 1;
+        self.judge_data(i);
         self.say(|| format!("{i} {how} under {led}"));
         let grant = self.check.grants.get(&led).copied();
         let name = self.hosts[i].name;
@@ -439,7 +441,7 @@ impl World {
         let asks = operation.as_ref().is_some_and(|row| row.approval.is_some());
         let is_open = role.fence.is_some()
             || !self.serves() && operation.as_ref().is_some_and(|row| row.is_announced_failover());
-        if asks && is_open || self.needs_people() {
+        if asks && is_open || self.needs_people() || self.swap_needs_people() {
             self.check.stats.asked += 1;
             return;
         }

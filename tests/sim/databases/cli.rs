@@ -100,7 +100,9 @@ pub(super) fn replay(seed: u64, options: &Options) -> String {
     let mode = options.mode.map(|mode| if mode == Mode::Lease { "lease" } else { "quorum" });
     let mutant = Mutant::ALL.iter().find(|(mutant, _)| Some(*mutant) == options.mutant);
     let aim = aim.as_ref().map(|aim| aim.get_name());
-    for (flag, value) in [("aim", aim), ("mode", mode), ("mutant", mutant.map(|(_, name)| *name))] {
+    let omitted = options.omitted.and_then(|rule| rule.to_possible_value());
+    let (mutant, omitted) = (mutant.map(|it| it.1), omitted.as_ref().map(|rule| rule.get_name()));
+    for (flag, value) in [("aim", aim), ("mode", mode), ("mutant", mutant), ("omit", omitted)] {
         if let Some(value) = value {
             command.push_str(&format!(" --{flag} {value}"));
         }

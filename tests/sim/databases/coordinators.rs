@@ -20,6 +20,7 @@ use regent_core::lease::{NodeClock, Rules};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::reply::Reply;
 use regent_core::state::State;
+use regent_core::state::cutover::row::Cutover;
 use regent_core::state::role::row::{Operation, ServiceRole};
 use regent_core::state::service::Service;
 use regent_core::state::session::Session;
@@ -51,6 +52,7 @@ pub struct Rows {
     pub role: Option<Arc<ServiceRole>>,
     /// Its newest operation.
     pub operation: Option<(Revision, Arc<Operation>)>,
+    pub cutover: Option<Arc<Cutover>>,
     pub feature_level: u32,
 }
 
@@ -63,6 +65,8 @@ pub struct Node {
     /// Entries were committed that it did not apply then.
     stale: bool,
     pub rows: Rc<Rows>,
+    /// It gets no newer rows until then.
+    pub lags_until: Time,
 }
 
 /// A renewal on its way, and the agent that hears what becomes of it.
@@ -103,6 +107,7 @@ impl Coordinators {
             boot: 1,
             clock: NodeClock::new(rules),
             stale: false,
+            lags_until: 0,
             rows: Rc::default(),
         };
         Self {
@@ -253,7 +258,11 @@ impl World {
         let ours = |change: &Change| {
             matches!(
                 change,
-                Change::Role(..) | Change::Service(..) | Change::Operation(..) | Change::Cluster
+                Change::Role(..)
+                    | Change::Service(..)
+                    | Change::Operation(..)
+                    | Change::Cutover(..)
+                    | Change::Cluster
             )
         };
         let changed = applied.changes.iter().any(ours);
@@ -270,6 +279,7 @@ impl World {
                 service: state.services().get(&name).cloned(),
                 role,
                 operation,
+                cutover: state.cutovers().get(&name).cloned(),
                 feature_level: state.cluster().feature_level,
             });
             for n in 0..self.coord.nodes.len() {
@@ -278,6 +288,9 @@ impl World {
         }
         self.routes_committed(&applied, changed.then(|| Rc::clone(&self.coord.rows)));
         self.judge_entry(&applied);
+        if changed {
+            self.judge_cutover();
+        }
         if self.options.trace {
             let lease = self.coord.role().and_then(|role| role.lease.clone());
             let lease = lease.map(|lease| (lease.session, lease.lease_revision));
@@ -297,6 +310,7 @@ impl World {
         let lags = self.random.chance(20);
         let delay =
             if lags { self.random.between(MS, 2 * SECOND) } else { self.random.between(0, 3 * MS) };
+        let delay = delay.max(self.coord.nodes[n].lags_until.saturating_sub(self.now));
         let place = Place::Node(n, self.coord.nodes[n].boot);
         self.later(delay, place, move |world| {
             let from = End::Node(world.coord.leader);

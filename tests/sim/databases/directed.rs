@@ -30,7 +30,7 @@ impl World {
         cuts
     }
 
-    fn cut_for(&mut self, cuts: Vec<(End, End)>, lasts: Time) {
+    pub(super) fn cut_for(&mut self, cuts: Vec<(End, End)>, lasts: Time) {
         for (from, to) in &cuts {
             self.net.cut(*from, *to);
         }

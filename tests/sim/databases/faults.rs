@@ -114,7 +114,7 @@ impl Profile {
             (NodesGone, 2),
         ];
         let only: &[(Fault, u64)] = match self {
-            Self::Mixed | Self::Proofs => usual,
+            Self::Mixed | Self::Proofs | Self::Cutovers => usual,
             Self::Quiet => &[(ServerDies, 1)],
             Self::Cuts => &[
                 (CutFromNodes, 6),
@@ -215,11 +215,16 @@ impl Profile {
             ],
         };
         let mut of = only.to_vec();
+        // The model of a disk that is lost or goes back has no directories beside the data.
+        of.retain(|(fault, _)| {
+            self != Self::Cutovers || !matches!(fault, DiskGoesBack | DiskIsLost)
+        });
+        let unscaled = of.clone();
         // A seed is about some things more than others.
         for (_, weight) in &mut of {
             *weight *= [0, 1, 1, 2, 4][random.index(5)];
         }
-        of.push(only[random.index(only.len())]);
+        of.push(unscaled[random.index(unscaled.len())]);
         let quiet = self == Self::Quiet;
         Weights {
             of,
@@ -427,7 +432,7 @@ impl World {
         }
     }
 
-    fn power_cycle(&mut self, i: usize, for_us: Time, stranger: bool) {
+    pub(super) fn power_cycle(&mut self, i: usize, for_us: Time, stranger: bool) {
         if !self.hosts[i].up {
             return;
         }
@@ -540,7 +545,7 @@ impl World {
     }
 
     fn is_well(&mut self) {
-        if self.serves() && self.is_routed() && !self.is_changing() {
+        if self.serves() && self.is_routed() && !self.is_changing() && !self.is_cutting_over() {
             self.finish();
         } else {
             self.later(SECOND, Place::World, Self::is_well);

@@ -9,6 +9,7 @@ use regent_fencer::receipt::{ExitStatus, Proof, Reason, Receipt};
 use regent_fencer::wire::{Bound, Protection, StopMode};
 
 use super::agent::Agent;
+use super::cutovers::Aside;
 use super::postgres::{Dir, Server};
 use super::wal::{Kind, Record};
 use super::world::{Place, World};
@@ -26,6 +27,7 @@ pub struct Host {
     /// Which boot of the machine this is.
     pub boot: u64,
     pub dir: Dir,
+    pub aside: Aside,
     /// The agent's notebook, as it is fsynced.
     pub book: Option<Notebook>,
     /// An image of both, taken earlier.
@@ -76,6 +78,7 @@ impl Host {
             up: true,
             boot: 1,
             dir,
+            aside: Aside::default(),
             book: None,
             image: None,
             fencer: Fencer { up: false, life: 0, lease: Lease::default(), receipt: None, timer: 0 },
@@ -92,8 +95,8 @@ impl Host {
         let receipt = self.fencer.receipt.clone();
         let fencer = Fencer { up: false, life, lease: Lease::default(), receipt, timer: 0 };
         let (book, (server, agent)) = (self.book.clone(), (None, None));
-        let name = self.name;
-        Self { name, machine, up: true, boot, dir, book, image: None, fencer, server, agent }
+        let (name, aside) = (self.name, Aside::default());
+        Self { name, machine, up: true, boot, dir, aside, book, image: None, fencer, server, agent }
     }
 
     /// What its fencer would say.

@@ -306,7 +306,7 @@ impl World {
                     let position = pledge.position.filter(|_| pledge.proof == proof);
                     agent.told.committed = Some((fence, proof, position));
                 }
-                agent.asked.clear();
+                agent.asked.retain(|what, _| *what == super::cutovers::ASK);
             }
             Outcome::Refused { quarantined, transient } => {
                 if number != HELLO {
@@ -366,6 +366,7 @@ impl World {
             }
             Taken::Same => {}
         }
+        self.take_cutover(i, told.cutover.as_ref());
         self.take_mark(i, told.mark);
         let agent = self.agent(i);
         agent.told.timeline = told.timeline;

@@ -21,6 +21,7 @@ mod check;
 mod cli;
 mod clients;
 mod coordinators;
+mod cutovers;
 mod directed;
 mod faults;
 #[cfg(test)]
@@ -60,6 +61,7 @@ pub use crate::agents::Class;
 pub use aims::Aim;
 pub use campaign::{Campaign, Floors};
 pub use cli::run_many;
+pub use cutovers::Rule;
 
 /// After the last fault an instance must serve within this time, in simulated milliseconds.
 pub const LIVENESS_MS: u64 = 90_000;
@@ -107,11 +109,13 @@ pub enum Profile {
     Regions,
     /// One role change after another, each aimed at one kind of proof.
     Proofs,
+    /// Restores, major upgrades, and the way back.
+    Cutovers,
 }
 
 impl Profile {
     /// Every one, with its name on the command line.
-    pub const ALL: [(Self, &'static str); 20] = [
+    pub const ALL: [(Self, &'static str); 21] = [
         (Self::Mixed, "mixed"),
         (Self::Quiet, "quiet"),
         (Self::Cuts, "cuts"),
@@ -132,6 +136,7 @@ impl Profile {
         (Self::Lost, "lost"),
         (Self::Regions, "regions"),
         (Self::Proofs, "proofs"),
+        (Self::Cutovers, "cutovers"),
     ];
 }
 
@@ -171,6 +176,8 @@ pub struct Options {
     pub pages: bool,
     /// A rule to leave out.
     pub mutant: Option<Mutant>,
+    /// A rule of the agent in a cutover to leave out.
+    pub omitted: Option<Rule>,
     /// Print what happens.
     pub trace: bool,
 }
@@ -186,6 +193,7 @@ impl Default for Options {
             liveness: true,
             pages: true,
             mutant: None,
+            omitted: None,
             trace: false,
         }
     }
@@ -268,6 +276,8 @@ pub struct Stats {
     pub left: u64,
     /// New hosts in the place of lost ones.
     pub replaced: u64,
+    /// What became of cutovers.
+    pub cutovers: cutovers::Counts,
 }
 
 impl Stats {
@@ -310,6 +320,7 @@ impl Stats {
         self.drained += other.drained;
         self.left += other.left;
         self.replaced += other.replaced;
+        self.cutovers.add(&other.cutovers);
     }
 }
 

@@ -3,7 +3,7 @@
 use regent_core::id::{InstanceName, Locality, ServiceName};
 use regent_core::role::Armed;
 use regent_core::spec::{
-    AwaitRouters, Engine, InstanceSpec, LossBound, Mode, OnViolation, Placement, Policy,
+    Approvals, AwaitRouters, Engine, InstanceSpec, LossBound, Mode, OnViolation, Placement, Policy,
     ServiceSpec, SyncScope, TooFewSync, TopologyKind,
 };
 use regent_core::state::version::{DRAIN_LEVEL, FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL};
@@ -54,6 +54,8 @@ pub struct Plan {
     pub hook_ms: Option<u64>,
     /// What happens to each primary, in the profile `proofs`.
     pub aim: Option<Aim>,
+    /// The policy names its approvers, so a restore waits for one.
+    pub guarded: bool,
 }
 
 impl Plan {
@@ -75,7 +77,7 @@ impl Plan {
             two_needed: quorum && instances > 3 && random.chance(400),
             answers: match options.profile {
                 Profile::Upgrades | Profile::Approvals | Profile::Regions => 900,
-                Profile::Rogue | Profile::Splits | Profile::Weak => 300,
+                Profile::Rogue | Profile::Splits | Profile::Weak | Profile::Cutovers => 300,
                 _ if random.chance(150) => 300,
                 _ => 0,
             },
@@ -85,6 +87,7 @@ impl Plan {
             between: match options.profile {
                 Profile::Flaps | Profile::Splits | Profile::Heirs => 9 * SECOND,
                 Profile::Upgrades | Profile::Approvals | Profile::Regions => 12 * SECOND,
+                Profile::Cutovers => 9 * SECOND,
                 Profile::Rates => 50 * SECOND,
                 _ => [SECOND, 3 * SECOND, 6 * SECOND, 12 * SECOND][random.index(4)],
             },
@@ -105,6 +108,7 @@ impl Plan {
             after_stop: 0,
             hook_ms: None,
             aim: None,
+            guarded: options.profile == Profile::Cutovers && random.chance(300),
         };
         match options.profile {
             Profile::Proofs => plan.aimed(options, random),
@@ -117,9 +121,14 @@ impl Plan {
         let levels = options.duration_ms * MS;
         match (random.below(10), options.profile) {
             // Below the newest level a grant has the figures of its proposer, and strangers are believed.
-            (_, Profile::Rogue | Profile::Twins | Profile::Regions | Profile::Proofs) => {
-                (FEATURE_LEVEL, None)
-            }
+            (
+                _,
+                Profile::Rogue
+                | Profile::Twins
+                | Profile::Regions
+                | Profile::Proofs
+                | Profile::Cutovers,
+            ) => (FEATURE_LEVEL, None),
             (0..8, Profile::Upgrades) => {
                 (ROLES_LEVEL, Some(random.between(levels / 3, levels.max(3 * SECOND))))
             }
@@ -201,6 +210,10 @@ impl Plan {
                 sync_scope: self.scope,
                 hold_limit_ms: self.hold_limit_ms,
                 ..Placement::default()
+            },
+            approvals: Approvals {
+                approvers: self.guarded.then(|| "ann".to_owned()).into_iter().collect(),
+                ..Approvals::default()
             },
             ..usual
         };

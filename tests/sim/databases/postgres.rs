@@ -5,6 +5,7 @@
 use regent_core::mutant::{Mutant, leaves_out};
 
 use super::check::RESTARTED;
+use super::cutovers::Origin;
 use super::net::End;
 use super::wal::{Kind, Record, Wal};
 use super::world::{Place, World};
@@ -54,6 +55,9 @@ pub struct Dir {
     pub timelines: u32,
     /// There is a slot for each other instance.
     pub slots: bool,
+    pub origin: Origin,
+    /// The end of the newest write of a client here.
+    pub last_write: usize,
 }
 
 /// What waits for a commit.
@@ -303,7 +307,8 @@ impl World {
         let Some(up) = self.hosts[from].server.as_ref() else { return };
         // No slot, or it is asked for more than it has, or for a timeline that it does not know.
         let (mine, theirs) = (&host.dir.wal, &self.hosts[from].dir.wal);
-        if !up.slots || up.stopping || mine.end() > theirs.flushed {
+        let is_alien = host.dir.origin.system != self.hosts[from].dir.origin.system;
+        if is_alien || !up.slots || up.stopping || mine.end() > theirs.flushed {
             return;
         }
         if mine.parts_from(theirs) < mine.end() {
@@ -461,6 +466,9 @@ impl World {
             return None;
         }
         let end = host.dir.wal.push(Record { id, kind });
+        if matches!(who, Waiter::Writer(..)) {
+            host.dir.last_write = end;
+        }
         server.waiting.push(Waiting { end, id, who });
         self.flush(i);
         Some(id)

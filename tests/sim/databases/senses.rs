@@ -23,9 +23,11 @@ pub(super) fn found(dir: &Dir) -> Found {
     match dir {
         Dir { broken: true, .. } => Found::Broken("it was interrupted".into()),
         Dir { present: false, .. } => Found::Empty,
-        Dir { signal, generation, .. } => {
-            Found::Cluster { system: 1, generation: *generation, is_standby: *signal }
-        }
+        Dir { signal, generation, origin, .. } => Found::Cluster {
+            system: origin.system + 1,
+            generation: *generation,
+            is_standby: *signal,
+        },
     }
 }
 

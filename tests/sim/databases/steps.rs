@@ -77,7 +77,9 @@ impl World {
     /// What another directory can be compared with and made from: a primary that answers.
     fn is_source(&self, i: usize, up: usize) -> bool {
         let server = self.hosts[up].server.as_ref();
-        self.answers(End::Instance(i), up) && server.is_some_and(|server| server.primary)
+        let (mine, theirs) = (&self.hosts[i].dir, &self.hosts[up].dir);
+        let fits = !mine.present || mine.broken || mine.origin.system == theirs.origin.system;
+        fits && self.answers(End::Instance(i), up) && server.is_some_and(|server| server.primary)
     }
 
     fn small(&mut self) -> Time {
@@ -92,7 +94,7 @@ impl World {
         let at = At { i, id };
         match step {
             Step::Kill | Step::Withdraw | Step::Restart(_) => self.kill(at),
-            Step::ShutDown => self.shut_down(at),
+            Step::ShutDown | Step::RestartPrimary => self.shut_down(at, step == Step::ShutDown),
             Step::CloseOnDisk => self.close_on_disk(at),
             Step::FindEnd => self.find_end(at),
             Step::Detach => self.detach(at),
@@ -171,7 +173,7 @@ impl World {
         });
     }
 
-    fn shut_down(&mut self, at: At) {
+    fn shut_down(&mut self, at: At, resigns: bool) {
         if !self.asks(at) {
             return;
         }
@@ -183,7 +185,7 @@ impl World {
             }
             world.fenced_stop(at.i, StopMode::Fast, move |world| {
                 let dir = &world.hosts[at.i].dir;
-                let clean = dir.clean.then(|| dir.wal.position(dir.wal.end()));
+                let clean = (dir.clean && resigns).then(|| dir.wal.position(dir.wal.end()));
                 let proven = !world.plan.weak;
                 world.ended(at, move |local| local.stopped(proven, clean, false));
             });
@@ -330,7 +332,7 @@ impl World {
         }
         let generation = self.fresh();
         let source = &self.hosts[up].dir;
-        let (theirs, timelines) = (source.wal.clone(), source.timelines);
+        let (theirs, timelines, origin) = (source.wal.clone(), source.timelines, source.origin);
         let dir = &mut self.hosts[i].dir;
         let end = theirs.flushed;
         if rewinds {
@@ -344,7 +346,7 @@ impl World {
         (dir.present, dir.broken, dir.clean) = (true, false, false);
         (dir.signal, dir.upstream, dir.names) = (true, None, Names::Blocked);
         (dir.min_recovery, dir.generation) = (end, generation);
-        (dir.timelines, dir.slots) = (timelines, false);
+        (dir.timelines, dir.slots, dir.origin, dir.last_write) = (timelines, false, origin, 0);
         let found = found(dir);
         self.check.stats.rebuilt += 1;
         self.ok(at, move |local| {

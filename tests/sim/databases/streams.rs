@@ -7,12 +7,14 @@ use std::rc::Rc;
 
 use regent_core::authz::{Principal, Role};
 use regent_core::command::Command;
+use regent_core::cutover::{CutoverOrder, CutoverReport};
 use regent_core::decide::roles::expected;
 use regent_core::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::role::observe::Observation;
 use regent_core::role::{AgentStart, Directive, Lsn, Proof, Receipt, StopInstant, SyncSet};
 use regent_core::spec::ServiceSpec;
+use regent_core::state::cutover::CutoverChange;
 use regent_core::state::role::plan::is_prepared;
 use regent_core::state::version::REPORTS_LEVEL;
 use regent_core::time::Micros;
@@ -29,6 +31,7 @@ pub enum Ask {
     Receipt(Box<Receipt>, Option<StopInstant>),
     Covered { epoch: Epoch, set: Revision },
     Promoted { epoch: Epoch, timeline: u32, switch: Lsn },
+    Cutover(Box<CutoverReport>),
 }
 
 /// What became of it.
@@ -59,6 +62,7 @@ pub struct Instruction {
     /// It is likely to be the next primary.
     pub expected: bool,
     pub upstream: Option<InstanceName>,
+    pub cutover: Option<CutoverOrder>,
 }
 
 /// What a node says.
@@ -223,6 +227,9 @@ impl World {
                     None => Command::RecordReceipt { service, receipt },
                 }
             }
+            Ask::Cutover(report) => {
+                Command::ChangeCutover { service, change: Box::new(CutoverChange::Report(*report)) }
+            }
             Ask::Covered { epoch, set } => Command::ConfirmCovered { service, epoch, set },
             Ask::Promoted { epoch, timeline, switch } => {
                 Command::RecordPromotion { service, epoch, timeline, switch }
@@ -312,6 +319,7 @@ impl World {
             prepare: newest.filter(|_| holds).map(|(id, _)| *id),
             expected: expected(&service.spec, role) == Some(&name),
             upstream: role.holder.clone(),
+            cutover: rows.cutover.as_ref().map(|row| row.order_for(&name)),
         };
         if stream.told.as_deref() == Some(&told) {
             return;

@@ -77,6 +77,11 @@ impl Wal {
         end > 0 && self.records.get(end - 1).is_some_and(|record| record.id == id)
     }
 
+    /// How many records are older than this id. Ids rise with time.
+    pub fn before(&self, id: u64) -> usize {
+        self.records.partition_point(|record| record.id < id)
+    }
+
     /// How many records two histories share.
     pub fn shared(&self, other: &Self) -> usize {
         let most = self.end().min(other.end());

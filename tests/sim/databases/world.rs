@@ -10,13 +10,14 @@ use regent_core::limits::RHO_PPM;
 use super::check::Check;
 use super::clients::Writer;
 use super::coordinators::Coordinators;
+use super::cutovers::Cutovers;
 use super::host::Host;
 use super::net::Net;
 use super::pages::Pages;
 use super::postgres::Conn;
 use super::readers::Reader;
 use super::routes::Routers;
-use super::{Options, Outcome, faults, plan};
+use super::{Options, Outcome, Profile, faults, plan};
 use crate::agents::machine::{MS, Machine, SECOND, Time};
 use crate::agents::random::Random;
 
@@ -103,6 +104,7 @@ pub struct World {
     pub heir: Option<(usize, Epoch)>,
     /// Instances whose hosts were lost for good.
     pub replaced: BTreeSet<usize>,
+    pub cutovers: Cutovers,
     heap: BinaryHeap<Due>,
     orders: u64,
     ids: u64,
@@ -144,6 +146,7 @@ impl World {
             flapping: None,
             heir: None,
             replaced: BTreeSet::new(),
+            cutovers: Cutovers::default(),
             heap: BinaryHeap::new(),
             orders: 0,
             ids: 1,
@@ -167,6 +170,9 @@ impl World {
         for n in 0..3 {
             world.later(SECOND, Place::World, move |world| world.follow_routes(n));
         }
+        if options.profile == Profile::Cutovers {
+            world.later(3 * SECOND, Place::World, Self::steer_cutovers);
+        }
         world
     }
 
@@ -187,6 +193,7 @@ impl World {
                 Ready::Never => {}
             }
         }
+        self.judge_last_cutover();
         self.judge_the_end();
         Outcome {
             hash: self.hash,

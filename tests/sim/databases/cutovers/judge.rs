@@ -1,0 +1,183 @@
+//! The judge of cutovers. It compares directories and servers with the acknowledged writes.
+//!
+//! - At the swap no server runs, and from then on only the new data has a primary (R4).
+//! - Each copy of an upgrade holds each acknowledged write (R1).
+//! - A restore gives up only writes after its moment, and the way back only writes after the kept data.
+//! - Where approvers guard the service, they have allowed the loss (R5).
+//! - Each cutover ends, or waits for a person (S13).
+//!
+//! The writes that a cutover keeps stay under S2, so no later failover may lose them. The judge must never
+//! take an agent's report for a fact.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regent_core::cutover::{Goal, Stage};
+use regent_core::id::Revision;
+use regent_core::state::cutover::row::Cutover;
+use regent_core::time::WallMs;
+
+use crate::agents::machine::MS;
+use crate::databases::check::Acked;
+use crate::databases::plan::{index_of, instance_name};
+use crate::databases::world::World;
+
+/// What became of cutovers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Swaps to a restored copy.
+    pub restored: u64,
+    /// Swaps to an upgraded copy.
+    pub upgraded: u64,
+    /// Swaps to kept data.
+    pub returned: u64,
+    /// Cutovers that were given up after they had begun to stop the primary.
+    pub given_up: u64,
+    /// Grants while an instance had not swapped.
+    pub partial: u64,
+    /// Orders that were older than one that the agent had.
+    pub late_orders: u64,
+    /// Writes that a restore gave up, and that the WAL of its builder lacks. The report cannot list them.
+    pub unlisted: u64,
+}
+
+impl Counts {
+    /// Adds those of another run.
+    pub fn add(&mut self, other: &Self) {
+        self.restored += other.restored;
+        self.upgraded += other.upgraded;
+        self.returned += other.returned;
+        self.given_up += other.given_up;
+        self.partial += other.partial;
+        self.late_orders += other.late_orders;
+        self.unlisted += other.unlisted;
+    }
+}
+
+/// What people have done, and the judge's memory.
+#[derive(Default)]
+pub struct Cutovers {
+    /// Each moment that people may restore, with the first id that a later record has.
+    pub(super) moments: BTreeMap<WallMs, u64>,
+    /// The cutovers that an approver has said yes to.
+    pub(super) approved: BTreeSet<Revision>,
+    /// The cutover that has made the data of the service; 0: none.
+    data: Revision,
+    /// For each swap: the data that it has put aside, and the writes that this data owes.
+    kept: BTreeMap<Revision, (Revision, Vec<Acked>)>,
+    /// The newest cutover, its stage, and whether it is open.
+    seen: Option<(Revision, Stage, bool)>,
+}
+
+impl World {
+    /// An entry has changed rows of the service.
+    pub fn judge_cutover(&mut self) {
+        let Some(row) = self.cutover().cloned() else { return };
+        let now = Some((row.id, row.stage, row.is_open()));
+        if std::mem::replace(&mut self.cutovers.seen, now) == now {
+            return;
+        }
+        self.say(|| format!("cutover {} ({}): {}, {:?}", row.id, row.title(), row.stage, row.end));
+        let counts = &mut self.check.stats.cutovers;
+        match (row.stage, row.is_open()) {
+            (Stage::Swap, true) => self.judge_swap(&row),
+            (Stage::Swap, false) => counts.partial += u64::from(!row.due.is_empty()),
+            (Stage::Stop | Stage::Seal, false) => counts.given_up += 1,
+            _ => {}
+        }
+        self.disturb_stage(&row);
+    }
+
+    fn judge_swap(&mut self, row: &Cutover) {
+        let id = row.id;
+        if let Some(i) = self.hosts.iter().position(|host| host.runs_fenced()) {
+            self.check.broken(format!("R4: cutover {id} swaps while the server of {i} runs"));
+        }
+        if self.plan.guarded && row.goal.loses() && !self.cutovers.approved.contains(&id) {
+            self.check.broken(format!("R5: cutover {id} swaps without an approval"));
+        }
+        let acked = std::mem::take(&mut self.check.acked);
+        let (data, owed) = self.promised(row, &acked);
+        // Kept standbys may lag.
+        let builder = index_of(&row.builder);
+        for i in (0..self.plan.instances).filter(|i| *i == builder || row.goal != Goal::Back) {
+            let copy = self.hosts[i].aside.incoming(&row.order_for(&instance_name(i)));
+            let lacks = |it: &&Acked| copy.is_none_or(|copy| !copy.wal.holds(it.end, it.id));
+            if let Some(first) = owed.iter().find(lacks) {
+                let (title, at) = (row.title(), first.at / MS);
+                self.check.broken(format!(
+                    "S2: cutover {id} ({title}): the new data of {i} lacks the write of {at} ms"
+                ));
+            }
+        }
+        self.check.acked = owed;
+        let before = std::mem::replace(&mut self.cutovers.data, data);
+        self.cutovers.kept.insert(id, (before, self.owed_by_holder(acked)));
+    }
+
+    /// The data that the service gets, and the acknowledged writes that it must hold.
+    fn promised(&mut self, row: &Cutover, acked: &[Acked]) -> (Revision, Vec<Acked>) {
+        let counts = &mut self.check.stats.cutovers;
+        match row.goal {
+            Goal::Restore { to, .. } => {
+                let is_before = |it: &Acked| to.is_none_or(|to| it.at / MS < to.0);
+                let (owed, later): (Vec<_>, Vec<_>) = acked.iter().copied().partition(is_before);
+                let wal = &self.hosts[index_of(&row.builder)].dir.wal;
+                counts.restored += 1;
+                counts.unlisted +=
+                    later.iter().filter(|it| !wal.holds(it.end, it.id)).count() as u64;
+                (row.id, owed)
+            }
+            Goal::Upgrade { .. } => {
+                counts.upgraded += 1;
+                (row.id, acked.to_vec())
+            }
+            Goal::Back | Goal::Discard => {
+                counts.returned += 1;
+                row.returns_to.and_then(|id| self.cutovers.kept.remove(&id)).unwrap_or_default()
+            }
+        }
+    }
+
+    /// A holder that has not led yet may lack writes that its grant has excused.
+    fn owed_by_holder(&self, mut acked: Vec<Acked>) -> Vec<Acked> {
+        if let Some((_, holder, false)) = self.check.in_force() {
+            acked.retain(|it| self.hosts[holder].dir.wal.holds(it.end, it.id));
+        }
+        acked
+    }
+
+    /// An instance becomes a primary, or acknowledges a write.
+    pub fn judge_data(&mut self, i: usize) {
+        let (has, wanted) = (self.hosts[i].dir.origin.cutover, self.cutovers.data);
+        if has != wanted {
+            let text =
+                format!("S1: {i} is a primary on the data of cutover {has}, and not {wanted}");
+            self.check.broken(text);
+        }
+    }
+
+    /// Whether a cutover has work left that needs no person.
+    pub fn is_cutting_over(&self) -> bool {
+        self.cutover().is_some_and(|row| match row.is_open() {
+            true => row.stage != Stage::Ask && !self.swap_needs_people(),
+            false => row.due.iter().any(|name| self.hosts[index_of(name)].up),
+        })
+    }
+
+    /// Whether the only instance that may lead the kept data is gone. People must bring it back.
+    pub fn swap_needs_people(&self) -> bool {
+        self.cutover().is_some_and(|row| {
+            let is_gone = !self.hosts[index_of(&row.builder)].up;
+            row.is_open() && (row.stage, &row.goal) == (Stage::Swap, &Goal::Back) && is_gone
+        })
+    }
+
+    /// S13, at the end of a run.
+    pub fn judge_last_cutover(&mut self) {
+        if self.options.liveness && self.check.violations.is_empty() && self.is_cutting_over() {
+            let text =
+                format!("S13: a cutover neither ends nor waits for a person: {:?}", self.cutover());
+            self.check.broken(text);
+        }
+    }
+}
