@@ -297,7 +297,7 @@ impl<'d, 'a> Run<'d, 'a> {
         let all = self.service.spec.instances.iter().map(|one| one.name.clone());
         let swapped = all.filter(|name| !self.row.due.contains(name)).collect();
         roles::grant(self.draft, self.name, candidate, swapped, self.row.id);
-        if self.row.goal == Goal::Back {
+        if self.row.goal == Goal::Back && self.draft.level() >= super::version::KEPT_LEVEL {
             roles::count_all_standbys(self.draft, &self.service.spec);
         }
         self.finish();
