@@ -1,6 +1,6 @@
 # The commands for people and for CI. `verify` never writes to the tree, `fix` may.
 
-.PHONY: demo deb hosts test labs quick check verify fix setup long bench clean
+.PHONY: demo deb hosts test labs soak campaign quick check verify fix setup long bench clean
 
 # Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
 DEMO_BUILD ?= cargo build --locked --bin regent
@@ -21,13 +21,29 @@ deb:
 hosts:
 	scripts/hosts
 
-# The tests for each change: unit, property, crash-state, end-to-end, simulation.
+# The tests for each change: unit, property, crash-state, end-to-end, simulation, and three minutes of faults.
 test: setup
 	scripts/test
 
 # All labs with databases, also the slow variants that `test` leaves out (tests/long-labs).
 labs: setup
 	scripts/labs
+
+# Faults against real processes for hours, and each named plan. It needs root. A second call goes on where the
+# first one ended, as long as the product's sources are the same. MINUTES limits one soak of one call.
+HOURS ?= 3
+SOAK ?= quorum lease previous
+soak:
+	jepsen/run plans
+	trap 'jepsen/run evidence' EXIT; set -e; \
+	  for soak in $(SOAK); do jepsen/run soak $$soak --hours $(HOURS) $(if $(MINUTES),--minutes $(MINUTES)); done
+
+# 100,000 role changes in the simulator, and 10,000 for each kind of proof.
+campaign:
+	scripts/need-rust
+	cargo build --locked --workspace --exclude regent-tidy --bins
+	target/debug/regent-sim --depth databases --campaign jepsen/results/simulation.json --code "$$(scripts/code-hash)"
+	jepsen/run evidence
 
 # A short check while you work: format and tidy, lints and unit tests of the crates that you changed, and a
 # few simulator seeds.

@@ -189,7 +189,7 @@ fn floors(plan: &Plan, load: &Load) -> Floors {
         Workload::Election | Workload::Watch | Workload::Audit
             if plan.layout == Layout::Regions =>
         {
-            (workload, rate / 2)
+            (workload, rate / 4)
         }
         _ => (workload, rate),
     };

@@ -72,7 +72,7 @@ pub(super) fn renew(stage: &Stage, machine: &str, is_member: bool) -> Result<Str
     })
     .doing("remove a member")?;
     let mut add = vec!["members", "add", "--address", &old.grpc, "--http-address", &old.http];
-    add.extend(["--region", &old.region, "--zone", &old.zone, "--host", machine, "-o", "json"]);
+    add.extend(["--region", &old.region, "--zone", &old.zone, "-o", "json"]);
     let added: Value = serde_json::from_str(&retry(STEP, || stage.verb(&add))?)?;
     let id = added["node"].as_u64().doing("read the new id")?;
     become_new(stage, machine, id)?;

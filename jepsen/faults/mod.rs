@@ -55,6 +55,6 @@ fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
         Fault::HandOver => people::hand_over(strike),
         Fault::Reconnects => people::reconnect(strike),
         Fault::StartByHand { after_ms } => people::start_by_hand(strike, *after_ms),
-        Fault::Step { at, then } => step::stop_at(strike, at, then.as_deref()),
+        Fault::Step { at, then, after_ms } => step::stop_at(strike, at, then.as_deref(), *after_ms),
     }
 }

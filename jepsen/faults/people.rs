@@ -129,6 +129,8 @@ pub fn start_by_hand(strike: &Strike, after_ms: u64) -> Result<String> {
         "-D".into(),
         instance.data_dir().into(),
     ]);
+    // Without any socket the server would end at once, and so a person would add one.
+    words.extend(["-k".into(), instance.dir.clone().into()]);
     // The launcher would run the machine's own binary of Regent.
     let lab = regent_lab::Lab { launcher: None, ..stage.lab() };
     let server = lab.start_on(machine, Path::new("setpriv"), &words, &stage.log(&name))?;

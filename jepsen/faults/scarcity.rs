@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use regent_lab::databases::http;
 use regent_lab::process::Process;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
@@ -13,6 +14,7 @@ use crate::plan::Part;
 
 /// Threads that spin, for each processor.
 const SPINNERS: usize = 3;
+const CONNECTIONS: usize = 100;
 const ANSWER: Duration = Duration::from_millis(300);
 
 fn limit(process: &Process, resource: Resource, limit: Rlimit) -> Result {
@@ -41,12 +43,16 @@ fn lowered<T>(
     Ok(found)
 }
 
-/// Its open descriptors stay, and it gets no new one.
-pub fn descriptors(strike: &Strike) -> Result<String> {
+fn http_address(strike: &Strike) -> Result<String> {
     let (stage, machine) = (strike.stage, strike.machine()?);
     let address =
         stage.node(machine).map(|it| it.http).or_else(|| Some(stage.instance(machine)?.http));
-    let (address, logs) = (address.doing("find the HTTP port")?, strike.follow(&strike.on));
+    address.doing("find the HTTP port")
+}
+
+/// Its open descriptors stay, and it gets no new one.
+pub fn descriptors(strike: &Strike) -> Result<String> {
+    let (stage, address, logs) = (strike.stage, http_address(strike)?, strike.follow(&strike.on));
     lowered(strike, Resource::Nofile, 3, |_| {
         // A connection makes it ask for one.
         stage.runtime.block_on(http::get(&address, "/", ANSWER));
@@ -58,7 +64,12 @@ pub fn descriptors(strike: &Strike) -> Result<String> {
 /// Its memory stays, and it gets no more.
 pub fn memory(strike: &Strike) -> Result<String> {
     let logs = strike.follow(&strike.on);
+    let (stage, address) = (strike.stage, http_address(strike)?);
     let has_ended = lowered(strike, Resource::Data, 1, |process| {
+        // Connections make it ask for more.
+        stage
+            .runtime
+            .block_on(join_all((0..CONNECTIONS).map(|_| http::get(&address, "/metrics", ANSWER))));
         strike.hold();
         !process.is_alive()
     })?;

@@ -18,7 +18,7 @@ const STOPS: Duration = Duration::from_secs(1);
 /// The fault that follows is in force by then.
 const THEN: Duration = Duration::from_millis(300);
 
-pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>) -> Result<String> {
+pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>, after_ms: u64) -> Result<String> {
     let stage = strike.stage;
     let file = |machine: &String, name: &str| stage.machine(machine).dir.join(name);
     for machine in &strike.on {
@@ -44,6 +44,10 @@ pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>) -> Result<String
     thaw(true);
     let machine = first.clone()?;
     all.iter().find(|(stopped, _)| *stopped == machine).doing("see state T")?;
+    if after_ms > 0 && then.is_some() {
+        thaw(false);
+        interrupt::sleep(Duration::from_millis(after_ms));
+    }
     let followed = std::thread::scope(|scope| {
         let follows =
             then.map(|fault| scope.spawn(|| super::apply(&strike.narrowed(machine), fault)));

@@ -283,7 +283,8 @@ impl Draw<'_> {
         let mut then = vec![None, Some(Fault::Kill { part: Part::Machine }), Some(cut(&[]))];
         then.extend(self.wish.families.contains(&Family::Disk).then_some(Some(Fault::PowerCut)));
         let then = self.one_of(&then).map(Box::new);
-        let step = |at: &str| Fault::Step { at: at.to_owned(), then: then.clone() };
+        let after_ms = self.one_of(&[0, 0, 5, 100]);
+        let step = |at: &str| Fault::Step { at: at.to_owned(), then: then.clone(), after_ms };
         vec![
             (&[Role::Instances], step(self.one_of(&STEPS_OF_AGENTS))),
             (&[Role::Instances], step(self.one_of(&STEPS_OF_AGENTS))),

@@ -169,6 +169,9 @@ pub enum Fault {
         at: String,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         then: Option<Box<Fault>>,
+        /// The process goes on for this long before `then`, which so hits the middle of the step.
+        #[serde(default)]
+        after_ms: u64,
     },
 }
 

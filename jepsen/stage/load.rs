@@ -108,7 +108,7 @@ impl Load {
         for (name, part) in PARTITIONS {
             let (access, scope) =
                 (databases.access(), scope(&databases, name, "", Epochs::Partition(part)));
-            self.start_appends(stage, &scope, &access, vec![way(name, access.clone())], ms(20));
+            self.start_appends(stage, &scope, &access, vec![way(name, access.clone())], ms(10));
         }
         Ok(())
     }

@@ -232,7 +232,14 @@ pub fn retry<T>(within: Duration, mut attempt: impl FnMut() -> Result<T>) -> Res
     }
 }
 
-/// Whether `holds` becomes true within this time.
+/// Whether `holds` becomes true within this time. An interrupt does not end the wait.
 pub fn soon(within: Duration, mut holds: impl FnMut() -> bool) -> bool {
-    retry(within, || holds().then_some(()).doing("wait")).is_ok()
+    let began = Instant::now();
+    while !holds() {
+        if began.elapsed() > within {
+            return false;
+        }
+        std::thread::sleep(LOOK);
+    }
+    true
 }

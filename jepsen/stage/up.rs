@@ -105,6 +105,8 @@ impl Stage {
         stage.prepare_nodes()?;
         stage.prepare_instances(&ground)?;
         stage.change_lab(|lab| Ok(runtime.block_on(databases::begin(lab, &ground, &|_| {}))?))?;
+        // The lab does not sync the files that it installs.
+        stage.disks.lock().values().for_each(|mount| mount.disk().settle());
         if plan.layout == Layout::Regions {
             runtime.block_on(stage.keep_primaries_at_home())?;
         }

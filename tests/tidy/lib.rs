@@ -5,6 +5,7 @@
 #![cfg(test)]
 
 mod config;
+mod manifests;
 mod metrics;
 
 use std::fs;
@@ -103,7 +104,7 @@ impl Source {
 fn sources() -> Vec<Source> {
     let root = root();
     let mut paths = Vec::new();
-    for dir in ["src", "tests"] {
+    for dir in ["src", "tests", "jepsen"] {
         files(&root.join(dir), ".rs", &mut paths);
     }
     paths.sort();
@@ -265,6 +266,7 @@ fn documents_point_at_files_and_headings_that_exist() {
             .map(|name| root.join(name))
             .into();
     files(&root.join("deploy"), ".md", &mut docs);
+    files(&root.join("jepsen"), ".md", &mut docs);
     files(&root.join("docs"), ".md", &mut docs);
     let mut found = Vec::new();
     for doc in docs {

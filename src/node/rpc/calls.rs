@@ -97,6 +97,10 @@ impl Drop for Counted {
 pub fn log(id: &RequestId, method: &str, status: &Status) {
     let (code, why) = (status.code(), status.message());
     match code {
+        // tonic says so when a caller goes away between its headers and its message.
+        Code::Internal if why == "Missing request message." => {
+            tracing::debug!(%id, method, "a caller has left before its request");
+        }
         Code::Internal | Code::Unknown | Code::DataLoss => {
             tracing::error!(%id, method, ?code, why, "a call failed");
         }
@@ -209,6 +213,24 @@ mod tests {
 
     /// The lines that one call leaves behind.
     async fn logged(pace: Pace, code: Code) -> Vec<String> {
+        let mut calls = Calls::of(Answering, pace, Arc::new(Metrics::new()));
+        lines_of(async {
+            assert!(calls.call(ask(Some(code as i32), Some("deploy-42"))).await.is_ok())
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn a_caller_that_leaves_before_its_message_is_no_error_of_the_node() {
+        let lines = async |why: &str| {
+            let id = RequestId::of(&http::HeaderMap::new());
+            lines_of(async { log(&id, "/a/b", &Status::internal(why)) }).await
+        };
+        assert!(lines("Missing request message.").await.is_empty());
+        assert!(lines("anything else").await[0].contains("ERROR"));
+    }
+
+    async fn lines_of(work: impl Future<Output = ()>) -> Vec<String> {
         let lines = Lines::default();
         let writer = lines.clone();
         let subscriber = tracing_subscriber::fmt()
@@ -220,8 +242,7 @@ mod tests {
         // that comes by first, and remembered for all: a test on another thread has none, and says no.
         let _second = tracing::Dispatch::new(tracing_subscriber::registry());
         let _guard = tracing::subscriber::set_default(subscriber);
-        let mut calls = Calls::of(Answering, pace, Arc::new(Metrics::new()));
-        assert!(calls.call(ask(Some(code as i32), Some("deploy-42"))).await.is_ok());
+        work.await;
         let text = String::from_utf8(lines.0.lock().clone()).expect("text");
         text.lines().map(str::to_owned).collect()
     }

@@ -41,6 +41,12 @@ impl AgentLane {
     }
 }
 
+impl Client {
+    fn next_ask(&self) -> Request {
+        self.inner.nodes.own(self.inner.agent.next())
+    }
+}
+
 /// The stream cannot be written to: it broke, or the node does not read. Connect again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the stream to the node is broken or full")]
@@ -101,7 +107,7 @@ impl AgentStream {
         let sender = AgentSender { client: client.clone(), tx };
         let service = hello.service.clone();
         // The queue is empty: it has room.
-        let _ = sender.send(FromAgent::Hello(Box::new(hello), Some(client.inner.agent.next())));
+        let _ = sender.send(FromAgent::Hello(Box::new(hello), Some(client.next_ask())));
         let mut api = api(node.calls.channel());
         let attached = tokio::time::timeout(within, api.attach(ReceiverStream::new(rx))).await;
         let status = match attached {
@@ -147,7 +153,7 @@ impl AgentSender {
     /// [`StreamBroken`].
     pub fn ask(&self, number: u64, ask: Ask) -> Result<(), StreamBroken> {
         debug_assert!(number != HELLO, "that is the number of the hello");
-        self.send(FromAgent::Ask(number, ask, Some(self.client.inner.agent.next())))
+        self.send(FromAgent::Ask(number, ask, Some(self.client.next_ask())))
     }
 
     /// Says what the agent sees. The whole of it each time.

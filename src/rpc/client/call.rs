@@ -69,7 +69,7 @@ impl Client {
         A: Future<Output = Result<Response<T>, Status>>,
     {
         let lane = self.inner.lanes.take();
-        let id = crate::convert::common::request_out(lane.request());
+        let id = crate::convert::common::request_out(self.inner.nodes.own(lane.request()));
         self.call(Safety::Write, |calls, left| attempt(calls, left, id)).await
     }
 

@@ -53,7 +53,7 @@ impl Client {
     /// [`CallError`].
     pub async fn add_member(&self, member: &NewMember) -> Result<AddedMember, CallError> {
         let lane = self.inner.lanes.take();
-        let id = crate::convert::common::request_out(lane.request());
+        let id = crate::convert::common::request_out(self.inner.nodes.own(lane.request()));
         // Long by nature (the new node must answer), so one attempt has all the time.
         let response = self
             .call(Safety::Once, |calls, left| {

@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use regent_core::command::Request;
+use regent_core::id::ClientId;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
 
@@ -67,6 +69,15 @@ impl Nodes {
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, Vec<Arc<Node>>> {
         self.list.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The id under which a request of a lane is sent. A lane belongs to the principal that used it first, and
+    /// a corrected certificate can have another one. So each principal has its own ids.
+    pub fn own(&self, request: Request) -> Request {
+        Request {
+            client: ClientId((request.client.0 ^ self.tls.principal_hash()).max(1)),
+            ..request
+        }
     }
 
     pub fn all(&self) -> Vec<Arc<Node>> {

@@ -26,6 +26,7 @@ mod registry;
 mod tests;
 mod verify;
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
@@ -261,6 +262,12 @@ impl Tls {
     /// The principal that this process is, by its own certificate.
     pub fn principal(&self) -> Principal {
         self.material.load().principal.clone()
+    }
+
+    /// A hash of [`Tls::principal`], within this process.
+    pub(crate) fn principal_hash(&self) -> u64 {
+        let principal = &self.material.load().principal;
+        BuildHasherDefault::<DefaultHasher>::default().hash_one(principal)
     }
 
     /// Open connections, in and out.

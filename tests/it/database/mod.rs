@@ -57,6 +57,7 @@ mod release;
 pub mod rig;
 mod routes;
 mod scarce;
+mod selftest;
 mod settings;
 mod sites;
 mod stalled;

@@ -1,0 +1,295 @@
+//! What the bench's agents and servers do in one tick: hear, renew, take a step, stream and report.
+
+use super::*;
+
+impl Bench {
+    pub(super) fn hear(&mut self, who: &str) {
+        let role = self.state.roles()[&service()].clone();
+        let sim = self.agents.get_mut(who).unwrap();
+        if sim.cut {
+            return;
+        }
+        let directive = &role.instances[&name(who)].directive;
+        if sim.notebook.take(directive) == Taken::New {
+            (sim.world.diverged, sim.world.replayed, sim.world.committed) = (None, false, None);
+        }
+        sim.world.timeline = role.timeline;
+        let spec = &self.state.services()[&service()].spec;
+        sim.world.expected = expected(spec, &role) == Some(&name(who));
+        sim.world.promoted = role.promoted.map_or(Epoch::NONE, |_| role.epoch);
+        let covered = role.set.as_ref().filter(|_| role.is_covered());
+        sim.world.covered = covered.map(|set| set.revision);
+    }
+
+    pub(super) fn renew(&mut self, who: &str) {
+        let sim = self.agents.get_mut(who).unwrap();
+        sim.world.holds_lease = false;
+        let leads = sim
+            .notebook
+            .directive
+            .as_ref()
+            .is_some_and(|directive| matches!(directive.order, Order::Lead { .. }));
+        if sim.cut {
+            // K: an unlatched certificate lasts as long as commits return; here that is never.
+            sim.world.may_serve = false;
+            return;
+        }
+        sim.number += 1;
+        let (session, nonce) = (sim.session, Nonce(sim.notebook.disk));
+        let number = RenewalNumber(sim.number);
+        let lease = self.state.roles()[&service()].lease.clone();
+        let mark = lease.filter(|lease| lease.session == session).map(|lease| lease.lease_revision);
+        let known_grant = mark.unwrap_or_default();
+        let acked = RenewalNumber(number.0 - 1);
+        let renewal = Renewal { session, nonce, number, acked, known_grant };
+        let report = mark.map(|_| Box::new(self.report_of(who)));
+        let command = Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL);
+        let reply = self.apply_as(&Principal::cluster(), command);
+        let Reply::Renewed { outcomes, .. } = reply else { panic!("{reply:?}") };
+        let extended = matches!(outcomes[0], RenewalOutcome::Extended { .. });
+        let sim = self.agents.get_mut(who).unwrap();
+        sim.world.holds_lease = extended && leads && mark.is_some();
+        sim.world.may_serve = sim.world.holds_lease;
+        if outcomes[0] == RenewalOutcome::SessionGone && self.role().fence.is_none() {
+            self.reopen(who);
+        }
+    }
+
+    /// What its renewal says of a holder; a machine's clock is that of the world.
+    fn report_of(&self, who: &str) -> HolderReport {
+        let sim = &self.agents[who];
+        let sent = HolderInstant(self.now * 1_000);
+        HolderReport {
+            armed: Armed::Armed,
+            boot: MachineBoot(sim.notebook.disk),
+            sent,
+            watermark: Some(Watermark { at: sim.wal, sampled: sent }),
+            pause: None,
+            policy: self.state.services()[&service()].changed,
+            set: sim.world.in_force,
+            hold_limit_ms: self.state.services()[&service()].spec.policy.placement.hold_limit_ms,
+        }
+    }
+
+    /// As [`Command::RecordReceipt`], with the instant at which all had ended.
+    pub(super) fn ends(&self, who: &str, receipt: Receipt) -> Command {
+        let (service, receipt) = (service(), Box::new(receipt));
+        if receipt.proof < Proof::Stopped {
+            return Command::RecordReceipt { service, receipt };
+        }
+        let boot = MachineBoot(self.agents[who].notebook.disk);
+        let stopped = StopInstant { boot, at: HolderInstant(self.now * 1_000) };
+        Command::RecordStop { service, receipt, stopped }
+    }
+
+    /// A new session of the same start, after a fence ended the old one.
+    fn reopen(&mut self, who: &str) {
+        let by = Principal::new(Role::Agent, format!("s/{who}"));
+        let sim = &self.agents[who];
+        let nonce = Nonce(sim.notebook.disk);
+        let row = &self.role().instances[&name(who)];
+        let mut start = AgentStart {
+            session: SessionId(0),
+            nonce,
+            boot: row.boot,
+            disk: row.disk,
+            seen: sim.notebook.seen(),
+            data: row.data,
+            fencer: Armed::Armed,
+            run: Nonce(0),
+        };
+        let open = Command::OpenSession {
+            ttl_ms: 3_000,
+            renew_interval_ms: 300,
+            fence_budget_ms: 250,
+            nonce,
+            label: who.into(),
+        };
+        let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
+        start.session = session;
+        let (start, instance) = (Box::new(start), name(who));
+        let reply =
+            self.apply_as(&by, Command::AcceptStart { service: service(), instance, start });
+        assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
+        let sim = self.agents.get_mut(who).unwrap();
+        (sim.session, sim.number) = (session, 0);
+    }
+
+    pub(super) fn step(&mut self, who: &str) {
+        let forked_at = self.forked_at;
+        let end = self.wal_of_primary();
+        let sim = self.agents.get_mut(who).unwrap();
+        sim.world.position = match sim.world.run {
+            Run::Down => sim.world.shut_down.then_some(sim.wal),
+            Run::Standby => sim.world.replayed.then_some(sim.wal),
+            _ => Some(sim.wal),
+        };
+        sim.world.received = Some(sim.wal);
+        let step = next(&sim.notebook, &sim.world);
+        // A message that cannot arrive is not sent, and an instance that is not reached is not followed.
+        let needs_others = matches!(
+            step,
+            Step::SendReceipt
+                | Step::ReportCovered(_)
+                | Step::ReportPromoted(_)
+                | Step::Compare(_)
+                | Step::Rewind(_)
+                | Step::Clone(_)
+        );
+        if sim.cut && needs_others {
+            return;
+        }
+        does(&step, &mut sim.notebook, &mut sim.world);
+        match &step {
+            Step::Kill | Step::ShutDown | Step::Withdraw => {
+                (sim.world.names, sim.world.in_force) = (None, None);
+                sim.world.open = false;
+            }
+            Step::StartStandby(_) | Step::StartPrimary => sim.world.shut_down = false,
+            Step::Promote(timeline) => {
+                sim.wal.timeline = *timeline;
+                self.forked_at = sim.wal.end.0;
+            }
+            Step::WriteEpoch(epoch) => {
+                sim.wal.epoch = *epoch;
+                sim.wal.end.0 += 1;
+            }
+            Step::Compare(_) => {
+                let left =
+                    sim.wal.end.0 > forked_at && Some(sim.wal.epoch) < end.map(|at| at.epoch);
+                sim.world.diverged = Some(left);
+            }
+            Step::Rewind(_) | Step::Clone(_) => {
+                sim.wal.end.0 = forked_at;
+                sim.world.written = sim.wal.epoch;
+            }
+            Step::SendReceipt => self.send_receipt(who),
+            Step::ReportCovered(set) => {
+                let (epoch, set) = (sim.notebook.led, *set);
+                self.say(who, Command::ConfirmCovered { service: service(), epoch, set });
+            }
+            Step::ReportPromoted(epoch) => {
+                let (timeline, switch) = (sim.wal.timeline, Lsn(forked_at));
+                let epoch = *epoch;
+                let service = service();
+                sim.world.unrouted = false;
+                self.say(who, Command::RecordPromotion { service, epoch, timeline, switch });
+            }
+            _ => {}
+        }
+    }
+
+    fn say(&mut self, who: &str, command: Command) -> Reply {
+        let by = Principal::new(Role::Agent, format!("s/{who}"));
+        let reply = self.apply_as(&by, command);
+        assert!(!matches!(reply, Reply::Rejected(_)), "{who}: {reply:?}");
+        reply
+    }
+
+    fn send_receipt(&mut self, who: &str) {
+        let pledge = self.agents[who].notebook.pledge.clone().unwrap();
+        let row = &self.role().instances[&name(who)];
+        let receipt = Receipt {
+            instance: name(who),
+            fence: pledge.fence,
+            proof: pledge.proof,
+            position: pledge.position,
+            boot: row.boot,
+            nonce: row.nonce,
+            generation: row.disk,
+            is_proven: pledge.is_proven,
+        };
+        let command = self.ends(who, receipt);
+        self.say(who, command);
+    }
+
+    /// The primary that standbys can stream from: it runs, and is not cut off.
+    fn wal_of_primary(&self) -> Option<Position> {
+        let runs = |sim: &&Sim| sim.world.run == Run::Primary && !sim.cut;
+        self.agents.values().filter(runs).map(|sim| sim.wal).max()
+    }
+
+    pub(super) fn is_streaming(&self, who: &str) -> Option<&'static str> {
+        let sim = &self.agents[who];
+        let from = sim.world.upstream()?.as_ref().filter(|_| sim.world.has_receiver)?;
+        let (from, up) = self.agents.iter().find(|(name, _)| **name == from.as_str())?;
+        let order = sim.notebook.directive.as_ref().map(|directive| &directive.order);
+        let fetches = matches!(order, Some(Order::Fetch { .. })) && up.world.run == Run::Standby;
+        let runs = (up.world.run == Run::Primary || fetches) && up.cut == sim.cut;
+        (sim.world.run == Run::Standby && runs && !sim.starves).then_some(*from)
+    }
+
+    /// Clients write, standbys follow, commits are acknowledged as the names in force say.
+    pub(super) fn stream(&mut self) {
+        for sim in self.agents.values_mut() {
+            if sim.world.run == Run::Primary && sim.world.open {
+                sim.wal.end.0 += 10;
+            }
+        }
+        for who in ["a", "b", "c"] {
+            let Some(from) = self.is_streaming(who) else { continue };
+            let wal = self.agents[from].wal;
+            let sim = self.agents.get_mut(who).unwrap();
+            sim.wal = wal;
+            sim.world.written = wal.epoch;
+        }
+        let mut acked = self.acked;
+        for (who, sim) in &self.agents {
+            let set = sim.notebook.directive.as_ref().and_then(|it| match &it.order {
+                Order::Lead { set } => Some(set),
+                _ => None,
+            });
+            let Some(set) = set.filter(|set| sim.world.in_force == Some(set.revision)) else {
+                continue;
+            };
+            let streams = |other: &&InstanceName| self.is_streaming(other.as_str()) == Some(*who);
+            let have = set.members.iter().filter(streams).count();
+            if sim.world.run == Run::Primary && sim.world.open && have >= set.k as usize {
+                acked = acked.max(sim.wal.end.0);
+            }
+        }
+        self.acked = acked;
+    }
+
+    /// What an agent reports, every 200 ms.
+    pub(super) fn report(&mut self, who: &str) {
+        let sim = &self.agents[who];
+        if sim.cut || !self.now.is_multiple_of(200) {
+            return;
+        }
+        let others = self.agents.iter().filter(|(other, _)| **other != who);
+        let senders =
+            others.clone().filter(|(other, _)| self.is_streaming(other) == Some(static_name(who)));
+        let receiver = sim.world.upstream().cloned().flatten().filter(|_| sim.world.has_receiver);
+        let streams = self.is_streaming(who).is_some();
+        let observation = Observation {
+            run: sim.world.run,
+            position: (sim.world.run != Run::Down).then_some(sim.wal),
+            receiver: receiver.map(|from| Receiver {
+                from: Some(from),
+                streams,
+                silent_ms: if streams { 0 } else { 10_000 },
+            }),
+            senders: senders
+                .map(|(to, sim)| Sender {
+                    to: name(to),
+                    streams: true,
+                    is_sync: true,
+                    flushed: sim.wal.end,
+                })
+                .collect(),
+            probe: Probe::Answered(1),
+            set_in_force: sim.world.in_force,
+            sights: others
+                .map(|(other, sim)| Sight {
+                    instance: name(other),
+                    answered_ms: Some(if sim.cut { 10_000 } else { 0 }),
+                    refused: !sim.cut && sim.world.run == Run::Down,
+                    tried_ms: 0,
+                })
+                .collect(),
+            ..Observation::default()
+        };
+        self.facts.observed(&service(), &name(who), observation, Micros(0), at(self.now));
+    }
+}
