@@ -123,13 +123,21 @@ pub async fn ask(
     running: Running,
 ) {
     let process = journal.process();
+    let (mut newest, mut is_connected) = ((None, None), false);
     while running.after(every).await {
         let began_ns = journal.clock().now_ns();
-        if let Ok(Some(Answer { primary, epoch, version })) =
-            timeout(PATIENCE, source.ask(&service)).await
-        {
-            let value = json!({ "primary": primary, "version": version });
-            process.saw(began_ns, Op { value, epoch, path: path.clone(), ..op("route", &service) });
+        let Ok(Some(answer)) = timeout(PATIENCE, source.ask(&service)).await else {
+            is_connected = false;
+            continue;
+        };
+        let Answer { primary, epoch, version } = answer;
+        // A node that has lost its power may begin with an older table, which a router drops by its revision.
+        // Such a table must name no primary.
+        if !is_connected && primary.is_none() && (epoch, version) < newest {
+            continue;
         }
+        (newest, is_connected) = ((epoch, version), true);
+        let value = json!({ "primary": primary, "version": version });
+        process.saw(began_ns, Op { value, epoch, path: path.clone(), ..op("route", &service) });
     }
 }

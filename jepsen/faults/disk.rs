@@ -53,7 +53,8 @@ pub fn fill(strike: &Strike) -> Result<String> {
 pub fn fail_syncs(strike: &Strike) -> Result<String> {
     let reserved = reserve(strike)?;
     let failed = switched(strike, Disk::fail_syncs, |it| it.failed_sync_count)?;
-    power_cycle(strike, || {})?;
+    // A node has ended by itself, so the cut has no evidence of its own.
+    drop(power_cycle(strike, || {}));
     drop(reserved);
     strike.start_again();
     counted(failed, "syncs failed")

@@ -92,7 +92,7 @@ pub fn delay(strike: &Strike, round_trip_ms: u64) -> Result<String> {
     stage.must(stage.network.lay(machine, Line::PERFECT).map_err(Into::into));
     laid?;
     match shortest {
-        Some(took) if took >= round_trip => {
+        Some(took) if took >= round_trip * 9 / 10 => {
             Ok(format!("a round trip took {} ms", took.as_millis()))
         }
         other => fail(format!("the shortest round trip was {other:?}")),

@@ -122,8 +122,9 @@ pub fn start_by_hand(strike: &Strike, after_ms: u64) -> Result<String> {
     let name = format!("{machine}-by-hand");
     std::fs::File::options().create(true).append(true).open(stage.log(&name))?;
     let logs = strike.follow(std::slice::from_ref(&name));
-    let mut words =
-        ["--reuid=postgres", "--regid=postgres", "--init-groups"].map(OsString::from).to_vec();
+    let mut words = ["--reuid=postgres", "--regid=postgres", "--init-groups", "--reset-env"]
+        .map(OsString::from)
+        .to_vec();
     words.extend([
         databases.bin_dir.join("postgres").into(),
         "-D".into(),

@@ -185,7 +185,7 @@ impl Draw<'_> {
     /// A fault of a family, with its targets.
     fn of(&mut self, family: Family) -> (Vec<Role>, Fault) {
         let part = self.one_of(&[Part::Machine, Part::Agent, Part::Fencer, Part::Postmaster]);
-        let all: Vec<(&[Role], Fault)> = match family {
+        let mut all: Vec<(&[Role], Fault)> = match family {
             Family::Signal => vec![
                 (&ANY, Fault::Kill { part }),
                 (&ANY, Fault::Freeze { part }),
@@ -248,6 +248,13 @@ impl Draw<'_> {
             Family::People => self.of_people(),
             Family::Step => self.of_steps(),
         };
+        if self.wish.families.contains(&Family::Upgrade) {
+            // The previous release is known to fail these: see the bugs in docs/correctness.md.
+            let wrong_name = Fault::Certificate { is: Certificate::WrongName };
+            all.retain(|(_, fault)| {
+                ![&Fault::Replace, &Fault::FlipBit, &wrong_name].contains(&fault)
+            });
+        }
         let (roles, fault) = self.one_of(&all);
         (vec![self.one_of(roles)], fault)
     }

@@ -257,3 +257,30 @@ impl Files {
         ops.filter(|op| op.kind == regent_checkers::Kind::Ok)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::series::Series;
+
+    #[test]
+    fn the_files_of_format_1_are_read() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1");
+        let files = Files::read(&dir).unwrap();
+        assert_eq!(
+            (files.run.format, files.run.subject.plan.as_str()),
+            (1, "isolated-primary-lease-mode")
+        );
+        assert_eq!(
+            (files.run.floors.role_changes, files.run.floors.rates[&Workload::Append]),
+            (2, 100)
+        );
+        assert!(files.hits.len() == 3 && files.hits[0].evidence.starts_with("packets dropped"));
+        assert!(files.sightings.iter().any(|it| it.what == Seen::Operation));
+        let promises: regent_checkers::Promises = read(&dir.join(PROMISES)).unwrap();
+        assert!(promises.ttl_ms == 3_000 && promises.grants[1].loss_ms.is_some());
+        let series = Series::read(&dir.join("series.json")).unwrap();
+        assert_eq!((series.runs[0].role_changes, series.lacks().len()), (28, 3));
+    }
+}

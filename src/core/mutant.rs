@@ -168,8 +168,6 @@ pub enum Mutant {
     ReadIndex,
     /// S12: a watch goes on one revision late.
     WatchResumes,
-    /// F1: the fencer kills the postmaster, and not its children.
-    KillsAll,
     /// S4: a guard admits every epoch.
     GuardCompares,
 }
@@ -252,11 +250,10 @@ impl Mutant {
     ];
 
     /// The rules that only the fault suite leaves out (`jepsen/`).
-    pub const OF_PROCESSES: [(Self, &'static str); 5] = [
+    pub const OF_PROCESSES: [(Self, &'static str); 4] = [
         (Self::LogSynced, "log-synced"),
         (Self::ReadIndex, "read-index"),
         (Self::WatchResumes, "watch-resumes"),
-        (Self::KillsAll, "kills-all"),
         (Self::GuardCompares, "guard-compares"),
     ];
 

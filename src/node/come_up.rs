@@ -13,16 +13,21 @@ use regent_core::id::{Incarnation, NodeId};
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_raft::api::Member;
 use regent_raft::held::Held;
+use regent_rpc::convert::status::{self, rule};
 use regent_rpc::pb::raft::{HelloRequest, HelloResponse};
+use tokio::time::Instant;
+use tonic::Status;
 
 use crate::admission::Standing;
 use crate::context::NodeContext;
+use crate::error_status::RETRY_AFTER;
 use crate::identity::mark_quarantined;
 
 /// Time for one hello, dialling included.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Between two tries to note a quarantine on a disk that does not take it.
 const MARK_AGAIN: Duration = Duration::from_millis(500);
+const CATCH_UP_AGAIN: Duration = Duration::from_millis(20);
 /// Subject of readiness until the node has come up.
 const START: &str = "start";
 
@@ -60,12 +65,29 @@ pub async fn come_up(context: Arc<NodeContext>) {
     context.clone().initialize_if_first().await;
     context.record_boot().await;
     if context.admission.quarantine().is_none() {
+        // The leader has answered the record, and a new node may still be far behind it.
+        while context.reads.linearizable(Instant::now() + HELLO_TIMEOUT).await.is_err() {
+            tokio::time::sleep(CATCH_UP_AGAIN).await;
+        }
         context.health.set(START, None);
         tracing::info!(node = %context.node, "ready");
     }
 }
 
 impl NodeContext {
+    /// Routes need no read index, so that a node without a majority still has some. A node that began with an
+    /// empty disk would tell routers the past while it catches up, or that their service does not exist.
+    ///
+    /// # Errors
+    /// UNAVAILABLE, so that the router asks another node.
+    pub(crate) fn must_know_routes(&self) -> Result<(), Status> {
+        if self.peers.start().boot <= 1 && self.health.get().against.contains_key(START) {
+            let why = "this node is new, and has not caught up yet";
+            return Err(status::unavailable(rule::NOT_READY, why, RETRY_AFTER));
+        }
+        Ok(())
+    }
+
     /// The node with the lowest id of a list that no cluster has come from yet begins it.
     async fn initialize_if_first(self: Arc<Self>) {
         let initial = &self.config.initial_members;

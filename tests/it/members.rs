@@ -4,6 +4,9 @@ use std::process::Command;
 
 use regent_lab::process::Fault;
 use regent_lab::{Connections, LabNode};
+use regent_rpc::pb::v1::ResolveRequest;
+use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
+use tonic::Code;
 
 use crate::cluster::{Cluster, PATIENCE, REGENT, until};
 use crate::http_port::readiness;
@@ -163,4 +166,25 @@ async fn a_change_that_loses_the_survival_goal_is_refused_and_a_replacement_keep
     until("the replacement", async || cluster.verb(&words).status.success()).await;
     assert_eq!(member(&cluster, old.parse().unwrap()), None);
     assert_eq!(member(&cluster, new).unwrap()["voter"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_sends_routers_elsewhere_until_it_has_caught_up() {
+    let mut cluster = Cluster::up("newcomer", 1).await;
+    let id = add(&mut cluster);
+    cluster.signal(1, Fault::Freeze);
+    let _own = Own::instead(&mut cluster, id);
+    let routing = RoutingServiceClient::new(cluster.connections.channel(id).unwrap());
+    let refusal = async || {
+        let ask = ResolveRequest { service: "orders".into(), client: None };
+        routing.clone().resolve(ask).await.unwrap_err()
+    };
+    until("an answer of the new node", async || cluster.connections.status(id).await.is_some())
+        .await;
+    assert!(refusal().await.message().contains("has not caught up"));
+    cluster.signal(1, Fault::Thaw);
+    until("the word that there is no such service", async || {
+        refusal().await.code() == Code::NotFound
+    })
+    .await;
 }

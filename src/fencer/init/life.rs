@@ -7,9 +7,7 @@
 //!      '-- told <- receipt on disk <- Ended <------------------------------------'
 //! ```
 
-use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::time::Reading;
 
 use super::{Init, InitError};
@@ -86,12 +84,7 @@ impl Init<'_> {
     /// Kills every process once; `true` if there was none.
     fn strike(&mut self) -> bool {
         let Some(life) = &mut self.life else { return true };
-        let nobody = match life.program {
-            Some(first) if leaves_out(Mutant::KillsAll) => {
-                kill(first.pid, Signal::SIGKILL).is_err()
-            }
-            _ => self.processes.kill_all(),
-        };
+        let nobody = self.processes.kill_all();
         life.is_struck = true;
         nobody
     }
@@ -111,7 +104,7 @@ impl Init<'_> {
             LifeStage::Killing { reason, since } => {
                 let (reason, since) = (*reason, *since);
                 // F6: there was no process to kill, and then no child to wait for.
-                if self.strike() && (self.reap(now) || leaves_out(Mutant::KillsAll)) {
+                if self.strike() && self.reap(now) {
                     let proof = match self.processes.protection() {
                         Protection::Namespace => Proof::Namespace,
                         Protection::Weak { .. } => Proof::Weak,

@@ -34,6 +34,7 @@ impl Source for AdsSource {
     fn judge(&self, said: &MetadataMap, extensions: &Extensions) -> Result<AdsCaller, Status> {
         let request = Request::from_parts(said.clone(), extensions.clone(), ());
         let caller = self.0.admit(&request, Verb::ServicesRead, "routes")?;
+        self.0.must_know_routes()?;
         let is_router = caller.principal.role == Role::Router;
         let following = Mutex::default();
         Ok(AdsCaller { principal: caller.principal.to_string(), is_router, following })

@@ -42,6 +42,7 @@ impl RoutingService for RoutingHandler {
         request: Request<v1::ResolveRequest>,
     ) -> Result<Response<v1::ResolveResponse>, Status> {
         self.0.admit(&request, Verb::ServicesRead, &request.get_ref().service)?;
+        self.0.must_know_routes()?;
         let request = request.into_inner();
         let (service, client) =
             (service_name("service", &request.service)?, client_in(request.client)?);

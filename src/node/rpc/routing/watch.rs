@@ -69,6 +69,7 @@ fn begin(
     ask: Request<v1::WatchRoutesRequest>,
 ) -> Result<Watching, Status> {
     let caller = context.admit(&ask, Verb::ServicesRead, &ask.get_ref().service)?;
+    context.must_know_routes()?;
     let ask = ask.into_inner();
     let (service, client) = (service_name("service", &ask.service)?, client_in(ask.client)?);
     let router = text("router", &ask.router)?;
