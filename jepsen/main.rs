@@ -1,4 +1,5 @@
-//! regent-jepsen: the fault suite against real processes. `README.md` says how to run it and read its results.
+//! regent-jepsen: the fault suite against real processes. `README.md` says how to run it and read its
+//! results.
 //!
 //! - `plan`: what is done, and when. `faults`: how. `stage`: the lab, its clients and its health.
 //! - `run`: one run. `campaign`: series of runs.

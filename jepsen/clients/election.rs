@@ -15,8 +15,8 @@ use serde_json::Value;
 use crate::crew::Running;
 use crate::journal::{Journal, Process, epoch, op, wire_epoch};
 
-/// The search for an order of operations takes exponential time at worst. So an election gets a new name after
-/// this many operations, or this many unknown outcomes.
+/// The search for an order of operations takes exponential time at worst. So an election gets a new
+/// name after this many operations, or this many unknown outcomes.
 const OPERATIONS: u32 = 200;
 const UNKNOWN: u32 = 10;
 const WAIT: Duration = Duration::from_secs(2);
@@ -103,8 +103,8 @@ pub async fn campaign(
                 }
             }
         }
-        // After an unknown outcome the session may still lead, and its next campaign would report an old grant.
-        // A session that the nodes do not close lapses.
+        // After an unknown outcome the session may still lead, and its next campaign would report an
+        // old grant. A session that the nodes do not close lapses.
         drop(session.close().await);
     }
 }

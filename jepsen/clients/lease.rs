@@ -101,8 +101,8 @@ impl Holder {
             }
             tokio::time::sleep(SAMPLE).await;
         }
-        // C1: an act that began at the last yes may take the whole fence budget. A tenth of it is left for the
-        // rates of the clocks.
+        // C1: an act that began at the last yes may take the whole fence budget. A tenth of it is left
+        // for the rates of the clocks.
         let acts_until_ns =
             last_yes_ns.map_or(0, |at| at + nanos(self.options.fence_budget) * 9 / 10);
         while let now_ns = clock.now_ns()

@@ -1,7 +1,7 @@
 //! The workload `resource`: holders write to a guard that compares epochs, also long after their lease.
 //!
-//! The guard listens on a socket in the file system, which no cut of the network reaches. So a holder that has
-//! lost its nodes still reaches the guard.
+//! The guard listens on a socket in the file system, which no cut of the network reaches. So a holder
+//! that has lost its nodes still reaches the guard.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,18 +20,21 @@ use crate::journal::{Journal, Process, op};
 /// A holder that has lost its lease writes again after this long, when the next holder has usually written.
 const LATE: Duration = Duration::from_millis(1_500);
 
+/// How the guard is asked.
+pub type Admit = Arc<dyn Fn(&mut EpochGuard, regent_core::id::Epoch) -> bool + Send + Sync>;
+
 /// Serves the guard until the run is over.
-pub async fn guard(listener: UnixListener, running: Running) {
+pub async fn guard(listener: UnixListener, admit: Admit, running: Running) {
     let guard = Arc::new(Mutex::new(EpochGuard::new()));
     while running.goes_on() {
         let Ok(Ok((mut holder, _))) = tokio::time::timeout(LATE, listener.accept()).await else {
             continue;
         };
-        let guard = Arc::clone(&guard);
+        let (guard, admit) = (Arc::clone(&guard), Arc::clone(&admit));
         tokio::spawn(async move {
             let (incarnation, revision) = (holder.read_u64().await?, holder.read_u64().await?);
             let epoch = regent_core::id::Epoch { incarnation, revision: Revision(revision) };
-            let is_admitted = guard.lock().admit(epoch).is_ok();
+            let is_admitted = admit(&mut guard.lock(), epoch);
             holder.write_u8(is_admitted.into()).await
         });
     }

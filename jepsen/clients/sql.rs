@@ -1,8 +1,8 @@
 //! Transactions in PostgreSQL whose outcome is known as exactly as a client can know it.
 //!
 //! A transaction is two messages: its statements, then COMMIT. Any error before COMMIT is sent means `fail`.
-//! After that only a rollback by the server does. A commit with a warning was not confirmed by a standby, so it
-//! is `info`.
+//! After that only a rollback by the server does. A commit with a warning was not confirmed by a
+//! standby, so it is `info`.
 //!
 //! The level is REPEATABLE READ. At SERIALIZABLE an anomaly of PostgreSQL itself could be blamed on Regent.
 //! No transaction runs on a standby, because standbys show commits in another order than their primary.
@@ -62,7 +62,8 @@ impl Scope {
                 "SELECT incarnation, revision, {place} FROM regent.epoch ORDER BY 1 DESC, 2 DESC LIMIT 1"
             ),
             Epochs::Partition(value) => format!(
-                "SELECT incarnation, revision, {place} AND is_open FROM regent.partition WHERE value = {value}"
+                "SELECT incarnation, revision, {place} AND is_open FROM regent.partition \
+                 WHERE value = {value}"
             ),
             Epochs::Timeline => format!(
                 "SELECT 0, CASE WHEN pg_is_in_recovery() THEN 0 \

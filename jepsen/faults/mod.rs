@@ -1,7 +1,7 @@
 //! The faults, one file for each family.
 //!
-//! A fault is a function that does something, waits, and undoes it. It returns the evidence of its hit, or why it
-//! has missed. A fault without evidence counts for no floor.
+//! A fault is a function that does something, waits, and undoes it. It returns the evidence of its hit,
+//! or why it has missed. A fault without evidence counts for no floor.
 
 mod certificate;
 mod clock;

@@ -23,7 +23,8 @@ fn limit(process: &Process, resource: Resource, limit: Rlimit) -> Result {
     Ok(prlimit(Some(pid.doing("find the process")?), resource, limit).map(drop)?)
 }
 
-/// Lowers a soft limit of the machine's node or agent for the time of the fault. `meanwhile` looks for evidence.
+/// Lowers a soft limit of the machine's node or agent for the time of the fault. `meanwhile` looks for
+/// evidence.
 fn lowered<T>(
     strike: &Strike,
     resource: Resource,

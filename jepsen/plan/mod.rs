@@ -128,7 +128,8 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// Reads a plan's file, or the plan of a run's directory. A plan without a name gets the name of its file.
+    /// Reads a plan's file, or the plan of a run's directory. A plan without a name gets the name of
+    /// its file.
     pub fn read(path: &Path) -> Result<Self> {
         let file = if path.is_dir() { path.join(FILE) } else { path.to_owned() };
         let mut plan: Self = records::read(&file)?;

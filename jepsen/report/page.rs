@@ -57,7 +57,8 @@ pub fn html(dir: &Path, files: &Files, verdict: &Verdict) -> String {
         let near: Vec<&str> = near.take(MOST_LINES).map(|(_, line)| line.as_str()).collect();
         let _ = write!(
             html,
-            "<h2 id=violation-{number} class=violation>{name}/{rule} at {at} s</h2><p>{text}<pre>{lines}</pre>\
+            "<h2 id=violation-{number} class=violation>{name}/{rule} at {at} s</h2>\
+             <p>{text}<pre>{lines}</pre>\
              <details><summary>Logs within {NEAR_MS} ms</summary><pre>{}</pre></details>",
             escaped(&near.join("\n"))
         );

@@ -50,7 +50,8 @@ impl Picture {
         let tip = escaped(&format!("{} to {} s: {tip}", seconds(from_ns), seconds(to_ns)));
         let _ = write!(
             self.svg,
-            r#"<rect x="{left}" y="{y}" width="{width}" height="15" fill="{fill}"><title>{tip}</title></rect>"#
+            r#"<rect x="{left}" y="{y}" width="{width}" height="15" fill="{fill}">
+<title>{tip}</title></rect>"#
         );
         let fits = usize::try_from(width / 6).unwrap_or(0);
         if fits >= label.chars().count().min(4) && !label.is_empty() {
@@ -119,7 +120,9 @@ impl Picture {
     }
 
     fn instances(&mut self, files: &Files) {
-        self.heading("instances (colour: the epoch of acknowledged transactions; hatched: down or in recovery)");
+        self.heading(
+            "instances (colour: the epoch that acknowledges; hatched: down or in recovery)",
+        );
         let epochs: BTreeSet<_> = files.acknowledged(Workload::Append).map(|op| op.epoch).collect();
         for instance in self.instances.clone() {
             self.lane(&instance);

@@ -49,7 +49,8 @@ impl Stage {
     }
 }
 
-/// Removes what a stage in `base` has left, even if its suite was killed. With `run`, the logs go there first.
+/// Removes what a stage in `base` has left, even if its suite was killed. With `run`, the logs go there
+/// first.
 pub fn clean(base: &Path, run: Option<&Path>) -> Result {
     let others: BTreeMap<String, Process> = records::read(&base.join(OTHERS)).unwrap_or_default();
     others.values().try_for_each(|process| process.signal(Signal::Kill).map(drop))?;

@@ -1,6 +1,7 @@
 //! The clients of a run: how many of each workload, on which ways, at which pace.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use regent_checkers::{Kind, Op, Workload};
@@ -9,6 +10,7 @@ use regent_clients::election::{self, Elections};
 use regent_clients::routes::{self, Source};
 use regent_clients::sql::{Epochs, Link, Scope, Way};
 use regent_clients::{Crew, Journal, bank, changes, journal, resource};
+use regent_core::mutant::{self, Mutant};
 use regent_lab::databases::{Databases, HOST};
 use regent_lab::writer::{Access, Pace};
 use regent_rpc::client::{Client, SessionOptions};
@@ -59,7 +61,12 @@ impl Load {
         load.start_changes(stage)?;
         if stage.plan.runs(Workload::Lease) {
             let listener = tokio::net::UnixListener::bind(stage.base.join(GUARD))?;
-            load.crew.start("guard", |running| resource::guard(listener, running));
+            // The guard runs in the suite's process, which has all rules in the next run again.
+            let rule = stage.machine(HOLDERS[0]).dir.join(regent_faults::MUTANT);
+            let rule = Mutant::named(&std::fs::read_to_string(rule)?);
+            let admit: resource::Admit =
+                Arc::new(move |guard, epoch| mutant::with(rule, || guard.admit(epoch).is_ok()));
+            load.crew.start("guard", |running| resource::guard(listener, admit, running));
             HOLDERS.into_iter().try_for_each(|holder| stage.start_anyway(holder))?;
         }
         Ok(load)
@@ -113,8 +120,8 @@ impl Load {
         Ok(())
     }
 
-    /// Starts a client on each of `ways`, and one on the machine of each instance. That one stays on its side of
-    /// a cut, where a second primary would acknowledge.
+    /// Starts a client on each of `ways`, and one on the machine of each instance. That one stays on
+    /// its side of a cut, where a second primary would acknowledge.
     fn start_appends(
         &mut self,
         stage: &Stage,
@@ -258,8 +265,8 @@ fn run_sql(stage: &Stage, access: &Access, sql: &str) -> Result {
     })
 }
 
-/// Lets the clients read `regent.epoch` and make their tables beside it. Only the agent's role may grant that, and
-/// only from the primary's own machine.
+/// Lets the clients read `regent.epoch` and make their tables beside it. Only the agent's role may
+/// grant that, and only from the primary's own machine.
 fn allow_clients(stage: &Stage) -> Result {
     let databases = stage.databases();
     let primary = stage

@@ -77,7 +77,8 @@ impl Machine {
         Ok(fs::read_to_string(self.dir.join(AHEAD))?.parse()?)
     }
 
-    /// Changes the clock that a test build shows. `change` also gets the present reading of the machine's kernel.
+    /// Changes the clock that a test build shows. `change` also gets the present reading of the
+    /// machine's kernel.
     pub fn change_clock(&self, change: impl FnOnce(FalseClock, Reading) -> FalseClock) -> Result {
         let file =
             File::options().read(true).write(true).open(self.dir.join(regent_faults::CLOCK))?;

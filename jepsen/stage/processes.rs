@@ -68,7 +68,8 @@ impl Stage {
         first.filter(|_| part == Part::Machine).into_iter().chain(others).collect()
     }
 
-    /// Kills all processes of a machine, also those that begin meanwhile. Returns how many there were at first.
+    /// Kills all processes of a machine, also those that begin meanwhile. Returns how many there were
+    /// at first.
     pub fn kill_all(&self, machine: &str) -> Result<usize> {
         let mut count = None;
         let are_gone = soon(GONE, || {

@@ -1,4 +1,5 @@
-//! The resolver of the lab's machines. It knows the nodes as `<machine>.lab.test`, and can fail for one machine.
+//! The resolver of the lab's machines. It knows the nodes as `<machine>.lab.test`, and can fail for one
+//! machine.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,4 +1,5 @@
-//! The layout `sites`: the lab's two services become an active-active pair, with one partition at home in each.
+//! The layout `sites`: the lab's two services become an active-active pair, with one partition at home
+//! in each.
 
 use std::time::Duration;
 

@@ -81,8 +81,8 @@ fn wanted(plan: &Plan) -> Wanted {
 }
 
 impl Stage {
-    /// Makes the lab of a plan in `base`, and waits until it is healthy. After an error, [`super::clean`] removes
-    /// what was made.
+    /// Makes the lab of a plan in `base`, and waits until it is healthy. After an error,
+    /// [`super::clean`] removes what was made.
     pub fn up(plan: &Plan, setup: &Setup, run: &Path, base: &Path, clock: Clock) -> Result<Self> {
         let (runtime, wanted) = (tokio::runtime::Handle::current(), wanted(plan));
         let mut ground = Ground::survey(&wanted)?;

@@ -1,11 +1,11 @@
 //! regent-faults: the switches of a test build, for faults that cannot be caused from outside a process.
 //!
-//! Without the feature `on` every function here does nothing, and no variable or file changes that. With it, a
-//! process obeys the files in the directory that [`DIR`] names:
+//! Without the feature `on` every function here does nothing, and no variable or file changes that.
+//! With it, a process obeys the files in the directory that [`DIR`] names:
 //!
 //! | file | effect |
 //! |---|---|
-//! | [`CLOCK`] | The clocks run at another rate, or have jumped: see [`FalseClock`]. It is read at each reading. |
+//! | [`CLOCK`] | The clocks run at another rate, or have jumped: see [`FalseClock`]. |
 //! | [`STEP`] | The process stops itself (SIGSTOP) at the step that the file names, once. |
 //! | [`MUTANT`] | The process leaves out this rule of `regent_core::mutant`, from its start. |
 //!
@@ -43,8 +43,8 @@ pub const fn false_clock() -> Option<FalseClock> {
     None
 }
 
-/// Says that the process is at a step: `when` is `before` or `after`, and the step's name is the first word of
-/// its debug form.
+/// Says that the process is at a step: `when` is `before` or `after`, and the step's name is the first
+/// word of its debug form.
 #[cfg(not(feature = "on"))]
 pub fn reach(_when: &str, _step: &dyn std::fmt::Debug) {}
 

@@ -42,8 +42,8 @@ pub fn false_clock() -> Option<FalseClock> {
     }
 }
 
-/// Says that the process is at a step: `when` is `before` or `after`, and the step's name is the first word of
-/// its debug form.
+/// Says that the process is at a step: `when` is `before` or `after`, and the step's name is the first
+/// word of its debug form.
 pub fn reach(when: &str, step: &dyn std::fmt::Debug) {
     let Some(Switches { dir, .. }) = SWITCHES.get() else { return };
     let Ok(wanted) = fs::read_to_string(dir.join(STEP)) else { return };

@@ -72,7 +72,8 @@ pub struct Lab {
     pub launcher: Option<Launcher>,
 }
 
-/// A program that prepares a machine, such as its clocks, and then replaces itself with the machine's process.
+/// A program that prepares a machine, such as its clocks, and then replaces itself with the machine's
+/// process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launcher {
     /// The program.

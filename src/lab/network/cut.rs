@@ -74,8 +74,8 @@ impl Network {
         space::nft("mend links", &self.space("switch"), script).map(|_| ())
     }
 
-    /// Drops `percent` of the packets of these cuts, under a name of its own. Cuts with names can overlap, and
-    /// each ends by itself: [`Network::stop_dropping`].
+    /// Drops `percent` of the packets of these cuts, under a name of its own. Cuts with names can
+    /// overlap, and each ends by itself: [`Network::stop_dropping`].
     ///
     /// # Errors
     /// A name is not known, or the switch refused.

@@ -71,8 +71,8 @@ impl Nodes {
         self.list.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The id under which a request of a lane is sent. A lane belongs to the principal that used it first, and
-    /// a corrected certificate can have another one. So each principal has its own ids.
+    /// The id under which a request of a lane is sent. A lane belongs to the principal that used it
+    /// first, and a corrected certificate can have another one. So each principal has its own ids.
     pub fn own(&self, request: Request) -> Request {
         Request {
             client: ClientId((request.client.0 ^ self.tls.principal_hash()).max(1)),

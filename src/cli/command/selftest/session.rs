@@ -1,4 +1,5 @@
-//! The course of a selftest: clients, harmless faults in turn, last reads, and the removal of what it has made.
+//! The course of a selftest: clients, harmless faults in turn, last reads, and the removal of what it
+//! has made.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
