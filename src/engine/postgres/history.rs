@@ -134,7 +134,28 @@ pub(super) fn reserve(
     if let Some(made) = taken.iter().find(|file| file.timeline >= least && file.text != TAKEN) {
         return Err(DiskError::TimelineMade(made.timeline));
     }
-    for timeline in own.saturating_add(1)..least {
+    fill(data_dir, &taken, own.saturating_add(1)..least, owner)
+}
+
+/// The newest timeline up to `most` that has a real history here; 0: there is none.
+pub(super) fn newest_made(data_dir: &Path, most: u32) -> Result<u32, DiskError> {
+    let made = read_all(data_dir)?.into_iter().filter(|file| file.text != TAKEN);
+    Ok(made.map(|file| file.timeline).filter(|timeline| *timeline <= most).max().unwrap_or(0))
+}
+
+/// Lets a server that starts on timeline `from` find timeline `to`. It looks for one history file after the
+/// other, and stops at the first gap.
+pub(super) fn bridge(data_dir: &Path, from: u32, to: u32, owner: Owner) -> Result<(), DiskError> {
+    fill(data_dir, &read_all(data_dir)?, from.saturating_add(1)..to, owner)
+}
+
+fn fill(
+    data_dir: &Path,
+    taken: &[HistoryFile],
+    numbers: std::ops::Range<u32>,
+    owner: Owner,
+) -> Result<(), DiskError> {
+    for timeline in numbers {
         if !taken.iter().any(|file| file.timeline == timeline) {
             durable::write(&wal_dir(data_dir).join(file_name(timeline)), TAKEN, owner)?;
         }

@@ -264,8 +264,13 @@ impl Engine for Postgres {
 
     async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError> {
         access::settle(&self.options, self.programs()).await;
-        let start = start.clone();
-        self.change(move |options, programs| start::prepare(options, programs, &start)).await
+        let (start, is_standby) = (start.clone(), matches!(start, StartAs::Standby { .. }));
+        let command =
+            self.change(move |options, programs| start::prepare(options, programs, &start)).await?;
+        if is_standby {
+            start::show_newest_timeline(self).await?;
+        }
+        Ok(command)
     }
 
     async fn fit_start(&self, start: &StartAs, mut command: StartCommand) -> StartCommand {

@@ -1,11 +1,12 @@
 //! What must lie on disk before a start, and the command that opens what disk keeps closed.
 
 use std::ffi::OsString;
+use std::path::Path;
 
 use super::managed::Managed;
 use super::options::Options;
 use super::programs::Programs;
-use super::{control, copy, durable, hba, history, marker, site};
+use super::{Postgres, control, copy, durable, hba, history, marker, site, wal};
 use crate::error::DiskError;
 use crate::orders::{StartAs, StartCommand, SyncNames};
 
@@ -59,6 +60,34 @@ pub(super) fn prepare(
     // Options of an earlier start would let `pg_ctl restart` come up open.
     after(options)?;
     Ok(command(options, programs))
+}
+
+/// D1: a standby that starts must replay all the WAL that it has, also without an upstream.
+///
+/// Its control file names a new timeline only after a restartpoint or a written page. Until then the
+/// server must find that timeline by its history file, across the numbers that the promotion has passed
+/// over. Otherwise it ends its recovery at the old timeline's end, and a promotion would drop commits
+/// that it has acknowledged.
+pub(super) async fn show_newest_timeline(pg: &Postgres) -> Result<(), DiskError> {
+    let dir = &pg.options.data_dir;
+    let cluster = control::read(dir, pg.programs()).await?;
+    let known = cluster.timeline.max(cluster.min_recovery_timeline);
+    let newest = move |dir: &Path| history::newest_made(dir, wal::newest_timeline(dir, known)?);
+    let mut newest = pg.disk(move |options, _| newest(&options.data_dir)).await?;
+    if newest <= known {
+        return Ok(());
+    }
+    // A timeline without a record holds nothing, and a server on it could follow no other. If the WAL
+    // cannot be read, the timeline counts.
+    if let Ok((end, line)) = wal::end(dir, pg.programs(), &cluster).await
+        && let Some(parent) = line.ancestors.last().filter(|parent| end <= parent.end)
+    {
+        newest = parent.timeline;
+    }
+    pg.change(move |options, programs| {
+        history::bridge(&options.data_dir, known, newest, programs.owner)
+    })
+    .await
 }
 
 /// Writes closed settings into a directory whose files came from somewhere else. With them the

@@ -68,3 +68,24 @@ async fn a_promotion_passes_over_numbers_that_others_may_have_taken() {
     new.streams_to("a").await;
     old.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_restarts_without_an_upstream_keeps_the_commits_of_a_young_timeline() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (new, mut third) = tokio::join!(rig.standby("b", &old), rig.standby("c", &old));
+    third.pg.detach(&third.handle(), LONG).await.unwrap();
+    assert_eq!(promote(&new, 2, 5).await, 5);
+    third.pg.follow(&new.upstream_of("c"), &third.handle()).await.unwrap();
+    third.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
+    third.pg.detach(&third.handle(), LONG).await.unwrap();
+    let pledged = third.pg.recruit(&third.handle(), LONG).await.unwrap();
+
+    // No restartpoint has put timeline 5 into its control file.
+    third.crash();
+    third.start(&StartAs::Standby { upstream: None }).await;
+    let replayed = third.pg.recruit(&third.handle(), LONG).await.unwrap();
+    assert_eq!((replayed.epoch, replayed.end), (epoch(2), pledged.end));
+    assert_eq!(promote(&third, 3, 7).await, 7);
+    assert!(third.history(7).await.contains("\n5\t"), "timeline 7 descends from 5");
+}
