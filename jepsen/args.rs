@@ -115,8 +115,11 @@ pub enum Verb {
         #[arg(long)]
         minutes: Option<u64>,
     },
-    /// Run each plan of jepsen/plans
-    Plans,
+    /// Run each plan of jepsen/plans that has not passed on these sources yet
+    Plans {
+        /// Default: all
+        names: Vec<String>,
+    },
     /// Leave rules out, one at a time, and see that a checker objects
     Mutations {
         /// Default: each rule that a plan names

@@ -154,11 +154,14 @@ impl Campaign {
         Ok(Wish { seed: rand::random_range(1..1_000_000_000), layout, mode, seconds, families })
     }
 
-    /// Runs each named plan that has not passed on these sources yet.
-    pub fn plans(&self) -> Result<Outcome> {
+    /// Runs each named plan that has not passed on these sources yet. `only` empty: all plans.
+    pub fn plans(&self, only: &[String]) -> Result<Outcome> {
         let (mut series, file) = self.series(PLANS, "jepsen/run plans".to_owned())?;
         let mut outcomes = Vec::new();
-        for plan in Plan::all_in(&self.home.join("plans"))? {
+        let folder = self.home.join("plans");
+        let named = only.iter().map(|name| Plan::read(&folder.join(format!("{name}.json"))));
+        let plans = if only.is_empty() { Plan::all_in(&folder) } else { named.collect() };
+        for plan in plans? {
             if interrupt::has_come() {
                 return Ok(Outcome::Broken);
             }

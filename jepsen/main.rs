@@ -72,7 +72,7 @@ fn dispatch(Args { places, verb }: Args) -> Result<Outcome> {
         Verb::Soak { soak, hours, minutes: limit } => {
             with_labs(places, |campaign| campaign.soak(soak, hours, limit.map(minutes)))
         }
-        Verb::Plans => with_labs(places, Campaign::plans),
+        Verb::Plans { names } => with_labs(places, |campaign| campaign.plans(&names)),
         Verb::Mutations { rules } => with_labs(places, |campaign| {
             rules.iter().try_for_each(|name| rule(name).map(drop))?;
             campaign.mutations(&rules)

@@ -94,7 +94,7 @@ impl Load {
             haproxy.clone(),
             haproxy.clone(),
         ];
-        self.start_appends(stage, &scope, &access, ways.into(), ms(25));
+        self.start_appends(stage, &scope, &access, ways.into(), ms(18));
         if let Some(journal) = self.journals.get(&Workload::Bank) {
             for way in [haproxy, pgbouncer] {
                 self.paths.insert(way.path.clone());
@@ -198,7 +198,7 @@ impl Load {
             let (path, all) = (node.machine(), elections.clone());
             let client = stage.client(&[node.grpc], PATIENCE / 2)?;
             self.crew.start("reader", |running| {
-                election::read(client, path, all, ms(40), journal.clone(), running)
+                election::read(client, path, all, ms(20), journal.clone(), running)
             });
         }
         Ok(())
