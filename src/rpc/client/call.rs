@@ -104,7 +104,13 @@ impl Client {
             let refused = Refused::from_status(&status);
             let next = judge(&status, refused.as_ref(), safety);
             let wait = match &next {
-                Next::GiveUp => None,
+                Next::GiveUp => {
+                    // The call is not repeated, and the next one must not wait for the same node.
+                    if refused.is_none() && safety == Safety::Once {
+                        nodes.leave(at);
+                    }
+                    None
+                }
                 Next::Follow(address) if hints < MAX_HINTS_AT_ONCE => {
                     hints += 1;
                     nodes.follow(address);
@@ -187,7 +193,7 @@ fn judge(status: &Status, refused: Option<&Refused>, safety: Safety) -> Next {
         // how a reset stream does.
         (Code::Unavailable | Code::DeadlineExceeded | Code::Cancelled | Code::Unknown, _)
         | (Code::Internal, None)
-            if safety != Safety::Once =>
+            if safety != Safety::Once || never_connected(status) =>
         {
             Next::Again { elsewhere: true, at_least }
         }
@@ -205,6 +211,16 @@ mod tests {
     use crate::testing::Pki;
     use regent_core::authz::Role;
     use regent_core::id::NodeId;
+
+    #[tokio::test]
+    async fn a_change_of_members_goes_past_a_node_that_is_down() {
+        let endpoints = ["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
+        let tls = Pki::new().tls(Role::Client, "app");
+        let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
+        let client = client.with_timeout(Duration::from_secs(1));
+        let error = client.promote_member(NodeId(7)).await.expect_err("no node listens");
+        assert!(error.attempts > 1, "{error:?}");
+    }
 
     /// A write of which each attempt fails as `answer` says for its number, on a clock that does not
     /// run while the test does.
