@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use regent_checkers::Epoch;
 use regent_checkers::promises::Grant;
 use regent_clients::journal::wire_epoch;
+use regent_core::spec::Policy;
 use regent_report::Sighting;
 use regent_report::records::Seen;
 use regent_rpc::client::Client;
@@ -115,9 +116,11 @@ impl Observer {
     pub fn list_decisions(&self, stage: &Stage, client: &Client) -> Result {
         let mut listed_ns = self.listed_ns.lock();
         let asked_ns = stage.clock.now_ns();
+        let allowed_ms = Policy::default_for(stage.databases().mode).loss_bound.max_ms;
         let listed =
             stage.runtime.block_on(client.list_operations(None, Freshness::Linearizable))?;
-        let mut found: Vec<_> = listed.operations.iter().filter_map(granted).collect();
+        let mut found: Vec<_> =
+            listed.operations.iter().filter_map(|it| granted(it, allowed_ms)).collect();
         for role in stage.runtime.block_on(client.list_roles(None, Freshness::Linearizable))?.roles
         {
             // The first grant of an incarnation is no operation. Only the audit chain has it.
@@ -159,8 +162,9 @@ impl Observer {
     }
 }
 
-/// The grant of an operation that has one, and its words for the report.
-fn granted(operation: &Operation) -> Option<(Grant, String)> {
+/// The grant of an operation that has one, and its words for the report. Without an approval it may lose
+/// what the policy allows at most, whatever it shows (S7).
+fn granted(operation: &Operation, allowed_ms: u64) -> Option<(Grant, String)> {
     let Operation { kind, from, to, out, complete, .. } = operation;
     let epoch = wire_epoch(operation.epoch)?;
     let loss_ms =
@@ -169,6 +173,9 @@ fn granted(operation: &Operation) -> Option<(Grant, String)> {
     let words = format!(
         "epoch {epoch}: {kind} from {from} to {to}; out: {out}; complete: {complete}{loss}"
     );
+    let answer = operation.approval.as_ref().and_then(|approval| approval.answer.as_ref());
+    let most_ms = if answer.is_some_and(|answer| answer.granted) { u64::MAX } else { allowed_ms };
+    let loss_ms = loss_ms.map(|ms| ms.min(most_ms)).filter(|ms| *ms > 0);
     let (scope, instances) = (operation.service.clone(), vec![to.clone()]);
     Some((Grant { scope, epoch, instances, not_before_ns: 0, loss_ms }, words))
 }
