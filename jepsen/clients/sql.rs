@@ -1,4 +1,4 @@
-//! Transactions in PostgreSQL whose outcome is known as exactly as a client can know it.
+//! Runs transactions in PostgreSQL, and records each outcome as exactly as a client can know it.
 //!
 //! A transaction is two messages: its statements, then COMMIT. Any error before COMMIT is sent means `fail`.
 //! After that only a rollback by the server does. A commit with a warning was not confirmed by a

@@ -68,7 +68,7 @@ pub fn spoil(strike: &Strike, is: Certificate) -> Result<String> {
 /// The three steps of `regent pki rotate`, each once all processes have read the one before.
 pub fn rotate(strike: &Strike) -> Result<String> {
     let (stage, lab) = (strike.stage, strike.stage.lab());
-    // A copy of the lab whose files stay as they are now.
+    // This copy of the lab keeps the old certificate.
     let old = regent_lab::Lab { dir: stage.base.join(&strike.name), ..lab.clone() };
     fs::create_dir_all(old.pki_dir())?;
     let (from, to) = (lab.certificates().admin, old.certificates().admin);

@@ -1,7 +1,7 @@
 //! What makes a machine of the lab a machine of its own: a boot id, clocks, a resolver and a binary.
 //!
 //! With one clock for all, code that compares the clocks of two hosts would look right. So each machine has a
-//! time namespace whose clocks are hours or days ahead, by another span at each boot.
+//! time namespace. Its clocks are hours or days ahead, by another span at each boot.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -35,7 +35,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Makes a machine whose processes leave out the rule `mutant`, if that is not empty.
+    /// Makes a machine. Its processes leave out the rule `mutant`, if that is not empty.
     pub fn make(dir: PathBuf, mutant: &str) -> Result<Self> {
         fs::create_dir_all(&dir)?;
         fs::write(dir.join(regent_faults::MUTANT), mutant)?;
