@@ -4,6 +4,8 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use regent_core::role::Lsn;
+
 /// A data directory, its files, the server's programs.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
@@ -178,6 +180,19 @@ pub enum ChangeError {
     /// higher settings.
     #[error("replay needs a start with higher settings: {0}")]
     SettingsTooLow(String),
+    /// The server has ended its replay before the end of the WAL on its disk.
+    #[error(
+        "replay ends at {replayed}, but the disk has WAL at {record} on timeline {timeline}. A promotion \
+         would lose it: read the server's log for the cause, and restart this instance"
+    )]
+    NotReplayed {
+        /// Where replay has ended.
+        replayed: Lsn,
+        /// The first record after that.
+        record: Lsn,
+        /// The timeline of that record.
+        timeline: u32,
+    },
     /// The server still follows an upstream.
     #[error("the server still has an upstream; detach it first")]
     NotDetached,

@@ -3,6 +3,7 @@
 //! A history file of timeline T lists T's ancestors, each with the position where its successor
 //! leaves it. T itself goes on from the last of these.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use regent_core::role::Lsn;
@@ -114,6 +115,8 @@ const TAKEN: &str = "# regent: this number may be taken by another instance\n";
 
 /// Most numbers that a promotion passes over: one file each.
 const MAX_PASSED_OVER: u32 = 10_000;
+/// Most numbers below its own timeline for which a server gets files. Each one costs a sync.
+const MAX_LAID: u32 = 1_000;
 
 /// Keeps a promotion from taking a number below `least`: the server takes the first after its own
 /// whose history file is not there.
@@ -134,7 +137,12 @@ pub(super) fn reserve(
     if let Some(made) = taken.iter().find(|file| file.timeline >= least && file.text != TAKEN) {
         return Err(DiskError::TimelineMade(made.timeline));
     }
-    fill(data_dir, &taken, own.saturating_add(1)..least, owner)
+    for timeline in own.saturating_add(1)..least {
+        if !taken.iter().any(|file| file.timeline == timeline) {
+            durable::write(&wal_dir(data_dir).join(file_name(timeline)), TAKEN, owner)?;
+        }
+    }
+    Ok(())
 }
 
 /// The newest timeline up to `most` that has a real history here; 0: there is none.
@@ -143,32 +151,50 @@ pub(super) fn newest_made(data_dir: &Path, most: u32) -> Result<u32, DiskError> 
     Ok(made.map(|file| file.timeline).filter(|timeline| *timeline <= most).max().unwrap_or(0))
 }
 
-/// Lets a server that starts on timeline `from` find timeline `to`. It looks for one history file after the
-/// other, and stops at the first gap.
-pub(super) fn bridge(data_dir: &Path, from: u32, to: u32, owner: Owner) -> Result<(), DiskError> {
-    fill(data_dir, &read_all(data_dir)?, from.saturating_add(1)..to, owner)
-}
-
-fn fill(
-    data_dir: &Path,
-    taken: &[HistoryFile],
-    numbers: std::ops::Range<u32>,
-    owner: Owner,
-) -> Result<(), DiskError> {
-    for timeline in numbers {
-        if !taken.iter().any(|file| file.timeline == timeline) {
-            durable::write(&wal_dir(data_dir).join(file_name(timeline)), TAKEN, owner)?;
+/// Before a start on `timeline`: leaves a history file for each lower number, and none that only keeps a
+/// higher one.
+///
+/// PostgreSQL goes through the numbers one by one. A standby that starts stops at the first gap, and takes
+/// the file before it for its target. A standby that streams asks its upstream for each file, and gives up
+/// if one is missing. A clone has only the file of its own timeline.
+pub(super) fn lay(data_dir: &Path, timeline: u32, owner: Owner) -> Result<(), DiskError> {
+    unreserve(data_dir, timeline)?;
+    let there = read_all(data_dir)?;
+    let own = there.iter().find(|file| file.timeline == timeline);
+    let ancestors = own.map(|own| of_ancestors(&own.text)).unwrap_or_default();
+    for number in timeline.saturating_sub(MAX_LAID).max(2)..timeline {
+        let present = there.iter().find(|file| file.timeline == number);
+        if present.is_none_or(|file| file.text == TAKEN) {
+            let text = ancestors.get(&number).copied().unwrap_or(TAKEN);
+            durable::write_if_other(&wal_dir(data_dir).join(file_name(number)), text, owner)?;
         }
     }
     Ok(())
 }
 
-/// Takes away what [`reserve`] laid, here or where it was copied from: a server that *starts* as a
-/// standby looks for the newest timeline it knows a file of, and would find that it is no child of
-/// its own.
-pub(super) fn unreserve(data_dir: &Path) -> Result<(), DiskError> {
+/// The histories of the ancestors in a history. A promotion copies its parent's, and adds an empty line and
+/// one entry.
+fn of_ancestors(text: &str) -> BTreeMap<u32, &str> {
+    let (mut histories, mut at) = (BTreeMap::new(), 0);
+    for line in text.split_inclusive('\n') {
+        let before = &text[..at];
+        if let Some(entry) = Line::parse(0, line).ancestors.first()
+            && !Line::parse(0, before).ancestors.is_empty()
+        {
+            let parent = before.strip_suffix('\n').filter(|rest| rest.ends_with('\n'));
+            histories.insert(entry.timeline, parent.unwrap_or(before));
+        }
+        at += line.len();
+    }
+    histories
+}
+
+/// Takes away what [`reserve`] laid from `timeline` on, here or where it was copied from: a server that
+/// *starts* as a standby looks for the newest timeline it knows a file of, and would find that it is no
+/// child of its own.
+pub(super) fn unreserve(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
     for file in read_all(data_dir)? {
-        if file.text == TAKEN {
+        if file.text == TAKEN && file.timeline >= timeline {
             durable::remove(&wal_dir(data_dir).join(file_name(file.timeline)))?;
         }
     }
@@ -227,13 +253,29 @@ mod tests {
         reserve(&dir, 1, 6, owner).unwrap();
         assert_eq!(known(&dir), [2, 3, 4, 5]);
         reserve(&dir, 4, 6, owner).unwrap();
-        unreserve(&dir).unwrap();
+        unreserve(&dir, 0).unwrap();
         assert_eq!(known(&dir), [3]);
         let far = reserve(&dir, 3, 3_000_000, owner);
         assert!(matches!(far, Err(DiskError::TimelineFar { .. })), "{far:?}");
         let again = reserve(&dir, 1, 3, owner);
         assert!(matches!(again, Err(DiskError::TimelineMade(3))), "{again:?}");
         assert_eq!(known(&dir), [3]);
+        std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn a_start_has_a_file_for_each_lower_number_and_the_true_one_for_each_ancestor() {
+        let dir = std::env::temp_dir().join(format!("regent-laid-{}", std::process::id()));
+        std::fs::create_dir_all(wal_dir(&dir)).unwrap();
+        let (third, sixth) = ("1\t0/500\tx\n", "1\t0/500\tx\n\n3\t0/800\ty\n");
+        for (timeline, text) in [(3, TAKEN), (4, "1\t0/400\tz\n"), (6, sixth), (7, TAKEN)] {
+            durable::write(&wal_dir(&dir).join(file_name(timeline)), text, Owner::default())
+                .unwrap();
+        }
+        lay(&dir, 6, Owner::default()).unwrap();
+        let files = read_all(&dir).unwrap();
+        let files: Vec<_> = files.iter().map(|file| (file.timeline, file.text.as_str())).collect();
+        assert_eq!(files, [(2, TAKEN), (3, third), (4, "1\t0/400\tz\n"), (5, TAKEN), (6, sixth)]);
         std::fs::remove_dir_all(dir).unwrap();
     }
 

@@ -79,6 +79,7 @@ mod stream;
 mod sync_names;
 mod touch;
 mod turn;
+mod unreplayed;
 mod waits;
 mod wal;
 
@@ -267,9 +268,7 @@ impl Engine for Postgres {
         let (start, is_standby) = (start.clone(), matches!(start, StartAs::Standby { .. }));
         let command =
             self.change(move |options, programs| start::prepare(options, programs, &start)).await?;
-        if is_standby {
-            start::show_newest_timeline(self).await?;
-        }
+        start::lay_histories(self, is_standby).await?;
         Ok(command)
     }
 

@@ -28,7 +28,7 @@ use tokio_postgres::types::PgLsn;
 use super::link::{Link, get};
 use super::managed::{self, Managed};
 use super::observe::{epoch, lsn};
-use super::{Postgres, clients, hba, history, reload, replay, sync_names, wal};
+use super::{Postgres, clients, hba, history, reload, replay, sync_names, unreplayed, wal};
 use crate::checks::{Replay, list};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, DiskError, SqlError};
@@ -160,22 +160,22 @@ async fn end_stream(
     }
 }
 
-/// Replays everything and says how far it reaches.
-pub(super) async fn recruit(
+/// Waits until the server has replayed all WAL on its disk, and returns the end.
+async fn replay_all(
     pg: &Postgres,
+    link: &Link,
     postmaster: &dyn Postmaster,
     by: Instant,
-) -> Result<Position, ChangeError> {
-    let link = pg.monitor(by).await?;
+) -> Result<Lsn, ChangeError> {
     let begun = Instant::now();
     let (mut still, mut since) = (Lsn(u64::MAX), begun);
-    let replayed = loop {
-        let now = look(&link, by).await?;
+    let last = loop {
+        let now = look(link, by).await?;
         if now.receiver.is_some() {
             return Err(ChangeError::NotDetached);
         }
         if now.paused {
-            match replay::state(pg, &link, by).await? {
+            match replay::state(pg, link, by).await? {
                 Replay::TooLow(low) => return Err(ChangeError::SettingsTooLow(list(&low))),
                 // An operator paused replay, and a role change does not wait for that.
                 Replay::Paused => {
@@ -191,14 +191,14 @@ pub(super) async fn recruit(
         }
         let idle = now.startup == "RecoveryRetrieveRetryInterval";
         match now.received {
-            Some(received) if now.replayed >= received => break now.replayed,
+            Some(received) if now.replayed >= received => break now,
             _ if idle && since.elapsed() > RETRY => {
                 tracing::debug!(received = ?now.received, replayed = %now.replayed, "no whole record more");
-                break now.replayed;
+                break now;
             }
             // Replay waits for a query on this standby. A role change does not.
             _ if !idle && since.elapsed() > STUCK => {
-                clients::end_sessions(&link, postmaster, by).await?;
+                clients::end_sessions(link, postmaster, by).await?;
                 since = Instant::now();
             }
             _ => {}
@@ -206,6 +206,18 @@ pub(super) async fn recruit(
         pause(by, "replay reaches the end").await?;
     };
     tracing::debug!(took = ?begun.elapsed(), "replayed");
+    unreplayed::check(pg, last.replayed, last.received).await?;
+    Ok(last.replayed)
+}
+
+/// Replays everything and says how far it reaches.
+pub(super) async fn recruit(
+    pg: &Postgres,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<Position, ChangeError> {
+    let link = pg.monitor(by).await?;
+    let replayed = replay_all(pg, &link, postmaster, by).await?;
     let row = "SELECT greatest(c.timeline_id, r.min_recovery_end_timeline) AS timeline
         FROM pg_control_checkpoint() c, pg_control_recovery() r";
     let (row, epoch) = tokio::join!(link.row("read the timeline", row, by), epoch(&link, by));
@@ -256,8 +268,10 @@ pub(super) async fn promote(
     }
     let link = pg.monitor(by).await?;
     let in_recovery = "SELECT pg_is_in_recovery() AS in_recovery";
-    if !get::<bool>(&link.row_again("read the state", in_recovery, by).await?, "in_recovery")? {
-        return Err(ChangeError::NotInRecovery);
+    // A server that was started after its receipt may still replay.
+    let now = look(&link, by).await?;
+    if unreplayed::check(pg, now.replayed, now.received).await.is_err() {
+        replay_all(pg, &link, postmaster, by).await?;
     }
     pg.change(move |o, p| {
         let own = wal::newest_timeline(&o.data_dir, 1)?;

@@ -29,7 +29,6 @@ pub(super) fn prepare(
     if let Some(running) = control::running(dir)?.filter(|_| signal.exists()) {
         return Err(DiskError::ForeignStandby(running.pid));
     }
-    history::unreserve(dir)?;
     copy::remove_unfinished(dir)?;
     let mut managed = Managed::load(dir, programs.owner)?;
     managed.base(options);
@@ -62,32 +61,32 @@ pub(super) fn prepare(
     Ok(command(options, programs))
 }
 
-/// D1: a standby that starts must replay all the WAL that it has, also without an upstream.
+/// Lays the history files that this server and its standbys need ([`history::lay`]).
 ///
-/// Its control file names a new timeline only after a restartpoint or a written page. Until then the
-/// server must find that timeline by its history file, across the numbers that the promotion has passed
-/// over. Otherwise it ends its recovery at the old timeline's end, and a promotion would drop commits
-/// that it has acknowledged.
-pub(super) async fn show_newest_timeline(pg: &Postgres) -> Result<(), DiskError> {
+/// D15: a standby that starts must replay all the WAL that it has, also without an upstream. Its control file
+/// names a new timeline only after a restartpoint or a written page. Until then the server must find that
+/// timeline by its history file. Otherwise it ends its recovery at the old timeline's end, and a promotion
+/// would drop commits that it has acknowledged.
+pub(super) async fn lay_histories(pg: &Postgres, is_standby: bool) -> Result<(), DiskError> {
     let dir = &pg.options.data_dir;
     let cluster = control::read(dir, pg.programs()).await?;
     let known = cluster.timeline.max(cluster.min_recovery_timeline);
     let newest = move |dir: &Path| history::newest_made(dir, wal::newest_timeline(dir, known)?);
-    let mut newest = pg.disk(move |options, _| newest(&options.data_dir)).await?;
-    if newest <= known {
-        return Ok(());
-    }
+    let mut newest = match is_standby {
+        true => pg.disk(move |options, _| newest(&options.data_dir)).await?,
+        false => known,
+    };
     // A timeline without a record holds nothing, and a server on it could follow no other. If the WAL
     // cannot be read, the timeline counts.
-    if let Ok((end, line)) = wal::end(dir, pg.programs(), &cluster).await
+    if newest > known
+        && let Ok((end, line)) = wal::end(dir, pg.programs(), &cluster).await
         && let Some(parent) = line.ancestors.last().filter(|parent| end <= parent.end)
     {
         newest = parent.timeline;
     }
-    pg.change(move |options, programs| {
-        history::bridge(&options.data_dir, known, newest, programs.owner)
-    })
-    .await
+    let timeline = newest.max(known);
+    pg.change(move |options, programs| history::lay(&options.data_dir, timeline, programs.owner))
+        .await
 }
 
 /// Writes closed settings into a directory whose files came from somewhere else. With them the

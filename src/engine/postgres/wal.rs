@@ -207,6 +207,32 @@ pub(super) async fn end(
     Ok((end, line))
 }
 
+/// The first whole record of `line` from `from` on, with its timeline.
+pub(super) async fn first_record(
+    dir: &Path,
+    programs: &Programs,
+    line: &Line,
+    from: Lsn,
+    segment_bytes: u64,
+) -> Result<Option<(u32, Lsn)>, DiskError> {
+    for (timeline, from, to) in line.pieces(from, Lsn(u64::MAX)) {
+        let stretch = Stretch { timeline, from, to: None, segment_bytes };
+        // `pg_waldump` would wait for a segment that is missing.
+        if !dir.join("pg_wal").join(stretch.segment(from)).exists() {
+            continue;
+        }
+        let mut first = None;
+        dump(dir, programs, &stretch, &["-n", "1"], |text| {
+            first = first.or(record(text).map(|it| it.at));
+        })
+        .await?;
+        if let Some(at) = first.filter(|at| *at < to) {
+            return Ok(Some((timeline, at)));
+        }
+    }
+    Ok(None)
+}
+
 /// Counts the commits between `from` and `to` on `line`, without those that wrote to the file `canary`.
 /// Before version 15 `pg_waldump` cannot select a file, and those count too.
 pub(super) async fn commits(

@@ -81,7 +81,7 @@ impl Copy {
             tell(&server);
             tokio::time::sleep(TELL).await;
         }
-        history::unreserve(dir)?;
+        history::unreserve(dir, 0)?;
         let begun = control::read(dir, &self.programs).await?.timeline;
         let begun = crate::postgres::wal::newest_timeline(dir, begun)?;
         let fork = history::line(dir, begun)?.ancestors.last().map_or(Lsn(0), |it| it.end);

@@ -15,7 +15,7 @@ use regent_core::id::{Epoch, Revision};
 use regent_engine::postgres::{Options, Postgres, TlsFiles};
 use regent_engine::{
     Child as Process, Engine, MemberName, Observation, Postmaster, Secret, Secrets, Source,
-    StartAs, SyncNames, Upstream,
+    StartAs, StartCommand, SyncNames, Upstream,
 };
 use tokio_postgres::{Client, NoTls};
 
@@ -193,6 +193,11 @@ impl Node {
 
     pub async fn start(&mut self, start: &StartAs) {
         let command = self.pg.prepare_start(start).await.unwrap();
+        self.launch(start, command).await;
+    }
+
+    /// Starts a server that is prepared.
+    pub async fn launch(&mut self, start: &StartAs, command: StartCommand) {
         let command = self.pg.fit_start(start, command).await;
         let log = self.options.data_dir.with_extension("log");
         let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();

@@ -1,7 +1,7 @@
 //! Timeline numbers that repeat: two standbys of the same primary, each promoted without the other
 //! knowing of it.
 
-use regent_engine::{Engine, RebuildError, StartAs, SyncNames};
+use regent_engine::{ChangeError, Engine, RebuildError, StartAs, SyncNames};
 
 use crate::rig::{LONG, Node, Rig, epoch};
 
@@ -88,4 +88,48 @@ async fn a_standby_that_restarts_without_an_upstream_keeps_the_commits_of_a_youn
     assert_eq!((replayed.epoch, replayed.end), (epoch(2), pledged.end));
     assert_eq!(promote(&third, 3, 7).await, 7);
     assert!(third.history(7).await.contains("\n5\t"), "timeline 7 descends from 5");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_does_not_find_its_wal_gives_no_position_and_is_not_promoted() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (new, mut third) = tokio::join!(rig.standby("b", &old), rig.standby("c", &old));
+    third.pg.detach(&third.handle(), LONG).await.unwrap();
+    assert_eq!(promote(&new, 2, 3).await, 3);
+    third.pg.follow(&new.upstream_of("c"), &third.handle()).await.unwrap();
+    third.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
+    third.crash();
+
+    let alone = StartAs::Standby { upstream: None };
+    let command = third.pg.prepare_start(&alone).await.unwrap();
+    std::fs::remove_file(third.options.data_dir.join("pg_wal/00000002.history")).unwrap();
+    third.launch(&alone, command).await;
+    let position = third.pg.recruit(&third.handle(), LONG).await;
+    assert!(matches!(position, Err(ChangeError::NotReplayed { timeline: 3, .. })), "{position:?}");
+    let switch = third.pg.promote(5, &third.handle(), LONG).await;
+    assert!(matches!(switch, Err(ChangeError::NotReplayed { timeline: 3, .. })), "{switch:?}");
+
+    third.crash();
+    third.start(&alone).await;
+    assert_eq!(third.pg.recruit(&third.handle(), LONG).await.unwrap().epoch, epoch(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_was_away_follows_a_primary_that_has_restarted() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (mut new, mut away) = tokio::join!(rig.standby("b", &old), rig.standby("c", &old));
+    let end = old.pg.observe(LONG).await.unwrap().position.end;
+    // The WAL that it will ask for is then in the newest segment, which no checkpoint removes.
+    away.until("as far", |o| o.position.end >= end).await;
+    away.crash();
+    let end = old.pg.observe(LONG).await.unwrap().position.end;
+    new.until("as far", |o| o.position.end >= end).await;
+    assert_eq!(promote(&new, 2, 3).await, 3);
+    new.stop();
+    new.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+
+    away.start(&StartAs::Standby { upstream: Some(new.upstream_of("c")) }).await;
+    away.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
 }
