@@ -166,7 +166,7 @@ pub enum Mutant {
     LogSynced,
     /// S11: a leader answers a read without asking a quorum.
     ReadIndex,
-    /// S12: a watch goes on one revision late.
+    /// S12: a watch goes on one event late.
     WatchResumes,
     /// S4: a guard admits every epoch.
     GuardCompares,

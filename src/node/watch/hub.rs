@@ -14,7 +14,6 @@ use parking_lot::{Mutex, RwLock};
 use regent_core::effect::Applied;
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::limits::MAX_ELECTIONS;
-use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::state::State;
 use regent_rpc::convert::common::{From, service_name, stamp_out, watch_from};
 use regent_rpc::convert::election::ObserveScope;
@@ -245,9 +244,6 @@ impl Hub {
         let joined = match from {
             From::Snapshot => self.shared.snapshot(state, &watcher)?,
             From::After(incarnation, revision) => {
-                // The client library asks from one revision before its last event, and may have the next.
-                let late = if leaves_out(Mutant::WatchResumes) { 2 } else { 0 };
-                let revision = Revision(revision.0.saturating_add(late));
                 self.shared.resume(state, &watcher, incarnation, revision)?
             }
         };

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 use regent_core::id::{ElectionName, Incarnation, Revision, ServiceName};
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::state::State;
 use regent_core::state::election::Election;
 use regent_rpc::convert::common::stamp_out;
@@ -88,6 +89,10 @@ impl Shared {
             let seen: Vec<_> = seen.cloned().collect();
             let last = seen.len().saturating_sub(1);
             replay.extend(seen.into_iter().enumerate().map(|(i, event)| (event, i < last)));
+        }
+        if leaves_out(Mutant::WatchResumes) {
+            // The client library asks for its last event again, so the second one is the first that it lacks.
+            replay.drain(..replay.len().min(2));
         }
         let room = self.unread.enter(rows.len() + replay.len())?;
         let rows = rows.into_events(state);
