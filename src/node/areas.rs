@@ -48,6 +48,11 @@ impl NodeContext {
         comes: Option<NodeId>,
         goes: Option<NodeId>,
     ) -> Result<(), String> {
+        // The change itself refuses a node that is no member, and says so.
+        let is_member = |node| self.consensus.fresh_status().members.iter().any(|it| it.0 == node);
+        if comes.is_some_and(|node| !is_member(node)) {
+            return Ok(());
+        }
         match (self.misses_goal(None, None), self.misses_goal(comes, goes)) {
             (None, Some(why)) => Err(format!(
                 "coordinators_survive forbids it: then {why}; replace a voter in one change with \
