@@ -83,8 +83,11 @@ pub async fn run(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<P
     let floors = Floors { role_changes: test.scratch.is_some().into(), ..Floors::default() };
     let mut run = Run { format: FORMAT, subject, began_unix_ms, floors, ..Run::default() };
     let (mut hits, mut shown) = (Vec::new(), Shown::default());
-    test.nodes.start(cluster, &mut clients)?;
-    test.scratch.as_ref().map_or(Ok(()), |scratch| scratch.start(cluster, &mut clients))?;
+    if let Err(error) = test.start(cluster, &mut clients) {
+        // The first error is the one to tell.
+        drop((clients.crew.end().await, test.clean().await));
+        return Err(error);
+    }
     tokio::select! {
         () = test.cause_faults(&mut run, &mut hits) => {}
         () = test.observe(&mut shown) => {}
@@ -96,9 +99,9 @@ pub async fn run(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<P
     test.look(&mut shown).await;
     let mut ends = vec![test.nodes.export_audit(cluster, &dir, &mut clients).await];
     if let Some(scratch) = &test.scratch {
-        ends.extend([scratch.read_all(&mut clients).await, scratch.clean().await]);
+        ends.push(scratch.read_all(&mut clients).await);
     }
-    ends.push(test.nodes.clean().await);
+    ends.extend(test.clean().await);
     run.gaps.extend(ends.into_iter().filter_map(Result::err).map(|error| error.what));
     let ttl_ms = test.scratch.as_ref().map_or(0, |scratch| scratch.spec.policy.ttl_ms);
     save(&dir, &run, ttl_ms, &hits, shown)?;
@@ -134,6 +137,20 @@ impl<'a> Test<'a> {
             drop(nodes.clean().await);
         }
         Ok(Self { context, args, clock, nodes, scratch: scratch? })
+    }
+
+    fn start(&self, cluster: &Cluster, clients: &mut Clients) -> Outcome {
+        self.nodes.start(cluster, clients)?;
+        self.scratch.as_ref().map_or(Ok(()), |scratch| scratch.start(cluster, clients))
+    }
+
+    /// Removes the tables and the elections, each even if the other fails.
+    async fn clean(&self) -> [Outcome; 2] {
+        let tables = match &self.scratch {
+            Some(scratch) => scratch.clean().await,
+            None => Ok(()),
+        };
+        [tables, self.nodes.clean().await]
     }
 
     async fn cause_faults(&self, run: &mut Run, hits: &mut Vec<Hit>) {
