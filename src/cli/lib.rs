@@ -41,6 +41,7 @@ use crate::context::Context;
 /// Parses the command line, runs the verb, prints the error if there is one.
 pub fn main() -> ExitCode {
     regent_faults::begin();
+    end_without_memory();
     if let Some(code) = as_fencer() {
         return code;
     }
@@ -56,6 +57,20 @@ pub fn main() -> ExitCode {
         }
     };
     run(cli)
+}
+
+/// A thread that gets no memory for its start panics. With `RUST_BACKTRACE` the usual report needs memory
+/// too, and then hangs for good: the process would go on without that thread. So it ends, as after any other
+/// allocation that fails, and its unit starts it again.
+fn end_without_memory() {
+    let usual = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if panic.payload_as_str().is_some_and(|text| text.ends_with("(os error 12)")) {
+            eprintln!("error: memory allocation failed: the system has no memory for a thread");
+            std::process::abort();
+        }
+        usual(panic);
+    }));
 }
 
 /// The fencer is started by an agent with arguments that it prints itself; it must not have the
