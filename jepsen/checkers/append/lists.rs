@@ -104,14 +104,18 @@ impl<'a> Lists<'a> {
                 }
             }
         }
-        let appends = self.txns.iter().filter(|txn| txn.is_ok()).flat_map(Txn::appends);
-        let mut unread = appends.filter(|(key, _)| !self.last.contains_key(key));
-        if let Some((key, _)) = unread.next() {
-            let count = unread.count() + 1;
+        if let Some((key, count)) = self.first_unread() {
             tally.gap(format!(
                 "No last read covers {count} acknowledged appends, first to key {key}."
             ));
         }
+    }
+
+    /// The first key with an acknowledged append and no last read, and the number of all such appends.
+    pub fn first_unread(&self) -> Option<(Key, usize)> {
+        let appends = self.txns.iter().filter(|txn| txn.is_ok()).flat_map(Txn::appends);
+        let mut unread = appends.filter(|(key, _)| !self.last.contains_key(key));
+        unread.next().map(|(key, _)| (key, unread.count() + 1))
     }
 
     fn check_elements(&self, key: Key, list: &[Element], reader: &Txn<'_>, tally: &mut Tally) {

@@ -34,7 +34,8 @@ pub(crate) fn check(calls: &[Call<'_>], promises: &Promises, tally: &mut Tally) 
     loss::check(&lists, promises, tally);
     measure::count(&lists, &Terms::of(&writes), promises, tally);
     // After a finding, the search for cycles would only repeat it in words that are harder to read.
-    if tally.check.findings.is_empty() {
+    // Without last reads it would take a loss that a grant allows for a cycle.
+    if tally.check.findings.is_empty() && lists.first_unread().is_none() {
         isolation::check(&lists, promises, tally);
     }
 }
