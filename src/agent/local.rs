@@ -26,9 +26,11 @@ pub fn found(found: &Discovery) -> Found {
 
 /// What a look at the server shows.
 pub fn seen(it: regent_engine::Observation) -> Seen {
+    let replayed = it.replayed;
     let receiver = |it: regent_engine::Receiver| SeenReceiver {
         address: address(&it.host, it.port),
-        streams: it.status == "streaming",
+        // A standby that has left its upstream's history says "streaming" too, up to the fork and again.
+        streams: it.status == "streaming" && it.head >= Some(replayed),
         silent_ms: it.last_message_age.map_or(u64::MAX, millis),
         head: it.head.unwrap_or_default(),
     };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use regent_core::agent::{Local, Step, Wanted};
 use regent_core::id::{Epoch, InstanceName};
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::{Lsn, Position, SyncSet};
 use regent_core::site::SiteOrder;
 use regent_core::spec::InstanceSpec;
@@ -386,6 +387,13 @@ impl Tools {
 
     async fn follow(&self, name: &InstanceName) -> Result<Change, StepError> {
         let upstream = self.upstream(name)?;
+        let may_follow = self.engine.may_follow(&upstream, &self.guard, COMMIT);
+        if !leaves_out(Mutant::FollowCompares)
+            && !may_follow.await.map_err(failed("comparing histories"))?
+        {
+            tracing::warn!("this standby has WAL that {name} lacks, and does not stream from it");
+            return Ok(Box::new(|local| local.compared(true)));
+        }
         self.engine.follow(&upstream, &self.guard).await.map_err(failed("following"))?;
         let name = name.clone();
         Ok(Box::new(move |local| local.follows(name)))

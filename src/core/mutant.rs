@@ -162,6 +162,8 @@ pub enum Mutant {
     CanaryAlone,
     /// A planned move goes on after one of its switchovers has failed.
     FailureStopsMove,
+    /// D16: a running standby follows another instance without comparing their histories.
+    FollowCompares,
     /// S10: the log acknowledges an entry before its fdatasync.
     LogSynced,
     /// S11: a leader answers a read without asking a quorum.
@@ -174,7 +176,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
-    pub const ALL: [(Self, &'static str); 72] = [
+    pub const ALL: [(Self, &'static str); 73] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -247,6 +249,7 @@ impl Mutant {
         (Self::CeilingOfTier, "ceiling-of-tier"),
         (Self::CanaryAlone, "canary-alone"),
         (Self::FailureStopsMove, "failure-stops-move"),
+        (Self::FollowCompares, "follow-compares"),
     ];
 
     /// The rules that only the fault suite leaves out (`jepsen/`).

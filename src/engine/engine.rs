@@ -235,7 +235,19 @@ pub trait Engine: Send + Sync {
         within: Duration,
     ) -> Result<Position, ChangeError>;
 
-    /// Follows `upstream` from now on.
+    /// D16: whether `upstream` has all WAL of this running standby, or is its upstream already. A stream from
+    /// another instance ends first.
+    ///
+    /// # Errors
+    /// When one of the two servers does not answer, or `upstream` is a standby that has less so far.
+    async fn may_follow(
+        &self,
+        upstream: &Upstream,
+        postmaster: &dyn Postmaster,
+        within: Duration,
+    ) -> Result<bool, ChangeError>;
+
+    /// Follows `upstream` from now on. [`Self::may_follow`] comes first.
     ///
     /// # Errors
     /// When a file cannot be written or the server not be told.

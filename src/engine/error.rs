@@ -180,6 +180,9 @@ pub enum ChangeError {
     /// higher settings.
     #[error("replay needs a start with higher settings: {0}")]
     SettingsTooLow(String),
+    /// The next upstream did not say which WAL it has.
+    #[error("cannot ask the upstream for its history: {0}")]
+    Upstream(io::Error),
     /// The server has ended its replay before the end of the WAL on its disk.
     #[error(
         "replay ends at {replayed}, but the disk has WAL at {record} on timeline {timeline}. A promotion \

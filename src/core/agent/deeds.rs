@@ -22,6 +22,7 @@ impl Step {
             | Self::SetGates(_)
             | Self::Replay
             | Self::Restart(_)
+            | Self::Follow(_)
             | Self::Compare(_) => true,
             // Readers.
             Self::Open => run == Run::Standby,
@@ -68,6 +69,8 @@ impl Local {
             _ if step.ends() => (self.stopping, self.open) = (true, false),
             _ if step.rebuilds() => self.rebuilding = true,
             Step::Open | Step::Greet => self.shut = false,
+            // It may be interrupted at any point.
+            Step::Follow(_) => self.doubt_upstream(),
             _ => {}
         }
     }
@@ -85,7 +88,7 @@ impl Local {
     /// It failed, and may have been done all the same, or half; `runs`: the fencer has something running.
     pub fn failed(&mut self, step: &Step, runs: bool) {
         // The disk may name an upstream.
-        if matches!(step, Step::Follow(_) | Step::StartStandby(_)) {
+        if matches!(step, Step::StartStandby(_)) {
             self.doubt_upstream();
         }
         self.ajar |= *step == Step::Close;
@@ -172,7 +175,8 @@ impl Local {
     /// It has no upstream any more; where its WAL ends, if all of that was replayed at once.
     pub fn detached(&mut self, replayed: Option<Position>) {
         self.data = Data::Present(OnDisk::Standby(None));
-        self.replayed = replayed;
+        // The names went with the upstream.
+        (self.replayed, self.names) = (replayed, None);
         self.written = self.written.max(replayed.map_or(Epoch::NONE, |end| end.epoch));
         if let Some((seen, _)) = &mut self.seen {
             seen.receiver = None;

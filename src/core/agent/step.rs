@@ -40,7 +40,7 @@ pub enum Step {
     Restart(InstanceName),
     /// Stop a primary that starts again at once, with its new settings.
     RestartPrimary,
-    /// Stream from another instance, without a restart.
+    /// Stream from another instance, without a restart, if that has all WAL of this one (D16).
     Follow(InstanceName),
     /// Find out whether the WAL left the upstream's history.
     Compare(InstanceName),
@@ -139,6 +139,8 @@ fn lead(notebook: &Notebook, world: &World, epoch: Epoch, set: &SyncSet) -> Step
         },
         (_, Run::Primary) => serve(world, epoch, set),
         (_, Run::Standby) if !world.answers => Step::Rest,
+        // The grant may come during a fetch.
+        (Data::Present(OnDisk::Standby(Some(_))), Run::Standby) => Step::Detach,
         // A session that reads would write once recovery is over, before the epoch does. Neither this
         // nor the names need the lease: they go on while its confirmation is on its way.
         (_, Run::Standby) if !world.shut => Step::ShutReaders,
@@ -244,8 +246,10 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
                 return Step::Rest;
             }
             let set = world.upstream().is_some_and(|on_disk| on_disk.as_ref() == Some(upstream));
+            // The comparison needs an upstream that answers, and clients do not wait for that.
+            let keeps_out = world.streamless && !world.open && !world.greets;
             if !set {
-                return Step::Follow(upstream.clone());
+                return if keeps_out { Step::Greet } else { Step::Follow(upstream.clone()) };
             }
             if !world.has_slots {
                 return Step::EnsureSlots;
@@ -269,7 +273,7 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
                 true if world.ajar => Step::Open,
                 true => Step::Rest,
                 false if reads => Step::Open,
-                false if world.streamless && !world.greets => Step::Greet,
+                false if keeps_out => Step::Greet,
                 false => Step::Rest,
             }
         }
@@ -350,8 +354,12 @@ fn fetch(
             Step::Pledge(Pledge { fence, proof, position, is_proven: true })
         }
         (Run::Standby, Some(None)) if is_here && !world.replayed => Step::Replay,
+        (Run::Standby, _) if world.diverged == Some(true) => {
+            Step::Stuck("it has WAL that the other recruit lacks, so it cannot fetch")
+        }
         (Run::Standby, _) => Step::Follow(from.clone()),
-        (Run::Down, _) => Step::StartStandby(Some(from.clone())),
+        // D16: only `Follow` compares.
+        (Run::Down, _) => Step::StartStandby(None),
         (Run::Primary, _) => Step::Kill,
         (Run::Starting | Run::Stopping | Run::Rebuilding, _) => Step::Rest,
     }

@@ -1,6 +1,7 @@
 //! Each order in each world: what comes next, and what never does.
 #![allow(clippy::unwrap_used)]
 
+mod fetch;
 mod low;
 mod open;
 mod readers;
@@ -219,7 +220,7 @@ fn a_standby_that_streams_lets_readers_in_and_shuts_them_out_before_it_is_promot
         ["Open"],
         "a wrong guess"
     );
-    let told = World { has_receiver: false, ..reads };
+    let told = World { has_receiver: false, data: Data::Present(OnDisk::Standby(None)), ..reads };
     // What the right to lead is not needed for goes on while it is asked for.
     assert_eq!(run(lead(), told.clone()), ["ShutReaders", "SetNames"]);
     let granted = World { holds_lease: true, ..told };

@@ -172,6 +172,17 @@ pub(super) fn lay(data_dir: &Path, timeline: u32, owner: Owner) -> Result<(), Di
     Ok(())
 }
 
+/// Removes the later histories that leave `own` before `end`. A stream has brought them. A standby that
+/// starts would take the newest one as its target, and then refuse to start, or not replay its own WAL.
+pub(super) fn remove_forks(data_dir: &Path, own: &Line, end: Lsn) -> Result<(), DiskError> {
+    for file in read_all(data_dir)?.into_iter().filter(|file| file.timeline > own.timeline) {
+        if own.parts_from(end, &Line::parse(file.timeline, &file.text)) != Some(end) {
+            durable::remove(&wal_dir(data_dir).join(file_name(file.timeline)))?;
+        }
+    }
+    Ok(())
+}
+
 /// The histories of the ancestors in a history. A promotion copies its parent's, and adds an empty line and
 /// one entry.
 fn of_ancestors(text: &str) -> BTreeMap<u32, &str> {

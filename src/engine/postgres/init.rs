@@ -84,6 +84,7 @@ pub(super) fn roles(secrets: &Secrets, version: u32) -> String {
         sql += &format!("GRANT EXECUTE ON FUNCTION pg_catalog.{function} TO {AGENT};\n");
     }
     for function in [
+        "pg_switch_wal()",
         "pg_ls_dir(text, boolean, boolean)",
         "pg_stat_file(text, boolean)",
         "pg_read_binary_file(text)",

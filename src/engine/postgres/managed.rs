@@ -147,7 +147,7 @@ impl Managed {
         self.map.iter().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
-    fn set(&mut self, key: &str, value: impl ToString) {
+    pub(super) fn set(&mut self, key: &str, value: impl ToString) {
         self.map.insert(key.to_owned(), value.to_string());
     }
 

@@ -39,6 +39,7 @@ mod demands;
 pub mod dsn;
 mod durable;
 mod foreign;
+mod fork;
 mod hba;
 mod history;
 mod init;
@@ -407,6 +408,15 @@ impl Engine for Postgres {
         within: Duration,
     ) -> Result<Position, ChangeError> {
         standby::recruit(self, postmaster, after(within)).await
+    }
+
+    async fn may_follow(
+        &self,
+        upstream: &Upstream,
+        postmaster: &dyn Postmaster,
+        within: Duration,
+    ) -> Result<bool, ChangeError> {
+        fork::may_follow(self, upstream, postmaster, after(within)).await
     }
 
     async fn follow(

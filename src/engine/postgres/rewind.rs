@@ -18,8 +18,8 @@ use super::options::Options;
 use super::programs::Programs;
 use super::secure::TlsFiles;
 use super::{
-    Postgres, REWIND, checkpoint, control, copy, demands, durable, managed, marker, own_files,
-    start, wal,
+    Postgres, REWIND, checkpoint, control, copy, demands, durable, fork, managed, marker,
+    own_files, start, wal,
 };
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::{Cluster, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine};
@@ -124,11 +124,12 @@ async fn checkpoint_source(
     options: &Options,
     programs: &Programs,
     source: &Source,
-    timeline: u32,
+    (timeline, parting): (u32, &Parting),
 ) -> Result<Link, RebuildError> {
     let by = Instant::now() + CHECKPOINT_LIMIT;
     let link = Link::reach(options, source, Duration::from_secs(5), by).await?;
     refuse_new_tablespaces(options, &link, by).await?;
+    fork::leave_segment(&link, parting, by).await;
     tokio::time::timeout_at(by, checkpoint::write(&link, programs.version))
         .await
         .map_err(|_| SqlError::TimedOut("a checkpoint at the source"))??;
@@ -195,7 +196,8 @@ pub(super) async fn rewind(
         let why = "neither hint bits are logged nor do pages have checksums";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
-    let canary = canary_file(checkpoint_source(options, programs, source, timeline).await?).await;
+    let link = checkpoint_source(options, programs, source, (timeline, &parting)).await?;
+    let canary = canary_file(link).await;
     let segment_bytes = parting.cluster.segment_bytes;
     let mut lost = wal::commits(
         &options.data_dir,

@@ -1,8 +1,10 @@
 //! What another instance is: which cluster, its timeline and that timeline's history, and how far
 //! back its WAL reaches. Asked before a rewind or a start as its standby.
 
+use std::io;
 use std::time::Duration;
 
+use regent_core::role::Lsn;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::error::SqlState;
 
@@ -64,26 +66,51 @@ pub(super) async fn line(
 /// The same, if the clients of the source have all its connections: perhaps they wait for the very
 /// standby that asks here. This way cannot tell how far back the source's WAL reaches. A stream
 /// that needs older WAL will say so.
-async fn line_by_stream(options: &Options, source: &Source) -> std::io::Result<SourceLine> {
-    let bad = || std::io::Error::other("an answer that cannot be read");
+async fn line_by_stream(options: &Options, source: &Source) -> io::Result<SourceLine> {
     let mut stream = Stream::open(options, source).await?;
-    let read_only = stream.row("SHOW transaction_read_only").await?;
-    if read_only.first().is_none_or(|value| value != "off") {
-        return Err(std::io::Error::other("it is no primary yet"));
+    if !is_primary(&mut stream).await? {
+        return Err(io::Error::other("it is no primary yet"));
     }
-    let system = stream.row("IDENTIFY_SYSTEM").await?;
-    let [identifier, timeline, ..] = system.as_slice() else { return Err(bad()) };
-    let timeline: u32 = timeline.parse().map_err(|_| bad())?;
-    let text = match timeline {
-        0 | 1 => String::new(),
-        _ => {
-            let file = stream.row(&format!("TIMELINE_HISTORY {timeline}")).await?;
-            file.into_iter().nth(1).ok_or_else(bad)?
-        }
+    let Identity { system_identifier, timeline, .. } = identify(&mut stream).await?;
+    let history = HistoryFile { timeline, text: history(&mut stream, timeline).await? };
+    Ok(SourceLine { system_identifier, history, oldest_segment: String::new() })
+}
+
+/// What a server says of itself on a stream.
+pub(super) struct Identity {
+    pub system_identifier: u64,
+    pub timeline: u32,
+    /// How far it could send WAL.
+    pub end: Lsn,
+}
+
+fn unreadable() -> io::Error {
+    io::Error::other("an answer that cannot be read")
+}
+
+pub(super) async fn is_primary(stream: &mut Stream) -> io::Result<bool> {
+    let read_only = stream.row("SHOW transaction_read_only").await?;
+    Ok(read_only.first().is_some_and(|value| value == "off"))
+}
+
+pub(super) async fn identify(stream: &mut Stream) -> io::Result<Identity> {
+    let row = stream.row("IDENTIFY_SYSTEM").await?;
+    let read = || {
+        let [system, timeline, end, ..] = row.as_slice() else { return None };
+        Some(Identity {
+            system_identifier: system.parse().ok()?,
+            timeline: timeline.parse().ok()?,
+            end: end.parse().ok()?,
+        })
     };
-    Ok(SourceLine {
-        system_identifier: identifier.parse().map_err(|_| bad())?,
-        history: HistoryFile { timeline, text },
-        oldest_segment: String::new(),
-    })
+    read().ok_or_else(unreadable)
+}
+
+/// The history of the first timeline is empty.
+pub(super) async fn history(stream: &mut Stream, timeline: u32) -> io::Result<String> {
+    if timeline <= 1 {
+        return Ok(String::new());
+    }
+    let file = stream.row(&format!("TIMELINE_HISTORY {timeline}")).await?;
+    file.into_iter().nth(1).ok_or_else(unreadable)
 }

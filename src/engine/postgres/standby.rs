@@ -129,6 +129,40 @@ async fn end_stream(
 ) -> Result<(), ChangeError> {
     // The server need not wait for the disk. This function does, before it returns.
     erase_soon(pg).await?;
+    end_receiver(pg, postmaster, by).await
+}
+
+/// Ends a stream, if there is one or `has_upstream`, and returns how far this run of the server has received
+/// WAL. Delays of the replay stay, because no role change waits for it.
+pub(super) async fn end_of_stream(
+    pg: &Postgres,
+    has_upstream: bool,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<Option<Lsn>, ChangeError> {
+    let link = pg.monitor(by).await?;
+    let sql = "SELECT current_setting('primary_conninfo') <> '' AS is_set";
+    let is_set: bool = get(&link.row_again("read the upstream", sql, by).await?, "is_set")?;
+    let mut now = look(&link, by).await?;
+    if has_upstream || is_set || now.receiver.is_some() {
+        pg.change(|options, programs| {
+            let mut managed = Managed::load(&options.data_dir, programs.owner)?;
+            managed.set(managed::CONNINFO, "");
+            managed.store_soon()
+        })
+        .await?;
+        end_receiver(pg, postmaster, by).await?;
+        now = look(&link, by).await?;
+    }
+    Ok(now.received.map(|received| received.max(now.replayed)))
+}
+
+/// Steps 2 and 3, after the upstream was erased.
+async fn end_receiver(
+    pg: &Postgres,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<(), ChangeError> {
     let told = reload::tell(pg, postmaster).await?;
     let link = pg.monitor(by).await?;
     // The receiver is ended at once, not when the startup process gets to it: that may be paused.

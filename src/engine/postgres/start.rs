@@ -1,7 +1,6 @@
 //! What must lie on disk before a start, and the command that opens what disk keeps closed.
 
 use std::ffi::OsString;
-use std::path::Path;
 
 use super::managed::Managed;
 use super::options::Options;
@@ -71,22 +70,31 @@ pub(super) async fn lay_histories(pg: &Postgres, is_standby: bool) -> Result<(),
     let dir = &pg.options.data_dir;
     let cluster = control::read(dir, pg.programs()).await?;
     let known = cluster.timeline.max(cluster.min_recovery_timeline);
-    let newest = move |dir: &Path| history::newest_made(dir, wal::newest_timeline(dir, known)?);
-    let mut newest = match is_standby {
-        true => pg.disk(move |options, _| newest(&options.data_dir)).await?,
-        false => known,
+    let look = pg.disk(move |options, _| {
+        let dir = &options.data_dir;
+        let newest = history::newest_made(dir, wal::newest_timeline(dir, known)?)?;
+        Ok((newest, history::newest_made(dir, u32::MAX)?))
+    });
+    let (mut newest, highest) = if is_standby { look.await? } else { (known, known) };
+    // If the WAL cannot be read, each timeline counts.
+    let own = match highest > known {
+        true => wal::end(dir, pg.programs(), &cluster).await.ok(),
+        false => None,
     };
-    // A timeline without a record holds nothing, and a server on it could follow no other. If the WAL
-    // cannot be read, the timeline counts.
-    if newest > known
-        && let Ok((end, line)) = wal::end(dir, pg.programs(), &cluster).await
-        && let Some(parent) = line.ancestors.last().filter(|parent| end <= parent.end)
+    // A timeline without a record holds nothing, and a server on it could follow no other.
+    if let Some((end, line)) = &own
+        && let Some(parent) = line.ancestors.last().filter(|parent| *end <= parent.end)
     {
-        newest = parent.timeline;
+        newest = newest.min(parent.timeline);
     }
     let timeline = newest.max(known);
-    pg.change(move |options, programs| history::lay(&options.data_dir, timeline, programs.owner))
-        .await
+    pg.change(move |options, programs| {
+        if let Some((end, line)) = &own {
+            history::remove_forks(&options.data_dir, line, *end)?;
+        }
+        history::lay(&options.data_dir, timeline, programs.owner)
+    })
+    .await
 }
 
 /// Writes closed settings into a directory whose files came from somewhere else. With them the

@@ -26,6 +26,7 @@ mod directed;
 mod faults;
 #[cfg(test)]
 mod foresight;
+mod forks;
 mod hook;
 mod host;
 mod link;

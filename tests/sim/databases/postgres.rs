@@ -308,10 +308,13 @@ impl World {
         // No slot, or it is asked for more than it has, or for a timeline that it does not know.
         let (mine, theirs) = (&host.dir.wal, &self.hosts[from].dir.wal);
         let is_alien = host.dir.origin.system != self.hosts[from].dir.origin.system;
-        if is_alien || !up.slots || up.stopping || mine.end() > theirs.flushed {
+        if is_alien || !up.slots || up.stopping {
             return;
         }
-        if mine.parts_from(theirs) < mine.end() {
+        if mine.parts_from(theirs) < mine.end().min(theirs.end()) {
+            return self.stream_to_fork(i, from);
+        }
+        if mine.end() > theirs.flushed {
             return;
         }
         let (from_run, to_run, names, name) = (up.run, server.run, up.names, host.name);
@@ -435,7 +438,7 @@ impl World {
     /// A walsender looks whether commits can be released. It goes by the names that it has read
     /// itself, and counts all walsenders that count by the names that *they* have read. Without a
     /// walsender, only commits that need not wait are released.
-    fn release(&mut self, i: usize, by: Option<usize>) {
+    pub fn release(&mut self, i: usize, by: Option<usize>) {
         let host = &mut self.hosts[i];
         let Some(server) = host.server.as_mut() else { return };
         if let Some(by) = by {

@@ -75,7 +75,7 @@ impl World {
     }
 
     /// What another directory can be compared with and made from: a primary that answers.
-    fn is_source(&self, i: usize, up: usize) -> bool {
+    pub fn is_source(&self, i: usize, up: usize) -> bool {
         let server = self.hosts[up].server.as_ref();
         let (mine, theirs) = (&self.hosts[i].dir, &self.hosts[up].dir);
         let fits = !mine.present || mine.broken || mine.origin.system == theirs.origin.system;
@@ -294,7 +294,11 @@ impl World {
         }
         let wait = self.small();
         self.then(at, wait, move |world| {
-            world.hosts[i].dir.upstream = Some(up);
+            match world.may_follow(i, up) {
+                Ok(true) => world.hosts[i].dir.upstream = Some(up),
+                Ok(false) => return world.ok(at, |local| local.compared(true)),
+                Err(why) => return world.failed(at, why),
+            }
             world.reload(i);
             let wait = world.small();
             world.then(at, wait, move |world| {
@@ -318,6 +322,7 @@ impl World {
             if rewinds && dir.wal.parts_from(&world.hosts[up].dir.wal) == 0 {
                 return world.failed(at, "the histories share no timeline");
             }
+            world.leave_segment(i, up);
             world.hosts[i].dir.broken = true;
             let wait = world.random.between(40 * MS, if rewinds { 700 * MS } else { 1_800 * MS });
             world.then(at, wait, move |world| world.rebuilt(at, up, rewinds));

@@ -73,7 +73,7 @@ const PROOFS: [Hunt; 8] = [
 ];
 
 /// The order of its steps, and what lies on disks.
-const ORDER: [Hunt; 12] = [
+const ORDER: [Hunt; 13] = [
     (Mutant::PledgeSynced, Profile::Detaches, Mode::Quorum, "S4"),
     (Mutant::LowerDirectiveRefused, Profile::Clocks, Mode::Lease, "S4"),
     (Mutant::StartsJudged, Profile::Crashes, Mode::Quorum, "S2"),
@@ -85,6 +85,7 @@ const ORDER: [Hunt; 12] = [
     (Mutant::RenewalAfterStop, Profile::Switchovers, Mode::Quorum, "E4"),
     (Mutant::EndCarriesDirective, Profile::Heirs, Mode::Quorum, "S2"),
     (Mutant::ReadersShut, Profile::Switchovers, Mode::Quorum, "D"),
+    (Mutant::FollowCompares, Profile::Detaches, Mode::Quorum, "S2"),
     (Mutant::RoutesFirst, Profile::Switchovers, Mode::Quorum, "S8"),
 ];
 

@@ -285,7 +285,10 @@ impl Look<'_> {
             .filter(|one| !fence.receipts.contains_key(&one.name))
             .map(|one| one.name.as_str())
             .collect();
-        format!("no receipt yet from {}", missing.join(", "))
+        match missing.is_empty() {
+            true => "no instance that may be primary has replayed its WAL and can write".to_owned(),
+            false => format!("no receipt yet from {}", missing.join(", ")),
+        }
     }
 }
 

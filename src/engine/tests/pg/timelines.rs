@@ -1,7 +1,7 @@
 //! Timeline numbers that repeat: two standbys of the same primary, each promoted without the other
 //! knowing of it.
 
-use regent_engine::{ChangeError, Engine, RebuildError, StartAs, SyncNames};
+use regent_engine::{ChangeError, Engine, RebuildError, SqlError, StartAs, SyncNames};
 
 use crate::rig::{LONG, Node, Rig, epoch};
 
@@ -132,4 +132,68 @@ async fn a_standby_that_was_away_follows_a_primary_that_has_restarted() {
 
     away.start(&StartAs::Standby { upstream: Some(new.upstream_of("c")) }).await;
     away.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
+}
+
+/// The second of two standbys has more WAL of `old` than the first one, which is then promoted.
+async fn fork_behind(rig: &Rig, old: &Node) -> (Node, Node) {
+    let (new, ahead) = tokio::join!(rig.standby("b", old), rig.standby("c", old));
+    let app = old.app(rig).await;
+    for standby in [&new, &ahead] {
+        app.batch_execute("INSERT INTO t SELECT generate_series(1, 5000)").await.unwrap();
+        let end = old.pg.observe(LONG).await.unwrap().position.end;
+        standby.until("as far", |o| o.replayed >= end).await;
+        new.pg.detach(&new.handle(), LONG).await.unwrap();
+    }
+    (new, ahead)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_is_ahead_of_the_new_primary_may_not_follow_it() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (new, ahead) = fork_behind(&rig, &old).await;
+    let (upstream, handle) = (new.upstream_of("c"), ahead.handle());
+    assert!(ahead.pg.may_follow(&old.upstream_of("c"), &handle, LONG).await.unwrap());
+    assert!(ahead.pg.observe(LONG).await.unwrap().receiver.is_some(), "its stream goes on");
+
+    let early = ahead.pg.may_follow(&upstream, &handle, LONG).await;
+    assert!(matches!(early, Err(ChangeError::Sql(SqlError::NoPrimaryYet))), "{early:?}");
+    assert!(ahead.pg.observe(LONG).await.unwrap().receiver.is_none());
+    assert!(new.pg.may_follow(&ahead.upstream_of("b"), &new.handle(), LONG).await.unwrap());
+    promote(&new, 2, 2).await;
+    assert!(!ahead.pg.may_follow(&upstream, &handle, LONG).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_has_got_the_history_of_a_fork_starts_with_all_its_wal() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (new, mut ahead) = fork_behind(&rig, &old).await;
+    promote(&new, 2, 2).await;
+    ahead.pg.follow(&new.upstream_of("c"), &ahead.handle()).await.unwrap();
+    ahead.until("with the history", |_| ahead.log().contains("forked off")).await;
+    let end = ahead.pg.observe(LONG).await.unwrap().replayed;
+
+    ahead.crash();
+    ahead.start(&StartAs::Standby { upstream: None }).await;
+    assert_eq!(ahead.pg.recruit(&ahead.handle(), LONG).await.unwrap().end, end);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_missed_two_role_changes_acknowledges_nothing_for_its_old_upstream() {
+    let rig = Rig::new();
+    let mut old = rig.primary("a").await;
+    let (mut new, ahead) = fork_behind(&rig, &old).await;
+    old.crash();
+    promote(&new, 2, 2).await;
+    old.pg.rewind(&new.source(), 2, &new.history(2).await).await.unwrap();
+    old.start(&StartAs::Standby { upstream: Some(new.upstream_of("a")) }).await;
+    let end = new.pg.observe(LONG).await.unwrap().position.end;
+    old.until("as far", |o| o.replayed >= end).await;
+    new.crash();
+    promote(&old, 3, 3).await;
+
+    let false_end = ahead.pg.observe(LONG).await.unwrap().position.end;
+    let first_commit = old.pg.observe(LONG).await.unwrap().position.end;
+    assert!(false_end < first_commit, "{false_end} would acknowledge {first_commit}");
 }

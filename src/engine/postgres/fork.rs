@@ -1,0 +1,113 @@
+//! D16: no standby streams from a primary whose history it has left.
+//!
+//! ```text
+//! timeline 1   ──────────┬────────────▶ the standby's end, which it reports as flushed
+//! timeline 2             └──c──c──▶     commits that it does not have, and acknowledges
+//! ```
+//! A stream begins at the beginning of a segment. So a primary serves a standby that went beyond the fork
+//! within the fork's segment, and compares the standby's position with its own commits by number alone.
+
+use std::io;
+
+use regent_core::role::Lsn;
+use tokio::time::{Instant, timeout_at};
+
+use super::history::{self, Line};
+use super::link::{Link, get};
+use super::managed::{self, Managed};
+use super::observe::lsn;
+use super::rewind::Parting;
+use super::stream::Stream;
+use super::{Postgres, control, source, standby, wal};
+use crate::engine::Postmaster;
+use crate::error::{ChangeError, SqlError};
+use crate::orders::{Source, Upstream};
+
+/// Whether `upstream` has all WAL of this running standby. A stream from another instance ends first.
+pub(super) async fn may_follow(
+    pg: &Postgres,
+    upstream: &Upstream,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<bool, ChangeError> {
+    let load = pg.disk(|options, programs| Managed::load(&options.data_dir, programs.owner));
+    let on_disk = load.await?.get(managed::CONNINFO).to_owned();
+    if is_to(&on_disk, upstream, pg) {
+        return Ok(true);
+    }
+    let source = Source { host: upstream.host.clone(), port: upstream.port };
+    let open = async {
+        let opened = timeout_at(by, Stream::open(&pg.options, &source)).await;
+        opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    };
+    let ended = standby::end_of_stream(pg, !on_disk.is_empty(), postmaster, by);
+    let (stream, received) = tokio::join!(open, ended);
+    let (received, stream) = (received?, stream.map_err(ChangeError::Upstream)?);
+    let compared = timeout_at(by, compare(pg, stream, received)).await;
+    compared.map_err(|_| ChangeError::TimedOut("the upstream names its history"))?
+}
+
+/// Whether these settings name `upstream`. Their other words may be those of an earlier release.
+fn is_to(conninfo: &str, upstream: &Upstream, pg: &Postgres) -> bool {
+    let place = |text: &str| text.split_once(" user=").map(|(place, _)| place.to_owned());
+    place(conninfo) == place(&managed::conninfo(upstream, &pg.options))
+}
+
+async fn compare(
+    pg: &Postgres,
+    mut stream: Stream,
+    received: Option<Lsn>,
+) -> Result<bool, ChangeError> {
+    let theirs = source::identify(&mut stream).await.map_err(ChangeError::Upstream)?;
+    let own = pg.disk(|o, _| history::line(&o.data_dir, wal::newest_timeline(&o.data_dir, 1)?));
+    let own = own.await?;
+    let line = if theirs.timeline == own.timeline {
+        own.clone()
+    } else {
+        let text = source::history(&mut stream, theirs.timeline).await;
+        Line::parse(theirs.timeline, &text.map_err(ChangeError::Upstream)?)
+    };
+    let has = |end: Lsn| end <= theirs.end && own.parts_from(end, &line) == Some(end);
+    if received.is_some_and(has) {
+        return Ok(true);
+    }
+    // What it has received may end inside a record, and a server that has not streamed does not know it.
+    let dir = &pg.options.data_dir;
+    let cluster = control::read(dir, pg.programs()).await?;
+    // PostgreSQL refuses another cluster by itself, and says so.
+    if cluster.system_identifier != theirs.system_identifier
+        || has(wal::end(dir, pg.programs(), &cluster).await?.0)
+    {
+        return Ok(true);
+    }
+    // A standby may still replay, and has no fork yet.
+    let is_primary = source::is_primary(&mut stream).await.map_err(ChangeError::Upstream)?;
+    match is_primary || theirs.timeline > own.timeline {
+        true => Ok(false),
+        false => Err(SqlError::NoPrimaryYet.into()),
+    }
+}
+
+/// Before a rewind: moves the source beyond each position at which a former standby of this instance could
+/// still get a stream.
+///
+/// Such a standby may have missed all orders since, and connects by itself if this instance leads again. It
+/// has no more than this instance had. A failure is only logged, because an instance without its rewind
+/// protects nothing.
+pub(super) async fn leave_segment(source: &Link, parting: &Parting, by: Instant) {
+    let segment = |at: Lsn| at.0 / parting.cluster.segment_bytes;
+    let switch = async {
+        let row = source.row("read the position", "SELECT pg_current_wal_lsn() AS at", by).await?;
+        let at = lsn(get(&row, "at")?);
+        if at < parting.end && parting.from.is_some_and(|from| segment(from) == segment(at)) {
+            source.row("begin a new segment", "SELECT pg_switch_wal()::text", by).await?;
+        }
+        Ok::<(), SqlError>(())
+    };
+    if let Err(error) = switch.await {
+        tracing::warn!(
+            %error,
+            "the primary has not begun a new segment of WAL: grant regent_rewind the right to run pg_switch_wal"
+        );
+    }
+}

@@ -1,0 +1,55 @@
+//! D16: a standby whose WAL has left its upstream's history, as `src/engine/postgres/fork.rs` knows it.
+
+use regent_core::mutant::{Mutant, leaves_out};
+
+use super::net::End;
+use super::postgres::Sender;
+use super::wal::{Kind, Record};
+use super::world::World;
+
+impl World {
+    /// Whether the running standby `i` may stream from `up`. A stream from another instance ends first.
+    pub fn may_follow(&mut self, i: usize, up: usize) -> Result<bool, &'static str> {
+        if self.hosts[i].dir.upstream == Some(up) || leaves_out(Mutant::FollowCompares) {
+            return Ok(true);
+        }
+        self.hosts[i].dir.upstream = None;
+        if let Some(server) = self.hosts[i].server.as_mut() {
+            server.upstream = None;
+        }
+        self.end_receiver(i);
+        if !self.answers(End::Instance(i), up) {
+            return Err("the upstream does not answer");
+        }
+        let (mine, theirs) = (&self.hosts[i].dir, &self.hosts[up].dir);
+        let end = mine.wal.end();
+        if mine.origin.system != theirs.origin.system
+            || mine.wal.parts_from(&theirs.wal).min(theirs.wal.flushed) >= end
+        {
+            return Ok(true);
+        }
+        let is_later = theirs.wal.timeline(theirs.wal.end()) > mine.wal.timeline(end);
+        if is_later || self.is_source(i, up) { Ok(false) } else { Err("it is no primary yet") }
+    }
+
+    /// Such a standby gets a stream up to the fork, and reports the end of its own WAL.
+    pub fn stream_to_fork(&mut self, i: usize, from: usize) {
+        let (name, flushed) = (self.hosts[i].name, Some(self.hosts[i].dir.wal.end()));
+        let Some(up) = self.hosts[from].server.as_mut().filter(|it| it.primary) else { return };
+        up.senders.push(Sender { name, conn: 0, names: up.names, flushed });
+        let at = up.senders.len() - 1;
+        self.release(from, Some(at));
+        if let Some(up) = self.hosts[from].server.as_mut() {
+            up.senders.retain(|sender| sender.conn != 0);
+        }
+    }
+
+    /// The primary `up` begins a new segment before `i` is rewound or cloned. That lies beyond all WAL of `i`.
+    pub fn leave_segment(&mut self, i: usize, up: usize) {
+        while self.hosts[up].dir.wal.end() < self.hosts[i].dir.wal.end() {
+            let id = self.fresh();
+            let wal = &mut self.hosts[up].dir.wal;
+            wal.flushed = wal.push(Record { id, kind: Kind::Write });
+        }
+    }
+}
