@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
 
 use super::super::durable::{self, Owner};
 use super::super::marker;
@@ -29,19 +30,41 @@ pub(super) fn swap(
         fs::rename(&layout.new, dir).map_err(failed("replace", dir))?;
         return durable::sync_dir(parent);
     }
-    renameat_with(CWD, &layout.new, CWD, dir, RenameFlags::EXCHANGE)
-        .map_err(|error| failed("replace", dir)(error.into()))?;
-    durable::sync_dir(parent)?;
-    if !keep {
-        return remove_tree(&layout.new);
-    }
     let old = kept(options)?;
     let number = |name: &String| name.rsplit('-').next().and_then(|it| it.parse().ok());
     let next = old.iter().filter_map(number).max().unwrap_or(0u64) + 1;
     let kept = beside(dir, &format!(".old-{next}"));
-    fs::rename(&layout.new, &kept).map_err(failed("keep", &kept))?;
+    let exchanged = renameat_with(CWD, &layout.new, CWD, dir, RenameFlags::EXCHANGE);
+    let outdated = or_rename(exchanged, &layout.new, dir, &kept)?;
+    durable::sync_dir(parent)?;
+    if !keep {
+        return remove_tree(outdated);
+    }
+    // A rename onto itself does nothing.
+    fs::rename(outdated, &kept).map_err(failed("keep", &kept))?;
     durable::sync_dir(parent)?;
     old.iter().try_for_each(|name| remove_tree(&parent.join(name)))
+}
+
+/// Puts `new` in the place of `dir` if the file system could not exchange them, as some network and FUSE file
+/// systems cannot. Returns where the old directory is.
+///
+/// After an interruption between the two renames the data directory is missing, and is copied again.
+fn or_rename<'p>(
+    exchanged: Result<(), Errno>,
+    new: &'p Path,
+    dir: &Path,
+    aside: &'p Path,
+) -> Result<&'p Path, DiskError> {
+    match exchanged {
+        Ok(()) => Ok(new),
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            fs::rename(dir, aside).map_err(failed("move", dir))?;
+            fs::rename(new, dir).map_err(failed("replace", dir))?;
+            Ok(aside)
+        }
+        Err(error) => Err(failed("replace", dir)(error.into())),
+    }
 }
 
 /// The names of the outdated directories beside the data directory.
@@ -86,4 +109,22 @@ pub(super) fn discard(options: &Options, owner: Owner) -> Result<(), DiskError> 
         gone.map_err(failed("remove", &path))?;
     }
     durable::sync_dir(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn a_copy_takes_the_place_of_the_data_without_an_exchange() {
+        let base = std::env::temp_dir().join(format!("regent-swap-{}", std::process::id()));
+        let [new, dir, aside] = ["new", "data", "aside"].map(|name| base.join(name));
+        fs::create_dir_all(new.join("copied")).unwrap();
+        fs::create_dir_all(dir.join("outdated")).unwrap();
+        assert!(or_rename(Err(Errno::IO), &new, &dir, &aside).is_err());
+        assert_eq!(or_rename(Err(Errno::INVAL), &new, &dir, &aside).unwrap(), aside);
+        assert!(dir.join("copied").is_dir() && aside.join("outdated").is_dir());
+        fs::remove_dir_all(base).unwrap();
+    }
 }
