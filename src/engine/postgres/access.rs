@@ -224,7 +224,7 @@ pub(super) async fn settle(options: &Options, programs: &Programs) {
 async fn decide(options: &Options, programs: &Programs) -> Result<Settled, DiskError> {
     let configured = Rules::configured(options);
     let path = file(options);
-    let text = scratch::beside({
+    let text = super::task::beside({
         let path = path.clone();
         move || durable::read(&path)
     });
@@ -235,7 +235,7 @@ async fn decide(options: &Options, programs: &Programs) -> Result<Settled, DiskE
     let verdict = judge(options, programs).await?;
     if verdict.refused.is_empty() {
         let owner = programs.owner;
-        scratch::beside(move || {
+        super::task::beside(move || {
             durable::make_dir(durable::parent(&path), owner)?;
             durable::write(&path, &configured.text(), owner)
         })

@@ -203,7 +203,7 @@ pub(super) async fn keep(
     let ours = options.data_dir.join(managed::FILE).display().to_string();
     text += &managed::setting("include_if_exists", &ours);
     let (path, owner) = (last(options), programs.owner);
-    Ok(scratch::beside(move || durable::write_if_other(&path, &text, owner)).await?)
+    Ok(super::task::beside(move || durable::write_if_other(&path, &text, owner)).await?)
 }
 
 /// Forgets the settings of another host, which came with its files.

@@ -78,6 +78,7 @@ mod standby;
 mod start;
 mod stream;
 mod sync_names;
+mod task;
 mod touch;
 mod turn;
 mod unreplayed;
@@ -227,10 +228,7 @@ impl Postgres {
         work: impl FnOnce(&Options, &Programs) -> Result<T, DiskError> + Send + 'static,
     ) -> Result<T, DiskError> {
         let (options, programs) = (Arc::clone(&self.options), self.programs().clone());
-        match tokio::task::spawn_blocking(move || work(&options, &programs)).await {
-            Ok(result) => result,
-            Err(e) => std::panic::resume_unwind(e.into_panic()),
-        }
+        task::beside(move || work(&options, &programs)).await
     }
 
     /// The session that stays open, opened again if it ended.

@@ -271,7 +271,7 @@ impl Programs {
         let ended = tokio::time::timeout(within, work).await;
         drop(wanted);
         let ended = ended.map_err(|_| timed_out(program, within))?;
-        let ended = ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        let ended = super::task::joined(ended).await;
         let (status, out, err) = ended.map_err(|e| self.cannot_run(program, e))?;
         Ok(Ended { ok: status.success(), status: status.to_string(), out, err })
     }

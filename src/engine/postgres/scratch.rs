@@ -18,6 +18,7 @@ use super::durable::Owner;
 use super::options::Options;
 use super::programs::Programs;
 use super::secure::TlsFiles;
+use super::task::beside;
 use crate::error::DiskError;
 
 /// The server ends by itself within milliseconds.
@@ -150,14 +151,6 @@ fn put(path: &Path, text: &[u8], owner: Owner) -> Result<(), DiskError> {
         file.write_all(text)
     };
     make().map_err(failed("write", path))
-}
-
-/// File work away from the threads that answer: a disk that hangs must not stop the agent.
-pub(super) async fn beside<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
-) -> Result<T, DiskError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// Makes a directory in which the server gets as far as its rules. It has a copy of the data's

@@ -21,6 +21,7 @@ use crate::postgres::history::Line;
 use crate::postgres::link::get;
 use crate::postgres::observe::lsn;
 use crate::postgres::stream::Stream;
+use crate::postgres::task::beside;
 
 /// A host that is gone answers nothing.
 pub(super) const REACH_WITHIN: Duration = Duration::from_secs(5);
@@ -158,7 +159,7 @@ impl Session {
         let text =
             format!("{}:{port}:*:{LINK}:{}\n", host.replace(':', r"\:"), there.password.reveal());
         let (path, owner) = (self.options.data_dir.join(PASSFILE), self.owner);
-        blocking(move || durable::write_unsynced(&path, &text, owner)).await?;
+        beside(move || durable::write_unsynced(&path, &text, owner)).await?;
         let ca =
             self.options.tls.as_ref().map(|files| files.ca.to_string_lossy()).unwrap_or_default();
         Ok(format!("{}, {port}, {}, '{slot}', {}", literal(host), literal(&ca), there.timeline))
@@ -168,7 +169,7 @@ impl Session {
     pub async fn deafen(&self) -> Result<(), SiteError> {
         self.end_lane(Lane::Stream).await?;
         let path = self.options.data_dir.join(PASSFILE);
-        blocking(move || durable::remove(&path)).await?;
+        beside(move || durable::remove(&path)).await?;
         self.rows("disable the subscription", "SELECT regent.deafen()::text").await?;
         self.until_none("end the apply worker", "SELECT regent.end_worker() AS any").await
     }
@@ -267,11 +268,4 @@ impl Session {
         }
         Ok(stays)
     }
-}
-
-/// File work, away from the threads that answer.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work)
-        .await
-        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

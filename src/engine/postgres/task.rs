@@ -1,0 +1,31 @@
+//! The result of a task that ran beside its caller.
+
+use tokio::task::JoinError;
+
+/// File work away from the threads that answer: a disk that hangs must not stop the agent.
+pub(super) async fn beside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    joined(tokio::task::spawn_blocking(work).await).await
+}
+
+/// A panic goes on in the caller. Only a runtime that ends cancels such a task, and it drops the caller next.
+pub(super) async fn joined<T>(ended: Result<T, JoinError>) -> T {
+    match ended.map_err(JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_cancelled_task_is_no_panic() {
+        let task = tokio::spawn(std::future::pending::<()>());
+        task.abort();
+        assert!(tokio::time::timeout(Duration::from_millis(1), joined(task.await)).await.is_err());
+    }
+}
