@@ -65,7 +65,11 @@ pub fn main() -> ExitCode {
 fn end_without_memory() {
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        if panic.payload_as_str().is_some_and(|text| text.ends_with("(os error 12)")) {
+        if panic
+            .payload()
+            .downcast_ref::<String>()
+            .is_some_and(|text| text.ends_with("(os error 12)"))
+        {
             eprintln!("error: memory allocation failed: the system has no memory for a thread");
             std::process::abort();
         }

@@ -107,7 +107,7 @@ pub(super) async fn leave_segment(source: &Link, parting: &Parting, by: Instant)
     if let Err(error) = switch.await {
         tracing::warn!(
             %error,
-            "the primary has not begun a new segment of WAL: grant regent_rewind the right to run pg_switch_wal"
+            "the primary has begun no new segment: grant regent_rewind the right to run pg_switch_wal"
         );
     }
 }

@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// The primary `up` begins a new segment before `i` is rewound or cloned. That lies beyond all WAL of `i`.
+    /// The primary `up` begins a new segment before `i` is rewound or cloned, beyond all WAL of `i`.
     pub fn leave_segment(&mut self, i: usize, up: usize) {
         while self.hosts[up].dir.wal.end() < self.hosts[i].dir.wal.end() {
             let id = self.fresh();
