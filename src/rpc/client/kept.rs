@@ -54,11 +54,43 @@ impl Kept {
         Revision(self.grant.load(Ordering::Acquire))
     }
 
+    /// The end of a session is its last event, so a task that subscribes after it is woken once too.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
-        self.happened.subscribe()
+        let mut happened = self.happened.subscribe();
+        if self.clock().void_reason().is_some() {
+            happened.mark_changed();
+        }
+        happened
     }
 
     pub fn happen(&self) {
         self.happened.send_modify(|count| *count += 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use regent_core::id::{Nonce, SessionId};
+    use regent_core::lease::Rules;
+    use regent_core::lease::holder::HolderSession;
+
+    use super::*;
+
+    #[test]
+    fn a_task_that_subscribes_after_the_end_of_a_session_hears_of_it() {
+        let of = HolderSession {
+            session: SessionId(1),
+            nonce: Nonce(1),
+            incarnation: 1,
+            ttl_ms: 3_000,
+            renew_interval_ms: 1_000,
+            fence_budget_ms: 250,
+        };
+        let kept = Kept::new(HolderClock::new(of, Rules::LAW));
+        assert!(!kept.subscribe().has_changed().unwrap());
+        kept.clock().void(VoidReason::ClockDiffers);
+        kept.happen();
+        assert!(kept.subscribe().has_changed().unwrap());
     }
 }
