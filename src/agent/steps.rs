@@ -254,9 +254,7 @@ impl Tools {
         let stopped = self.stop_primary(SHUTDOWN).await;
         let proven = stopped.map_err(failed(doing))?;
         // Where it ended is read while it is closed on disk; neither needs the other.
-        let close = StartAs::Standby { upstream: None };
-        let (clean, closed) =
-            tokio::join!(self.engine.clean_stop(), self.engine.prepare_start(&close));
+        let (clean, closed) = tokio::join!(self.engine.clean_stop(), self.engine.close_on_disk());
         // It is over, whether its end can be read at once or not: then it is looked for later.
         let clean = clean.unwrap_or_else(|error| {
             tracing::warn!(%error, "where an orderly stop ended cannot be read");
@@ -277,8 +275,7 @@ impl Tools {
     }
 
     async fn close_on_disk(&self) -> Result<Change, StepError> {
-        let start = StartAs::Standby { upstream: None };
-        self.engine.prepare_start(&start).await.map_err(failed("closing on disk"))?;
+        self.engine.close_on_disk().await.map_err(failed("closing on disk"))?;
         Ok(Box::new(Local::closed_on_disk))
     }
 

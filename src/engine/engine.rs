@@ -72,6 +72,13 @@ pub trait Engine: Send + Sync {
     /// When a file cannot be written or the directory is quarantined.
     async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError>;
 
+    /// E3: makes the directory come up as a standby without an upstream. A receipt waits for this, so it
+    /// reads no WAL, unlike [`Engine::prepare_start`].
+    ///
+    /// # Errors
+    /// As for a start.
+    async fn close_on_disk(&self) -> Result<(), DiskError>;
+
     /// Adds to a start what the configuration here lacks for it: a standby needs some settings at least as
     /// high as its primary's. Reads the files that [`Engine::prepare_start`] wrote.
     async fn fit_start(&self, start: &StartAs, command: StartCommand) -> StartCommand;

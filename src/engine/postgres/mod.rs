@@ -271,6 +271,13 @@ impl Engine for Postgres {
         Ok(command)
     }
 
+    async fn close_on_disk(&self) -> Result<(), DiskError> {
+        access::settle(&self.options, self.programs()).await;
+        let closed = StartAs::Standby { upstream: None };
+        self.change(move |options, programs| start::prepare(options, programs, &closed).map(drop))
+            .await
+    }
+
     async fn fit_start(&self, start: &StartAs, mut command: StartCommand) -> StartCommand {
         if let Err(error) = demands::fit(&self.options, self.programs(), start, &mut command).await
         {
