@@ -9,7 +9,20 @@ use super::load::Load;
 use super::rig::{Rig, TTL, bound};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_postmaster_is_proven_stopped_and_loses_no_row() {
+async fn a_killed_postmaster_is_proven_stopped_before_its_lease_lapses() {
+    let rig = Rig::up("postmaster-lease", Mode::Lease).await;
+    let old = rig.redundant().await;
+    let load = Load::start(&rig).await;
+
+    let fault = Instant::now();
+    rig.kill_postmaster(old).await;
+    load.resumed(fault, Some(old)).await;
+    let operation = rig.finished().await;
+    assert_eq!(operation.out, "it stopped (receipt)", "{operation:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_killed_postmaster_is_proven_out_and_loses_no_row() {
     let rig = Rig::up("postmaster", Mode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
@@ -24,7 +37,9 @@ async fn a_killed_postmaster_is_proven_stopped_and_loses_no_row() {
     load.progress(100).await;
 
     let operation = rig.finished().await;
-    assert_eq!(operation.out, "it stopped (receipt)", "{operation:?}");
+    // The grant takes the proof that comes first.
+    let proofs = ["it stopped (receipt)", "its replication quorum was revoked"];
+    assert!(proofs.contains(&operation.out.as_str()), "{operation:?}");
     assert_eq!(operation.verdict, "PrimaryProcessDead", "{operation:?}");
     assert_eq!([&operation.from, &operation.to], [rig.name(old).as_str(), rig.name(new).as_str()]);
     load.all_kept(&rig).await;
