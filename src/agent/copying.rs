@@ -91,9 +91,9 @@ impl Tools {
             Ok(done) => done,
             Err(error) => {
                 let now = self.engine.check().await.map_err(failed(doing))?;
-                tracing::warn!(%error, "the rewind failed");
                 // What cannot be rewound now cannot be later either: only a clone helps.
                 let never = matches!(error, RebuildError::CannotRewind(_));
+                tracing::warn!(error = %failed(doing)(error).why, "the rewind failed");
                 return Ok(Box::new(move |local| {
                     local.discovered(found(&now));
                     if never {
@@ -122,9 +122,9 @@ impl Tools {
         primary.clone()
     }
 
-    pub(crate) async fn clone_from(&self, name: &InstanceName) -> Result<Change, StepError> {
-        let name = &self.clone_source(name).await;
-        let source = self.source(name)?;
+    pub(crate) async fn clone_from(&self, primary: &InstanceName) -> Result<Change, StepError> {
+        let name = &self.clone_source(primary).await;
+        let (source, primary) = (self.source(name)?, self.source(primary)?);
         let begun = Instant::now();
         let tell = |kind, detail| drop(self.reports.send(Report::Condition(kind, detail)));
         let progress = |copied: Copied| {
@@ -133,7 +133,13 @@ impl Tools {
         };
         progress(Copied::default());
         tracing::info!(from = %name, "copies the whole database");
-        let cloned = self.engine.as_ref().clone_from(&source, self.discard, &progress).await;
+        let clone = async {
+            if source != primary {
+                self.engine.leave_fork(&primary).await?;
+            }
+            self.engine.as_ref().clone_from(&source, self.discard, &progress).await
+        };
+        let cloned = clone.await;
         tell(ConditionKind::Copying, None);
         let cloned = cloned.map_err(failed("cloning"));
         let why =

@@ -429,6 +429,13 @@ pub trait Engine: Send + Sync {
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError>;
 
+    /// Before a clone from a standby: lets `primary` begin a new WAL segment, if it still writes in the
+    /// segment of its promotion (D16). A rewind and a clone from the primary do that by themselves.
+    ///
+    /// # Errors
+    /// When `primary` does not answer, or is no primary yet.
+    async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError>;
+
     /// Copies `source` anew. The old directory is kept if it may have data that the source lacks, the
     /// newest only. `discard`: an operator allows its removal before the copy, if the disk has no room for
     /// both.

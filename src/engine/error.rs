@@ -273,6 +273,9 @@ pub enum RebuildError {
         /// For how long nothing came.
         after: Duration,
     },
+    /// The primary could not be moved out of the segment of its fork (D16).
+    #[error("cannot let the primary begin a new WAL segment")]
+    NoNewSegment(#[source] io::Error),
     /// The source did not answer.
     #[error(transparent)]
     Sql(#[from] SqlError),

@@ -13,10 +13,7 @@ use regent_core::role::Lsn;
 use tokio::time::{Instant, timeout_at};
 
 use super::history::{self, Line};
-use super::link::{Link, get};
 use super::managed::{self, Managed};
-use super::observe::lsn;
-use super::rewind::Parting;
 use super::stream::Stream;
 use super::{Postgres, control, source, standby, wal};
 use crate::engine::Postmaster;
@@ -85,29 +82,5 @@ async fn compare(
     match is_primary || theirs.timeline > own.timeline {
         true => Ok(false),
         false => Err(SqlError::NoPrimaryYet.into()),
-    }
-}
-
-/// Before a rewind: moves the source beyond each position at which a former standby of this instance could
-/// still get a stream.
-///
-/// Such a standby may have missed all orders since, and connects by itself if this instance leads again. It
-/// has no more than this instance had. A failure is only logged, because an instance without its rewind
-/// protects nothing.
-pub(super) async fn leave_segment(source: &Link, parting: &Parting, by: Instant) {
-    let segment = |at: Lsn| at.0 / parting.cluster.segment_bytes;
-    let switch = async {
-        let row = source.row("read the position", "SELECT pg_current_wal_lsn() AS at", by).await?;
-        let at = lsn(get(&row, "at")?);
-        if at < parting.end && parting.from.is_some_and(|from| segment(from) == segment(at)) {
-            source.row("begin a new segment", "SELECT pg_switch_wal()::text", by).await?;
-        }
-        Ok::<(), SqlError>(())
-    };
-    if let Err(error) = switch.await {
-        tracing::warn!(
-            %error,
-            "the primary has begun no new segment: grant regent_rewind the right to run pg_switch_wal"
-        );
     }
 }

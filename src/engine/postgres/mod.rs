@@ -21,6 +21,7 @@
 //! | `archive`, `staging` | the site's backup program; the copy of a restore or an upgrade |
 //! | `sessions`, `memory` | whose commits wait for less than they should |
 //! | `dsn`, `probe_table`, `partitions` | commands as clients: a drill's probe, the check of a schema |
+//! | `fork`, `segment`, `unreplayed` | guards for standbys that are ahead, or have not replayed all |
 //! | `history`, `wal`, `shutdown` | timelines, records, and the end of an orderly stop |
 //!
 //! Three roles, none a superuser: one observes, promotes and writes Regent's own two tables, one
@@ -67,6 +68,7 @@ mod rewind;
 mod scram;
 mod scratch;
 mod secure;
+mod segment;
 mod sessions;
 mod setup;
 mod shutdown;
@@ -570,6 +572,10 @@ impl Engine for Postgres {
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError> {
         rewind::rewind(self, source, timeline, history).await
+    }
+
+    async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError> {
+        segment::leave(&self.options, primary, None).await
     }
 
     async fn clone_from(

@@ -18,8 +18,8 @@ use super::options::Options;
 use super::programs::Programs;
 use super::secure::TlsFiles;
 use super::{
-    Postgres, REWIND, checkpoint, control, copy, demands, durable, fork, managed, marker,
-    own_files, start, wal,
+    Postgres, REWIND, checkpoint, control, copy, demands, durable, managed, marker, own_files,
+    segment, start, wal,
 };
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::{Cluster, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine};
@@ -124,12 +124,11 @@ async fn checkpoint_source(
     options: &Options,
     programs: &Programs,
     source: &Source,
-    (timeline, parting): (u32, &Parting),
+    timeline: u32,
 ) -> Result<Link, RebuildError> {
     let by = Instant::now() + CHECKPOINT_LIMIT;
     let link = Link::reach(options, source, Duration::from_secs(5), by).await?;
     refuse_new_tablespaces(options, &link, by).await?;
-    fork::leave_segment(&link, parting, by).await;
     tokio::time::timeout_at(by, checkpoint::write(&link, programs.version))
         .await
         .map_err(|_| SqlError::TimedOut("a checkpoint at the source"))??;
@@ -196,7 +195,8 @@ pub(super) async fn rewind(
         let why = "neither hint bits are logged nor do pages have checksums";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
-    let link = checkpoint_source(options, programs, source, (timeline, &parting)).await?;
+    segment::leave(options, source, Some(parting.end)).await?;
+    let link = checkpoint_source(options, programs, source, timeline).await?;
     let canary = canary_file(link).await;
     let segment_bytes = parting.cluster.segment_bytes;
     let mut lost = wal::commits(

@@ -177,6 +177,13 @@ impl Stream {
         }
     }
 
+    /// Begins a command, and returns at its first row. The session is of no further use.
+    pub(super) async fn until_first_row(&mut self, text: &str) -> io::Result<()> {
+        self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
+        while self.next().await?.0 != b'D' {}
+        Ok(())
+    }
+
     /// Makes a slot keep WAL from `at` on, which lies on `timeline`. An error if that WAL is gone.
     pub(super) async fn hold(&mut self, slot: &str, at: Lsn, timeline: u32) -> io::Result<()> {
         let begin = format!("START_REPLICATION SLOT \"{slot}\" PHYSICAL {at} TIMELINE {timeline}");

@@ -179,10 +179,11 @@ async fn a_standby_that_has_got_the_history_of_a_fork_starts_with_all_its_wal() 
     assert_eq!(ahead.pg.recruit(&ahead.handle(), LONG).await.unwrap().end, end);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_standby_that_missed_two_role_changes_acknowledges_nothing_for_its_old_upstream() {
+/// The first primary is rewound, and leads again. Its former standby has missed both role changes.
+async fn lead_again(first_sql: &str) {
     let rig = Rig::new();
     let mut old = rig.primary("a").await;
+    old.admin(&rig).await.batch_execute(first_sql).await.unwrap();
     let (mut new, ahead) = fork_behind(&rig, &old).await;
     old.crash();
     promote(&new, 2, 2).await;
@@ -196,4 +197,38 @@ async fn a_standby_that_missed_two_role_changes_acknowledges_nothing_for_its_old
     let false_end = ahead.pg.observe(LONG).await.unwrap().position.end;
     let first_commit = old.pg.observe(LONG).await.unwrap().position.end;
     assert!(false_end < first_commit, "{false_end} would acknowledge {first_commit}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_missed_two_role_changes_acknowledges_nothing_for_its_old_upstream() {
+    lead_again("").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewind_begins_a_new_segment_in_a_cluster_that_lacks_the_grant() {
+    lead_again("REVOKE EXECUTE ON FUNCTION pg_switch_wal() FROM regent_rewind").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_primary_leaves_the_segment_of_its_fork_once_for_clones_from_a_standby() {
+    let rig = Rig::new();
+    let old = rig.primary("a").await;
+    let (new, ahead) = fork_behind(&rig, &old).await;
+    let empty = rig.node("d");
+    let early = empty.pg.leave_fork(&new.source()).await;
+    assert!(matches!(early, Err(RebuildError::NoNewSegment(_))), "{early:?}");
+    promote(&new, 2, 2).await;
+    let end = async |node: &Node| node.pg.observe(LONG).await.unwrap().position.end;
+    assert!(end(&new).await < end(&ahead).await);
+
+    empty.pg.leave_fork(&new.source()).await.unwrap();
+    assert!(end(&new).await > end(&ahead).await);
+
+    // A clone that fails is tried again and again.
+    new.pg.open_clients(&[], &new.handle(), LONG).await.unwrap();
+    let write = "SET synchronous_commit = local; INSERT INTO t VALUES (0)";
+    new.app(&rig).await.batch_execute(write).await.unwrap();
+    let before = end(&new).await;
+    empty.pg.leave_fork(&new.source()).await.unwrap();
+    assert!(end(&new).await.0 - before.0 < 1 << 16);
 }
