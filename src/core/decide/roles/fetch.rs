@@ -11,8 +11,9 @@ use crate::state::role::row::Fence;
 use crate::time::{Micros, Reading};
 
 /// A fetch whose receipt does not rise for this long is given up: the next candidate is tried, or
-/// people are asked. Streaming begins within tens of milliseconds, and no instance takes writes meanwhile.
-const FETCH_WITHIN: Micros = Micros::from_ms(3_000);
+/// people are asked. No instance takes writes meanwhile. The comparison (D16) and the stream each need a
+/// login, so the first receipt comes after about 17 round trips. This allows nearly 300 ms for each.
+const FETCH_WITHIN: Micros = Micros::from_ms(5_000);
 
 /// A fetch that is under way: since when its receipt has been as it is.
 #[derive(Clone, Copy, Debug)]

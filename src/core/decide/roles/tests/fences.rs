@@ -264,7 +264,7 @@ fn a_wish_never_costs_an_acknowledged_row() {
     assert_eq!(bench.operation().complete, Some(CompleteProof::Recruits));
     // The cluster waits for the wished candidate no longer than for any other.
     let mut bench = behind();
-    bench.decide_for(&OTHERS, 3_100);
+    bench.decide_for(&OTHERS, 5_100);
     assert_eq!((bench.proposals(), bench.holder()), (vec!["GrantRole".to_owned()], "b"));
     assert_eq!(bench.operation().complete, Some(CompleteProof::Recruits));
 }
