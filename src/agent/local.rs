@@ -2,6 +2,7 @@
 //! database ([`regent_core::agent::local`]).
 
 use regent_core::agent::{Found, Seen, SeenReceiver};
+use regent_core::role::Lsn;
 use regent_core::role::observe::Sender;
 use regent_engine::Discovery;
 
@@ -29,8 +30,7 @@ pub fn seen(it: regent_engine::Observation) -> Seen {
     let replayed = it.replayed;
     let receiver = |it: regent_engine::Receiver| SeenReceiver {
         address: address(&it.host, it.port),
-        // A standby that has left its upstream's history says "streaming" too, up to the fork and again.
-        streams: it.status == "streaming" && it.head >= Some(replayed),
+        streams: streams(&it, replayed),
         silent_ms: it.last_message_age.map_or(u64::MAX, millis),
         head: it.head.unwrap_or_default(),
     };
@@ -54,6 +54,11 @@ pub fn seen(it: regent_engine::Observation) -> Seen {
     }
 }
 
+/// A standby that has left its upstream's history says "streaming" too, up to the fork and again.
+fn streams(receiver: &regent_engine::Receiver, replayed: Lsn) -> bool {
+    receiver.status == "streaming" && receiver.head >= Some(replayed)
+}
+
 /// As it is declared: the server knows an address of IPv6 without its brackets.
 fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
@@ -67,6 +72,23 @@ pub fn millis(time: std::time::Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_standby_that_has_replayed_more_than_its_sender_has_does_not_stream() {
+        let receiver = |status: &str, head: Option<u64>| regent_engine::Receiver {
+            pid: 1,
+            status: status.to_owned(),
+            host: "a".to_owned(),
+            port: 5432,
+            last_message_age: None,
+            timeline: 1,
+            head: head.map(Lsn),
+        };
+        assert!(streams(&receiver("streaming", Some(200)), Lsn(200)));
+        assert!(!streams(&receiver("streaming", Some(199)), Lsn(200)));
+        assert!(!streams(&receiver("streaming", None), Lsn(200)));
+        assert!(!streams(&receiver("waiting", Some(200)), Lsn(200)));
+    }
 
     /// A standby knows its upstream by an address. The declared address must read the same.
     #[test]

@@ -25,6 +25,17 @@ fn a_standby_without_a_stream_lets_clients_log_in_and_is_shut_before_a_promotion
     assert_eq!(of(World { expected: true, ..greets }), Step::ShutReaders);
 }
 
+/// The comparison before a stream fails for as long as the new upstream does not answer.
+#[test]
+fn a_standby_that_cannot_follow_its_new_upstream_lets_clients_log_in_meanwhile() {
+    let data = Data::Present(OnDisk::Standby(None));
+    let detached = World { data, streams: false, shut: true, ..standby() };
+    assert_eq!(of(detached.clone()), Step::Follow(name("p")));
+    let waits = World { streamless: true, ..detached };
+    assert_eq!(of(waits.clone()), Step::Greet);
+    assert_eq!(of(World { greets: true, shut: false, ..waits }), Step::Follow(name("p")));
+}
+
 #[test]
 fn a_primary_that_is_shut_for_long_for_want_of_a_right_leaves_its_address() {
     let shut = World { open: false, may_serve: false, shut_long: true, ..primary() };
