@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use crate::call::{Call, group};
+use crate::call::{Call, group, surely_before};
 use crate::history::Epoch;
 use crate::plant::{Plant, edited};
 use crate::promises::Promises;
@@ -150,6 +150,28 @@ pub(crate) fn check_writers(writes: &[Call<'_>], promises: &Promises, tally: &mu
         if !promises.may_lead.is_empty() && !promises.may_lead.contains(at) {
             let text = format!("{fact} The policy does not allow it as primary.");
             tally.find("outside-policy", &[*calls[0]], text);
+        }
+    }
+}
+
+/// Checks the proof of each fence: an old primary acknowledges no write that began after the next grant.
+///
+/// Epoch order misses such a write while the new primary acknowledges nothing, and a grant may allow its loss.
+pub(crate) fn check_fences(writes: &[Call<'_>], promises: &Promises, tally: &mut Tally) {
+    let writers = group(writes, |call| (call.scope(), call.end.epoch, &call.end.at));
+    for ((scope, epoch, at), calls) in writers {
+        let Some(epoch) = epoch else { continue };
+        let later = promises.grants.iter().filter(|it| it.scope == scope && it.epoch > epoch);
+        let of_others = later.filter(|grant| !grant.instances.contains(at));
+        let first = of_others.filter_map(|grant| Some((grant.shown_ns?, grant.epoch))).min();
+        let Some((shown_ns, next)) = first else { continue };
+        let is_late = |call: &&&Call<'_>| surely_before(shown_ns, call.invoke.time, promises);
+        if let Some(call) = calls.iter().find(is_late) {
+            let text = format!(
+                "{at} acknowledged a write of {scope:?} under epoch {epoch}. The write began after the grant of \
+                 epoch {next} to another instance was shown."
+            );
+            tally.find("after-fence", &[**call], text);
         }
     }
 }

@@ -35,6 +35,8 @@ pub struct Grant {
     pub instances: Vec<String>,
     /// It was not granted before this time of the run.
     pub not_before_ns: u64,
+    /// It was shown at this time of the run, with the claim that no earlier holder acknowledges any more.
+    pub shown_ns: Option<u64>,
     /// The span of acknowledged writes that it may lose. `None`: it promises to lose nothing.
     pub loss_ms: Option<u64>,
 }

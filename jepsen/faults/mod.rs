@@ -49,6 +49,7 @@ fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
         Fault::Restore => membership::restore(strike),
         Fault::Upgrade { for_good } => upgrade::change(strike, *for_good),
         Fault::Switchover => people::switch_over(strike),
+        Fault::Failover => people::fail_over(strike),
         Fault::Pause => people::pause(strike),
         Fault::Approve => people::approve(strike),
         Fault::Drill { kills } => people::drill(strike, *kills),

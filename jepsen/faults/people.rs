@@ -12,6 +12,7 @@ use super::strike::counted;
 use crate::error::{Doing as _, Result, fail};
 use crate::interrupt;
 use crate::plan::Part;
+use crate::stage::health::Answer;
 use crate::stage::{PAIR, PARTITIONS, Stage, retry, soon};
 
 const REASON: [&str; 2] = ["--reason", "jepsen"];
@@ -34,6 +35,11 @@ pub fn switch_over(strike: &Strike) -> Result<String> {
     verb(strike, &["switchover", strike.cast.service()])
 }
 
+/// The verb waits for the end of the failover, and that may need the end of other faults.
+pub fn fail_over(strike: &Strike) -> Result<String> {
+    verb(strike, &["failover", strike.cast.service(), "--yes"])
+}
+
 pub fn pause(strike: &Strike) -> Result<String> {
     let (stage, service) = (strike.stage, strike.cast.service());
     let paused = verb(strike, &["pause", service]);
@@ -48,9 +54,14 @@ pub fn pause(strike: &Strike) -> Result<String> {
 }
 
 pub fn approve(strike: &Strike) -> Result<String> {
-    let granted = retry(strike.lasts, || strike.stage.approve());
+    let mut left_open = None;
+    let granted = retry(strike.lasts, || match strike.stage.approve()? {
+        Answer::Granted(question) => Ok(format!("granted: {question}")),
+        Answer::LeftOpen(question) => fail(left_open.insert(question).clone()),
+    });
     strike.begin();
-    granted
+    let left_open = left_open.map(|it| format!("left open, because the fence has no proof: {it}"));
+    granted.or_else(|error| left_open.ok_or(error))
 }
 
 pub fn hand_over(strike: &Strike) -> Result<String> {

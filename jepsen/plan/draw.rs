@@ -275,6 +275,7 @@ impl Draw<'_> {
         let primary: &[Role] = &[Role::Successor];
         let mut all = vec![
             (primary, Fault::Switchover),
+            (primary, Fault::Failover),
             (primary, Fault::Pause),
             (primary, Fault::Reconnects),
         ];

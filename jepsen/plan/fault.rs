@@ -147,8 +147,10 @@ pub enum Fault {
         for_good: bool,
     },
     Switchover,
+    /// An operator declares the primary gone, whether it is or not.
+    Failover,
     Pause,
-    /// An operator grants each approval that is asked for.
+    /// An operator grants an approval that is asked for, unless the yes would stand in for the fence.
     Approve,
     Drill {
         #[serde(default)]
@@ -237,6 +239,7 @@ impl Fault {
             Self::MoveLeader | Self::Replace => Family::Membership,
             Self::Upgrade { .. } => Family::Upgrade,
             Self::Switchover
+            | Self::Failover
             | Self::Pause
             | Self::Approve
             | Self::Drill { .. }

@@ -10,6 +10,7 @@ use regent_core::id::{Revision, ServiceName};
 use regent_lab::databases::look::redundant;
 use regent_lab::{Connections, wait_ready};
 use regent_rpc::convert::common::Freshness;
+use regent_rpc::pb::v1::ApprovalTerms;
 
 use super::Stage;
 use super::load::Load;
@@ -24,6 +25,15 @@ const REDUNDANT: Duration = Duration::from_secs(90);
 /// The product gets this long to do without an approval.
 const OPERATOR: Duration = Duration::from_secs(10);
 const LOOK: Duration = Duration::from_millis(100);
+/// Among the rules that a yes overrides: the proof that the old primary has ended.
+const UNPROVEN: &str = "unproven-fence";
+
+/// What the suite did with a question, and its text.
+pub enum Answer {
+    Granted(String),
+    /// A yes would stand in for the proof of the fence, and Regent promises nothing then.
+    LeftOpen(String),
+}
 
 impl Stage {
     /// Waits until the cluster is healthy. An error says what it lacks, and after how long.
@@ -110,8 +120,8 @@ impl Stage {
         })
     }
 
-    /// Grants an approval that is open, and says which. The grant still waits for a proof of the fence.
-    pub fn approve(&self) -> Result<String> {
+    /// Grants an approval that is open, if the grant still waits for a proof of the fence.
+    pub fn approve(&self) -> Result<Answer> {
         let client = self.client(&self.lab().endpoints(), Duration::from_secs(1))?;
         self.runtime.block_on(async {
             let open =
@@ -119,9 +129,13 @@ impl Stage {
             let of_a_service = open.into_iter().find(|operation| operation.service != super::PAIR);
             let operation = of_a_service.doing("find an open approval")?;
             let approval = operation.approval.doing("find an open approval")?;
+            let skips = |terms: &ApprovalTerms| terms.overrides.iter().any(|it| it == UNPROVEN);
+            if approval.without_out && approval.terms.as_ref().is_none_or(skips) {
+                return Ok(Answer::LeftOpen(approval.question));
+            }
             let service = ServiceName::parse(&operation.service)?;
             client.answer_approval(&service, Revision(approval.id), true, "jepsen").await?;
-            Ok(format!("approval {} is granted: {}", approval.id, approval.question))
+            Ok(Answer::Granted(approval.question))
         })
     }
 }

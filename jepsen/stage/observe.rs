@@ -154,7 +154,7 @@ impl Observer {
             let mut grants = self.grants.lock();
             grants.entry((grant.scope.clone(), grant.epoch)).or_insert_with(|| {
                 self.note(stage, Seen::Operation, &grant.scope, words);
-                Grant { not_before_ns: *listed_ns, ..grant }
+                Grant { not_before_ns: *listed_ns, shown_ns: Some(stage.clock.now_ns()), ..grant }
             });
         }
         *listed_ns = asked_ns;
@@ -177,5 +177,5 @@ fn granted(operation: &Operation, allowed_ms: u64) -> Option<(Grant, String)> {
     let most_ms = if answer.is_some_and(|answer| answer.granted) { u64::MAX } else { allowed_ms };
     let loss_ms = loss_ms.map(|ms| ms.min(most_ms)).filter(|ms| *ms > 0);
     let (scope, instances) = (operation.service.clone(), vec![to.clone()]);
-    Some((Grant { scope, epoch, instances, not_before_ns: 0, loss_ms }, words))
+    Some((Grant { scope, epoch, instances, loss_ms, ..Grant::default() }, words))
 }

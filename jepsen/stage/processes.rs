@@ -13,6 +13,8 @@ use crate::plan::Part;
 
 /// A killed process is gone by then, unless it waits for a stalled disk.
 const GONE: Duration = Duration::from_secs(15);
+/// The agent's record of its slowest fence.
+const SLOWEST: &str = "fencer/slowest-fences-ms";
 
 /// While it exists, only its owner starts the machine.
 pub struct Reserved<'s> {
@@ -111,6 +113,9 @@ impl Stage {
             return self.change_lab(|lab| Ok(regent_lab::restart(lab, node.id)?));
         }
         if let Some(at) = self.databases().instances.iter().position(|one| one.id == machine) {
+            // A freeze beyond a deadline makes an instance weak for good. Its operator knows the cause, and
+            // does this (docs/postgres.md). Mostly there is no such file, and a disk may be failing.
+            drop(std::fs::remove_file(self.databases().instances[at].state_dir().join(SLOWEST)));
             return self.change_lab(|lab| Ok(start_agent(lab, at)?));
         }
         if HOLDERS.contains(&machine) && self.base.join(super::load::GUARD).exists() {

@@ -29,6 +29,7 @@ pub(crate) fn check(calls: &[Call<'_>], promises: &Promises, tally: &mut Tally) 
     tally.count("writes", writes.len());
     epochs::check_order(&writes, promises, tally);
     epochs::check_writers(&writes, promises, tally);
+    epochs::check_fences(&writes, promises, tally);
     let Some(lists) = lists::Lists::of(calls, tally) else { return };
     lists.check(tally);
     loss::check(&lists, promises, tally);

@@ -199,6 +199,7 @@ impl Scratch {
             epoch: Epoch(0, timeline.into()),
             instances: vec![role.holder],
             not_before_ns: 0,
+            shown_ns: None,
             loss_ms: operation
                 .and_then(|it| it.loss)
                 .map(|loss| loss.ms.unwrap_or(u64::MAX))
