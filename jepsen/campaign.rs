@@ -112,9 +112,7 @@ impl Campaign {
         series.floors =
             Floors { role_changes: hours * ROLE_CHANGES_AN_HOUR, families, ..Floors::default() };
         let (began, mut voids) = (Instant::now(), 0);
-        while !series.lacks().is_empty()
-            && series.runs.iter().all(|run| run.outcome != Outcome::Violation)
-        {
+        while !series.lacks().is_empty() && !series.runs.iter().any(Summary::has_found) {
             let left_s =
                 limit.map_or(u64::MAX, |limit| limit.saturating_sub(began.elapsed()).as_secs());
             if left_s < EPISODE_S / 3 || voids == VOID_RUNS || interrupt::has_come() {
@@ -133,7 +131,7 @@ impl Campaign {
                 voids + 1
             };
         }
-        Ok(worst(series.runs.iter().map(|run| run.outcome).filter(|it| *it == Outcome::Violation)))
+        Ok(worst(series.runs.iter().filter(|run| run.has_found()).map(|run| run.outcome)))
     }
 
     fn episode(&self, soak: Soak, number: usize, seconds: u64) -> Result<Wish> {
@@ -169,8 +167,7 @@ impl Campaign {
                 outcomes.push(self.add(&mut series, &file, &plan, "")?);
             }
         }
-        let earlier =
-            series.runs.iter().map(|run| run.outcome).filter(|it| *it == Outcome::Violation);
+        let earlier = series.runs.iter().filter(|run| run.has_found()).map(|run| run.outcome);
         Ok(worst(earlier.chain(outcomes)))
     }
 

@@ -60,7 +60,7 @@ pub fn approve(strike: &Strike) -> Result<String> {
         Answer::LeftOpen(question) => fail(left_open.insert(question).clone()),
     });
     strike.begin();
-    let left_open = left_open.map(|it| format!("left open, because the fence has no proof: {it}"));
+    let left_open = left_open.map(|it| format!("left open, because the old primary runs: {it}"));
     granted.or_else(|error| left_open.ok_or(error))
 }
 

@@ -150,7 +150,7 @@ pub enum Fault {
     /// An operator declares the primary gone, whether it is or not.
     Failover,
     Pause,
-    /// An operator grants an approval that is asked for, unless the yes would stand in for the fence.
+    /// An operator grants an approval that is asked for, but fences no running primary by a mere yes.
     Approve,
     Drill {
         #[serde(default)]

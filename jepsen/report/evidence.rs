@@ -58,7 +58,7 @@ fn list(items: impl IntoIterator<Item = String>) -> String {
 }
 
 fn soak(series: &Series) -> [String; 7] {
-    let violations = series.runs.iter().filter(|run| run.outcome == Outcome::Violation).count();
+    let violations = series.runs.iter().filter(|run| run.has_found()).count();
     let lacks = series.lacks();
     let build = |run: &Summary| {
         let kind = if run.subject.test_build { "test build" } else { "release" };
@@ -98,7 +98,7 @@ fn mutations(series: &Series) -> String {
     let rules: BTreeSet<_> = series.runs.iter().map(|run| &run.subject.mutant).collect();
     let row = |rule: &String| {
         let runs: Vec<_> = series.runs.iter().filter(|run| run.subject.mutant == *rule).collect();
-        let found = runs.iter().find(|run| run.outcome == Outcome::Violation);
+        let found = runs.iter().find(|run| run.has_found());
         let by = found.map(|run| list(run.why.iter().map(|why| format!("`{why}`"))));
         let plan = format!("`{}`", runs[0].subject.plan);
         [
@@ -146,7 +146,11 @@ fn tables(results: &Path) -> Result<BTreeMap<&'static str, String>, FileError> {
     let others = all().flat_map(|series| &series.runs).filter(|run| run.outcome != Outcome::Pass);
     let others = others.map(|run| {
         let plan = format!("`{}`, seed {}", run.subject.plan, run.subject.seed);
-        [plan, run.outcome.to_string(), list(run.why.iter().cloned())]
+        let why = list(run.why.iter().cloned());
+        match run.false_alarm.as_str() {
+            "" => [plan, run.outcome.to_string(), why],
+            reason => [plan, "false alarm".to_owned(), format!("{why}. {reason}")],
+        }
     });
     let head =
         ["command", "code; binaries", "minutes", "role changes", "faults", "violations", "floors"];

@@ -48,6 +48,9 @@ pub struct Summary {
     /// The broken rules as `workload/rule`, or why it is void or broken.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub why: BTreeSet<String>,
+    /// Written by hand: why its violation is a fault of the suite, and none of the product.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub false_alarm: String,
     /// SHA-256 over its histories.
     pub histories_sha256: String,
 }
@@ -73,8 +76,14 @@ impl Summary {
                 Outcome::Broken => [run.broken.clone()].into(),
                 Outcome::Void | Outcome::Pass => verdict.gaps.iter().cloned().collect(),
             },
+            false_alarm: String::new(),
             histories_sha256,
         }
+    }
+
+    /// Whether it has found a violation of the product.
+    pub fn has_found(&self) -> bool {
+        self.outcome == Outcome::Violation && self.false_alarm.is_empty()
     }
 }
 

@@ -16,7 +16,7 @@ use super::Stage;
 use super::load::Load;
 use crate::error::{Doing as _, Error, Result, fail};
 use crate::interrupt;
-use crate::plan::Layout;
+use crate::plan::{Layout, Part};
 
 /// Within this time one primary takes writes on every path, routes agree, and elections grant.
 const SERVES: Duration = Duration::from_secs(30);
@@ -31,7 +31,7 @@ const UNPROVEN: &str = "unproven-fence";
 /// What the suite did with a question, and its text.
 pub enum Answer {
     Granted(String),
-    /// A yes would stand in for the proof of the fence, and Regent promises nothing then.
+    /// A yes would stand in for the proof of the fence, and the old primary still runs.
     LeftOpen(String),
 }
 
@@ -120,7 +120,8 @@ impl Stage {
         })
     }
 
-    /// Grants an approval that is open, if the grant still waits for a proof of the fence.
+    /// Grants an approval that is open. If the yes stands in for the proof of the fence, it first looks at the
+    /// old primary's machine, as an operator must. A weak instance that has rebooted needs such a yes.
     pub fn approve(&self) -> Result<Answer> {
         let client = self.client(&self.lab().endpoints(), Duration::from_secs(1))?;
         self.runtime.block_on(async {
@@ -130,7 +131,8 @@ impl Stage {
             let operation = of_a_service.doing("find an open approval")?;
             let approval = operation.approval.doing("find an open approval")?;
             let skips = |terms: &ApprovalTerms| terms.overrides.iter().any(|it| it == UNPROVEN);
-            if approval.without_out && approval.terms.as_ref().is_none_or(skips) {
+            let runs = || !self.processes(&operation.from, Part::Postgres).is_empty();
+            if approval.without_out && approval.terms.as_ref().is_none_or(skips) && runs() {
                 return Ok(Answer::LeftOpen(approval.question));
             }
             let service = ServiceName::parse(&operation.service)?;
