@@ -156,7 +156,7 @@ pub(crate) fn check_writers(writes: &[Call<'_>], promises: &Promises, tally: &mu
 
 /// Checks the proof of each fence: an old primary acknowledges no write that began after the next grant.
 ///
-/// Epoch order misses such a write while the new primary acknowledges nothing, and a grant may allow its loss.
+/// Epoch order misses such a write while the new primary acknowledges nothing. A grant may allow its loss.
 pub(crate) fn check_fences(writes: &[Call<'_>], promises: &Promises, tally: &mut Tally) {
     let writers = group(writes, |call| (call.scope(), call.end.epoch, &call.end.at));
     for ((scope, epoch, at), calls) in writers {
@@ -168,8 +168,8 @@ pub(crate) fn check_fences(writes: &[Call<'_>], promises: &Promises, tally: &mut
         let is_late = |call: &&&Call<'_>| surely_before(shown_ns, call.invoke.time, promises);
         if let Some(call) = calls.iter().find(is_late) {
             let text = format!(
-                "{at} acknowledged a write of {scope:?} under epoch {epoch}. The write began after the grant of \
-                 epoch {next} to another instance was shown."
+                "{at} acknowledged a write of {scope:?} under epoch {epoch}. The write began after the \
+                 grant of epoch {next} to another instance was shown."
             );
             tally.find("after-fence", &[**call], text);
         }

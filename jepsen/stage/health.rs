@@ -120,8 +120,8 @@ impl Stage {
         })
     }
 
-    /// Grants an approval that is open. If the yes stands in for the proof of the fence, it first looks at the
-    /// old primary's machine, as an operator must. A weak instance that has rebooted needs such a yes.
+    /// Grants an approval that is open. If the yes stands in for the proof of the fence, it first looks at
+    /// the old primary's machine, as an operator must. A weak instance that has rebooted needs such a yes.
     pub fn approve(&self) -> Result<Answer> {
         let client = self.client(&self.lab().endpoints(), Duration::from_secs(1))?;
         self.runtime.block_on(async {

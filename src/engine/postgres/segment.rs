@@ -1,8 +1,8 @@
 //! D16, second part: before an instance gives up its own WAL, the primary leaves the segment of its fork.
 //!
-//! A former standby of this instance may have missed all orders, and connects by itself if this instance leads
-//! again. It gets a stream only if its WAL ends in the segment of a fork ([`super::fork`]). Its position then
-//! covers no commit of a later segment.
+//! A former standby of this instance may have missed all orders, and connects by itself if this instance
+//! leads again. It gets a stream only if its WAL ends in the segment of a fork ([`super::fork`]). Its
+//! position then covers no commit of a later segment.
 
 use std::io;
 use std::time::Duration;
