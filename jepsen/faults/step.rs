@@ -1,15 +1,15 @@
 //! A fault at a step of an agent or of the leader, in a test build. The evidence is a process in state T.
 
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regent_faults::{REACHED, STEP};
-use regent_lab::process::{Fault as Signal, Life};
+use regent_lab::process::{Fault as Signal, Life, Process};
 
 use super::Strike;
 use crate::error::{Doing as _, Result};
 use crate::interrupt;
-use crate::plan::Fault;
+use crate::plan::{Fault, INSIDE_PROMOTE, Part};
 use crate::stage::retry;
 
 /// The other faults of the round lead to the step within this time, or never.
@@ -23,7 +23,7 @@ pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>, after_ms: u64) -
     let file = |machine: &String, name: &str| stage.machine(machine).dir.join(name);
     for machine in &strike.on {
         drop(fs::remove_file(file(machine, REACHED)));
-        fs::write(file(machine, STEP), at)?;
+        fs::write(file(machine, STEP), if at == INSIDE_PROMOTE { "before Promote" } else { at })?;
     }
     let has_reached = |machine: &&String| file(machine, REACHED).exists();
     let first = retry(REACHES, || strike.on.iter().find(has_reached).doing("see the step reached"));
@@ -44,7 +44,12 @@ pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>, after_ms: u64) -
     thaw(true);
     let machine = first.clone()?;
     all.iter().find(|(stopped, _)| *stopped == machine).doing("see state T")?;
-    if after_ms > 0 && then.is_some() {
+    let mut server = Vec::new();
+    if at == INSIDE_PROMOTE {
+        server = stage.processes(machine, Part::Postgres);
+        thaw(false);
+        freeze_promotion(strike, machine, &server, after_ms)?;
+    } else if after_ms > 0 && then.is_some() {
         thaw(false);
         interrupt::sleep(Duration::from_millis(after_ms));
     }
@@ -57,7 +62,20 @@ pub fn stop_at(strike: &Strike, at: &str, then: Option<&Fault>, after_ms: u64) -
             strike.hold()
         }
         thaw(false);
+        server.iter().for_each(|it| stage.must(it.signal(Signal::Thaw).map_err(Into::into)));
         follows.and_then(|thread| thread.join().ok()).transpose()
     })?;
     Ok(format!("{machine} was in state T. {}", followed.unwrap_or_default()))
+}
+
+/// Freezes the server `after_ms` after it has removed `standby.signal`. Its timeline begins some syncs later.
+fn freeze_promotion(strike: &Strike, machine: &str, server: &[Process], after_ms: u64) -> Result {
+    let instance = strike.stage.instance(machine).doing("find the instance")?;
+    let (signal, began) = (instance.data_dir().join("standby.signal"), Instant::now());
+    while signal.exists() {
+        (began.elapsed() < REACHES).then_some(()).doing("see the promotion begin")?;
+        std::thread::sleep(Duration::from_micros(100));
+    }
+    std::thread::sleep(Duration::from_millis(after_ms));
+    Ok(server.iter().try_for_each(|process| process.signal(Signal::Freeze).map(drop))?)
 }

@@ -20,7 +20,7 @@ const INSTANCES: [Role; 3] = [Role::Primary, Role::Standby, Role::OtherStandby];
 const NODES: [Role; 3] = [Role::Leader, Role::Leader, Role::Follower];
 const ANY: [Role; 5] = [Role::Primary, Role::Standby, Role::Leader, Role::Follower, Role::Holder];
 const SERVERS: [Role; 4] = [Role::Primary, Role::Standby, Role::Leader, Role::Follower];
-const STEPS_OF_AGENTS: [&str; 16] = [
+const STEPS_OF_AGENTS: [&str; 17] = [
     "before Detach",
     "after Detach",
     "before Pledge",
@@ -28,6 +28,7 @@ const STEPS_OF_AGENTS: [&str; 16] = [
     "before NoteLead",
     "after SetNames",
     "before Promote",
+    super::INSIDE_PROMOTE,
     "after Promote",
     "after WriteEpoch",
     "before Open",

@@ -177,6 +177,9 @@ pub enum Fault {
     },
 }
 
+/// A value of `at` that is no step of the agent: PostgreSQL stops in the middle of its promotion.
+pub const INSIDE_PROMOTE: &str = "inside Promote";
+
 /// Faults that break the same thing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]

@@ -16,7 +16,7 @@ use regent_report::records::{self, FORMAT};
 use serde::{Deserialize, Serialize};
 
 pub use draw::{Wish, draw};
-pub use fault::{Act, Answers, Certificate, Family, Fault, Part, Role};
+pub use fault::{Act, Answers, Certificate, Family, Fault, INSIDE_PROMOTE, Part, Role};
 
 use crate::error::{Result, fail};
 

@@ -74,6 +74,8 @@ pub(crate) struct Work {
     pub busy: Option<(Step, JoinHandle<()>)>,
     /// The agent looks at the files on disk. It begins no step before that is done.
     pub inspects: bool,
+    /// The last step is a promotion that has not succeeded so far.
+    pub may_be_promoted: bool,
     /// Failures in a row of the step that is tried.
     pub failures: u32,
     /// The coordinators know where the WAL ends, if there is any.
@@ -92,6 +94,7 @@ impl Default for Work {
         Self {
             busy: None,
             inspects: false,
+            may_be_promoted: false,
             failures: 0,
             said_end: true,
             refused: Refusals::default(),

@@ -24,6 +24,7 @@ mod copying;
 mod cutover;
 mod declared;
 mod delay;
+mod failed_starts;
 mod faults;
 mod fences;
 #[cfg(test)]

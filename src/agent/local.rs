@@ -13,7 +13,7 @@ pub fn found(found: &Discovery) -> Found {
         Discovery::Cluster(cluster) => Found::Cluster {
             system: cluster.system_identifier,
             generation: cluster.generation.map_or(0, |generation| generation.0),
-            is_standby: cluster.standby_signal,
+            is_standby: cluster.is_standby(),
         },
         Discovery::Quarantined { interrupted } => {
             Found::Broken(format!("{interrupted} was interrupted"))

@@ -32,9 +32,16 @@ impl Agent {
                 let asked = self.work.busy.as_ref().map(|(step, _)| step);
                 let is_standby = matches!(asked, Some(Step::ShutReaders));
                 if !is_standby && !matches!(asked, Some(Step::Kill | Step::ShutDown)) {
+                    if !in_order && !fired {
+                        self.server_died();
+                    }
                     self.local.ended(proven, in_order);
                     self.tools.has_died = !in_order;
                     self.outbox.reported = None;
+                    // D17: only the disk knows how far a promotion has come.
+                    if std::mem::take(&mut self.work.may_be_promoted) {
+                        self.inspect();
+                    }
                 }
                 if !is_standby && !leaves_out(Mutant::RenewalAfterCrash) {
                     self.renounce();

@@ -329,7 +329,7 @@ impl Agent {
 
     /// A directory that was left half done is no database: it is looked at before anything is made
     /// of it, and before anything is said of it.
-    fn inspect(&mut self) {
+    pub(crate) fn inspect(&mut self) {
         self.work.inspects = true;
         let (tools, reports) = (self.tools.clone(), self.tasks.reports.clone());
         tokio::spawn(async move {
@@ -344,6 +344,7 @@ impl Agent {
                 self.outbox.has_looked = true;
                 self.tools.laggards = crate::stopping::laggards(&facts.senders);
                 if self.local.running {
+                    self.server_is_up();
                     let streamed = self.local.streams();
                     self.local.observed(asked, seen(facts), now);
                     if self.work.busy.is_none() && self.local.judge_names(now) {
@@ -421,7 +422,7 @@ impl Agent {
             Ok(change) => {
                 tracing::info!(?step, "done");
                 regent_faults::reach("after", step);
-                self.work.failures = 0;
+                (self.work.failures, self.work.may_be_promoted) = (0, false);
                 self.local.problem.clear();
                 change(&mut self.local);
                 self.local.has_worked(step, self.work.order);
@@ -563,6 +564,7 @@ impl Agent {
             _ => None,
         };
         self.work.order = self.cluster.view.work;
+        self.work.may_be_promoted = matches!(step, Step::Promote(_));
         self.tools.led = self.notes.book.may_carry();
         self.tools.checkpointed = self.local.prepared.map(|(_, at)| at);
         self.tools.lowered = self.local.wanted(&self.cluster.view);

@@ -242,6 +242,7 @@ pub async fn run(
             lowered: Wanted::default(),
             declared: Vec::new(),
             has_died: false,
+            failed_starts: 0,
             discard: false,
             clone_sources: Vec::new(),
             reports: reports.clone(),

@@ -79,6 +79,8 @@ pub struct Tools {
     pub declared: Vec<InstanceSpec>,
     /// The last run ended by itself.
     pub has_died: bool,
+    /// So many runs in a row ended by themselves before they answered.
+    pub failed_starts: u32,
     /// An operator allowed the removal of the outdated copy before a new one is made.
     pub discard: bool,
     /// The standbys from which a new copy is made, if one of them streams.
@@ -344,6 +346,7 @@ impl Tools {
 
     async fn start(&self, start: &StartAs, bound: Bound) -> Result<u64, StepError> {
         let doing = "starting";
+        self.tell_failed_starts().await;
         let command = self.engine.prepare_start(start).await.map_err(failed(doing))?;
         let command = self.engine.fit_start(start, command).await;
         let words = |word: std::ffi::OsString| word.into();

@@ -55,6 +55,9 @@ pub enum DiskError {
         /// In which file.
         path: PathBuf,
     },
+    /// A start as a primary was asked for, and the directory has not left recovery.
+    #[error("this instance has not finished a promotion, so it starts only as a standby")]
+    NotPromoted,
     /// A promotion was begun here before, and its number may not be taken twice.
     #[error("timeline {0} was begun here already; another grant is needed")]
     TimelineMade(u32),

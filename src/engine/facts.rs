@@ -89,8 +89,21 @@ pub struct Cluster {
     pub generation: Option<GenerationId>,
     /// The process that `postmaster.pid` names, as seen inside its own namespace. It may be dead.
     pub pid_file: Option<i32>,
-    /// Whether it would come up in recovery.
+    /// Whether `standby.signal` is there.
     pub standby_signal: bool,
+}
+
+impl Cluster {
+    /// Whether only a promotion makes it a primary. D17: PostgreSQL removes `standby.signal` before the new
+    /// timeline begins, so the control file counts too.
+    pub fn is_standby(&self) -> bool {
+        self.standby_signal || self.state.is_in_recovery()
+    }
+
+    /// The newest timeline that the control file names. A standby's WAL can be on a newer one.
+    pub fn known_timeline(&self) -> u32 {
+        self.timeline.max(self.min_recovery_timeline)
+    }
 }
 
 /// The control file's word for how the server was left.
@@ -106,6 +119,18 @@ pub enum ClusterState {
     InArchiveRecovery,
     /// Anything else, such as in crash recovery.
     Other,
+}
+
+impl ClusterState {
+    /// Whether the server ran as a standby last.
+    pub fn is_in_recovery(self) -> bool {
+        matches!(self, Self::InArchiveRecovery | Self::ShutDownInRecovery)
+    }
+
+    /// Whether the server was stopped in order.
+    pub fn is_shut_down(self) -> bool {
+        matches!(self, Self::ShutDown | Self::ShutDownInRecovery)
+    }
 }
 
 /// An orderly stop of a primary.

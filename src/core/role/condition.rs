@@ -61,13 +61,15 @@ pub enum ConditionKind {
     ArchiveFails,
     /// A standby that no role change needs waits for its declared delay. It may not stream meanwhile.
     ReplayDelayed,
+    /// The server ends at each start, before it answers; the detail has its last words.
+    StartsFail,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -87,6 +89,7 @@ impl ConditionKind {
         Self::SettingsDiffer,
         Self::ArchiveFails,
         Self::ReplayDelayed,
+        Self::StartsFail,
         Self::Other,
     ];
 
@@ -112,6 +115,7 @@ impl ConditionKind {
             Self::SettingsDiffer => "settings_differ",
             Self::ArchiveFails => "archive_fails",
             Self::ReplayDelayed => "replay_delayed",
+            Self::StartsFail => "starts_fail",
             Self::Other => "other",
         }
     }

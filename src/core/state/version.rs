@@ -37,8 +37,9 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// service may be, and whose acknowledgement counts; 11: questions before the fence, approvals by several
 /// people, the end of the hold, fences from outside, moves, and weights of reads; 12: windows, drills,
 /// tags, recovery targets and outages; 13: pairs of sites; 14: cutovers, and drills that restore a backup;
-/// 15: a failover after the way back of a cutover counts all standbys.
-pub const FEATURE_LEVEL: u32 = 15;
+/// 15: a failover after the way back of a cutover counts all standbys; 16: a refusal names no limit of
+/// bytes that the policy lacks.
+pub const FEATURE_LEVEL: u32 = 16;
 
 /// The level from which snapshots hold the roles of services.
 pub const ROLES_LEVEL: u32 = 2;
@@ -79,6 +80,9 @@ pub const CUTOVERS_LEVEL: u32 = 14;
 
 /// The level from which the way back of a cutover keeps all standbys among the uncovered sets.
 pub const KEPT_LEVEL: u32 = 15;
+
+/// The level from which a refusal for the loss bound names only the limits that the policy has.
+pub const BOUND_WORDS_LEVEL: u32 = 16;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -176,8 +176,7 @@ impl Survey {
         fields: &std::collections::HashMap<String, String>,
     ) -> Result<(), DiskError> {
         let dir = &options.data_dir;
-        let orderly = matches!(state, ClusterState::ShutDown | ClusterState::ShutDownInRecovery);
-        if self.running.is_none() && !orderly {
+        if self.running.is_none() && !state.is_shut_down() {
             let how = "start it and stop it once as before";
             self.obstacles.push(format!("it was not stopped in order: {how}"));
         }

@@ -8,7 +8,7 @@ use regent_core::role::Lsn;
 
 use super::options::Options;
 use super::programs::{Programs, SHORT};
-use super::{copy, durable, marker};
+use super::{copy, durable, marker, unbegun};
 use crate::error::DiskError;
 use crate::facts::{Cluster, ClusterState, Discovery};
 
@@ -81,7 +81,11 @@ pub(super) async fn fields(
 pub(super) async fn read(dir: &Path, programs: &Programs) -> Result<Cluster, DiskError> {
     let fields = fields(dir, programs).await?;
     let version = data_version(dir)?.unwrap_or(programs.version);
-    parse(&fields, dir, version)
+    let mut cluster = parse(&fields, dir, version)?;
+    if unbegun::is_promoted(dir, &cluster)? {
+        cluster.state = ClusterState::InProduction;
+    }
+    Ok(cluster)
 }
 
 fn parse(fields: &HashMap<String, String>, dir: &Path, version: u32) -> Result<Cluster, DiskError> {

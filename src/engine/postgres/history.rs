@@ -137,7 +137,9 @@ pub(super) fn reserve(
     if let Some(made) = taken.iter().find(|file| file.timeline >= least && file.text != TAKEN) {
         return Err(DiskError::TimelineMade(made.timeline));
     }
-    for timeline in own.saturating_add(1)..least {
+    // A server that has found no record of `own` is still on its parent.
+    let parent = line(data_dir, own)?.ancestors.last().map_or(own, |parent| parent.timeline);
+    for timeline in parent.max(own.saturating_sub(MAX_LAID)).saturating_add(1)..least {
         if !taken.iter().any(|file| file.timeline == timeline) {
             durable::write(&wal_dir(data_dir).join(file_name(timeline)), TAKEN, owner)?;
         }
@@ -177,10 +179,15 @@ pub(super) fn lay(data_dir: &Path, timeline: u32, owner: Owner) -> Result<(), Di
 pub(super) fn remove_forks(data_dir: &Path, own: &Line, end: Lsn) -> Result<(), DiskError> {
     for file in read_all(data_dir)?.into_iter().filter(|file| file.timeline > own.timeline) {
         if own.parts_from(end, &Line::parse(file.timeline, &file.text)) != Some(end) {
-            durable::remove(&wal_dir(data_dir).join(file_name(file.timeline)))?;
+            remove(data_dir, file.timeline)?;
         }
     }
     Ok(())
+}
+
+/// Removes the history of one timeline, if it is there.
+pub(super) fn remove(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
+    durable::remove(&wal_dir(data_dir).join(file_name(timeline)))
 }
 
 /// The histories of the ancestors in a history. A promotion copies its parent's, and adds an empty line and
@@ -206,7 +213,7 @@ fn of_ancestors(text: &str) -> BTreeMap<u32, &str> {
 pub(super) fn unreserve(data_dir: &Path, timeline: u32) -> Result<(), DiskError> {
     for file in read_all(data_dir)? {
         if file.text == TAKEN && file.timeline >= timeline {
-            durable::remove(&wal_dir(data_dir).join(file_name(file.timeline)))?;
+            remove(data_dir, file.timeline)?;
         }
     }
     Ok(())
@@ -266,6 +273,9 @@ mod tests {
         reserve(&dir, 4, 6, owner).unwrap();
         unreserve(&dir, 0).unwrap();
         assert_eq!(known(&dir), [3]);
+        reserve(&dir, 3, 4, owner).unwrap();
+        assert_eq!(known(&dir), [2, 3], "the server may still be on the parent of 3");
+        unreserve(&dir, 0).unwrap();
         let far = reserve(&dir, 3, 3_000_000, owner);
         assert!(matches!(far, Err(DiskError::TimelineFar { .. })), "{far:?}");
         let again = reserve(&dir, 1, 3, owner);

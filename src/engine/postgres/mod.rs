@@ -21,7 +21,7 @@
 //! | `archive`, `staging` | the site's backup program; the copy of a restore or an upgrade |
 //! | `sessions`, `memory` | whose commits wait for less than they should |
 //! | `dsn`, `probe_table`, `partitions` | commands as clients: a drill's probe, the check of a schema |
-//! | `fork`, `segment`, `unreplayed` | guards for standbys that are ahead, or have not replayed all |
+//! | `fork`, `segment`, `unreplayed`, `unbegun` | standbys: ahead, behind their disk, half promoted |
 //! | `history`, `wal`, `shutdown` | timelines, records, and the end of an orderly stop |
 //!
 //! Three roles, none a superuser: one observes, promotes and writes Regent's own two tables, one
@@ -83,6 +83,7 @@ mod sync_names;
 mod task;
 mod touch;
 mod turn;
+mod unbegun;
 mod unreplayed;
 mod waits;
 mod wal;
@@ -266,11 +267,7 @@ impl Engine for Postgres {
 
     async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError> {
         access::settle(&self.options, self.programs()).await;
-        let (start, is_standby) = (start.clone(), matches!(start, StartAs::Standby { .. }));
-        let command =
-            self.change(move |options, programs| start::prepare(options, programs, &start)).await?;
-        start::lay_histories(self, is_standby).await?;
-        Ok(command)
+        start::prepare_all(self, start.clone()).await
     }
 
     async fn close_on_disk(&self) -> Result<(), DiskError> {

@@ -208,6 +208,7 @@ pub(super) async fn rewind(
         canary.as_deref(),
     )
     .await?;
+    let must_change = from < parting.end && !parting.cluster.state.is_shut_down();
     if from < parting.end {
         let (kept_in, cut_short) = pg.change(move |o, p| keep(o, p, &parting, from)).await?;
         lost.kept_in = Some(kept_in);
@@ -222,6 +223,13 @@ pub(super) async fn rewind(
     })
     .await?;
     run(pg, source).await?;
+    // `pg_rewind` has recovered the crashed directory on the timeline of its control file, and has written a
+    // checkpoint there. If the WAL had left that timeline before the source did, the program finds nothing to
+    // do. The checkpoint is then in no history, and the server could never start.
+    if must_change && !options.data_dir.join("backup_label").exists() {
+        let why = "its WAL is on a timeline that its control file does not name";
+        return Err(RebuildError::CannotRewind(why.to_owned()));
+    }
     own_files::put_back(options, programs, &options.data_dir).await?;
     let generation = pg
         .change(|o, p| {

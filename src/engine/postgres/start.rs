@@ -5,9 +5,34 @@ use std::ffi::OsString;
 use super::managed::Managed;
 use super::options::Options;
 use super::programs::Programs;
-use super::{Postgres, control, copy, durable, hba, history, marker, site, wal};
+use super::{Postgres, control, copy, durable, hba, history, marker, site, unbegun, wal};
 use crate::error::DiskError;
+use crate::facts::Cluster;
 use crate::orders::{StartAs, StartCommand, SyncNames};
+
+/// Prepares the directory and its WAL for a start.
+pub(super) async fn prepare_all(pg: &Postgres, start: StartAs) -> Result<StartCommand, DiskError> {
+    let is_standby = matches!(start, StartAs::Standby { .. });
+    pg.disk(|options, _| check_usable(options)).await?;
+    let cluster = control::read(&pg.options.data_dir, pg.programs()).await?;
+    // D17: PostgreSQL would recover as after a crash, and then write on the timeline of another primary.
+    if !is_standby && cluster.state.is_in_recovery() {
+        return Err(DiskError::NotPromoted);
+    }
+    let command = pg.change(move |options, programs| prepare(options, programs, &start)).await?;
+    lay_histories(pg, cluster, is_standby).await?;
+    Ok(command)
+}
+
+fn check_usable(options: &Options) -> Result<(), DiskError> {
+    if let Some(what) = marker::interrupted(options)? {
+        return Err(DiskError::Quarantined(what));
+    }
+    match marker::generation(&options.data_dir)? {
+        Some(_) => Ok(()),
+        None => Err(DiskError::NotAdopted(options.data_dir.clone())),
+    }
+}
 
 /// Writes role, settings and access rules, synced, and yields the command.
 pub(super) fn prepare(
@@ -15,13 +40,8 @@ pub(super) fn prepare(
     programs: &Programs,
     start: &StartAs,
 ) -> Result<StartCommand, DiskError> {
-    if let Some(what) = marker::interrupted(options)? {
-        return Err(DiskError::Quarantined(what));
-    }
+    check_usable(options)?;
     let dir = &options.data_dir;
-    if marker::generation(dir)?.is_none() {
-        return Err(DiskError::NotAdopted(dir.clone()));
-    }
     let signal = dir.join("standby.signal");
     // D1: the agent takes a standby that is down and has no upstream on disk for detached. A server that runs
     // reads none of these files, and would go on acknowledging.
@@ -66,10 +86,13 @@ pub(super) fn prepare(
 /// names a new timeline only after a restartpoint or a written page. Until then the server must find that
 /// timeline by its history file. Otherwise it ends its recovery at the old timeline's end, and a promotion
 /// would drop commits that it has acknowledged.
-pub(super) async fn lay_histories(pg: &Postgres, is_standby: bool) -> Result<(), DiskError> {
+async fn lay_histories(pg: &Postgres, cluster: Cluster, is_standby: bool) -> Result<(), DiskError> {
     let dir = &pg.options.data_dir;
-    let cluster = control::read(dir, pg.programs()).await?;
-    let known = cluster.timeline.max(cluster.min_recovery_timeline);
+    let known = cluster.known_timeline();
+    if is_standby {
+        let cluster = cluster.clone();
+        pg.change(move |options, _| unbegun::remove(&options.data_dir, &cluster)).await?;
+    }
     let look = pg.disk(move |options, _| {
         let dir = &options.data_dir;
         let newest = history::newest_made(dir, wal::newest_timeline(dir, known)?)?;

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use regent_core::role::Lsn;
 
-use super::durable;
 use super::history::{self, Line};
 use super::programs::{Ended, Programs};
+use super::{durable, task, unbegun};
 use crate::error::DiskError;
 use crate::facts::{CleanStop, Cluster, ClusterState, LostTransaction, LostTransactions};
 
@@ -63,6 +63,15 @@ pub(super) fn end_of_record(at: Lsn, bytes: u64, segment_bytes: u64) -> Lsn {
         left -= room;
         position += room;
         position += if position.is_multiple_of(segment_bytes) { LONG_HEADER } else { PAGE_HEADER };
+    }
+}
+
+/// Where the record begins that follows the end of another one: behind the header, if a page begins there.
+pub(super) fn record_from(end: Lsn, segment_bytes: u64) -> Lsn {
+    match end.0 {
+        at if at.is_multiple_of(segment_bytes) => Lsn(at + LONG_HEADER),
+        at if at.is_multiple_of(PAGE) => Lsn(at + PAGE_HEADER),
+        _ => end,
     }
 }
 
@@ -155,14 +164,16 @@ pub(super) async fn clean_stop(
     }
 }
 
+/// The segments in the WAL directory: timeline and name.
+pub(super) fn files(dir: &Path) -> Result<Vec<(u32, String)>, DiskError> {
+    let names = durable::names(&dir.join("pg_wal"))?.into_iter().filter(|name| name.len() == 24);
+    let timeline = |name: &str| u32::from_str_radix(name.get(..8)?, 16).ok();
+    Ok(names.filter_map(|name| Some((timeline(&name)?, name))).collect())
+}
+
 /// The newest timeline that has WAL here. Segments prepared for later carry it too.
 pub(super) fn newest_timeline(dir: &Path, at_least: u32) -> Result<u32, DiskError> {
-    let names = durable::names(&dir.join("pg_wal"))?;
-    let timelines = names
-        .iter()
-        .filter(|name| name.len() == 24)
-        .filter_map(|name| u32::from_str_radix(name.get(..8)?, 16).ok());
-    Ok(timelines.fold(at_least, u32::max))
+    Ok(files(dir)?.into_iter().map(|(timeline, _)| timeline).fold(at_least, u32::max))
 }
 
 /// Where the WAL in the directory ends, whole records only, and the line it is on.
@@ -171,8 +182,8 @@ pub(super) async fn end(
     programs: &Programs,
     cluster: &Cluster,
 ) -> Result<(Lsn, Line), DiskError> {
-    let known = cluster.timeline.max(cluster.min_recovery_timeline);
-    let timeline = newest_timeline(dir, known)?;
+    let (data_dir, found) = (dir.to_owned(), cluster.clone());
+    let timeline = task::beside(move || unbegun::newest_begun(&data_dir, &found)).await?;
     let line = history::line(dir, timeline)?;
     // A switch newer than the last checkpoint: its WAL begins where it left its parent.
     let switch = line.ancestors.last().map_or(Lsn(0), |a| a.end);
@@ -312,6 +323,9 @@ mod tests {
         assert_eq!(end_of_record(Lsn(8192 - 16), 34, segment), Lsn(8192 + 24 + 24));
         assert_eq!(end_of_record(Lsn(segment - 8), 24, segment), Lsn(segment + 40 + 16));
         assert_eq!(end_of_record(Lsn(8192 - 120), 114, segment), Lsn(8192));
+        for (end, next) in [(segment, segment + 40), (8192, 8192 + 24), (8200, 8200)] {
+            assert_eq!(record_from(Lsn(end), segment), Lsn(next));
+        }
     }
 
     #[test]

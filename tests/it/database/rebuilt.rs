@@ -1,6 +1,7 @@
 //! A standby whose data directory is of no use any more comes back by itself, as a new copy.
 
 use regent_core::spec::Mode;
+use regent_lab::databases::SERVICE;
 
 use super::load::Load;
 use super::rig::Rig;
@@ -63,4 +64,24 @@ async fn a_standby_whose_wal_is_gone_from_the_primary_is_copied_anew() {
     assert!(log.contains("has no WAL from") && log.matches(COPIED).count() > copies);
     load.progress(100).await;
     load.all_kept(&rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_ends_at_each_start_says_why_until_it_starts_again() {
+    let rig = Rig::up("ends", Mode::Quorum).await;
+    let primary = rig.redundant().await;
+    let standby = (primary + 1) % 3;
+    let label = rig.instances()[standby].data_dir().join("backup_label");
+    std::fs::write(&label, "damaged\n").unwrap();
+    rig.kill_postmaster(standby).await;
+
+    let explained = || {
+        let out = rig.cluster.verb(&["explain", SERVICE]);
+        String::from_utf8_lossy(&out.stdout).into_owned()
+    };
+    let said = "PostgreSQL ends at each start (invalid data in file \"backup_label\")";
+    until("the reason", async || explained().contains(said)).await;
+    std::fs::remove_file(&label).unwrap();
+    assert_eq!(rig.redundant().await, primary);
+    until("the end of the condition", async || !explained().contains(said)).await;
 }

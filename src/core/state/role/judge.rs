@@ -19,7 +19,7 @@ use crate::state::State;
 use crate::state::describe::worded;
 use crate::state::session::Session;
 use crate::state::tables::Tables;
-use crate::state::version::REPORTS_LEVEL;
+use crate::state::version::{BOUND_WORDS_LEVEL, REPORTS_LEVEL};
 
 /// Of a holder that has not renewed since the cluster keeps what renewals say.
 static NOTHING_SAID: HolderRow = HolderRow { renewal: None, former: Vec::new() };
@@ -357,12 +357,15 @@ impl<'a> Case<'a> {
     fn why_above(&self, loss: Loss) -> String {
         let show = |value: Option<u64>| value.map_or("unknown".to_owned(), |v| v.to_string());
         let bound = &self.policy.loss_bound;
+        let bytes = match bound.max_bytes {
+            LossBound::ANY_BYTES if self.level >= BOUND_WORDS_LEVEL => String::new(),
+            most => format!(" and {most} bytes"),
+        };
         format!(
-            "the loss could be {} ms and {} bytes; the policy allows {} ms and {} bytes",
+            "the loss could be {} ms and {} bytes; the policy allows {} ms{bytes}",
             show(loss.ms),
             show(loss.bytes),
-            bound.max_ms,
-            bound.max_bytes
+            bound.max_ms
         )
     }
 

@@ -6,7 +6,7 @@ use regent_engine::{ChangeError, Engine, RebuildError, SqlError, StartAs, SyncNa
 use crate::rig::{LONG, Node, Rig, epoch};
 
 /// Takes a standby off its upstream, as far as it is, and makes it a primary.
-async fn promote(node: &Node, number: u64, timeline: u32) -> u32 {
+pub async fn promote(node: &Node, number: u64, timeline: u32) -> u32 {
     let handle = node.handle();
     node.pg.detach(&handle, LONG).await.unwrap();
     node.pg.recruit(&handle, LONG).await.unwrap();

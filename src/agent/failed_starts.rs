@@ -1,0 +1,88 @@
+//! A server that ends at each start, before it answers: the condition `starts_fail`, with its reason.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use regent_core::role::condition::ConditionKind;
+
+use crate::report::Report;
+use crate::run::Agent;
+use crate::steps::Tools;
+
+/// So many starts in a row are no accident.
+const TOO_MANY: u32 = 3;
+/// The pause before each further start. A start after a crash syncs the whole data directory.
+const START_AGAIN: Duration = Duration::from_secs(2);
+/// So much of the log's end is searched. Refused logins fill most of it.
+const TAIL_BYTES: u64 = 64 << 10;
+/// The reason leaves room for the path of the log in the condition's sentence.
+const REASON_CHARS: usize = 130;
+
+impl Agent {
+    /// The server has ended, and no step, deadline or person has asked for that.
+    pub(crate) fn server_died(&mut self) {
+        if self.local.seen.is_none() {
+            self.tools.failed_starts = self.tools.failed_starts.saturating_add(1);
+        }
+        if self.tools.failed_starts >= TOO_MANY {
+            self.work.not_before = Some(Instant::now() + START_AGAIN);
+        }
+    }
+
+    /// The server has answered.
+    pub(crate) fn server_is_up(&mut self) {
+        if std::mem::take(&mut self.tools.failed_starts) >= TOO_MANY {
+            self.condition(ConditionKind::StartsFail, None, regent_fencer::clock::now());
+        }
+    }
+}
+
+impl Tools {
+    /// Before a start: reports the condition, if the last starts have failed.
+    pub(crate) async fn tell_failed_starts(&self) {
+        if self.failed_starts < TOO_MANY {
+            return;
+        }
+        let log = self.log.clone();
+        let text = tokio::task::spawn_blocking(move || tail(&log)).await;
+        let text = text.ok().and_then(Result::ok).unwrap_or_default();
+        let reason = reason(&text).map_or_else(String::new, |reason| format!(" ({reason})"));
+        let detail = format!("PostgreSQL ends at each start{reason}: read {}", self.log.display());
+        drop(self.reports.send(Report::Condition(ConditionKind::StartsFail, Some(detail))));
+    }
+}
+
+fn tail(log: &Path) -> io::Result<String> {
+    let mut file = File::open(log)?;
+    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+    let mut bytes = Vec::new();
+    file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// The last error of the last start, without the refusals of logins that came too early.
+fn reason(log: &str) -> Option<String> {
+    let last_start = log.lines().rev().take_while(|line| !line.contains("starting PostgreSQL"));
+    let mut errors = last_start.filter_map(|line| {
+        ["PANIC:", "FATAL:"].into_iter().find_map(|level| Some(line.split_once(level)?.1.trim()))
+    });
+    let reason = errors.find(|text| !text.starts_with("the database system is"))?;
+    Some(reason.chars().take(REASON_CHARS).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_is_of_the_last_start_and_no_refused_login() {
+        let earlier = "[1] FATAL:  terminating connection\n[2] LOG:  starting PostgreSQL 15.18\n";
+        let refused = "[4] FATAL:  the database system is in recovery mode\n";
+        assert_eq!(reason(&format!("{earlier}{refused}")), None);
+        let log =
+            format!("{earlier}[3] PANIC:  could not locate a valid checkpoint record\n{refused}");
+        assert_eq!(reason(&log).as_deref(), Some("could not locate a valid checkpoint record"));
+    }
+}
