@@ -12,6 +12,7 @@ use crate::hold::{self, Hold};
 use crate::lease::{self, Lease};
 use crate::partitions::{self, Partitions};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
+use crate::timelines::{self, Timelines};
 
 /// Checks every reachable state: no invariant breaks, and whatever must be possible is. Returns how
 /// many states there are, so that a model that lost most of its behaviour does not pass.
@@ -149,5 +150,18 @@ fn a_cutover_loses_no_commit_or_replaces_nothing() {
 fn each_rule_of_cutovers_is_needed() {
     for (rule, property) in cutover::Rule::ALL {
         breaks(Cutover { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn forks_are_found_and_acknowledgements_are_true() {
+    let model = Timelines::default();
+    assert!(holds(model, &model) > 10_000);
+}
+
+#[test]
+fn each_rule_of_timelines_is_needed() {
+    for (rule, property) in timelines::Rule::ALL {
+        breaks(Timelines { off: Some(rule) }, &rule, property);
     }
 }
