@@ -23,6 +23,8 @@ const SEGMENT_HEADER: usize = 40;
 enum Done {
     Segment,
     Signal,
+    /// No step of a promotion: a start has removed the history, and crashed before it removed the segments.
+    Removal,
     History,
     Record,
     /// No step of a promotion: a standby has received the first transactions, and written no page yet.
@@ -94,6 +96,8 @@ impl Promotion {
         }
         if done >= Done::History {
             put(&format!("{:08X}.history", self.timeline), self.history.as_bytes());
+        }
+        if done >= Done::Removal {
             // Near the end of a segment it prepares the next one.
             let next = u64::from_str_radix(&name[8..], 16).unwrap() + 1;
             put(&format!("{}{next:016X}", &name[..8]), &vec![0; bytes.len()]);
@@ -111,7 +115,7 @@ async fn a_promotion_that_was_interrupted_never_writes_on_the_old_timeline() {
     let end = old.pg.observe(LONG).await.unwrap().position.end;
     new.until("as far", |o| o.position.end >= end).await;
     let promotion = Promotion::of(&mut new, 4).await;
-    for done in [Done::Segment, Done::Signal, Done::History, Done::Record] {
+    for done in [Done::Segment, Done::Signal, Done::Removal, Done::History, Done::Record] {
         promotion.interrupt(&mut new, done);
         let found = new.pg.check().await.unwrap();
         assert!(matches!(&found, Discovery::Cluster(it) if it.is_standby()), "{done:?}: {found:?}");
@@ -144,7 +148,9 @@ async fn after_an_interrupted_promotion_an_instance_follows_the_next_primary() {
     promote(&next, 3, 3).await;
     let line = first.pg.source_line(&next.source(), LONG).await.unwrap();
 
-    for done in [Done::Segment, Done::Signal, Done::History, Done::Record, Done::Commits] {
+    for done in
+        [Done::Segment, Done::Signal, Done::Removal, Done::History, Done::Record, Done::Commits]
+    {
         promotion.interrupt(&mut first, done);
         let relation = first.pg.compare(&line).await.unwrap();
         if done == Done::Commits {
