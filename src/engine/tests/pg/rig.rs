@@ -98,7 +98,8 @@ impl Rig {
     pub fn new() -> Self {
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let name = format!("regent-engine-{}-{number}", std::process::id());
-        let base = std::env::temp_dir().join(name);
+        let dir = std::env::var_os("REGENT_TEST_DIR").map_or_else(std::env::temp_dir, Into::into);
+        let base = dir.join(name);
         fs::create_dir_all(&base).unwrap();
         give(&base);
         Self {
