@@ -22,6 +22,7 @@ use crate::error::Result;
 use crate::plan::Fault;
 
 fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
+    upgrade::spare(strike, fault)?;
     match fault {
         Fault::Kill { part } => signal::kill(strike, *part),
         Fault::Stop => signal::stop(strike),

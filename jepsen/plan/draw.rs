@@ -94,6 +94,7 @@ pub fn draw(wish: &Wish) -> Plan {
         ttl_ms,
         holders: Holders { ttl_ms: stretch * holders.ttl_ms, ..holders },
         previous,
+        spares_previous: previous,
         seconds: wish.seconds,
         floors: Floors {
             role_changes,

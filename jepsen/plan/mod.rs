@@ -42,6 +42,8 @@ pub struct Plan {
     pub holders: Holders,
     /// All machines begin with the previous release.
     pub previous: bool,
+    /// An agent of the previous release gets no fault that it is known to fail.
+    pub spares_previous: bool,
     /// Clocks leave the assumption A1.
     pub beyond_clocks: bool,
     /// Workloads that do not run.
@@ -118,6 +120,7 @@ impl Default for Plan {
             ttl_ms: 3_000,
             holders: Holders::default(),
             previous: false,
+            spares_previous: false,
             beyond_clocks: false,
             without: BTreeSet::new(),
             seconds: 0,

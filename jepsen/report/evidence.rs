@@ -59,6 +59,7 @@ fn list(items: impl IntoIterator<Item = String>) -> String {
 
 fn soak(series: &Series) -> [String; 7] {
     let violations = series.runs.iter().filter(|run| run.has_found()).count();
+    let of_previous = series.runs.iter().filter(|run| run.blames_previous()).count();
     let lacks = series.lacks();
     let build = |run: &Summary| {
         let kind = if run.subject.test_build { "test build" } else { "release" };
@@ -74,7 +75,10 @@ fn soak(series: &Series) -> [String; 7] {
         number(series.sum(|run| run.seconds) / 60),
         number(series.sum(|run| run.role_changes)),
         number(series.sum(|run| run.hits.values().sum())),
-        violations.to_string(),
+        match of_previous {
+            0 => violations.to_string(),
+            _ => format!("{violations}, and {of_previous} by the previous release"),
+        },
         if lacks.is_empty() {
             "met".to_owned()
         } else {
@@ -148,6 +152,10 @@ fn tables(results: &Path) -> Result<BTreeMap<&'static str, String>, FileError> {
         let plan = format!("`{}`, seed {}", run.subject.plan, run.subject.seed);
         let why = list(run.why.iter().cloned());
         match run.false_alarm.as_str() {
+            "" if run.blames_previous() => {
+                let verdict = "violation by the previous release".to_owned();
+                [plan, verdict, format!("{why}. {}", run.previous_bug)]
+            }
             "" => [plan, run.outcome.to_string(), why],
             reason => [plan, "false alarm".to_owned(), format!("{why}. {reason}")],
         }
@@ -211,6 +219,20 @@ mod tests {
         assert!(rewrite(&page, &results).unwrap() == page, "run `jepsen/run evidence`");
         let forged = page.replacen(END, &format!("| one more | row |\n{END}"), 1);
         assert!(rewrite(&forged, &results).unwrap() == page);
+    }
+
+    #[test]
+    fn a_bug_of_the_previous_release_stays_in_the_table_and_needs_that_release() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1/series.json");
+        let mut series = Series::read(&file).unwrap();
+        series.runs.truncate(1);
+        let run = &mut series.runs[0];
+        (run.outcome, run.previous_bug) = (Outcome::Violation, "It drops directives".to_owned());
+        run.subject.previous_sha256.clear();
+        assert_eq!(soak(&series)[5], "1");
+        series.runs[0].subject.previous_sha256 = "1029e5ca".to_owned();
+        let row = soak(&series);
+        assert_eq!([&row[2], &row[5]], ["0", "0, and 1 by the previous release"]);
     }
 
     #[test]

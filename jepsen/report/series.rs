@@ -51,6 +51,9 @@ pub struct Summary {
     /// Written by hand: why its violation is a fault of the suite, and none of the product.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub false_alarm: String,
+    /// Written by hand: the bug of the previous release that caused its violation, and which this one lacks.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub previous_bug: String,
     /// SHA-256 over its histories.
     pub histories_sha256: String,
 }
@@ -77,13 +80,21 @@ impl Summary {
                 Outcome::Void | Outcome::Pass => verdict.gaps.iter().cloned().collect(),
             },
             false_alarm: String::new(),
+            previous_bug: String::new(),
             histories_sha256,
         }
     }
 
-    /// Whether it has found a violation of the product.
+    /// Whether it has found a violation of the code under test.
     pub fn has_found(&self) -> bool {
-        self.outcome == Outcome::Violation && self.false_alarm.is_empty()
+        self.outcome == Outcome::Violation && self.false_alarm.is_empty() && !self.blames_previous()
+    }
+
+    /// Whether its violation is a bug of the previous release. Only a run with that release can have one.
+    pub fn blames_previous(&self) -> bool {
+        self.outcome == Outcome::Violation
+            && !self.previous_bug.is_empty()
+            && !self.subject.previous_sha256.is_empty()
     }
 }
 
