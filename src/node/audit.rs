@@ -34,7 +34,8 @@ impl NodeContext {
     /// The records asked for, oldest first, as far as this node has them.
     ///
     /// # Errors
-    /// RESOURCE_EXHAUSTED when as many exports as this node serves at once are under way.
+    /// RESOURCE_EXHAUSTED when as many exports as this node serves at once are under way. UNAVAILABLE when
+    /// it needs the history, and that is closed.
     pub fn list_audit(
         self: &Arc<Self>,
         ask: ListAuditRequest,
@@ -98,10 +99,15 @@ impl Exports {
             let text = format!("this node serves {MAX_EXPORTS} exports of the audit chain already");
             status::overloaded(text, RETRY_AFTER)
         })?;
+        let begin = window.first().map_or(u64::MAX, |record| record.number);
+        if first < begin {
+            // A client asks the next node only before the stream has begun.
+            must_be_open(&history, begin)?;
+        }
         let export = Export {
             history,
             source,
-            begin: window.first().map_or(u64::MAX, |record| record.number),
+            begin,
             window: window.into_iter(),
             page: Vec::new().into_iter(),
             next: first,
@@ -115,6 +121,16 @@ impl Exports {
         });
         Ok(records.boxed())
     }
+}
+
+/// A closed history looks empty. An export must not take that for records that no node has.
+fn must_be_open(history: &History, begin: u64) -> Result<(), Status> {
+    history.problem().map_or(Ok(()), |problem| Err(unreadable(begin, &problem)))
+}
+
+fn unreadable(begin: u64, why: &str) -> Status {
+    let text = format!("this node cannot read the audit records before {begin} now: {why}");
+    status::unavailable(status::rule::STORAGE, text, RETRY_AFTER)
 }
 
 /// One export under way.
@@ -157,14 +173,25 @@ impl Export {
     async fn older(&self) -> Result<(Vec<Arc<Record>>, Option<Missing>), Status> {
         loop {
             let (history, next, begin) = (self.history.clone(), self.next, self.begin);
+            must_be_open(&history, begin)?;
             let page = tokio::task::spawn_blocking(move || history.list(next, PAGE)).await;
             let mut page = page.map_err(|_| Status::internal("the history could not be read"))?;
             page.records.retain(|record| record.number < begin);
-            let Some(gap) = page.missing.filter(|_| page.records.is_empty()) else {
+            if !page.records.is_empty() {
                 return Ok((page.records, None));
-            };
+            }
+            must_be_open(&self.history, begin)?;
+            let Some(gap) = page.missing else { return Ok((Vec::new(), None)) };
             let fetched = self.history.fill(gap, self.source.as_ref()).await;
-            if fetched == 0 || !self.history.flushed().await {
+            if !self.history.flushed().await {
+                return Err(unreadable(begin, "its disk does not take them in time"));
+            }
+            must_be_open(&self.history, begin)?;
+            // The queue of the history, or a fetch beside this one, may have brought them.
+            let is_still_missing = |it: &Missing| (it.first..=it.last).contains(&next);
+            if fetched == 0
+                && let Some(gap) = self.history.missing().into_iter().find(is_still_missing)
+            {
                 return Ok((Vec::new(), Some(gap)));
             }
         }

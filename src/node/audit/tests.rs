@@ -1,4 +1,4 @@
-//! Readers of the chain that do not read.
+//! Exports of the chain: their records, a closed history, and readers that do not read.
 #![allow(clippy::unwrap_used)]
 
 use futures::FutureExt as _;
@@ -111,6 +111,37 @@ async fn an_export_fetches_what_this_node_lacks_and_leaves_out_only_what_no_node
     assert_eq!(told(2_300).await, (1..=2_300).chain(4_901..=6_000).collect::<Vec<_>>());
     assert_eq!(told(4_900).await, (1..=6_000).collect::<Vec<_>>());
     assert!(history.missing().is_empty());
+}
+
+#[tokio::test]
+async fn a_closed_history_refuses_an_export_that_needs_it() {
+    let dir = TempDir::new("export");
+    std::fs::write(dir.path().join("file"), "").unwrap();
+    let config = HistoryConfig { dir: dir.path().join("file/history"), keep_records: None };
+    let history = History::open(config, Arc::new(Metrics::new()));
+    assert!(history.flushed().await && history.problem().is_some());
+    let window = chain(30).split_off(20);
+    let (exports, others) = (Exports::default(), Arc::new(Others(20)));
+    let begin =
+        |first| exports.begin(history.clone(), others.clone(), window.clone(), first, usize::MAX);
+    let refused = begin(20).err().unwrap();
+    assert_eq!(refused.code(), Code::Unavailable);
+    assert!(refused.message().contains("records before 21"), "{refused}");
+    assert_eq!(numbers(begin(21).unwrap()).await, (21..=30).collect::<Vec<_>>());
+
+    // The history has closed after the first page.
+    let mut export = Export {
+        history,
+        source: others,
+        begin: 21,
+        window: window.into_iter(),
+        page: chain(1).into_iter(),
+        next: 1,
+        left: usize::MAX,
+        _place: exports.places.acquire_owned().await.unwrap(),
+    };
+    assert_eq!(export.next().await.unwrap().unwrap().number, 1);
+    assert_eq!(export.next().await.unwrap_err().code(), Code::Unavailable);
 }
 
 #[test]

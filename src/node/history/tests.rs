@@ -334,3 +334,26 @@ proptest! {
         prop_assert_eq!(ranges.newest(), model.last().copied());
     }
 }
+
+#[test]
+fn a_read_beside_the_filling_of_a_gap_has_the_record_or_names_the_gap() {
+    let dir = TempDir::new("history");
+    let (history, records) = (open(&dir, None).history, chain(1_000, "one"));
+    history.set_head(1_000);
+    let until = Instant::now() + 6 * FLUSH;
+    for record in &records {
+        history.record(std::slice::from_ref(record));
+        loop {
+            let page = history.list(record.number, 1);
+            if !page.records.is_empty() {
+                break;
+            }
+            assert!(
+                page.missing.is_some(),
+                "record {} is neither there nor missing",
+                record.number
+            );
+            assert!(Instant::now() < until, "record {} is never stored", record.number);
+        }
+    }
+}

@@ -64,7 +64,7 @@ pub struct HistoryStatus {
 pub struct Page {
     /// Consecutive, verified records.
     pub records: Vec<Arc<AuditRecord>>,
-    /// What is missing right behind them, if that is why they end.
+    /// What was missing right behind them during the read, if that is why they end.
     pub missing: Option<Missing>,
 }
 
@@ -167,10 +167,14 @@ impl History {
         }
     }
 
+    /// Why there is no store at present. Until there is one, the history looks empty.
+    pub fn problem(&self) -> Option<String> {
+        Some(self.inner.problem.lock().clone()).filter(|problem| !problem.is_empty())
+    }
+
     /// What a person should know: records that this node lacks, but for those that are on their way.
     pub fn warning(&self) -> Option<String> {
-        let problem = self.inner.problem.lock().clone();
-        if !problem.is_empty() {
+        if let Some(problem) = self.problem() {
             return Some(format!("the audit history is not available: {problem}"));
         }
         let head = self.inner.head.load(Ordering::Relaxed);
@@ -216,7 +220,7 @@ impl History {
 
     /// Fetches the newest records of `gap`. Returns how many came.
     pub async fn fill(&self, gap: Missing, source: &dyn RecordSource) -> usize {
-        if !self.inner.problem.lock().is_empty() {
+        if self.problem().is_some() {
             return 0;
         }
         let missing = gap.newest(MAX_FETCH);
@@ -400,6 +404,9 @@ impl Inner {
     fn list(&self, from: u64, limit: usize) -> Page {
         let mut page = Page::default();
         let mut bad = None;
+        // The thread may fill a gap after the read below has met it. The page must still name that gap,
+        // or its reader takes it for the end of the history.
+        let missing_before = self.missing();
         {
             let store = self.store.read();
             let Some(store) = store.as_ref() else { return page };
@@ -434,8 +441,8 @@ impl Inner {
             self.lose_store(&error);
         }
         let next = page.records.last().map_or(from.max(1), |record| record.number + 1);
-        page.missing =
-            self.missing().into_iter().find(|gap| (gap.first..=gap.last).contains(&next));
+        let mut gaps = self.missing().into_iter().chain(missing_before);
+        page.missing = gaps.find(|gap| (gap.first..=gap.last).contains(&next));
         page
     }
 

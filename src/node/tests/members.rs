@@ -2,9 +2,7 @@
 
 use std::sync::Arc;
 
-use futures::future::join_all;
-use regent_core::authz::{Principal, Role, Verb};
-use regent_core::command::Command;
+use regent_core::authz::Role;
 use regent_core::id::NodeId;
 use regent_core::limits::AUDIT_WINDOW;
 use regent_core::state::audit::{Anchor, verify};
@@ -14,6 +12,7 @@ use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
+use super::audit::overfill_the_window;
 use super::rig::{PATIENCE, Rig, eventually, start_again};
 use crate::come_up::HELLO_TIMEOUT;
 use crate::config::NodeConfig;
@@ -63,22 +62,7 @@ async fn a_new_node_is_added_once_it_answers_promoted_and_removed_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_cluster_whose_only_node_is_replaced_keeps_the_first_audit_record() {
     let rig = Rig::start(1).await;
-    let context = rig.node(1).context().clone();
-    let act = |nth: usize| Command::RecordAct {
-        verb: Verb::MembersWrite,
-        resource: nth.to_string(),
-        outcome: "done".into(),
-        reason: "a test".into(),
-    };
-    let acts: Vec<Command> = (0..=AUDIT_WINDOW).map(act).collect();
-    for together in acts.chunks(500) {
-        let until = Instant::now() + PATIENCE;
-        let proposed =
-            together.iter().map(|act| context.propose(Principal::cluster(), None, act, until));
-        assert!(join_all(proposed).await.iter().all(Result::is_ok));
-    }
-    assert!(context.state.read().audit().anchor().number > 0, "some have left the window");
-
+    overfill_the_window(&rig).await;
     let (id, node) = join(&rig).await;
     let admin = rig.client(Role::Admin);
     assert_eq!(admin.transfer_leader(Some(id)).await.unwrap(), id);

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod agents;
+mod audit;
 mod carried;
 mod cluster;
 mod dns;
