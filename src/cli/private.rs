@@ -1,10 +1,10 @@
 //! Files that only their owner may read, whatever the umask. A node gives backups and the audit chain to few
 //! roles; on disk they must not be open to all.
 
-use std::fs::{File, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::{Path, PathBuf};
 
 const OWNER_ONLY: u32 = 0o600;
 
@@ -22,18 +22,120 @@ pub fn create(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Where a file is written until it is complete.
+pub fn unfinished(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".unfinished");
+    PathBuf::from(name)
+}
+
+/// A file that gets its name when it is complete. Until then an earlier file of that name stays.
+///
+/// A pipe, a link, and a file in a directory that takes no new one are written in place.
+#[derive(Debug)]
+pub struct Draft {
+    file: File,
+    path: PathBuf,
+    /// `None`: it is written in place, or has its name.
+    beside: Option<PathBuf>,
+}
+
+impl Draft {
+    /// Begins the next content of `path`.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn of(path: &Path) -> io::Result<Self> {
+        let in_place = || Ok(Self { file: create(path)?, path: path.to_owned(), beside: None });
+        let earlier = fs::symlink_metadata(path).ok();
+        match &earlier {
+            Some(earlier) if !earlier.is_file() => return in_place(),
+            // A rename would also replace a file that is protected against writes.
+            Some(_) => drop(OpenOptions::new().write(true).open(path)?),
+            None => {}
+        }
+        let beside = unfinished(path);
+        let closed = [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem];
+        let file = match create(&beside) {
+            Err(error) if closed.contains(&error.kind()) => return in_place(),
+            file => file?,
+        };
+        if let Some(earlier) = earlier {
+            // Only root can keep another owner.
+            drop(fchown(&file, Some(earlier.uid()), Some(earlier.gid())));
+        }
+        Ok(Self { file, path: path.to_owned(), beside: Some(beside) })
+    }
+
+    /// The file to write to.
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// Syncs it, and gives it its name.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn finish(mut self) -> io::Result<()> {
+        let Some(beside) = &self.beside else { return Ok(()) };
+        self.file.sync_all()?;
+        match fs::rename(beside, &self.path) {
+            Ok(()) => self.beside = None,
+            // The file is a mount point, as in a container.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                fs::copy(beside, &self.path)?;
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        if let Some(beside) = &self.beside {
+            drop(fs::remove_file(beside));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::io::Write as _;
+
     use super::*;
+
+    #[test]
+    fn a_draft_replaces_the_earlier_file_only_when_it_is_finished() -> io::Result<()> {
+        let dir = std::env::temp_dir().join(format!("regent-draft-{}", std::process::id()));
+        fs::create_dir_all(&dir)?;
+        let (path, link) = (dir.join("audit"), dir.join("link"));
+        let draft = |path: &Path, text: &str| {
+            let draft = Draft::of(path)?;
+            draft.file().write_all(text.as_bytes()).map(|()| draft)
+        };
+        draft(&path, "first")?.finish()?;
+        drop(draft(&path, "half")?);
+        assert_eq!(fs::read_to_string(&path)?, "first");
+        assert_eq!(fs::read_dir(&dir)?.count(), 1);
+        draft(&path, "second")?.finish()?;
+        assert_eq!(fs::read_to_string(&path)?, "second");
+        assert_eq!(fs::metadata(&path)?.mode() & 0o777, OWNER_ONLY);
+
+        std::os::unix::fs::symlink(&path, &link)?;
+        draft(&link, "third")?.finish()?;
+        assert_eq!((fs::read_to_string(&path)?.as_str(), link.is_symlink()), ("third", true));
+        fs::remove_dir_all(&dir)
+    }
 
     #[test]
     fn others_may_not_read_it_even_where_they_could_before() {
         let path = std::env::temp_dir().join(format!("regent-private-{}", std::process::id()));
-        std::fs::write(&path, "old").expect("written");
-        std::fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("changed");
+        fs::write(&path, "old").expect("written");
+        fs::set_permissions(&path, Permissions::from_mode(0o644)).expect("changed");
         let file = create(&path).expect("made");
         let found = file.metadata().expect("there");
-        std::fs::remove_file(&path).expect("removed");
+        fs::remove_file(&path).expect("removed");
         assert_eq!((found.permissions().mode() & 0o777, found.len()), (0o600, 0));
     }
 }

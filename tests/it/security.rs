@@ -63,6 +63,21 @@ async fn what_a_node_keeps_and_what_it_hands_over_is_for_its_owner_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_export_that_fails_leaves_the_earlier_one() {
+    let cluster = Cluster::up("export", 1).await;
+    let file = cluster.scratch.path().join("audit.jsonl");
+    let export = ["audit", "export", "--file", file.to_str().unwrap()];
+    assert!(cluster.verb(&export).status.success());
+    let earlier = std::fs::read_to_string(&file).unwrap();
+    assert!(!earlier.is_empty());
+    cluster.kill(1).await;
+    let failed = cluster.verb(&[&export[..], &["--timeout", "200ms"]].concat());
+    let said = String::from_utf8_lossy(&failed.stderr);
+    assert!(!failed.status.success() && said.contains("audit chain"), "{said}");
+    assert_eq!(std::fs::read_to_string(&file).unwrap(), earlier);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_authority_is_rotated_under_load_without_a_failed_call_or_a_lost_lease() {
     let cluster = Cluster::up("rotate", 3).await;
     let endpoints = cluster.lab.endpoints();

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use crate::connect::{Cluster, from_status};
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
+use crate::private::Draft;
 use crate::render::table::Table;
 use crate::render::{json, progress, text};
 
@@ -132,10 +133,6 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
         Some(path) => format!("cannot write {}", path.display()),
         None => "cannot write to stdout".to_owned(),
     };
-    let mut sink: Box<dyn Write + Send> = match &file {
-        Some(path) => Box::new(BufWriter::new(crate::private::create(path).or_usage(what)?)),
-        None => Box::new(BufWriter::new(std::io::stdout())),
-    };
     // On a terminal of its own the bar would stand between the records.
     let bar = match &file {
         Some(_) => {
@@ -144,9 +141,16 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
         }
         None => progress::hidden(),
     };
-    let mut count = 0u64;
+    // An earlier export may be the only copy of its records, and half an export verifies like a whole one.
+    let draft = file.as_deref().map(Draft::of).transpose().or_usage(what)?;
+    let mut sink: Box<dyn Write + Send> = match &draft {
+        Some(draft) => Box::new(BufWriter::new(draft.file())),
+        None => Box::new(BufWriter::new(std::io::stdout())),
+    };
+    let (mut count, mut gaps) = (0u64, Gaps::new(from));
     let written = stream(cluster, request, |record| {
         count += 1;
+        gaps.add(record.number);
         bar.inc(1);
         writeln!(sink, "{}", json::audit(&record)).or_internal(what)
     })
@@ -155,11 +159,46 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
     written?;
     sink.flush().or_internal(what)?;
     drop(sink);
+    draft.map_or(Ok(()), Draft::finish).or_internal(what)?;
+    if !gaps.missing.is_empty() {
+        let missing = named(&gaps.missing);
+        context
+            .out
+            .note(&format!("warning: the export lacks {missing}: no node that answered has them"));
+    }
     if let Some(path) = &file {
-        let result = || json!({ "records": count, "file": path });
+        let result = || json!({ "records": count, "file": path, "missing": gaps.missing });
         context.out.value(result, || format!("{count} records in {}", path.display()));
     }
     Ok(())
+}
+
+/// The numbers that an export has passed over.
+struct Gaps {
+    next: u64,
+    /// First and last number of each gap.
+    missing: Vec<(u64, u64)>,
+}
+
+impl Gaps {
+    fn new(from: u64) -> Self {
+        Self { next: from.max(1), missing: Vec::new() }
+    }
+
+    fn add(&mut self, number: u64) {
+        if number > self.next {
+            self.missing.push((self.next, number - 1));
+        }
+        self.next = number.saturating_add(1);
+    }
+}
+
+fn named(gaps: &[(u64, u64)]) -> String {
+    let one = |(first, last): &(u64, u64)| match first == last {
+        true => format!("record {first}"),
+        false => format!("records {first} to {last}"),
+    };
+    gaps.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
 /// Hands every record to `each`, in order.
@@ -318,13 +357,8 @@ impl Chain {
         if self.missing.is_empty() {
             return Ok(());
         }
-        let named = |(first, last): &(u64, u64)| match first == last {
-            true => format!("record {first}"),
-            false => format!("records {first} to {last}"),
-        };
-        let all: Vec<String> = self.missing.iter().map(named).collect();
         Err(CliError::refused("the audit chain is incomplete")
-            .because(format!("missing: {}", all.join(", ")))
+            .because(format!("missing: {}", named(&self.missing)))
             .hint(
                 "no node that could be asked has them; look for them in earlier exports, and verify the \
                  rest with --from",
@@ -417,6 +451,17 @@ mod tests {
         let mut chain = Chain { watched: 4, ..Chain::default() };
         all[..3].iter().try_for_each(|record| chain.add(record.clone())).expect("so far good");
         assert!(chain.must_reach(4, &all[3].hash).is_err());
+    }
+
+    #[test]
+    fn an_export_names_the_records_that_it_lacks() {
+        let lacks = |from, numbers: &[u64]| {
+            let mut gaps = Gaps::new(from);
+            numbers.iter().for_each(|number| gaps.add(*number));
+            named(&gaps.missing)
+        };
+        assert_eq!(lacks(0, &[4, 5, 7]), "records 1 to 3, record 6");
+        assert_eq!([lacks(0, &[1, 2]), lacks(4, &[4, 5]), lacks(9, &[])], ["", "", ""]);
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         })
         .await?;
     // Beside its final place, so that a half-written file never has the name of a backup.
-    let unfinished = unfinished(path);
+    let unfinished = crate::private::unfinished(path);
     let failed = || format!("cannot write {}", unfinished.display());
     let file = crate::private::create(&unfinished).or_usage(failed)?;
     let mut file = sealed::Sink::new(file, encrypter).or_internal(failed)?;
@@ -136,12 +136,6 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         },
     );
     Ok(())
-}
-
-fn unfinished(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".unfinished");
-    PathBuf::from(name)
 }
 
 /// A new name is durable only once its directory is.
