@@ -124,7 +124,8 @@ impl Campaign {
                 series.runs.len() + 1,
                 series.lacks().join(", ")
             );
-            let plan = draw(&self.episode(soak, series.runs.len(), EPISODE_S.min(left_s))?);
+            // A void episode is repeated in its kind. Otherwise the hours could lack a whole layout.
+            let plan = draw(&self.episode(soak, series.passed().count(), EPISODE_S.min(left_s))?);
             voids = if self.add(&mut series, &file, &plan, "")? == Outcome::Pass {
                 0
             } else {
@@ -138,8 +139,9 @@ impl Campaign {
         let mut families = self.families()?;
         families.retain(|it| !Family::OF_TEST_BUILDS.contains(it));
         let (mode, layout) = match (soak, number % 6) {
+            // The first three episodes have each layout, so that a bug of one shows early.
+            (Soak::Quorum, 1) => (Mode::Quorum, Layout::Sites),
             (Soak::Quorum, 2) => (Mode::Quorum, Layout::Regions),
-            (Soak::Quorum, 5) => (Mode::Quorum, Layout::Sites),
             (Soak::Quorum, _) | (Soak::Previous, 0 | 2 | 4) => (Mode::Quorum, Layout::Zones),
             (Soak::Lease | Soak::Previous, _) => (Mode::Lease, Layout::Zones),
         };

@@ -87,6 +87,25 @@ fn soak(series: &Series) -> [String; 7] {
     ]
 }
 
+/// A row for each layout and mode of a soak, from the episodes that passed.
+fn episodes(stem: &str, series: &Series) -> Vec<[String; 6]> {
+    let kinds: BTreeSet<_> = series.passed().map(|run| &run.subject.plan).collect();
+    let row = |kind: &String| {
+        let sum = |count: fn(&Summary) -> u64| {
+            series.passed().filter(|run| run.subject.plan == *kind).map(count).sum::<u64>()
+        };
+        [
+            stem.trim_start_matches("soak-").to_owned(),
+            kind.replace('-', ", "),
+            number(sum(|_| 1)),
+            number(sum(|run| run.seconds) / 60),
+            number(sum(|run| run.role_changes)),
+            number(sum(|run| run.lost)),
+        ]
+    };
+    kinds.into_iter().map(row).collect()
+}
+
 fn plan(run: &Summary) -> [String; 5] {
     let (hits, changes) = (number(run.hits.values().sum()), number(run.role_changes));
     [
@@ -108,11 +127,13 @@ fn mutations(series: &Series) -> String {
         [
             format!("`{rule}`"),
             plan,
+            list(runs.iter().map(|run| short(&run.subject.code))),
             runs.len().to_string(),
             by.unwrap_or_else(|| "**none**".to_owned()),
         ]
     };
-    table(["rule left out", "plan", "runs", "checks that objected"], rules.into_iter().map(row))
+    let head = ["rule left out", "plan", "code", "runs", "checks that objected"];
+    table(head, rules.into_iter().map(row))
 }
 
 fn simulation(results: &Path) -> Result<String, FileError> {
@@ -162,7 +183,10 @@ fn tables(results: &Path) -> Result<BTreeMap<&'static str, String>, FileError> {
     });
     let head =
         ["command", "code; binaries", "minutes", "role changes", "faults", "violations", "floors"];
+    let kinds = SOAKS.iter().zip(&soaks).flat_map(|(stem, series)| episodes(stem, series));
+    let of_kinds = ["soak", "layout, mode", "episodes", "minutes", "role changes", "lost"];
     Ok(BTreeMap::from([
+        ("episodes", table(of_kinds, kinds)),
         ("soaks", table(head, soaks.iter().filter(|it| !it.command.is_empty()).map(soak))),
         ("workloads", table(["workload", "acknowledged operations"], workloads)),
         ("families", table(["family", "faults with evidence"], families)),
@@ -233,6 +257,21 @@ mod tests {
         series.runs[0].subject.previous_sha256 = "1029e5ca".to_owned();
         let row = soak(&series);
         assert_eq!([&row[2], &row[5]], ["0", "0, and 1 by the previous release"]);
+    }
+
+    #[test]
+    fn a_layout_with_only_void_episodes_has_no_row() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1/series.json");
+        let mut series = Series::read(&file).unwrap();
+        let run = |plan: &str, outcome| {
+            let mut run = series.runs[0].clone();
+            run.subject.plan = plan.to_owned();
+            Summary { outcome, seconds: 900, role_changes: 70, lost: 600, ..run }
+        };
+        let passed = run("zones-lease", Outcome::Pass);
+        series.runs = vec![passed.clone(), run("sites-quorum", Outcome::Void), passed];
+        let rows = episodes("soak-lease", &series);
+        assert_eq!(rows, [["lease", "zones, lease", "2", "30", "140", "1,200"]]);
     }
 
     #[test]
