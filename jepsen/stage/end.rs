@@ -29,7 +29,7 @@ impl Stage {
             self.databases().instances.iter().flat_map(|it| self.processes(&it.id, Part::Postgres))
         {
             let maps = fs::read_to_string(format!("/proc/{}/maps", server.pid)).unwrap_or_default();
-            for line in maps.lines() {
+            for line in maps.lines().filter(|line| line.contains(" rw-s ")) {
                 let name = match line.split_whitespace().collect::<Vec<_>>()[..] {
                     [_, _, _, _, id, path, _] if path.starts_with("/SYSV") => format!("sysv-{id}"),
                     [_, _, _, _, _, path] if path.starts_with(POSIX) => {

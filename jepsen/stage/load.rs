@@ -28,6 +28,9 @@ const CHANGES: &str = "jepsen/change/";
 /// `regent.epoch` is in this database, and a transaction of a service reads it.
 const DATABASE: &str = "postgres";
 const LAST_READS: Duration = Duration::from_secs(30);
+/// Readers of elections at each node. Several readers with long pauses keep their rate on a slow machine, where
+/// an answer takes 100 ms. Their reads also overlap in the node. Each further one can double the checker's search.
+const READERS: usize = 4;
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
@@ -195,11 +198,13 @@ impl Load {
                 election::campaign(client, options, all, ms(30), journal.clone(), running)
             });
             // A reader that stays with its node also asks a deposed leader.
-            let (path, all) = (node.machine(), elections.clone());
-            let client = stage.client(&[node.grpc], PATIENCE / 2)?;
-            self.crew.start("reader", |running| {
-                election::read(client, path, all, ms(20), journal.clone(), running)
-            });
+            let client = stage.client(std::slice::from_ref(&node.grpc), PATIENCE / 2)?;
+            for _ in 0..READERS {
+                let (client, path, all) = (client.clone(), node.machine(), elections.clone());
+                self.crew.start("reader", |running| {
+                    election::read(client, path, all, ms(90), journal.clone(), running)
+                });
+            }
         }
         Ok(())
     }
