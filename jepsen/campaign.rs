@@ -26,6 +26,7 @@ const SHRINK_RUNS: usize = 5;
 const VOID_RUNS: usize = 3;
 
 /// What all series share.
+#[derive(Clone)]
 pub struct Campaign {
     pub setup: Setup,
     /// The binary for plans that need switches, if the one under test has none.
@@ -111,6 +112,8 @@ impl Campaign {
         series.seconds = hours * 3_600;
         series.floors =
             Floors { role_changes: hours * ROLE_CHANGES_AN_HOUR, families, ..Floors::default() };
+        let mut counting = self.clone();
+        counting.setup.must_count = true;
         let (began, mut voids) = (Instant::now(), 0);
         while !series.lacks().is_empty() && !series.runs.iter().any(Summary::has_found) {
             let left_s =
@@ -126,7 +129,7 @@ impl Campaign {
             );
             // A void episode is repeated in its kind. Otherwise the hours could lack a whole layout.
             let plan = draw(&self.episode(soak, series.passed().count(), EPISODE_S.min(left_s))?);
-            voids = if self.add(&mut series, &file, &plan, "")? == Outcome::Pass {
+            voids = if counting.add(&mut series, &file, &plan, "")? == Outcome::Pass {
                 0
             } else {
                 voids + 1

@@ -13,6 +13,7 @@ mod faults;
 mod holder;
 mod interrupt;
 mod plan;
+mod quiet;
 mod run;
 mod stage;
 
@@ -116,6 +117,7 @@ fn with_labs(places: Places, work: impl FnOnce(&Campaign) -> Result<Outcome>) ->
         binary: find(places.binary.doing("run without --binary")?)?,
         previous: places.previous.map(find).transpose()?,
         mutant: String::new(),
+        must_count: false,
         sites_postgres,
         out,
         scratch,

@@ -14,14 +14,14 @@ use regent_report::{Floors, Hit, Run, judge};
 use sha2::{Digest as _, Sha256};
 
 use crate::error::{Doing as _, Result, fail};
-use crate::plan::{self, Layout, Plan};
+use crate::plan::{self, Act, Fault, Layout, Plan};
 use crate::stage::load::Load;
 use crate::stage::observe::Observer;
 use crate::stage::{self, Stage};
-use crate::{faults, interrupt};
+use crate::{faults, interrupt, quiet};
 
-/// The clients run without faults first, which shows their rates.
-const QUIET: Duration = Duration::from_secs(6);
+/// For the last list of decisions.
+const PATIENCE: Duration = Duration::from_secs(6);
 /// Between two rounds, so that writes of the new epoch depend on those of the old one.
 const CALM: Duration = Duration::from_millis(700);
 /// The least acknowledged operations a second in the quiet time.
@@ -47,6 +47,8 @@ pub struct Setup {
     pub sites_postgres: Option<PathBuf>,
     /// The rule that all processes leave out; empty: none.
     pub mutant: String,
+    /// A run without its rates ends before the faults, because it could not count.
+    pub must_count: bool,
     /// Each run gets a directory in this one.
     pub out: PathBuf,
     /// Labs are made in this directory.
@@ -121,7 +123,8 @@ pub fn run(plan: &Plan, setup: &Setup) -> Result<(Summary, PathBuf)> {
     let mut run = Run { format: FORMAT, subject, replay, began_unix_ms, ..Run::default() };
     eprintln!("== {}: making the lab in {}", plan.name, base.display());
     let stage = Stage::up(plan, setup, &dir, &base, clock).doing("make the lab");
-    let played = stage.as_ref().map_err(Clone::clone).and_then(|stage| play(stage, &mut run));
+    let played =
+        stage.as_ref().map_err(Clone::clone).and_then(|stage| play(stage, setup, &mut run));
     // The disks stay mounted until the processes on them have ended.
     let cleaned =
         stage::clean(&base, Some(&dir)).doing(format!("remove the lab in {}", base.display()));
@@ -137,14 +140,14 @@ pub fn run(plan: &Plan, setup: &Setup) -> Result<(Summary, PathBuf)> {
     Ok((Summary::of(&verdict, sha256(histories.into_iter().filter(|it| it.exists()))?), dir))
 }
 
-fn play(stage: &Stage, run: &mut Run) -> Result {
+fn play(stage: &Stage, setup: &Setup, run: &mut Run) -> Result {
     let (observer, mut hits) = (Observer::default(), Vec::new());
     let played = std::thread::scope(|scope| {
         scope.spawn(|| observer.watch(stage));
         // The observer must end even after a panic, or the lab would stay.
         let played = scope.spawn(|| {
             let _runtime = stage.runtime.enter();
-            with_clients(stage, &observer, run, &mut hits)
+            with_clients(stage, setup, &observer, run, &mut hits)
         });
         let played = played.join();
         observer.end();
@@ -165,19 +168,25 @@ fn play(stage: &Stage, run: &mut Run) -> Result {
     played
 }
 
-fn with_clients(stage: &Stage, observer: &Observer, run: &mut Run, hits: &mut Vec<Hit>) -> Result {
+fn with_clients(
+    stage: &Stage,
+    setup: &Setup,
+    observer: &Observer,
+    run: &mut Run,
+    hits: &mut Vec<Hit>,
+) -> Result {
     let load = Load::start(stage).doing("start the clients")?;
     run.floors = floors(&stage.plan, &load);
     let rounds =
         stage.recover(&load).doing("see a healthy lab before the first fault").and_then(|()| {
-            run.load_ns = stage.clock.now_ns();
-            interrupt::sleep(QUIET);
-            run.faults_ns = stage.clock.now_ns();
+            if !quiet::wait_for_rates(stage, run)? && setup.must_count {
+                return Ok(());
+            }
             rounds(stage, observer, &load, run, hits)
         });
     let gaps = load.end(stage);
-    let client = stage.client(&stage.lab().endpoints(), QUIET)?;
-    let listed = stage::retry(QUIET, || observer.list_decisions(stage, &client));
+    let client = stage.client(&stage.lab().endpoints(), PATIENCE)?;
+    let listed = stage::retry(PATIENCE, || observer.list_decisions(stage, &client));
     run.gaps
         .extend(gaps?.into_iter().chain(listed.doing("list the decisions").err().map(|it| it.0)));
     rounds
@@ -209,6 +218,7 @@ fn rounds(
     for (number, acts) in (1..).zip(&plan.rounds) {
         // A grant may be followed by no write, so the run aims above its floor.
         let has_enough = has_floors(&plan.floors, hits)
+            && !ends_an_upgrade(&plan.rounds[number - 1..])
             && (observer.grants().len() - first_grants) as u64 > plan.floors.role_changes;
         if plan.seconds > 0 && seconds() >= if has_enough { plan.seconds } else { 2 * plan.seconds }
         {
@@ -250,6 +260,11 @@ fn rounds(
         interrupt::sleep(CALM);
     }
     Ok(())
+}
+
+/// Whether these rounds take the last machines to this release. A slow machine gets there late.
+fn ends_an_upgrade(rounds: &[Vec<Act>]) -> bool {
+    rounds.iter().flatten().any(|act| act.fault == Fault::Upgrade { for_good: true })
 }
 
 fn has_floors(floors: &Floors, hits: &[Hit]) -> bool {
