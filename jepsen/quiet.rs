@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use regent_checkers::{Kind, Op, Workload};
-const PARTS: &str = "parts";
+use regent_clients::journal::PARTS;
 use regent_report::Run;
 
 use crate::error::Result;

@@ -17,7 +17,7 @@ use regent_rpc::pb::v1;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The folder of the parts, in the directory of a run.
-const PARTS: &str = "parts";
+pub const PARTS: &str = "parts";
 /// Each part has so many process numbers.
 const NUMBERS: u64 = 1_000_000;
 

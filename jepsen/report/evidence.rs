@@ -8,6 +8,7 @@ use std::path::Path;
 use regent_checkers::Workload;
 use serde::Deserialize;
 
+use crate::floors::RATE;
 use crate::records::{self, FileError};
 use crate::series::{Series, Summary};
 use crate::verdict::Outcome;
@@ -117,6 +118,14 @@ fn plan(run: &Summary) -> [String; 5] {
     ]
 }
 
+/// An episode that was given up before its faults misses all floors, and only its rates say why.
+fn why(run: &Summary) -> String {
+    if run.hits.is_empty() && run.why.iter().any(|why| why.contains(RATE)) {
+        return "the clients did not reach their rates, and no fault hit".to_owned();
+    }
+    list(run.why.iter().cloned())
+}
+
 fn mutations(series: &Series) -> String {
     let rules: BTreeSet<_> = series.runs.iter().map(|run| &run.subject.mutant).collect();
     let row = |rule: &String| {
@@ -171,7 +180,7 @@ fn tables(results: &Path) -> Result<BTreeMap<&'static str, String>, FileError> {
     let others = all().flat_map(|series| &series.runs).filter(|run| run.outcome != Outcome::Pass);
     let others = others.map(|run| {
         let plan = format!("`{}`, seed {}", run.subject.plan, run.subject.seed);
-        let why = list(run.why.iter().cloned());
+        let why = why(run);
         match run.false_alarm.as_str() {
             "" if run.blames_previous() => {
                 let verdict = "violation by the previous release".to_owned();

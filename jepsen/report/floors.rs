@@ -8,6 +8,8 @@ use crate::records::Files;
 
 /// With fewer dependencies across a role change, `append` has checked two separate histories.
 const DEPENDENCIES: u64 = 100;
+/// These words mark the floor of a rate.
+pub(crate) const RATE: &str = "a second before the first fault";
 
 /// A count of the checker of `append`.
 pub(crate) fn of_append(checks: &[Check], count: &str) -> Option<u64> {
@@ -49,7 +51,7 @@ pub(crate) fn missed(files: &Files, checks: &[Check]) -> Vec<String> {
             .acknowledged(*workload)
             .filter(|op| (run.load_ns..run.faults_ns).contains(&op.time))
             .count() as u64;
-        let what = format!("operations of {} a second before the first fault", workload.name());
+        let what = format!("operations of {} {RATE}", workload.name());
         need(&what, (quiet * 1_000_000_000).div_ceil(quiet_ns), *least);
     }
     let transactions =

@@ -28,8 +28,9 @@ const CHANGES: &str = "jepsen/change/";
 /// `regent.epoch` is in this database, and a transaction of a service reads it.
 const DATABASE: &str = "postgres";
 const LAST_READS: Duration = Duration::from_secs(30);
-/// Readers of elections at each node. Several readers with long pauses keep their rate on a slow machine, where
-/// an answer takes 100 ms. Their reads also overlap in the node. Each further one can double the checker's search.
+/// Readers of elections at each node. Several readers with long pauses keep their rate on a slow machine,
+/// where an answer takes 100 ms. Their reads also overlap in the node. Each further reader can double the
+/// checker's search.
 const READERS: usize = 4;
 
 const fn ms(count: u64) -> Duration {
