@@ -36,7 +36,7 @@ pub fn unfinished(path: &Path) -> PathBuf {
 pub struct Draft {
     file: File,
     path: PathBuf,
-    /// `None`: it is written in place, or has its name.
+    /// `None`: it is written in place, or is whole.
     beside: Option<PathBuf>,
 }
 
@@ -79,15 +79,24 @@ impl Draft {
     pub fn finish(mut self) -> io::Result<()> {
         let Some(beside) = &self.beside else { return Ok(()) };
         self.file.sync_all()?;
-        match fs::rename(beside, &self.path) {
-            Ok(()) => self.beside = None,
+        // The draft is whole, so it stays after an error from here on.
+        let beside = beside.clone();
+        self.beside = None;
+        match fs::rename(&beside, &self.path) {
             // The file is a mount point, as in a container.
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                fs::copy(beside, &self.path)?;
+                let mut target = create(&self.path)?;
+                io::copy(&mut File::open(&beside)?, &mut target)?;
+                target.sync_all()?;
+                return fs::remove_file(&beside);
             }
-            Err(error) => return Err(error),
+            renamed => renamed?,
         }
-        Ok(())
+        match File::open(self.path.with_file_name(".")) {
+            // A directory that only takes files cannot be opened for a sync.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            directory => directory?.sync_all(),
+        }
     }
 }
 
