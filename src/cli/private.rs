@@ -1,7 +1,7 @@
 //! Files that only their owner may read, whatever the umask. A node gives backups and the audit chain to few
 //! roles; on disk they must not be open to all.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
@@ -23,15 +23,29 @@ pub fn create(path: &Path) -> io::Result<File> {
 }
 
 /// Where a file is written until it is complete.
-pub fn unfinished(path: &Path) -> PathBuf {
+fn unfinished(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".unfinished");
     PathBuf::from(name)
 }
 
+/// Like [`create`], but refuses a file that another command still writes. The lock ends with its process.
+fn claim(path: &Path) -> io::Result<File> {
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create(true).truncate(false).mode(OWNER_ONLY).open(path)?;
+    // Other errors come from file systems without locks, which must stay usable.
+    let is_held = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
+    // The other command may have renamed the file between the open and the lock.
+    let inode = file.metadata()?.ino();
+    if is_held || !fs::metadata(path).is_ok_and(|named| named.ino() == inode) {
+        return Err(io::Error::other("another command is writing this file"));
+    }
+    file.set_len(0)?;
+    file.set_permissions(Permissions::from_mode(OWNER_ONLY))?;
+    Ok(file)
+}
+
 /// A file that gets its name when it is complete. Until then an earlier file of that name stays.
-///
-/// A pipe, a link, and a file in a directory that takes no new one are written in place.
 #[derive(Debug)]
 pub struct Draft {
     file: File,
@@ -41,10 +55,20 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Begins the next content of `path`.
+    /// Begins the next content of `path` in a file beside it.
     ///
     /// # Errors
-    /// The system's.
+    /// The system's, or another command has a draft of `path`.
+    pub fn beside(path: &Path) -> io::Result<Self> {
+        let beside = unfinished(path);
+        Ok(Self { file: claim(&beside)?, path: path.to_owned(), beside: Some(beside) })
+    }
+
+    /// Like [`Self::beside`], but a pipe, a link, and a file in a directory that takes no new one are
+    /// written in place.
+    ///
+    /// # Errors
+    /// The system's, or another command has a draft of `path`.
     pub fn of(path: &Path) -> io::Result<Self> {
         let in_place = || Ok(Self { file: create(path)?, path: path.to_owned(), beside: None });
         let earlier = fs::symlink_metadata(path).ok();
@@ -54,17 +78,16 @@ impl Draft {
             Some(_) => drop(OpenOptions::new().write(true).open(path)?),
             None => {}
         }
-        let beside = unfinished(path);
         let closed = [io::ErrorKind::PermissionDenied, io::ErrorKind::ReadOnlyFilesystem];
-        let file = match create(&beside) {
+        let draft = match Self::beside(path) {
             Err(error) if closed.contains(&error.kind()) => return in_place(),
-            file => file?,
+            draft => draft?,
         };
         if let Some(earlier) = earlier {
             // Only root can keep another owner.
-            drop(fchown(&file, Some(earlier.uid()), Some(earlier.gid())));
+            drop(fchown(&draft.file, Some(earlier.uid()), Some(earlier.gid())));
         }
-        Ok(Self { file, path: path.to_owned(), beside: Some(beside) })
+        Ok(draft)
     }
 
     /// The file to write to.
@@ -135,6 +158,20 @@ mod tests {
         draft(&link, "third")?.finish()?;
         assert_eq!((fs::read_to_string(&path)?.as_str(), link.is_symlink()), ("third", true));
         fs::remove_dir_all(&dir)
+    }
+
+    #[test]
+    fn a_second_draft_is_refused_and_the_draft_of_a_killed_command_is_replaced() -> io::Result<()> {
+        let path = std::env::temp_dir().join(format!("regent-drafts-{}", std::process::id()));
+        fs::write(unfinished(&path), "left by a command that was killed")?;
+        let first = Draft::beside(&path)?;
+        first.file().write_all(b"first")?;
+        for second in [Draft::beside(&path), Draft::of(&path)] {
+            assert!(second.is_err_and(|error| error.to_string().contains("another command")));
+        }
+        first.finish()?;
+        assert_eq!(fs::read_to_string(&path)?, "first");
+        fs::remove_file(&path)
     }
 
     #[test]
