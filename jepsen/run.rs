@@ -14,7 +14,7 @@ use regent_report::{Floors, Hit, Run, judge};
 use sha2::{Digest as _, Sha256};
 
 use crate::error::{Doing as _, Result, fail};
-use crate::plan::{self, Act, Fault, Layout, Plan};
+use crate::plan::{self, Act, Family, Fault, Layout, Plan};
 use crate::stage::load::Load;
 use crate::stage::observe::Observer;
 use crate::stage::{self, Stage};
@@ -182,7 +182,9 @@ fn with_clients(
             if !quiet::wait_for_rates(stage, run)? && setup.must_count {
                 return Ok(());
             }
-            rounds(stage, observer, &load, run, hits)
+            rounds(stage, observer, &load, run, hits)?;
+            run.gaps.extend(lacking_upgrade(&stage.plan.rounds, hits));
+            Ok(())
         });
     let gaps = load.end(stage);
     let client = stage.client(&stage.lab().endpoints(), PATIENCE)?;
@@ -267,6 +269,16 @@ fn ends_an_upgrade(rounds: &[Vec<Act>]) -> bool {
     rounds.iter().flatten().any(|act| act.fault == Fault::Upgrade { for_good: true })
 }
 
+/// Why a run is void whose last upgrade missed or did not come.
+fn lacking_upgrade(rounds: &[Vec<Act>], hits: &[Hit]) -> Option<String> {
+    let round = 1 + rounds.chunks(1).rposition(ends_an_upgrade)?;
+    let family = Family::Upgrade.to_string();
+    let has_hit =
+        |hit: &Hit| hit.round == round && hit.family == family && !hit.evidence.is_empty();
+    (!hits.iter().any(has_hit))
+        .then(|| format!("the last upgrade, in round {round}, did not happen"))
+}
+
 fn has_floors(floors: &Floors, hits: &[Hit]) -> bool {
     let hit = hits.iter().filter(|hit| !hit.evidence.is_empty());
     let families: std::collections::BTreeSet<_> =
@@ -297,4 +309,24 @@ fn panics(logs: &Path, time: u64) -> Vec<Finding> {
         Some(Finding { rule: "panic".to_owned(), text, time, lines: Vec::new() })
     };
     fs::read_dir(logs).into_iter().flatten().flatten().filter_map(first).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_without_its_last_upgrade_is_void() {
+        let upgrade = |for_good| {
+            vec![Act { at_ms: 0, for_ms: 0, on: Vec::new(), fault: Fault::Upgrade { for_good } }]
+        };
+        let hit = |round, evidence: &str| {
+            [Hit { round, family: "upgrade".into(), evidence: evidence.into(), ..Hit::default() }]
+        };
+        let rounds = [upgrade(false), upgrade(true)];
+        assert!(lacking_upgrade(&rounds, &hit(1, "n1 runs this release")).is_some());
+        assert!(lacking_upgrade(&rounds, &hit(2, "")).is_some());
+        assert_eq!(lacking_upgrade(&rounds, &hit(2, "n1 runs this release")), None);
+        assert_eq!(lacking_upgrade(&rounds[..1], &[]), None);
+    }
 }
