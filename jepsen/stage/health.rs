@@ -14,6 +14,7 @@ use regent_rpc::pb::v1::ApprovalTerms;
 
 use super::Stage;
 use super::load::Load;
+use super::processors::Ticks;
 use crate::error::{Doing as _, Error, Result, fail};
 use crate::interrupt;
 use crate::plan::{Layout, Part};
@@ -38,7 +39,7 @@ pub enum Answer {
 impl Stage {
     /// Waits until the cluster is healthy. An error says what it lacks, and after how long.
     pub fn recover(&self, load: &Load) -> Result {
-        let (began, since_ns) = (Instant::now(), self.clock.now_ns());
+        let (began, since_ns, ticks) = (Instant::now(), self.clock.now_ns(), Ticks::now());
         let mut has_served = false;
         loop {
             self.machines().iter().for_each(|machine| self.start(machine));
@@ -47,9 +48,11 @@ impl Stage {
             let Err(lack) = serves.and_then(|()| self.is_redundant()) else { return Ok(()) };
             let limit = if has_served { REDUNDANT } else { SERVES };
             if began.elapsed() > limit || interrupt::has_come() {
+                let busy = ticks.zip(Ticks::now()).map(|(first, last)| first.until(last));
                 return fail(format!(
-                    "{} s after the end of all faults, {lack}",
-                    began.elapsed().as_secs()
+                    "{} s after the end of all faults, {lack}{}",
+                    began.elapsed().as_secs(),
+                    busy.unwrap_or_default()
                 ));
             }
             if began.elapsed() > OPERATOR {
