@@ -269,7 +269,7 @@ fn ends_an_upgrade(rounds: &[Vec<Act>]) -> bool {
     rounds.iter().flatten().any(|act| act.fault == Fault::Upgrade { for_good: true })
 }
 
-/// Why a run is void whose last upgrade missed or did not come.
+/// The gap of a run in which the last upgrade did not happen.
 fn lacking_upgrade(rounds: &[Vec<Act>], hits: &[Hit]) -> Option<String> {
     let round = 1 + rounds.chunks(1).rposition(ends_an_upgrade)?;
     let family = Family::Upgrade.to_string();

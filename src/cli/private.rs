@@ -23,14 +23,17 @@ pub fn create(path: &Path) -> io::Result<File> {
 }
 
 /// Where a file is written until it is complete.
-fn unfinished(path: &Path) -> PathBuf {
+pub fn unfinished(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".unfinished");
     PathBuf::from(name)
 }
 
 /// Like [`create`], but refuses a file that another command still writes. The lock ends with its process.
-fn claim(path: &Path) -> io::Result<File> {
+///
+/// # Errors
+/// The system's, or another command holds the lock.
+pub fn claim(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file = options.write(true).create(true).truncate(false).mode(OWNER_ONLY).open(path)?;
     // Other errors come from file systems without locks, which must stay usable.
@@ -59,12 +62,12 @@ impl Draft {
     ///
     /// # Errors
     /// The system's, or another command has a draft of `path`.
-    pub fn beside(path: &Path) -> io::Result<Self> {
+    fn beside(path: &Path) -> io::Result<Self> {
         let beside = unfinished(path);
         Ok(Self { file: claim(&beside)?, path: path.to_owned(), beside: Some(beside) })
     }
 
-    /// Like [`Self::beside`], but a pipe, a link, and a file in a directory that takes no new one are
+    /// Like `beside`, but a pipe, a link, and a file in a directory that takes no new one are
     /// written in place.
     ///
     /// # Errors

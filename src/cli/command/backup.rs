@@ -1,6 +1,6 @@
 //! `regent backup`: the replicated state in a file, complete or not there at all.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
@@ -9,7 +9,6 @@ use serde_json::json;
 use crate::connect::{Cluster, from_status};
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
-use crate::private::Draft;
 use crate::render::progress;
 use crate::render::{Destination, json};
 use crate::sealed;
@@ -76,9 +75,12 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             ClusterServiceClient::new(channel).backup(v1::BackupRequest {}).await
         })
         .await?;
-    let failed = || format!("cannot write {}", path.display());
-    let draft = Draft::beside(path).or_usage(failed)?;
-    let file = draft.file().try_clone().or_internal(failed)?;
+    // Beside its final place, so that a half-written file never has the name of a backup.
+    let unfinished = crate::private::unfinished(path);
+    let failed = || format!("cannot write {}", unfinished.display());
+    // A `Draft` may write in place or skip a sync, and a backup must not. `held` keeps the lock.
+    let held = crate::private::claim(&unfinished).or_usage(failed)?;
+    let file = held.try_clone().or_internal(failed)?;
     let mut file = sealed::Sink::new(file, encrypter).or_internal(failed)?;
     let mut header: Option<v1::BackupHeader> = None;
     let mut bar = progress::hidden();
@@ -101,14 +103,26 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         }
     };
     bar.finish_and_clear();
-    result?;
-    let header = header.ok_or_else(|| CliError::internal("the node sent no backup"))?;
-    if header.size != written {
-        return Err(CliError::internal("the backup is incomplete")
-            .because(format!("{written} of {} bytes came", header.size)));
-    }
-    file.finish().or_internal(failed)?;
-    draft.finish().or_internal(failed)?;
+    let finished = result.and_then(|()| {
+        let head = header.ok_or_else(|| CliError::internal("the node sent no backup"))?;
+        if head.size != written {
+            return Err(CliError::internal("the backup is incomplete")
+                .because(format!("{written} of {} bytes came", head.size)));
+        }
+        file.finish().or_internal(failed)?;
+        std::fs::rename(&unfinished, path)
+            .or_internal(|| format!("cannot name {}", path.display()))?;
+        sync_directory(path)?;
+        Ok(head)
+    });
+    let header = match finished {
+        Ok(header) => header,
+        Err(error) => {
+            // Best effort: the error that matters is the one being returned.
+            let _ = std::fs::remove_file(&unfinished);
+            return Err(error);
+        }
+    };
     let revision = header.stamp.map(|stamp| stamp.revision).unwrap_or_default();
     context.out.value(
         || {
@@ -124,4 +138,15 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         },
     );
     Ok(())
+}
+
+/// A new name is durable only once its directory is.
+fn sync_directory(path: &Path) -> Outcome {
+    let parent = match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
+    };
+    std::fs::File::open(parent)
+        .and_then(|directory| directory.sync_all())
+        .or_internal(|| format!("cannot make {} durable", path.display()))
 }
