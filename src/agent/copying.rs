@@ -54,6 +54,17 @@ impl Tools {
         }
     }
 
+    /// A refusal is an answer too, so this step does not fail.
+    pub(crate) async fn ask_upstream(&self, name: &InstanceName) -> Change {
+        let ask = async {
+            let source = self.source(name)?;
+            self.engine.source_line(&source, SOON).await.map_err(failed("asking the upstream"))
+        };
+        let tell = |error: &StepError| tracing::info!(%error, "this standby waits for {name}");
+        let is_primary = ask.await.inspect_err(tell).is_ok();
+        Box::new(move |local| local.asked_upstream(is_primary))
+    }
+
     pub(crate) async fn compare(&self, name: &InstanceName) -> Result<Change, StepError> {
         let doing = "comparing histories";
         let source = self.source(name)?;

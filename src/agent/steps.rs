@@ -27,8 +27,9 @@ use crate::site::Member;
 
 /// Bound on a small change; a hung server must not hold the agent up for longer.
 pub(crate) const SOON: Duration = Duration::from_millis(1_500);
-/// Bound on sending readers away before a promotion; a start anew takes about as long.
-const READERS: Duration = Duration::from_millis(500);
+/// Bound on sending readers away before a promotion. It needs several logins, which are slow on a busy host.
+/// The kill that follows costs a crash recovery, and that is slower there too.
+const READERS: Duration = Duration::from_secs(2);
 /// Bound on a commit that waits for standbys: they may be on their way.
 const COMMIT: Duration = Duration::from_secs(5);
 /// How long a detached standby may replay before its first receipt is sent. Most standbys replay
@@ -183,6 +184,7 @@ impl Tools {
             Step::RestartPrimary => self.restart_primary().await,
             Step::StartStandby(upstream) => self.start_standby(upstream.as_ref()).await,
             Step::Follow(upstream) => self.follow(upstream).await,
+            Step::AskUpstream(upstream) => Ok(self.ask_upstream(upstream).await),
             Step::Compare(upstream) => self.compare(upstream).await,
             Step::Rewind(upstream) => self.rewind(upstream).await,
             Step::Clone(upstream) => self.clone_from(upstream).await,

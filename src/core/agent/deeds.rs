@@ -6,6 +6,7 @@
 
 use super::local::{Local, LogView};
 use super::lowered::{Lowered, Override};
+use super::starved::Asked;
 use super::{Data, OnDisk, Step};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::observe::{Probe, Run};
@@ -23,6 +24,7 @@ impl Step {
             | Self::Replay
             | Self::Restart(_)
             | Self::Follow(_)
+            | Self::AskUpstream(_)
             | Self::Compare(_) => true,
             // Readers.
             Self::Open => run == Run::Standby,
@@ -114,7 +116,7 @@ impl Local {
         (self.crashed, self.shut) = (false, true);
         (self.seen, self.failing, self.canary) = (None, None, None);
         (self.names, self.in_force, self.replayed) = (None, None, None);
-        (self.probe, self.streamless) = (Probe::Unknown, None);
+        (self.probe, self.streamless, self.asked) = (Probe::Unknown, None, Asked::default());
         (self.announced, self.prepared) = (None, None);
         (self.has_slots, self.low, self.gated) = (false, false, Epoch::NONE);
         (self.lowered, self.refused) = (Lowered::default(), None);
@@ -192,7 +194,7 @@ impl Local {
     /// It follows another one from here on.
     pub fn follows(&mut self, upstream: InstanceName) {
         self.data = Data::Present(OnDisk::Standby(Some(upstream)));
-        self.replayed = None;
+        (self.replayed, self.streamless, self.asked) = (None, None, Asked::default());
         // They went with the upstream that was set.
         (self.names, self.head) = (None, Lsn(0));
         // What was seen was the last upstream's.

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 
 use super::conditions::Conditions;
 use super::lowered::{Lowered, Override};
+use super::starved::Asked;
 use super::{Data, Halt, Naming, Notebook, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
-use crate::role::condition::ConditionKind;
 use crate::role::observe::{Canary, Guarded, Observation, Probe, Receiver, Run, Sender};
 use crate::role::{DataIdentity, HolderInstant, Lsn, Position, Proof, Watermark, WorkKind};
 use crate::time::{Micros, Reading};
@@ -25,10 +25,7 @@ pub const SILENT_MS: u64 = 5_000;
 const SHUT_LONG: Micros = Micros::from_ms(15_000);
 /// A standby that does not stream for this long is closed to readers for more than a moment.
 const STREAMLESS_AFTER: Micros = Micros::from_ms(1_000);
-/// A standby that does not stream for this long from an upstream that answers has to be looked at:
-/// many times what a reconnection takes.
-const STARVED_AFTER: Micros = Micros::from_ms(4_000);
-/// One that still does not stream after this long is compared with its upstream once more.
+/// A standby that still does not stream after this long is compared with its upstream once more.
 const COMPARE_AGAIN: Micros = Micros::from_ms(30_000);
 /// A look at the names is at most this old when it is heard of.
 const STRANGE_AFTER: Micros = Micros::from_ms(500);
@@ -188,6 +185,8 @@ pub struct Local {
     pub written: Epoch,
     /// Since when a standby that has an upstream does not stream.
     pub streamless: Option<Reading>,
+    /// What the upstream has answered meanwhile.
+    pub(super) asked: Asked,
     /// Whether its WAL left the upstream's history.
     pub diverged: Option<bool>,
     /// Standby: its server replays nothing more until it is started with higher settings.
@@ -256,6 +255,7 @@ impl Local {
             shut: true,
             written: Epoch::NONE,
             streamless: None,
+            asked: Asked::default(),
             diverged: None,
             low: false,
             replayed: None,
@@ -307,13 +307,14 @@ impl Local {
         let wants = matches!(self.data, Data::Present(OnDisk::Standby(Some(_))));
         let streams = seen.receiver.as_ref().is_some_and(|it| it.streams);
         if seen.in_recovery && wants && !streams {
+            self.note_replay(&seen);
             let since = *self.streamless.get_or_insert(now);
             if now.since(since) >= COMPARE_AGAIN {
                 // What was found then is not so any more: the WAL it needs may be gone.
                 self.diverged = None;
             }
         } else {
-            self.streamless = None;
+            (self.streamless, self.asked) = (None, Asked::default());
         }
         self.shut_since = match !seen.in_recovery && !self.open {
             true => self.shut_since.or(Some(now)),
@@ -331,8 +332,7 @@ impl Local {
         let Some((seen, _)) = self.seen.as_ref().filter(|(seen, _)| seen.in_recovery) else {
             return 0;
         };
-        let replayed = seen.position.end.0.saturating_sub(seen.replay_lag_bytes);
-        seen.replay_lag_bytes.max(self.head.0.saturating_sub(replayed))
+        seen.replay_lag_bytes.max(self.head.0.saturating_sub(seen.replayed_to()))
     }
 
     /// Names that were changed by hand are in force no more, and are to be set again; whether that was
@@ -506,9 +506,8 @@ impl Local {
             has_receiver: has_receiver && run != Run::Down,
             streams: self.streams_from_upstream(told) && run != Run::Down,
             streamless: self.streamless.is_some_and(|since| now.since(since) >= STREAMLESS_AFTER),
-            starved: told.upstream_answers
-                && !self.conditions.has(ConditionKind::ReplayDelayed)
-                && self.streamless.is_some_and(|since| now.since(since) >= STARVED_AFTER),
+            asks_upstream: self.asks_upstream(told),
+            starved: self.is_starved(),
             replayed: self.replayed.is_some(),
             position: match run {
                 Run::Standby => self.replayed,

@@ -10,6 +10,7 @@
 //! - [`world`]: what it knows at one instant.
 //! - [`step`]: the next step. Level-triggered: whatever happened before, the same world gives the
 //!   same step, so that a crash between two steps costs nothing but time.
+//! - `starved`: when a standby without a stream is stopped and compared.
 //! - [`pause`]: how the fencer loses its deadline under a pause, and gets it back (E5).
 //! - [`reports`]: what renewals say of it, and which of that is known to be in the log (C4).
 //! - [`calm`]: how seldom it speaks while nothing happens.
@@ -31,6 +32,7 @@ pub mod rest;
 pub mod right;
 pub mod room;
 pub mod slots;
+mod starved;
 pub mod step;
 #[cfg(test)]
 pub(crate) mod tests;

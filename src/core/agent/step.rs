@@ -42,6 +42,8 @@ pub enum Step {
     RestartPrimary,
     /// Stream from another instance, without a restart, if that has all WAL of this one (D16).
     Follow(InstanceName),
+    /// Find out whether the upstream is a primary that could serve a stream.
+    AskUpstream(InstanceName),
     /// Find out whether the WAL left the upstream's history.
     Compare(InstanceName),
     /// Keep aside what the upstream does not have, then rewind.
@@ -258,6 +260,10 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
             if world.starved && world.diverged.is_none() {
                 return Step::Kill;
             }
+            let idle = match world.asks_upstream && world.diverged.is_none() {
+                true => Step::AskUpstream(upstream.clone()),
+                false => Step::Rest,
+            };
             // A switchover that waits for its primary to stop: what comes before a promotion is done.
             if world.expected {
                 return if world.shut { Step::Rest } else { Step::ShutReaders };
@@ -271,10 +277,9 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
             let reads = world.streams && world.promoted >= epoch;
             match world.open {
                 true if world.ajar => Step::Open,
-                true => Step::Rest,
                 false if reads => Step::Open,
                 false if keeps_out => Step::Greet,
-                false => Step::Rest,
+                _ => idle,
             }
         }
     }

@@ -5,6 +5,7 @@ mod fetch;
 mod low;
 mod open;
 mod readers;
+mod starved;
 
 use super::notebook::Taken;
 use super::*;
@@ -45,6 +46,7 @@ pub(crate) fn standby() -> World {
         has_receiver: true,
         streams: true,
         streamless: false,
+        asks_upstream: false,
         starved: false,
         replayed: true,
         position: Some(at(2, 100)),
@@ -149,6 +151,7 @@ pub(crate) fn does(step: &Step, notebook: &mut Notebook, world: &mut World) {
             world.data = Data::Present(OnDisk::Standby(Some(upstream.clone())));
             world.has_receiver = true;
         }
+        Step::AskUpstream(_) => world.asks_upstream = false,
         Step::Compare(_) => world.diverged = Some(false),
         Step::Rewind(_) | Step::Clone(_) => {
             world.renews = false;

@@ -27,7 +27,9 @@ pub struct World {
     pub streams: bool,
     /// Standby: it has not streamed for longer than a connection takes.
     pub streamless: bool,
-    /// Standby: it has had an upstream for long that answers, and does not stream.
+    /// Standby without a stream: the next question to its upstream is due.
+    pub asks_upstream: bool,
+    /// Standby: its upstream has answered as a primary for a while, and it does not stream.
     pub starved: bool,
     /// Standby: its server replays nothing more until it is started with higher settings.
     pub low: bool,

@@ -4,10 +4,34 @@ use regent_core::mutant::{Mutant, leaves_out};
 
 use super::net::End;
 use super::postgres::Sender;
+use super::steps::At;
 use super::wal::{Kind, Record};
 use super::world::World;
 
 impl World {
+    /// Whether `up` is a primary that answers, of whichever cluster.
+    pub fn ask_upstream(&mut self, at: At, up: usize) {
+        let wait = self.small();
+        self.then(at, wait, move |world| {
+            let is_primary = world.answers(End::Instance(at.i), up)
+                && world.hosts[up].server.as_ref().is_some_and(|server| server.primary);
+            world.ok(at, move |local| local.asked_upstream(is_primary));
+        });
+    }
+
+    /// Compares the WAL of an instance that is down with that of `up`.
+    pub fn compare(&mut self, at: At, up: usize) {
+        let wait = self.small();
+        self.then(at, wait, move |world| {
+            if !world.is_source(at.i, up) {
+                return world.failed(at, "the upstream is no primary that answers");
+            }
+            let (mine, theirs) = (&world.hosts[at.i].dir.wal, &world.hosts[up].dir.wal);
+            let diverged = mine.parts_from(theirs) < mine.end();
+            world.ok(at, move |local| local.compared(diverged));
+        });
+    }
+
     /// Whether the running standby `i` may stream from `up`. A stream from another instance ends first.
     pub fn may_follow(&mut self, i: usize, up: usize) -> Result<bool, &'static str> {
         if self.hosts[i].dir.upstream == Some(up) || leaves_out(Mutant::FollowCompares) {

@@ -24,14 +24,14 @@ pub type Job = Box<dyn FnOnce(&mut World, bool)>;
 /// Bound on a small change.
 const SOON: Time = 1_500 * MS;
 /// Bound on sending readers away before a promotion.
-const READERS: Time = 500 * MS;
+const READERS: Time = 2_000 * MS;
 /// Bound on a commit that waits for standbys.
 const COMMIT: Time = 5 * SECOND;
 
 /// A step that is at work.
 #[derive(Clone, Copy)]
-struct At {
-    i: usize,
+pub struct At {
+    pub i: usize,
     id: u64,
 }
 
@@ -42,7 +42,7 @@ impl World {
     }
 
     /// After a while, unless the step was aborted.
-    fn then(&mut self, at: At, wait: Time, act: impl FnOnce(&mut Self) + 'static) {
+    pub fn then(&mut self, at: At, wait: Time, act: impl FnOnce(&mut Self) + 'static) {
         let place = self.agent_place(at.i);
         self.later(wait, place, move |world| {
             if world.is_at(at) {
@@ -51,7 +51,7 @@ impl World {
         });
     }
 
-    fn ok(&mut self, at: At, change: impl FnOnce(&mut Local) + 'static) {
+    pub fn ok(&mut self, at: At, change: impl FnOnce(&mut Local) + 'static) {
         // Word of what was done may be lost: the step failed, and was done all the same.
         if self.random.chance(self.plan.weights.doubt) {
             return self.failed(at, "its answer was lost");
@@ -59,7 +59,7 @@ impl World {
         self.done(at.i, at.id, Ok(Box::new(change)));
     }
 
-    fn failed(&mut self, at: At, why: &'static str) {
+    pub fn failed(&mut self, at: At, why: &'static str) {
         self.done(at.i, at.id, Err(why));
     }
 
@@ -82,7 +82,7 @@ impl World {
         fits && self.answers(End::Instance(i), up) && server.is_some_and(|server| server.primary)
     }
 
-    fn small(&mut self) -> Time {
+    pub fn small(&mut self) -> Time {
         match self.random.below(100) {
             0..2 => self.random.between(20 * MS, 900 * MS),
             _ => self.random.between(MS, 6 * MS),
@@ -118,18 +118,8 @@ impl World {
             }
             Step::StartPrimary => self.start_primary(at, arm),
             Step::Follow(name) => self.follow(at, name),
-            Step::Compare(name) => {
-                let up = index_of(&name);
-                let wait = self.small();
-                self.then(at, wait, move |world| {
-                    if !world.is_source(i, up) {
-                        return world.failed(at, "the upstream is no primary that answers");
-                    }
-                    let (mine, theirs) = (&world.hosts[i].dir.wal, &world.hosts[up].dir.wal);
-                    let diverged = mine.parts_from(theirs) < mine.end();
-                    world.ok(at, move |local| local.compared(diverged));
-                });
-            }
+            Step::AskUpstream(name) => self.ask_upstream(at, index_of(&name)),
+            Step::Compare(name) => self.compare(at, index_of(&name)),
             Step::Rewind(name) => self.rebuild(at, index_of(&name), true),
             Step::Clone(name) => self.rebuild(at, index_of(&name), false),
             Step::EnsureSlots => self.ensure_slots(at),

@@ -34,6 +34,7 @@ mod frozen;
 mod impaired;
 mod out;
 mod plan;
+mod promotion;
 mod rehearsal;
 mod routers;
 mod rpo;
@@ -122,6 +123,8 @@ struct Memory {
     cut: Option<(Revision, Reading)>,
     /// The fetch of that fence.
     fetch: Option<fetch::Progress>,
+    /// The newest grant, until its promotion is recorded.
+    attempt: Option<promotion::Attempt>,
     /// Since when the primary is said to be stopped in order.
     stopped: Option<Reading>,
     /// Since when the primary is on its way up or down, and serves no client.
@@ -311,6 +314,7 @@ impl Look<'_> {
         self.note();
         self.memory.found = None;
         self.note_renewal();
+        self.note_attempt();
         if let Some(action) = self.cutover() {
             return action;
         }
@@ -329,9 +333,10 @@ impl Look<'_> {
         if self.role.holder.is_none() || self.is_of_another_life() {
             return self.first();
         }
-        let steps: [fn(&mut Self) -> Action; 7] = [
+        let steps: [fn(&mut Self) -> Action; 8] = [
             |look| look.watch(),
             |look| look.sets(),
+            |look| look.awaited_recovery(),
             |look| look.tampered(),
             |look| look.standbys(),
             |look| look.routers_to_come().map_or(Action::Fine, Action::Wait),

@@ -16,6 +16,7 @@ mod moves;
 mod mutants;
 mod outs;
 mod plans;
+mod promotions;
 mod regions;
 mod rounds;
 mod routers;

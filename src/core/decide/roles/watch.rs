@@ -8,9 +8,6 @@ use crate::role::{FenceKind, Phase};
 use crate::spec::Mode;
 use crate::time::Micros;
 
-/// A candidate that was granted and has not promoted after this long is replaced: a promotion takes
-/// tens of milliseconds, a long replay must be asked for by people.
-const PROMOTE_WITHIN: Micros = Micros::from_ms(15_000);
 /// An operation is over after this long, even if standbys are still missing; `explain` names those.
 const REPAIR_WITHIN: Micros = Micros::from_ms(120_000);
 
@@ -61,18 +58,6 @@ impl Look<'_> {
             Some(verdict) => verdict,
             None => self.operation(),
         }
-    }
-
-    /// Between the grant and the promotion nothing serves; only silence and time count.
-    fn unpromoted(&self, finding: Finding) -> Finding {
-        if finding.verdict.is_silence() {
-            return finding;
-        }
-        if self.lasted() >= PROMOTE_WITHIN && self.role.operation.is_some() {
-            let why = format!("granted, and not promoted ({})", finding.why);
-            return Finding { verdict: Verdict::PrimaryStalled, why };
-        }
-        Finding { verdict: Verdict::Healthy, why: finding.why }
     }
 
     /// A lapse is final where it proves something (E2). An agent that came back under another

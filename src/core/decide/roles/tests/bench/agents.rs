@@ -3,7 +3,7 @@
 use super::*;
 
 impl Bench {
-    pub(super) fn hear(&mut self, who: &str) {
+    pub fn hear(&mut self, who: &str) {
         let role = self.state.roles()[&service()].clone();
         let sim = self.agents.get_mut(who).unwrap();
         if sim.cut {
@@ -83,7 +83,7 @@ impl Bench {
     }
 
     /// A new session of the same start, after a fence ended the old one.
-    fn reopen(&mut self, who: &str) {
+    pub fn reopen(&mut self, who: &str) {
         let by = Principal::new(Role::Agent, format!("s/{who}"));
         let sim = &self.agents[who];
         let nonce = Nonce(sim.notebook.disk);

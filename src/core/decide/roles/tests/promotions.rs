@@ -1,0 +1,100 @@
+//! A candidate whose first commit waits for a recovery.
+
+use super::bench::*;
+use crate::role::Proof;
+use crate::role::condition::{Condition, ConditionKind};
+use crate::role::observe::{Observation, Probe, Run};
+use crate::spec::Mode;
+
+const ALL: [&str; 3] = ["a", "b", "c"];
+
+/// `a` is dead, and `b` is granted.
+fn granted() -> Bench {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.says("a", |seen| seen.run = Run::Down);
+    bench.decide_for(&ALL, TICK);
+    bench.receipt("a", Proof::Stopped, None, true);
+    for who in ["b", "c"] {
+        bench.receipt(who, Proof::Recruited, Some(90_000), true);
+    }
+    bench.decide_for(&ALL, 200);
+    assert_eq!((bench.proposals().pop().as_deref(), bench.holder()), (Some("GrantRole"), "b"));
+    bench
+}
+
+fn waits_for_c(run: Run) -> Bench {
+    let mut bench = granted();
+    bench.says("b", |seen| seen.run = Run::Primary);
+    bench.says("c", |seen| seen.run = run);
+    bench
+}
+
+fn is_fenced_within(bench: &mut Bench, fresh: &[&str], ms: u64) -> bool {
+    (0..ms / TICK).any(|_| {
+        bench.decide_for(fresh, TICK);
+        bench.role().fence.is_some()
+    })
+}
+
+#[test]
+fn a_primary_that_waits_for_a_recovering_standby_stays_and_people_are_told() {
+    for run in [Run::Starting, Run::Rebuilding] {
+        let mut bench = waits_for_c(run);
+        assert!(!is_fenced_within(&mut bench, &ALL, 120_000), "{:#?}", bench.lines);
+        let said = bench.lines.last().unwrap();
+        assert!(said.contains("the first commit of b waits for the recovery of c"), "{said}");
+        bench.says("c", |seen| seen.run = Run::Standby);
+        assert!(!is_fenced_within(&mut bench, &ALL, 14_000));
+        assert!(is_fenced_within(&mut bench, &ALL, 12_000), "c runs and gets no stream from b");
+    }
+}
+
+#[test]
+fn a_recovery_that_cannot_help_the_first_commit_delays_no_failover() {
+    type Change = fn(&mut Observation);
+    let cases: [(&str, Change); 4] = [
+        ("b", |seen| seen.run = Run::Down),
+        ("b", |seen| seen.probe = Probe::Failed { since_ms: 9_000, why: String::new() }),
+        ("c", |seen| seen.sights.iter_mut().for_each(|it| it.answered_ms = None)),
+        ("c", |seen| {
+            let (kind, detail) = (ConditionKind::StartsFail, String::new());
+            seen.conditions.push(Condition { kind, since_ms: 0, detail });
+        }),
+    ];
+    for (case, (who, change)) in cases.into_iter().enumerate() {
+        let mut bench = waits_for_c(Run::Starting);
+        bench.says(who, change);
+        assert!(is_fenced_within(&mut bench, &ALL, 26_000), "{case}: {:#?}", bench.lines);
+    }
+}
+
+#[test]
+fn the_standbys_of_a_late_primary_get_the_whole_timeout() {
+    let mut bench = granted();
+    assert!(!is_fenced_within(&mut bench, &ALL, 14_000));
+    bench.says("b", |seen| seen.run = Run::Primary);
+    assert!(!is_fenced_within(&mut bench, &ALL, 14_000), "{:#?}", bench.lines);
+}
+
+#[test]
+fn a_starting_candidate_is_replaced_if_another_instance_could_take_over() {
+    let mut bench = granted();
+    bench.says("b", |seen| seen.run = Run::Starting);
+    assert!(is_fenced_within(&mut bench, &ALL, 26_000), "{:#?}", bench.lines);
+}
+
+#[test]
+fn the_only_candidate_gets_more_time_for_its_start_with_each_grant() {
+    let mut bench = granted();
+    for within_ms in [60_000, 300_000] {
+        bench.says("b", |seen| seen.run = Run::Starting);
+        assert!(!is_fenced_within(&mut bench, &["b"], within_ms), "{:#?}", bench.lines);
+        assert!(is_fenced_within(&mut bench, &["b"], 26_000), "a start may hang");
+        bench.says("b", |seen| seen.run = Run::Down);
+        bench.receipt("b", Proof::Stopped, Some(90_000), true);
+        bench.hear("b");
+        bench.reopen("b");
+        bench.decide_for(&["b"], 10_000);
+        assert!(bench.role().fence.is_none() && bench.holder() == "b", "{:#?}", bench.lines);
+    }
+}
