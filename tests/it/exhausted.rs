@@ -5,11 +5,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use futures::StreamExt as _;
-use futures::stream;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 use tokio::net::TcpStream;
-use tokio::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::{Duration, MissedTickBehavior};
 
 use crate::cluster::{Cluster, PATIENCE, REGENT, election, until};
 use crate::http_port::readiness;
@@ -20,6 +20,9 @@ use crate::writers::{Writers, assert_all_there, assert_same_state};
 const FILES: usize = 1_024;
 /// More than that, to each node.
 const SILENT: usize = 1_400;
+/// Closed connections begin anew so far apart. That keeps each port full. A higher rate would exhaust the
+/// processors, which this test shares with the nodes.
+const AGAIN: Duration = Duration::from_millis(2);
 /// With values of this size a snapshot is due after a thousand writes.
 const VALUE: [u8; 16 * 1024] = [7; 16 * 1024];
 const WRITES_TO_A_SNAPSHOT: usize = 1_200;
@@ -34,15 +37,17 @@ impl Silent {
     fn towards(addresses: impl Iterator<Item = String>) -> Self {
         regent_rpc::files::raise_limit(regent_node::files::ENOUGH);
         let stop = Arc::new(AtomicBool::new(false));
+        let mut turns = tokio::time::interval(AGAIN);
+        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let turns = Arc::new(Mutex::new(turns));
         let one = |address: String| {
-            let stop = stop.clone();
+            let (stop, turns) = (stop.clone(), turns.clone());
             tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let Ok(stream) = TcpStream::connect(&address).await else { continue };
-                    // Readable: closed by the node. Again, but not at once, or this test alone would take
-                    // the processors.
+                    // It is readable when the node has closed it.
                     let _ = stream.readable().await;
-                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    turns.lock().await.tick().await;
                 }
             })
         };
@@ -66,13 +71,13 @@ pub fn newest_snapshot(cluster: &Cluster, id: u64) -> String {
 
 /// Writes until a snapshot is due on every node.
 pub async fn fill_the_log(cluster: &Cluster, name: &str) {
-    let session =
-        Session::open(&cluster.client("client"), SessionOptions::default()).await.unwrap();
+    // The callers test no lease, so it is as patient as their calls.
+    let options = SessionOptions { ttl: PATIENCE, ..SessionOptions::default() };
+    let session = Session::open(&cluster.client("client"), options).await.unwrap();
     let lease = session.campaign(&election(name), b"", CampaignOptions::default()).await.unwrap();
     let writes = stream::iter(0..WRITES_TO_A_SNAPSHOT).map(|_| lease.proclaim(&VALUE));
-    let failed =
-        writes.buffer_unordered(8).filter(|done| std::future::ready(done.is_err())).count();
-    assert_eq!(failed.await, 0, "writes failed");
+    writes.buffer_unordered(8).try_collect::<()>().await.unwrap();
+    lease.resign().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -100,6 +100,7 @@ async fn members_come_and_go_under_load_and_nothing_acknowledged_is_lost() {
     until("the new node to be a learner", async || member(&cluster, id).is_some()).await;
     // While it is frozen it falls behind, and must not be given a vote.
     cluster.signal(id, Fault::Freeze);
+    writers.progress(1_000).await;
     until("the new node to fall behind", async || {
         member(&cluster, id).is_some_and(|it| it["behind"].as_u64() > Some(1_000))
     })

@@ -4,18 +4,14 @@
 
 use std::path::PathBuf;
 
-use futures::StreamExt as _;
 use regent_forgetful::{Disk, Mount, go_without};
-use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 
-use crate::cluster::{Cluster, copy_dir, election, marks, until};
+use crate::cluster::{Cluster, copy_dir, marks, until};
+use crate::exhausted::fill_the_log;
 use crate::writers::{Writers, assert_all_there, assert_same_state};
 
 /// Cuts in the run; before every other one the nodes make a snapshot.
 const CUTS: u64 = 4;
-/// Values of this size, this often, are more than what a node keeps without a snapshot.
-const VALUE_BYTES: usize = 16 * 1024;
-const VALUES: usize = 1_200;
 
 /// A cluster whose data lie on one disk that can lose power.
 struct Powered {
@@ -81,20 +77,6 @@ impl Powered {
     }
 }
 
-/// Writes enough for every node to make a snapshot.
-pub async fn fill(cluster: &Cluster) {
-    let client = cluster.client("client");
-    let session = Session::open(&client, SessionOptions::default()).await.unwrap();
-    let name = election("filled");
-    let lease = session.campaign(&name, b"", CampaignOptions::default()).await.unwrap();
-    let value = vec![7; VALUE_BYTES];
-    let proclaims = (0..VALUES).map(|_| lease.proclaim(&value));
-    let refused = futures::stream::iter(proclaims).buffer_unordered(16);
-    let refused: Vec<_> = refused.filter_map(|done| async { done.err() }).collect().await;
-    assert!(refused.is_empty(), "{refused:?}");
-    lease.resign().await.unwrap();
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn power_cuts_of_all_nodes_at_once_lose_nothing_acknowledged_and_no_vote() {
     if go_without() {
@@ -104,7 +86,7 @@ async fn power_cuts_of_all_nodes_at_once_lose_nothing_acknowledged_and_no_vote()
     let writers = Writers::start(&powered.cluster, 4);
     for cut in 0..CUTS {
         if cut % 2 == 1 {
-            fill(&powered.cluster).await;
+            fill_the_log(&powered.cluster, "filled").await;
         }
         writers.progress(100 + cut * 37).await;
         let before = powered.terms().await;

@@ -18,9 +18,9 @@ use regent_lab::{Connections, Plan, Profile};
 use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
 use crate::database::load::Load;
 use crate::database::rig::{Rig, TTL};
+use crate::exhausted::fill_the_log;
 use crate::members;
 use crate::own::said;
-use crate::power::fill;
 use crate::writers::{Writers, assert_all_there, assert_same_state};
 
 /// The program that all processes of a lab are started from. As an upgrade of a package does, a release
@@ -102,7 +102,7 @@ async fn outrun(cluster: &Cluster) {
         let snapshot =
             async || cluster.connections.status(leader).await?.node.map(|it| it.snapshot);
         let before = snapshot().await;
-        fill(cluster).await;
+        fill_the_log(cluster, "filled").await;
         until("a new snapshot", async || snapshot().await > before).await;
     }
 }

@@ -10,6 +10,9 @@ use regent_rpc::client::Client;
 
 use crate::cluster::{Cluster, mark, marks, until};
 
+/// So many writes show that a cluster gets on.
+const STEP: u64 = 50;
+
 /// When the last write was acknowledged, and the longest time between two of them.
 struct Pace {
     last: Instant,
@@ -70,11 +73,15 @@ impl Writers {
         Self { stop, count, pace, tasks }
     }
 
-    /// Waits until `more` further writes were acknowledged.
+    /// Waits until `more` further writes were acknowledged. Each [`STEP`] has its deadline. One for all of
+    /// them would measure the machine.
     pub async fn progress(&self, more: u64) {
-        let target = self.count.load(Ordering::Relaxed) + more;
-        until("progress of the writers", async || self.count.load(Ordering::Relaxed) >= target)
-            .await;
+        let count = || self.count.load(Ordering::Relaxed);
+        let target = count() + more;
+        while count() < target {
+            let next = target.min(count() + STEP);
+            until("progress of the writers", async || count() >= next).await;
+        }
     }
 
     /// The longest time between two acknowledgements since the last call.
