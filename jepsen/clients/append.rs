@@ -109,7 +109,7 @@ async fn transact(link: &mut Link, process: &mut Process, micros: &[Micro], last
     ended.kind == Kind::Ok
 }
 
-/// One client, with a pause of about `every` between its transactions.
+/// One client, whose transactions begin about `every` apart.
 pub async fn run(
     mut link: Link,
     lists: Lists,
@@ -118,7 +118,8 @@ pub async fn run(
     running: Running,
 ) {
     let mut process = journal.process();
-    while running.after(every).await && link.ready(&running).await {
+    let mut beat = running.beat(every);
+    while beat.next().await && link.ready(&running).await {
         let micros: Vec<Micro> = (0..rand::random_range(1..=4)).map(|_| lists.next()).collect();
         transact(&mut link, &mut process, &micros, false).await;
     }

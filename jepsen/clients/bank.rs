@@ -22,11 +22,12 @@ pub fn table(tables: &str) -> String {
     )
 }
 
-/// One client, with a pause of about `every` between its transactions.
+/// One client, whose transactions begin about `every` apart.
 pub async fn run(mut link: Link, every: Duration, journal: Journal, running: Running) {
     let mut process = journal.process();
     let table = format!("{}accounts", link.scope().tables);
-    while running.after(every).await && link.ready(&running).await {
+    let mut beat = running.beat(every);
+    while beat.next().await && link.ready(&running).await {
         let (op, statements) = if rand::random() {
             (link.op("read"), vec![format!("SELECT json_object_agg(id, balance) FROM {table}")])
         } else {

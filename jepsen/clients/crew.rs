@@ -5,9 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 /// Longer than any client waits for one operation.
 const LAST_OPERATION: Duration = Duration::from_secs(15);
+/// After an outage a client makes up for about so many operations, and no more.
+const CATCH_UP: u32 = 4;
 
 /// Tells a client whether it goes on. Clones share the answer.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +28,28 @@ impl Running {
     pub async fn after(&self, pause: Duration) -> bool {
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
         self.goes_on()
+    }
+
+    /// The beat of one client, whose operations begin about `every` apart.
+    pub(crate) fn beat(&self, every: Duration) -> Beat<'_> {
+        Beat { running: self, every, due: Instant::now() }
+    }
+}
+
+/// Keeps the rate of a client while answers are slow. A pause after each answer would lower it.
+pub(crate) struct Beat<'r> {
+    running: &'r Running,
+    every: Duration,
+    due: Instant,
+}
+
+impl Beat<'_> {
+    /// Waits until the next operation is due. Then the same as [`Running::goes_on`].
+    pub(crate) async fn next(&mut self) -> bool {
+        let late = self.due.elapsed().saturating_sub(CATCH_UP * self.every);
+        self.due += late + self.every.mul_f64(rand::random_range(0.5..1.5));
+        tokio::time::sleep_until(self.due).await;
+        self.running.goes_on()
     }
 }
 
@@ -52,7 +77,7 @@ impl Crew {
     /// Ends all clients, and names those that had died or do not end.
     pub async fn end(mut self) -> Vec<String> {
         self.running.is_over.store(true, Ordering::Relaxed);
-        let (mut gaps, by) = (Vec::new(), tokio::time::Instant::now() + LAST_OPERATION);
+        let (mut gaps, by) = (Vec::new(), Instant::now() + LAST_OPERATION);
         loop {
             match tokio::time::timeout_at(by, self.tasks.join_next()).await {
                 Ok(None) => return gaps,
@@ -71,6 +96,31 @@ impl Crew {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const EVERY: Duration = Duration::from_millis(100);
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_answers_do_not_lower_the_rate() {
+        let (running, began) = (Running::default(), Instant::now());
+        let mut beat = running.beat(EVERY);
+        for _ in 0..1_000 {
+            beat.next().await;
+            tokio::time::sleep(EVERY * 3 / 4).await;
+        }
+        assert!((900 * EVERY..1_100 * EVERY).contains(&began.elapsed()), "{:?}", began.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_flood_follows_an_outage() {
+        let running = Running::default();
+        let mut beat = running.beat(EVERY);
+        tokio::time::sleep(1_000 * EVERY).await;
+        let began = Instant::now();
+        for _ in 0..20 {
+            beat.next().await;
+        }
+        assert!(began.elapsed() >= 6 * EVERY, "{:?}", began.elapsed());
+    }
 
     #[tokio::test]
     async fn a_client_that_ends_early_is_named_and_one_that_ends_when_told_is_not() {

@@ -137,7 +137,7 @@ async fn lead(
     has_resigned
 }
 
-/// One reader, with a pause of about `every` between its linearizable reads.
+/// One reader, whose linearizable reads begin about `every` apart.
 pub async fn read(
     client: Client,
     path: String,
@@ -147,7 +147,8 @@ pub async fn read(
     running: Running,
 ) {
     let mut process = journal.process();
-    while running.after(every).await {
+    let mut beat = running.beat(every);
+    while beat.next().await {
         let name = elections.name();
         let asked = Op { path: path.clone(), ..op("read", name.as_str()) };
         process.invoke(&asked);

@@ -6,28 +6,36 @@ use std::path::Path;
 use std::process::Command;
 
 use regent_lab::Lab;
+use regent_lab::databases::owned;
 use regent_lab::process::{Fault as Signal, Process};
 use regent_report::records::{self, LOGS};
 
 use super::{HOLDERS, Stage};
 use crate::error::Result;
-use crate::plan::Part;
 
 /// The file with the processes that the lab's own file does not name.
 pub(super) const OTHERS: &str = "others.json";
 /// The folder with an empty file for each segment of shared memory that a server of the lab has had.
 const SEGMENTS: &str = "segments";
 const POSIX: &str = "/dev/shm/PostgreSQL.";
+/// A server maps its segments when it starts, and each of its children inherits them.
+const LOOKS: u32 = 2;
 
 impl Stage {
     /// Notes the shared memory of the servers. A killed server leaves it behind, and a rewind or a power cut
     /// makes its next start forget it.
-    pub fn note_shared_memory(&self) -> Result {
+    ///
+    /// `looks` counts the looks at each process. A look at all of them would take a tenth of a slow core.
+    pub fn note_shared_memory(&self, looks: &mut BTreeMap<u32, u32>) -> Result {
         let folder = self.base.join(SEGMENTS);
         fs::create_dir_all(&folder)?;
-        for server in
-            self.databases().instances.iter().flat_map(|it| self.processes(&it.id, Part::Postgres))
-        {
+        let pids = fs::read_dir("/proc")?.flatten();
+        let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        *looks = pids.map(|pid| (pid, looks.get(&pid).map_or(1, |count| count + 1))).collect();
+        let (lab, instances) = (self.lab(), self.databases().instances);
+        let young = looks.iter().filter(|(_, count)| **count <= LOOKS).map(|(pid, _)| *pid);
+        let of_lab = |pid| instances.iter().find_map(|instance| owned::if_of(&lab, instance, pid));
+        for server in young.filter_map(of_lab) {
             let maps = fs::read_to_string(format!("/proc/{}/maps", server.pid)).unwrap_or_default();
             for line in maps.lines().filter(|line| line.contains(" rw-s ")) {
                 let name = match line.split_whitespace().collect::<Vec<_>>()[..] {

@@ -1,4 +1,7 @@
 //! The clients of a run: how many of each workload, on which ways, at which pace.
+//!
+//! The clients offer little more than the floors of their rates. On two slow cores, what one workload does
+//! beyond its floor is missing in another one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,9 +31,8 @@ const CHANGES: &str = "jepsen/change/";
 /// `regent.epoch` is in this database, and a transaction of a service reads it.
 const DATABASE: &str = "postgres";
 const LAST_READS: Duration = Duration::from_secs(30);
-/// Readers of elections at each node. Several readers with long pauses keep their rate on a slow machine,
-/// where an answer takes 100 ms. Their reads also overlap in the node. Each further reader can double the
-/// checker's search.
+/// Readers of elections at each node. Several slow readers keep their rate where an answer takes 150 ms. Their
+/// reads also overlap in the node. Each further reader can double the checker's search.
 const READERS: usize = 4;
 
 const fn ms(count: u64) -> Duration {
@@ -98,13 +100,13 @@ impl Load {
             haproxy.clone(),
             haproxy.clone(),
         ];
-        self.start_appends(stage, &scope, &access, ways.into(), ms(18));
+        self.start_appends(stage, &scope, &access, ways.into(), ms(36));
         if let Some(journal) = self.journals.get(&Workload::Bank) {
             for way in [haproxy, pgbouncer] {
                 self.paths.insert(way.path.clone());
                 let link = Link::new(way, scope.clone());
                 self.crew
-                    .start("bank", |running| bank::run(link, ms(45), journal.clone(), running));
+                    .start("bank", |running| bank::run(link, ms(75), journal.clone(), running));
             }
         }
         Ok(())
@@ -119,7 +121,7 @@ impl Load {
         for (name, part) in PARTITIONS {
             let (access, scope) =
                 (databases.access(), scope(&databases, name, "", Epochs::Partition(part)));
-            self.start_appends(stage, &scope, &access, vec![way(name, access.clone())], ms(10));
+            self.start_appends(stage, &scope, &access, vec![way(name, access.clone())], ms(25));
         }
         Ok(())
     }
@@ -203,7 +205,7 @@ impl Load {
             for _ in 0..READERS {
                 let (client, path, all) = (client.clone(), node.machine(), elections.clone());
                 self.crew.start("reader", |running| {
-                    election::read(client, path, all, ms(90), journal.clone(), running)
+                    election::read(client, path, all, ms(220), journal.clone(), running)
                 });
             }
         }

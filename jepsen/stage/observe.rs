@@ -45,9 +45,12 @@ impl Observer {
                 std::thread::sleep(every);
             }
         };
+        let looks = Mutex::default();
         std::thread::scope(|scope| {
             scope.spawn(|| repeat(LOOK, &|| self.look_at_instances(stage)));
-            scope.spawn(|| repeat(4 * LOOK, &|| stage.must(stage.note_shared_memory())));
+            scope.spawn(|| {
+                repeat(4 * LOOK, &|| stage.must(stage.note_shared_memory(&mut looks.lock())))
+            });
             scope.spawn(|| repeat(Duration::ZERO, &|| self.feel_pulse(stage)));
             let client = stage.client(&stage.lab().endpoints(), 4 * LOOK);
             if let Ok(client) = &client {
