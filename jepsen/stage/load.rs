@@ -31,8 +31,8 @@ const CHANGES: &str = "jepsen/change/";
 /// `regent.epoch` is in this database, and a transaction of a service reads it.
 const DATABASE: &str = "postgres";
 const LAST_READS: Duration = Duration::from_secs(30);
-/// Readers of elections at each node. Several slow readers keep their rate where an answer takes 150 ms. Their
-/// reads also overlap in the node. Each further reader can double the checker's search.
+/// Readers of elections at each node. Several slow readers keep their rate where an answer takes 150 ms.
+/// Their reads also overlap in the node. Each further reader can double the checker's search.
 const READERS: usize = 4;
 
 const fn ms(count: u64) -> Duration {
