@@ -9,13 +9,14 @@ use tokio::time::Instant;
 
 /// Longer than any client waits for one operation.
 const LAST_OPERATION: Duration = Duration::from_secs(15);
-/// After an outage a client makes up for about so many operations, and no more.
+/// After an outage a client makes up for at most this number of operations.
 const CATCH_UP: u32 = 4;
 
 /// Tells a client whether it goes on. Clones share the answer.
 #[derive(Clone, Debug, Default)]
 pub struct Running {
     is_over: Arc<AtomicBool>,
+    keeps_rate: bool,
 }
 
 impl Running {
@@ -30,13 +31,13 @@ impl Running {
         self.goes_on()
     }
 
-    /// The beat of one client, whose operations begin about `every` apart.
+    /// The beat of one client, with about `every` between its operations.
     pub(crate) fn beat(&self, every: Duration) -> Beat<'_> {
         Beat { running: self, every, due: Instant::now() }
     }
 }
 
-/// Keeps the rate of a client while answers are slow. A pause after each answer would lower it.
+/// Tells a client when its next operation is due.
 pub(crate) struct Beat<'r> {
     running: &'r Running,
     every: Duration,
@@ -46,6 +47,9 @@ pub(crate) struct Beat<'r> {
 impl Beat<'_> {
     /// Waits until the next operation is due. Then the same as [`Running::goes_on`].
     pub(crate) async fn next(&mut self) -> bool {
+        if !self.running.keeps_rate {
+            return self.running.after(self.every).await;
+        }
         let late = self.due.elapsed().saturating_sub(CATCH_UP * self.every);
         self.due += late + self.every.mul_f64(rand::random_range(0.5..1.5));
         tokio::time::sleep_until(self.due).await;
@@ -53,7 +57,7 @@ impl Beat<'_> {
     }
 }
 
-/// Clients that run.
+/// Clients that run. By default each pauses after an answer, so a slow server gets less load.
 #[derive(Default)]
 pub struct Crew {
     running: Running,
@@ -61,6 +65,11 @@ pub struct Crew {
 }
 
 impl Crew {
+    /// Clients that shorten their pauses while answers are slow. This is for labs, whose runs have floors.
+    pub fn keeping_rates() -> Self {
+        Self { running: Running { keeps_rate: true, ..Running::default() }, ..Self::default() }
+    }
+
     /// Starts a client. It must return soon after [`Running::goes_on`] is false, and not before.
     pub fn start<F>(&mut self, name: &str, client: impl FnOnce(Running) -> F)
     where
@@ -100,8 +109,18 @@ mod tests {
     const EVERY: Duration = Duration::from_millis(100);
 
     #[tokio::test(start_paused = true)]
+    async fn by_default_a_pause_follows_a_slow_answer() {
+        let running = Crew::default().running;
+        let mut beat = running.beat(EVERY);
+        tokio::time::sleep(3 * EVERY).await;
+        let answered = Instant::now();
+        beat.next().await;
+        assert!(answered.elapsed() >= EVERY / 2, "{:?}", answered.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn slow_answers_do_not_lower_the_rate() {
-        let (running, began) = (Running::default(), Instant::now());
+        let (running, began) = (Crew::keeping_rates().running, Instant::now());
         let mut beat = running.beat(EVERY);
         for _ in 0..1_000 {
             beat.next().await;
@@ -112,7 +131,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn no_flood_follows_an_outage() {
-        let running = Running::default();
+        let running = Crew::keeping_rates().running;
         let mut beat = running.beat(EVERY);
         tokio::time::sleep(1_000 * EVERY).await;
         let began = Instant::now();

@@ -27,6 +27,10 @@ pub const GUARD: &str = "guard.socket";
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A client beside an instance waits longer than any lease, so that it sees a commit that returns late.
 const LOCAL_PATIENCE: Duration = Duration::from_secs(12);
+/// The time between the transactions of a client that follows the primary.
+const EVERY: Duration = ms(36);
+/// A client beside an instance writes more often, because it must hit a short overlap of two primaries.
+const LOCAL_EVERY: Duration = ms(16);
 const CHANGES: &str = "jepsen/change/";
 /// `regent.epoch` is in this database, and a transaction of a service reads it.
 const DATABASE: &str = "postgres";
@@ -55,8 +59,12 @@ impl Load {
         for workload in Workload::ALL.into_iter().filter(|it| stage.plan.runs(*it)) {
             journals.insert(workload, Journal::open(&stage.run, workload, 0, stage.clock)?);
         }
-        let mut load =
-            Self { crew: Crew::default(), journals, paths: BTreeSet::new(), lists: Vec::new() };
+        let mut load = Self {
+            crew: Crew::keeping_rates(),
+            journals,
+            paths: BTreeSet::new(),
+            lists: Vec::new(),
+        };
         if stage.plan.layout == Layout::Sites {
             load.start_in_sites(stage)?;
         } else {
@@ -100,7 +108,7 @@ impl Load {
             haproxy.clone(),
             haproxy.clone(),
         ];
-        self.start_appends(stage, &scope, &access, ways.into(), ms(36));
+        self.start_appends(stage, &scope, &access, ways.into());
         if let Some(journal) = self.journals.get(&Workload::Bank) {
             for way in [haproxy, pgbouncer] {
                 self.paths.insert(way.path.clone());
@@ -121,21 +129,14 @@ impl Load {
         for (name, part) in PARTITIONS {
             let (access, scope) =
                 (databases.access(), scope(&databases, name, "", Epochs::Partition(part)));
-            self.start_appends(stage, &scope, &access, vec![way(name, access.clone())], ms(25));
+            self.start_appends(stage, &scope, &access, vec![way(name, access.clone())]);
         }
         Ok(())
     }
 
     /// Starts a client on each of `ways`, and one on the machine of each instance. That one stays on
     /// its side of a cut, where a second primary would acknowledge.
-    fn start_appends(
-        &mut self,
-        stage: &Stage,
-        scope: &Scope,
-        access: &Access,
-        mut ways: Vec<Way>,
-        every: Duration,
-    ) {
+    fn start_appends(&mut self, stage: &Stage, scope: &Scope, access: &Access, mut ways: Vec<Way>) {
         let Some(journal) = self.journals.get(&Workload::Append) else { return };
         self.paths.extend(ways.iter().map(|way| way.path.clone()));
         for ((_, name), host) in scope.instances.iter().zip(&access.hosts) {
@@ -149,6 +150,7 @@ impl Load {
         }
         let lists = Lists::of(scope);
         for way in ways {
+            let every = if way.only.is_some() { LOCAL_EVERY } else { EVERY };
             let (link, lists) = (Link::new(way, scope.clone()), lists.clone());
             self.crew.start("append", |running| {
                 append::run(link, lists, every, journal.clone(), running)

@@ -21,7 +21,7 @@ use crate::connect::{Cluster, from_call};
 use crate::error::{Context as _, Outcome};
 use crate::render::json;
 
-/// A cluster in production has other work, so the calls of a client are about so far apart.
+/// A cluster in production has other work, so each client pauses between its calls.
 const PAUSE: Duration = Duration::from_millis(60);
 /// Each change is a record of the audit chain, and so is its deletion.
 const CHANGE: Duration = Duration::from_millis(300);
