@@ -9,7 +9,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use regent_rpc::client::{CampaignOptions, Session, SessionOptions};
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
-use tokio::time::{Duration, MissedTickBehavior};
+use tokio::time::{Duration, Interval, MissedTickBehavior};
 
 use crate::cluster::{Cluster, PATIENCE, REGENT, election, until};
 use crate::http_port::readiness;
@@ -20,9 +20,9 @@ use crate::writers::{Writers, assert_all_there, assert_same_state};
 const FILES: usize = 1_024;
 /// More than that, to each node.
 const SILENT: usize = 1_400;
-/// Closed connections begin anew so far apart. That keeps each port full. A higher rate would exhaust the
+/// The time between two reconnects to one port. The rate keeps the port full. A higher rate would exhaust the
 /// processors, which this test shares with the nodes.
-const AGAIN: Duration = Duration::from_millis(2);
+const AGAIN: Duration = Duration::from_millis(12);
 /// With values of this size a snapshot is due after a thousand writes.
 const VALUE: [u8; 16 * 1024] = [7; 16 * 1024];
 const WRITES_TO_A_SNAPSHOT: usize = 1_200;
@@ -37,11 +37,13 @@ impl Silent {
     fn towards(addresses: impl Iterator<Item = String>) -> Self {
         regent_rpc::files::raise_limit(regent_node::files::ENOUGH);
         let stop = Arc::new(AtomicBool::new(false));
-        let mut turns = tokio::time::interval(AGAIN);
-        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let turns = Arc::new(Mutex::new(turns));
-        let one = |address: String| {
-            let (stop, turns) = (stop.clone(), turns.clone());
+        let port = |address: String| {
+            let mut turns = tokio::time::interval(AGAIN);
+            turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            std::iter::repeat_n((address, Arc::new(Mutex::new(turns))), SILENT)
+        };
+        let one = |(address, turns): (String, Arc<Mutex<Interval>>)| {
+            let stop = stop.clone();
             tokio::spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let Ok(stream) = TcpStream::connect(&address).await else { continue };
@@ -51,7 +53,7 @@ impl Silent {
                 }
             })
         };
-        let open = addresses.flat_map(|to| std::iter::repeat_n(to, SILENT)).map(one).collect();
+        let open = addresses.flat_map(port).map(one).collect();
         Self { stop, open }
     }
 }
@@ -71,7 +73,7 @@ pub fn newest_snapshot(cluster: &Cluster, id: u64) -> String {
 
 /// Writes until a snapshot is due on every node.
 pub async fn fill_the_log(cluster: &Cluster, name: &str) {
-    // The callers test no lease, so it is as patient as their calls.
+    // The callers test no lease, so the lease lasts as long as a call may take.
     let options = SessionOptions { ttl: PATIENCE, ..SessionOptions::default() };
     let session = Session::open(&cluster.client("client"), options).await.unwrap();
     let lease = session.campaign(&election(name), b"", CampaignOptions::default()).await.unwrap();
