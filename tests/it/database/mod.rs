@@ -19,7 +19,7 @@
 //! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
 //! - [`fencer`]: the fencer ends or stops. [`rebuilt`]: a directory of no use is copied anew.
 //! - [`tamper`]: commits wait for less than they should. [`holes`]: the wait of a commit is cut short.
-//! - [`recovery`]: no server is killed while waiting would do.
+//! - [`recovery`]: no server is killed while waiting would do. [`slots`]: WAL for an absent standby.
 //! - [`scarce`]: no file is left. [`settings`]: configuration that would do harm in the next failover.
 //! - [`adopt`]: what was there before Regent. [`release`]: what is there after Regent. [`reads`]:
 //!   clients of standbys. [`lists`]: clients that know all hosts.
@@ -62,6 +62,7 @@ mod scarce;
 mod selftest;
 mod settings;
 mod sites;
+mod slots;
 mod stalled;
 mod strange;
 mod tamper;
