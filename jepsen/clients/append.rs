@@ -109,7 +109,7 @@ async fn transact(link: &mut Link, process: &mut Process, micros: &[Micro], last
     ended.kind == Kind::Ok
 }
 
-/// One client, whose transactions begin about `every` apart.
+/// One client, with about `every` between its transactions.
 pub async fn run(
     mut link: Link,
     lists: Lists,

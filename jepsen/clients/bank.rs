@@ -22,7 +22,7 @@ pub fn table(tables: &str) -> String {
     )
 }
 
-/// One client, whose transactions begin about `every` apart.
+/// One client, with about `every` between its transactions.
 pub async fn run(mut link: Link, every: Duration, journal: Journal, running: Running) {
     let mut process = journal.process();
     let table = format!("{}accounts", link.scope().tables);

@@ -137,7 +137,7 @@ async fn lead(
     has_resigned
 }
 
-/// One reader, whose linearizable reads begin about `every` apart.
+/// One reader, with about `every` between its linearizable reads.
 pub async fn read(
     client: Client,
     path: String,
