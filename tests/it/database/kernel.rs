@@ -5,11 +5,17 @@ use std::time::{Duration, Instant};
 
 use regent_core::spec::Mode;
 use regent_lab::databases::SERVICE;
-use regent_lab::process::Fault;
+use regent_lab::process::{Fault, Process};
 use regent_lab::writer::Fate;
 
 use super::load::Load;
 use super::rig::{Rig, TTL, bound};
+
+/// The fencer hides its program, so a process counts unless it shows another one.
+fn may_run_regent(process: &Process) -> bool {
+    let program = std::fs::read_link(format!("/proc/{}/exe", process.pid));
+    program.ok().is_none_or(|program| program.ends_with("regent"))
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_backends_that_nobody_guards_end_before_another_can_be_primary() {
@@ -20,15 +26,14 @@ async fn in_lease_mode_backends_that_nobody_guards_end_before_another_can_be_pri
     assert!(said.contains("yes, kernel deadline"), "{said}");
     let load = Load::start(&rig).await;
 
-    let postgres = rig.postgres(old);
+    let postmaster = rig.postmaster(old).await;
     let mut guards = rig.processes(old);
-    guards.retain(|one| !postgres.contains(one));
-    assert!(guards.len() >= 3, "agent, fencer and its keeper: {guards:?}");
-    guards.push(rig.postmaster(old).await);
+    guards.retain(may_run_regent);
     let fault = Instant::now();
-    for one in &guards {
-        assert!(one.signal(Fault::Freeze).unwrap());
-    }
+    // A process of the list may have ended meanwhile: backends and the agent's children come and go.
+    guards.retain(|one| one.signal(Fault::Freeze).unwrap());
+    assert!(guards.len() >= 3, "agent, fencer and its keeper: {guards:?}");
+    assert!(postmaster.signal(Fault::Freeze).unwrap());
 
     let first = load.resumed(fault, Some(old)).await;
     let last = {
