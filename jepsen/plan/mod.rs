@@ -42,7 +42,8 @@ pub struct Plan {
     pub holders: Holders,
     /// All machines begin with the previous release.
     pub previous: bool,
-    /// An agent of the previous release gets no fault that it is known to fail.
+    /// An agent of the previous release gets no fault that it is known to fail. It is upgraded if it has
+    /// dropped the slot of a standby.
     pub spares_previous: bool,
     /// Clocks leave the assumption A1.
     pub beyond_clocks: bool,

@@ -1,7 +1,7 @@
 //! Liveness: after the faults of a round are over, the cluster must become healthy in time.
 //!
 //! Meanwhile the suite does what a site's units and operators would do, and no more. It starts processes that
-//! have ended, and grants an approval that stays open.
+//! have ended, and grants an approval that stays open. It also upgrades an old agent that has dropped slots.
 
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,8 @@ const SERVES: Duration = Duration::from_secs(30);
 const REDUNDANT: Duration = Duration::from_secs(90);
 /// The product gets this long to do without an approval.
 const OPERATOR: Duration = Duration::from_secs(10);
+/// An agent of the previous release gets this long to make its slots.
+const SLOTS: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(100);
 /// Among the rules that a yes overrides: the proof that the old primary has ended.
 const UNPROVEN: &str = "unproven-fence";
@@ -54,6 +56,9 @@ impl Stage {
                     began.elapsed().as_secs(),
                     busy.unwrap_or_default()
                 ));
+            }
+            if self.plan.previous && self.plan.spares_previous && began.elapsed() > SLOTS {
+                self.must(self.upgrade_agent_without_slots());
             }
             if began.elapsed() > OPERATOR {
                 // Most often there is no question.

@@ -9,6 +9,7 @@ pub mod load;
 pub mod machine;
 pub mod observe;
 mod pgbouncer;
+mod previous;
 mod processes;
 mod processors;
 pub mod resolver;
