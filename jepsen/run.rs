@@ -226,7 +226,12 @@ fn rounds(
         {
             break;
         }
-        let round = faults::round(stage, number, acts)?;
+        let round = match faults::round(stage, number, acts) {
+            Ok(round) => round,
+            // A round needs a primary and a leader. If they stay away, the product has failed, not the suite.
+            Err(error) if recovers(stage, load, number, &mut run.findings)? => return Err(error),
+            Err(_) => break,
+        };
         for hit in &round {
             let note = if hit.evidence.is_empty() {
                 format!(" (MISSED: {})", hit.missed)
@@ -240,28 +245,31 @@ fn rounds(
             );
         }
         hits.extend(round);
-        stage.check()?;
-        let recovered = stage.recover(load);
-        stage.check()?;
-        if interrupt::has_come() {
-            return fail("the run was interrupted");
-        }
-        if let Err(lack) = recovered {
-            keep_explanation(stage)?;
-            let text = format!(
-                "Round {number}: {lack}. The file explain.txt has the state of the cluster."
-            );
-            run.findings.push(Finding {
-                rule: "liveness".into(),
-                text,
-                time: stage.clock.now_ns(),
-                lines: Vec::new(),
-            });
+        if !recovers(stage, load, number, &mut run.findings)? {
             break;
         }
         interrupt::sleep(CALM);
     }
     Ok(())
+}
+
+/// Waits until the cluster is healthy. If that takes too long, it records the violation and returns false.
+fn recovers(stage: &Stage, load: &Load, round: usize, findings: &mut Vec<Finding>) -> Result<bool> {
+    stage.check()?;
+    let recovered = stage.recover(load);
+    stage.check()?;
+    if interrupt::has_come() {
+        return fail("the run was interrupted");
+    }
+    let Err(lack) = recovered else { return Ok(true) };
+    keep_explanation(stage)?;
+    findings.push(Finding {
+        rule: "liveness".into(),
+        text: format!("Round {round}: {lack}. The file explain.txt has the state of the cluster."),
+        time: stage.clock.now_ns(),
+        lines: Vec::new(),
+    });
+    Ok(false)
 }
 
 /// Whether these rounds take the last machines to this release. A slow machine gets there late.

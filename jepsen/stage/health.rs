@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use regent_checkers::{Op, Workload};
 use regent_core::id::{Revision, ServiceName};
+use regent_core::role::plan::Phase;
 use regent_lab::databases::look::redundant;
 use regent_lab::{Connections, wait_ready};
 use regent_rpc::convert::common::Freshness;
-use regent_rpc::pb::v1::ApprovalTerms;
+use regent_rpc::pb::v1::{ApprovalTerms, Role};
 
 use super::Stage;
 use super::load::Load;
@@ -21,7 +22,7 @@ use crate::plan::{Layout, Part};
 
 /// Within this time one primary takes writes on every path, routes agree, and elections grant.
 const SERVES: Duration = Duration::from_secs(30);
-/// Within this time all nodes follow one leader, and all standbys stream.
+/// Within this time all nodes follow one leader, all standbys stream, and no role change is pending.
 const REDUNDANT: Duration = Duration::from_secs(90);
 /// The product gets this long to do without an approval.
 const OPERATOR: Duration = Duration::from_secs(10);
@@ -114,11 +115,7 @@ impl Stage {
                 .await?;
             let client = self.client(&lab.endpoints(), SERVES / 10)?;
             let roles = client.list_roles(None, Freshness::Linearizable).await?.roles;
-            if let Some(role) =
-                roles.iter().find(|role| role.fence.is_some() || role.paused.is_some())
-            {
-                return fail(format!("{} is paused, or has an open fence", role.service));
-            }
+            roles.iter().try_for_each(is_settled)?;
             let busy = if self.plan.layout == Layout::Sites {
                 Self::pair(&client).await?.busy
             } else {
@@ -147,5 +144,29 @@ impl Stage {
             client.answer_approval(&service, Revision(approval.id), true, "jepsen").await?;
             Ok(Answer::Granted(approval.question))
         })
+    }
+}
+
+/// Fails if the role is paused or about to move. The primary of an announced switchover still looks healthy.
+fn is_settled(role: &Role) -> Result {
+    if role.fence.is_some() || role.paused.is_some() {
+        return fail(format!("{} is paused, or has an open fence", role.service));
+    }
+    if [Phase::Prepare, Phase::Drain, Phase::Promote].iter().any(|it| it.as_str() == role.phase) {
+        return fail(format!("{} has an operation in the phase {}", role.service, role.phase));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_role_change_without_an_open_fence_is_not_settled() {
+        let settled =
+            |phase: &str| is_settled(&Role { phase: phase.into(), ..Role::default() }).is_ok();
+        assert_eq!(["prepare", "drain", "promote"].map(settled), [false; 3]);
+        assert_eq!(["", "done", "given-up"].map(settled), [true; 3]);
     }
 }
