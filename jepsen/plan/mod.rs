@@ -43,7 +43,7 @@ pub struct Plan {
     /// All machines begin with the previous release.
     pub previous: bool,
     /// An agent of the previous release gets no fault that it is known to fail. It is upgraded if it has
-    /// dropped the slot of a standby.
+    /// dropped the slot of a standby, or cannot install a copy.
     pub spares_previous: bool,
     /// Clocks leave the assumption A1.
     pub beyond_clocks: bool,

@@ -59,7 +59,7 @@ impl Stage {
                 ));
             }
             if self.plan.previous && self.plan.spares_previous && began.elapsed() > SLOTS {
-                self.must(self.upgrade_agent_without_slots());
+                self.must(self.upgrade_stuck_agents());
             }
             if began.elapsed() > OPERATOR {
                 // Most often there is no question.
