@@ -78,7 +78,9 @@ fn soak(series: &Series) -> [String; 7] {
         number(series.sum(|run| run.hits.values().sum())),
         match of_previous {
             0 => violations.to_string(),
-            _ => format!("{violations}, and {of_previous} by the previous release"),
+            _ => {
+                format!("{violations}; before these minutes, {of_previous} by the previous release")
+            }
         },
         if lacks.is_empty() {
             "met".to_owned()
@@ -265,7 +267,12 @@ mod tests {
         assert_eq!(soak(&series)[5], "1");
         series.runs[0].subject.previous_sha256 = "1029e5ca".to_owned();
         let row = soak(&series);
-        assert_eq!([&row[2], &row[5]], ["0", "0, and 1 by the previous release"]);
+        assert_eq!([&row[2], &row[5]], ["0", "0; before these minutes, 1 by the previous release"]);
+
+        let failed = series.runs[0].clone();
+        let passed = Summary { outcome: Outcome::Pass, seconds: 900, ..failed.clone() };
+        series.runs = vec![failed.clone(), passed.clone(), failed, passed.clone(), passed];
+        assert_eq!(soak(&series)[2], "30", "the hours begin anew after the last violation");
     }
 
     #[test]

@@ -114,9 +114,11 @@ impl Series {
         }
     }
 
-    /// The runs that passed. Only they count for the floors.
+    /// The runs that passed, since the last violation by the previous release. Only they count for the
+    /// floors, so the hours of a soak have no violation between them.
     pub fn passed(&self) -> impl Iterator<Item = &Summary> {
-        self.runs.iter().filter(|run| run.outcome == Outcome::Pass)
+        let first = self.runs.iter().rposition(Summary::blames_previous).map_or(0, |at| at + 1);
+        self.runs.iter().skip(first).filter(|run| run.outcome == Outcome::Pass)
     }
 
     /// The sum over the runs that passed.
