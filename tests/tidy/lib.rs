@@ -7,6 +7,7 @@
 mod config;
 mod manifests;
 mod metrics;
+mod texts;
 
 use std::fs;
 use std::path::{Path, PathBuf};

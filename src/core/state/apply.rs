@@ -242,11 +242,13 @@ impl State {
         if !audit.is_empty() {
             self.mixer.audit(&self.audit.head().hash);
         }
-        self.hash = self.mixer.finish();
+        let before = std::mem::replace(&mut self.hash, self.mixer.finish());
         self.revision = revision;
 
         let changes = journal.changes(&self.tables);
-        Applied { revision, reply, changes, clocks: journal.clocks, audit }
+        let applied = Applied { revision, reply, changes, clocks: journal.clocks, audit };
+        record((before, self.hash), kind, bytes, &applied);
+        applied
     }
 }
 
@@ -424,3 +426,10 @@ fn record_refusals(draft: &mut Draft<'_>, refusals: &[Refusal]) -> Result<Reply,
     }
     Ok(Reply::Done { revision: draft.revision })
 }
+
+/// Only tests record entries, for the golden log.
+#[cfg(not(test))]
+const fn record(_: ([u8; 16], [u8; 16]), _: Kind, _: &[u8], _: &Applied) {}
+
+#[cfg(test)]
+use super::tests::replay::record;

@@ -4,6 +4,7 @@
 mod formats;
 mod model;
 mod poison;
+pub(super) mod replay;
 mod role_model;
 mod role_words;
 mod script;
