@@ -302,6 +302,17 @@ pub enum Command {
     ChangePair { pair: ServiceName, change: Box<PairChange> },
     /// Anything about a restore or an upgrade of a service.
     ChangeCutover { service: ServiceName, change: Box<CutoverChange> },
+
+    /// As `AcceptStart`, of an agent that states its feature level.
+    AcceptAgent { service: ServiceName, instance: InstanceName, start: Box<AgentStart>, level: u32 },
+    /// Announces a role change for a region. `kind` names the best instance there.
+    PlanToRegion {
+        service: ServiceName,
+        kind: FenceKind,
+        region: String,
+        seen: Epoch,
+        reason: String,
+    },
 }
 
 /// One session's renewal (C4).
@@ -490,7 +501,8 @@ impl Command {
             | Self::SetTargets { .. }
             | Self::RecordOutage { .. } => 12,
             Self::ChangePair { .. } => 13,
-            Self::ChangeCutover { .. } => 14,
+            Self::ChangeCutover { change, .. } => change.level(),
+            Self::AcceptAgent { .. } | Self::PlanToRegion { .. } => 17,
             _ => 1,
         }
     }
@@ -537,6 +549,8 @@ impl Command {
             | Self::RecordOutage { service, .. }
             | Self::ChangePair { pair: service, .. }
             | Self::ChangeCutover { service, .. }
+            | Self::AcceptAgent { service, .. }
+            | Self::PlanToRegion { service, .. }
             | Self::ReplaceInstance { service, .. } => Scope::Service(service.clone()),
             Self::Campaign { election, .. }
             | Self::Resign { election, .. }

@@ -66,6 +66,31 @@ impl Goal {
     }
 }
 
+/// One history of an archive, as an operator names it: `3`, or `7312345678901234567/3`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct History {
+    /// PostgreSQL's system identifier. Each major upgrade begins another system, on timeline 1.
+    pub system: Option<u64>,
+    /// The newest timeline of the history.
+    pub timeline: u32,
+}
+
+impl fmt::Display for History {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.system.iter().try_for_each(|system| write!(f, "{system}/"))?;
+        write!(f, "{}", self.timeline)
+    }
+}
+
+impl std::str::FromStr for History {
+    type Err = std::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (system, timeline) = text.split_once('/').map_or((None, text), |(a, b)| (Some(a), b));
+        Ok(Self { system: system.map(str::parse).transpose()?, timeline: timeline.parse()? })
+    }
+}
+
 /// How far a cutover goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Depth {
@@ -160,6 +185,10 @@ pub struct CutoverOrder {
     pub timeline: u32,
     /// The cutover whose kept data [`Goal::Back`] means.
     pub kept: Option<Revision>,
+    /// The history that an operator chose for a restore. It travels in its own field of the instruction,
+    /// because older agents read the other fields by position.
+    #[serde(skip)]
+    pub history: Option<History>,
 }
 
 /// What became of an agent's part in a stage.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::id::{ElectionName, PartitionName, Revision, ServiceName, SessionId};
 use crate::reply::Reply;
+use crate::state::annex::Annex;
 use crate::state::audit::AuditRecord;
 use crate::state::cutover::row::Cutover;
 use crate::state::drills::Drill;
@@ -57,6 +58,8 @@ pub enum Change {
     Pair(Arc<Pair>),
     /// The newest cutover of a service.
     Cutover(ServiceName, Option<Arc<Cutover>>),
+    /// The annex of a service.
+    Annex(ServiceName, Option<Arc<Annex>>),
 }
 
 /// What a node's lease clocks must know (C2, C3).

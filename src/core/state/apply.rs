@@ -385,6 +385,8 @@ fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
         Command::ChangePair { pair, change } => pair::run(draft, &pair, *change),
         Command::ChangeCutover { service, change } => cutover::run(draft, &service, *change),
         Command::AcceptStart { .. }
+        | Command::AcceptAgent { .. }
+        | Command::PlanToRegion { .. }
         | Command::PlanFailover { .. }
         | Command::AskPeople { .. }
         | Command::CastVote { .. }

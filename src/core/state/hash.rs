@@ -105,6 +105,9 @@ impl Mixer {
         for key in journal.cutovers.keys() {
             self.put(&(20u8, key, tables.cutovers().get(key).map(|row| &**row)));
         }
+        for key in journal.annexes.keys() {
+            self.put(&(21u8, key, tables.annexes().get(key).map(|row| &**row)));
+        }
         for name in journal.elections.keys() {
             self.put(&(3u8, name, tables.elections().get(name).map(|row| &**row)));
         }

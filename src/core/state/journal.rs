@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::allowance::Allowance;
+use super::annex::Annex;
 use super::audit::Note;
 use super::cluster::ClusterRow;
 use super::cutover::row::Cutover;
@@ -55,6 +56,7 @@ pub(super) struct Journal {
     pub records: BTreeMap<ServiceName, Option<Arc<Record>>>,
     pub pairs: BTreeMap<ServiceName, Option<Arc<Pair>>>,
     pub cutovers: BTreeMap<ServiceName, Option<Arc<Cutover>>>,
+    pub annexes: BTreeMap<ServiceName, Option<Arc<Annex>>>,
     /// In the order of the writes; a session may stand here several times.
     pub sessions: Vec<SessionWas>,
     /// All sessions of before, when they were made void together.
@@ -103,6 +105,7 @@ impl Journal {
             && self.records.is_empty()
             && self.pairs.is_empty()
             && self.cutovers.is_empty()
+            && self.annexes.is_empty()
             && self.sessions.is_empty()
             && self.voided.is_none()
     }
@@ -157,6 +160,9 @@ impl Journal {
         for (key, row) in self.cutovers {
             tables.set_cutover(&key, row);
         }
+        for (key, row) in self.annexes {
+            tables.set_annex(&key, row);
+        }
         for (key, row) in self.moves {
             tables.set_move(&key, row);
         }
@@ -190,6 +196,10 @@ impl Journal {
         for key in self.partitions.keys() {
             let row = tables.partitions().get(key).cloned();
             changes.push(Change::Partition(key.0.clone(), key.1.clone(), row));
+        }
+        // Before cutover and role, whose instructions are made with it.
+        for name in self.annexes.keys() {
+            changes.push(Change::Annex(name.clone(), tables.annexes().get(name).cloned()));
         }
         // Before the role: an agent that saw closed routes and no halt would open them again.
         for name in self.cutovers.keys() {
@@ -369,6 +379,11 @@ impl<'a> Draft<'a> {
     pub fn set_cutover(&mut self, key: &ServiceName, row: Option<Cutover>) {
         let old = self.tables.set_cutover(key, row.map(Arc::new));
         self.journal.cutovers.entry(key.clone()).or_insert(old);
+    }
+
+    pub fn set_annex(&mut self, key: &ServiceName, row: Option<Annex>) {
+        let old = self.tables.set_annex(key, row.map(Arc::new));
+        self.journal.annexes.entry(key.clone()).or_insert(old);
     }
 
     /// Writes an election and counts the places of the sessions that joined or left it.

@@ -23,6 +23,7 @@
 //! - [`snapshot`] the state as bytes; [`version`] which entries and snapshots may be read.
 
 pub mod allowance;
+pub mod annex;
 mod apply;
 pub mod audit;
 pub mod cluster;
@@ -161,6 +162,11 @@ impl State {
     /// The newest cutover of each service.
     pub fn cutovers(&self) -> &BTreeMap<ServiceName, Arc<cutover::row::Cutover>> {
         self.tables.cutovers()
+    }
+
+    /// The levels of agents, and the goals of operations.
+    pub fn annexes(&self) -> &BTreeMap<ServiceName, Arc<annex::Annex>> {
+        self.tables.annexes()
     }
 
     /// Open sessions.

@@ -143,6 +143,7 @@ pub(super) fn delete(
     role::life::forget(draft, name);
     upkeep::forget(draft, name);
     cutover::forget(draft, name);
+    super::annex::forget(draft, name);
     super::recovery::forget(draft, name);
     draft.set_service(name, None);
     draft.note("service.deleted", name.as_str(), "", "deleted");

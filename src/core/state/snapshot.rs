@@ -22,17 +22,19 @@ use super::audit::AuditLog;
 use super::dedup::Lanes;
 use super::hash::Mixer;
 use super::refusals::Refusals;
-use super::tables::{AllOwed, AllUpkeep, Eighth, Holders, Ninth, Roles, Seventh, Sixth, Tables};
+use super::tables::{
+    AllOwed, AllUpkeep, Eighth, Holders, Ninth, Roles, Seventh, Sixth, Tables, Tenth,
+};
 use super::version::{
-    CUTOVERS_LEVEL, DRILLS_LEVEL, FEATURE_LEVEL, LOSS_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL,
-    REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
+    ANNEX_LEVEL, CUTOVERS_LEVEL, DRILLS_LEVEL, FEATURE_LEVEL, LOSS_LEVEL, PAIRS_LEVEL,
+    REGIONS_LEVEL, REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
 };
 use crate::id::Revision;
 use crate::time::WallMs;
 
 const MAGIC: &[u8; 8] = b"RGNTSNAP";
 /// Layout of the body that this release writes.
-pub const SNAPSHOT_VERSION: u16 = 9;
+pub const SNAPSHOT_VERSION: u16 = 10;
 /// The layout without roles. It is written as long as the cluster is below [`ROLES_LEVEL`], because
 /// a member of the release before must be able to install it, and read always.
 const FIRST_VERSION: u16 = 1;
@@ -50,6 +52,8 @@ const REGIONS_VERSION: u16 = 6;
 const DRILLS_VERSION: u16 = 7;
 /// The layout without cutovers, as long as the cluster is below [`CUTOVERS_LEVEL`].
 const PAIRS_VERSION: u16 = 8;
+/// The layout without annexes, as long as the cluster is below [`ANNEX_LEVEL`].
+const CUTOVERS_VERSION: u16 = 9;
 const HEADER: usize = 8 + 2 + 4 + 8;
 const CHECKSUM: usize = 16;
 
@@ -143,10 +147,14 @@ impl State {
                         let newer = (tables.sixth(), tables.seventh(), tables.eighth());
                         postcard::to_stdvec(&(image, roles, holders, owed, upkeep, newer))
                     }
-                    _ => {
+                    version => {
                         let newer =
                             (tables.sixth(), tables.seventh(), tables.eighth(), tables.ninth());
-                        postcard::to_stdvec(&(image, roles, holders, owed, upkeep, newer))
+                        let older = (image, roles, holders, owed, upkeep, newer);
+                        match version {
+                            CUTOVERS_VERSION => postcard::to_stdvec(&older),
+                            _ => postcard::to_stdvec(&(older, tables.tenth())),
+                        }
                     }
                 }
             }
@@ -169,6 +177,7 @@ impl State {
         let (seventh, rest) = part::<Seventh>(rest, version > REGIONS_VERSION)?;
         let (eighth, rest) = part::<Eighth>(rest, version > DRILLS_VERSION)?;
         let (ninth, rest) = part::<Ninth>(rest, version > PAIRS_VERSION)?;
+        let (tenth, rest) = part::<Tenth>(rest, version > CUTOVERS_VERSION)?;
         if !rest.is_empty() {
             return Err(SnapshotError::Body(format!("{} bytes are left over", rest.len())));
         }
@@ -189,6 +198,7 @@ impl State {
         tables.set_seventh(seventh.unwrap_or_default());
         tables.set_eighth(eighth.unwrap_or_default());
         tables.set_ninth(ninth.unwrap_or_default());
+        tables.set_tenth(tenth.unwrap_or_default());
         tables.rebuild();
         lanes.rebuild();
         let mixer = Mixer::default();
@@ -230,6 +240,8 @@ const fn layout_of(level: u32) -> u16 {
         DRILLS_VERSION
     } else if level < CUTOVERS_LEVEL {
         PAIRS_VERSION
+    } else if level < ANNEX_LEVEL {
+        CUTOVERS_VERSION
     } else {
         SNAPSHOT_VERSION
     }

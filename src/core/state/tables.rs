@@ -10,6 +10,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::allowance::Allowance;
+use super::annex::Annex;
 use super::cluster::ClusterRow;
 use super::cutover::row::Cutover;
 use super::drills::Drill;
@@ -61,6 +62,8 @@ pub(super) struct Tables {
     eighth: Eighth,
     #[serde(skip)]
     ninth: Ninth,
+    #[serde(skip)]
+    tenth: Tenth,
     #[serde(skip)]
     index: Index,
 }
@@ -164,6 +167,13 @@ pub(super) struct Eighth {
 pub(super) struct Ninth {
     #[serde(with = "shared_map")]
     cutovers: BTreeMap<ServiceName, Arc<Cutover>>,
+}
+
+/// The table of the tenth layout.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Tenth {
+    #[serde(with = "shared_map")]
+    annexes: BTreeMap<ServiceName, Arc<Annex>>,
 }
 
 impl Tables {
@@ -393,6 +403,22 @@ impl Tables {
 
     pub(super) fn ninth(&self) -> &Ninth {
         &self.ninth
+    }
+
+    pub fn annexes(&self) -> &BTreeMap<ServiceName, Arc<Annex>> {
+        &self.tenth.annexes
+    }
+
+    pub(super) fn set_annex(&mut self, key: &ServiceName, row: Slot<Annex>) -> Slot<Annex> {
+        put(&mut self.tenth.annexes, key, row)
+    }
+
+    pub(super) fn set_tenth(&mut self, tenth: Tenth) {
+        self.tenth = tenth;
+    }
+
+    pub(super) fn tenth(&self) -> &Tenth {
+        &self.tenth
     }
 
     pub(super) fn set_eighth(&mut self, eighth: Eighth) {

@@ -38,8 +38,9 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// people, the end of the hold, fences from outside, moves, and weights of reads; 12: windows, drills,
 /// tags, recovery targets and outages; 13: pairs of sites; 14: cutovers, and drills that restore a backup;
 /// 15: a failover after the way back of a cutover counts all standbys; 16: a refusal names no limit of
-/// bytes that the policy lacks.
-pub const FEATURE_LEVEL: u32 = 16;
+/// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
+/// at.
+pub const FEATURE_LEVEL: u32 = 17;
 
 /// The level from which snapshots hold the roles of services.
 pub const ROLES_LEVEL: u32 = 2;
@@ -83,6 +84,9 @@ pub const KEPT_LEVEL: u32 = 15;
 
 /// The level from which a refusal for the loss bound names only the limits that the policy has.
 pub const BOUND_WORDS_LEVEL: u32 = 16;
+
+/// The level from which the log keeps the annex of a service, and agents stream under tagged names (D18).
+pub const ANNEX_LEVEL: u32 = 17;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

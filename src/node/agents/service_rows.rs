@@ -12,6 +12,7 @@ use regent_core::effect::{Applied, Change};
 use regent_core::id::{Incarnation, Revision, ServiceName};
 use regent_core::site::SiteOrder;
 use regent_core::state::State;
+use regent_core::state::annex::Annex;
 use regent_core::state::cutover::row::Cutover;
 use regent_core::state::drills::Drill;
 use regent_core::state::role::row::{Operation, ServiceRole};
@@ -46,6 +47,8 @@ pub struct Rows {
     pub site: Option<SiteOrder>,
     /// Its newest cutover.
     pub cutover: Option<Arc<Cutover>>,
+    /// The levels of its agents, and the goals of its operations.
+    pub annex: Option<Arc<Annex>>,
 }
 
 /// The rows that are followed on this node.
@@ -79,6 +82,7 @@ fn rows_of(state: &State, service: &ServiceName) -> Rows {
         operation,
         site: state.site_order(service),
         cutover: state.cutovers().get(service).cloned(),
+        annex: state.annexes().get(service).cloned(),
         upkeep: state.upkeep().get(service).cloned(),
         drill: state
             .drills()
@@ -96,6 +100,7 @@ fn service_of(change: &Change) -> Option<&ServiceName> {
         | Change::Operation(name, _, _)
         | Change::Drill(name, _)
         | Change::Cutover(name, _)
+        | Change::Annex(name, _)
         | Change::Upkeep(name, _) => Some(name),
         Change::Pair(..)
         | Change::Partition(..)
@@ -198,6 +203,7 @@ impl Rows {
             Change::Role(_, row) => self.role.clone_from(row),
             Change::Upkeep(_, row) => self.upkeep.clone_from(row),
             Change::Cutover(_, row) => self.cutover.clone_from(row),
+            Change::Annex(_, row) => self.annex.clone_from(row),
             Change::Drill(_, row) => self.drill = Some(row.clone()),
             Change::Operation(_, id, row) => {
                 let newest = self.operation.as_ref().map(|(newest, _)| *newest);

@@ -183,6 +183,7 @@ fn events_of(state: &State, applied: &Applied) -> Vec<Arc<Event>> {
             Change::Role(..)
             | Change::Operation(..)
             | Change::Upkeep(..)
+            | Change::Annex(..)
             | Change::Drill(..)
             | Change::Pair(..)
             | Change::Cutover(..)

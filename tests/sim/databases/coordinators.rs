@@ -262,6 +262,7 @@ impl World {
                     | Change::Service(..)
                     | Change::Operation(..)
                     | Change::Cutover(..)
+                    | Change::Annex(..)
                     | Change::Cluster
             )
         };

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::Run;
 use super::row::Cutover;
 use crate::calendar::utc;
-use crate::cutover::{Depth, Goal, Stage, Staged};
+use crate::cutover::{Depth, Goal, History, Stage, Staged};
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reply::{Rejection, Reply};
 use crate::spec::ServiceSpec;
+use crate::state::annex;
 use crate::state::describe::{check_text, invalid};
 use crate::state::journal::Draft;
 use crate::state::role::row::ServiceRole;
@@ -79,6 +80,27 @@ pub(super) fn begin(
     run.note("cutover.begun", &title);
     run.enter(Stage::Check);
     Ok(run.save())
+}
+
+/// As [`begin`], for a restore along a chosen history. An older agent would overlook the choice.
+pub(super) fn begin_on(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    what: (Goal, Depth),
+    reason: String,
+    history: History,
+) -> Result<Reply, Rejection> {
+    let service = role::active(draft, name)?;
+    let role = all_started(draft, &service.spec)?;
+    let row = draft.rows().annexes().get(name);
+    if let Some(old) = role.instances.keys().find(|it| row.is_none_or(|row| !row.is_current(it))) {
+        let problem = format!("the agent of {old} is of an older release");
+        return Err(invalid("timeline", problem, "upgrade the agents of the service"));
+    }
+    let (reply, id) = (begin(draft, name, what, reason)?, draft.revision);
+    annex::change(draft, name, |row| row.history = Some((id, history)));
+    draft.note("cutover.history", name.as_str(), "", &format!("cutover {id}: timeline {history}"));
+    Ok(reply)
 }
 
 /// Nothing else works on the data of the service.

@@ -17,7 +17,7 @@ use super::journal::Draft;
 use super::role::question::admitted;
 use super::role::{self, by_cluster, cutover as roles};
 use super::service::Service;
-use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Staged};
+use crate::cutover::{CutoverReport, Depth, Goal, History, Said, Stage, Staged};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use crate::reply::{Rejection, Reply};
@@ -40,13 +40,20 @@ pub enum CutoverChange {
     GiveUp { id: Revision, reason: String },
     /// The leader waits no longer for instances that have not swapped.
     Grant { id: Revision, candidate: InstanceName },
+    /// An operator asks for a restore, and chooses the history.
+    BeginOn { goal: Goal, depth: Depth, reason: String, history: History },
 }
 
 impl CutoverChange {
+    /// The feature level that this change needs.
+    pub(crate) const fn level(&self) -> u16 {
+        if matches!(self, Self::BeginOn { .. }) { 17 } else { 14 }
+    }
+
     /// As in the record of a refusal.
     pub(super) const fn attempt(&self) -> &'static str {
         match self {
-            Self::Begin { .. } => "cutover.begin",
+            Self::Begin { .. } | Self::BeginOn { .. } => "cutover.begin",
             Self::Report(_) => "cutover.report",
             Self::Approve { .. } => "cutover.approve",
             Self::GiveUp { .. } => "cutover.give_up",
@@ -63,6 +70,9 @@ pub(super) fn run(
     match change {
         CutoverChange::Begin { goal, depth, reason } => {
             begin::begin(draft, name, (goal, depth), reason)
+        }
+        CutoverChange::BeginOn { goal, depth, reason, history } => {
+            begin::begin_on(draft, name, (goal, depth), reason, history)
         }
         CutoverChange::Report(report) => Run::of(draft, name, report.id)?.report(report),
         CutoverChange::Approve { id, reason } => Run::of(draft, name, id)?.approve(&reason),

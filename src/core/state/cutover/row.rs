@@ -158,6 +158,7 @@ impl Cutover {
             staged: self.staged.clone(),
             timeline: self.timeline,
             kept: self.returns_to,
+            history: None,
         }
     }
 

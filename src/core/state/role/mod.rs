@@ -49,19 +49,28 @@ use super::service::{self, Service};
 use crate::authz::{Principal, Role};
 use crate::command::Command;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
-use crate::limits::MAX_PHASES;
+use crate::limits::{MAX_NAME_BYTES, MAX_PHASES};
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Phase, Proof};
 use crate::spec::TopologyKind;
-use crate::state::OperationKey;
-use crate::state::describe::{not_found, worded};
+use crate::state::describe::{check_text, not_found, worded};
 use crate::state::version::REGIONS_LEVEL;
+use crate::state::{OperationKey, annex};
 
 /// Runs a command of a role.
 pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
     match command {
         Command::AcceptStart { service, instance, start } => {
-            start::accept(draft, &service, &instance, &start)
+            start::accept(draft, &service, &instance, &start, None)
+        }
+        Command::AcceptAgent { service, instance, start, level } => {
+            start::accept(draft, &service, &instance, &start, Some(level))
+        }
+        Command::PlanToRegion { service, kind, region, seen, reason } => {
+            check_text("region", &region, MAX_NAME_BYTES)?;
+            let reply = plan::open(draft, &service, kind, seen, reason)?;
+            annex::aim_at(draft, &service, region);
+            Ok(reply)
         }
         Command::GrantFirst { service, candidate } => first::grant(draft, &service, candidate),
         Command::PlanSwitchover { service, to, seen, reason } => {

@@ -22,11 +22,11 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{AgentStart, Directive, DirectiveNumber, Order};
 use crate::spec::Mode;
-use crate::state::cutover;
 use crate::state::journal::Draft;
 use crate::state::service::Life;
 use crate::state::session::{self, Marks};
 use crate::state::version::STRANGER_LEVEL;
+use crate::state::{annex, cutover};
 
 /// What a start is, as far as the log can tell.
 enum Judged {
@@ -45,6 +45,7 @@ pub(super) fn accept(
     name: &ServiceName,
     instance: &InstanceName,
     start: &AgentStart,
+    level: Option<u32>,
 ) -> Result<Reply, Rejection> {
     let service = active(draft, name)?;
     speaks_for(draft.by, name, instance)?;
@@ -77,6 +78,7 @@ pub(super) fn accept(
         Judged::New | Judged::Next => start.boot.saturating_add(1),
         Judged::Same => known.as_ref().map_or(0, |row| row.boot),
     };
+    annex::agent_started(draft, name, instance, level);
     let (same, anew) = (matches!(judged, Judged::Same), matches!(judged, Judged::New));
     let row = accepted(&role, instance, start, boot, anew, draft.revision);
     if anew && let Some(fence) = &mut role.fence {

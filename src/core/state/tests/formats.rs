@@ -101,6 +101,14 @@ impl<'de, const VERSION: u16> Deserialize<'de> for Kept<VERSION> {
                 let (base, roles, holders, owed) = Deserialize::deserialize(from)?;
                 Base::state(base, 8, Some(roles), Some(holders), Some(owed))
             }
+            10 => {
+                let (Kept::<9>(mut state), tenth) = Deserialize::deserialize(from)?;
+                let mut cluster = state.cluster().clone();
+                cluster.feature_level = 17;
+                state.tables.set_cluster(cluster);
+                state.tables.set_tenth(tenth);
+                state
+            }
             9 => {
                 let (Kept::<8>(mut state), ninth) = Deserialize::deserialize(from)?;
                 let mut cluster = state.cluster().clone();
@@ -198,6 +206,11 @@ fn snapshots_of_layout_8_are_read_and_written_as_each_release_did() {
 #[test]
 fn snapshots_of_layout_9_are_read_and_written_as_each_release_did() {
     check::<9>();
+}
+
+#[test]
+fn snapshots_of_layout_10_are_read_and_written_as_each_release_did() {
+    check::<10>();
 }
 
 #[test]

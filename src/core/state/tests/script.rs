@@ -403,6 +403,7 @@ fn render(applied: &Applied) -> String {
             Change::Operation(name, id, row) => {
                 write!(out, "{}", role_words::operation(name, *id, row.as_deref()))
             }
+            Change::Annex(name, _) => writeln!(out, "  annex of {name}"),
             Change::Cutover(name, _) => writeln!(out, "  cutover of {name}"),
             Change::Pair(row) => writeln!(out, "pair {}", row.spec.name),
             Change::Drill(name, row) => writeln!(out, "drill of {name}: {}", row.stage.as_str()),

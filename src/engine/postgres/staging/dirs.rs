@@ -127,6 +127,7 @@ mod tests {
             staged: Staged::default(),
             timeline: 1,
             kept: None,
+            history: None,
         };
         for (dir, text) in
             [(before(&options, order.id), "old"), (staged(&options, order.id), "new")]

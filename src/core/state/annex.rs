@@ -1,0 +1,105 @@
+//! Facts of a service that its older rows have no field for: the feature level of each agent, and the goal
+//! of an operation. The table is empty below [`ANNEX_LEVEL`].
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::journal::Draft;
+use super::role::row::ServiceRole;
+use super::version::ANNEX_LEVEL;
+use crate::cutover::History;
+use crate::id::{Incarnation, InstanceName, Revision, ServiceName};
+use crate::spec::ServiceSpec;
+
+/// PostgreSQL keeps 63 bytes of a stream's name. The tag and its separator take 17.
+const MAX_KEPT_CHARS: usize = 46;
+
+/// The annex of one service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Annex {
+    /// The level that each agent stated with its newest start. An agent of an older release states none.
+    pub agent_levels: BTreeMap<InstanceName, u32>,
+    /// The newest role change that was asked for a region, and that region.
+    pub region: Option<(Revision, String)>,
+    /// The newest restore for which an operator chose the history, and that history.
+    pub history: Option<(Revision, History)>,
+}
+
+impl Annex {
+    /// Whether the newest start of this instance's agent knows [`ANNEX_LEVEL`].
+    pub fn is_current(&self, instance: &InstanceName) -> bool {
+        self.agent_levels.get(instance).is_some_and(|level| *level >= ANNEX_LEVEL)
+    }
+
+    /// The region that this role change was asked for.
+    pub fn region_of(&self, operation: Revision) -> Option<&str> {
+        self.region.as_ref().filter(|(of, _)| *of == operation).map(|(_, region)| region.as_str())
+    }
+
+    /// The history that was chosen for this cutover.
+    pub fn history_of(&self, cutover: Revision) -> Option<History> {
+        self.history.filter(|(of, _)| *of == cutover).map(|(_, history)| history)
+    }
+
+    /// D18: the one name under which each instance streams, such as `pg2:5f0c9a41d27e83b6`.
+    ///
+    /// The tag differs between clusters, between services, and between an instance and its replaced host.
+    /// An agent of an older release knows only the instance's own name. So that name stays while the agent at
+    /// either end of the stream is such an agent.
+    pub fn stream_names(
+        &self,
+        life: Incarnation,
+        spec: &ServiceSpec,
+        role: &ServiceRole,
+    ) -> BTreeMap<InstanceName, String> {
+        let is_old = |name| role.instances.contains_key(name) && !self.is_current(name);
+        let name_of = |name| {
+            if is_old(name) || role.holder.as_ref().is_some_and(is_old) {
+                return name.to_string();
+            }
+            let disk = role.instances.get(name).map_or(0, |row| row.disk);
+            let tag = xxh3_64(format!("{} {disk} {} {name}", life.id, spec.name).as_bytes());
+            let kept: String = name.as_str().chars().take(MAX_KEPT_CHARS).collect();
+            format!("{kept}:{tag:016x}")
+        };
+        spec.instances.iter().map(|one| (one.name.clone(), name_of(&one.name))).collect()
+    }
+}
+
+/// Changes the annex of a service. An annex without content has no row.
+pub(super) fn change(draft: &mut Draft<'_>, name: &ServiceName, edit: impl FnOnce(&mut Annex)) {
+    let was = draft.rows().annexes().get(name).map(|row| Annex::clone(row)).unwrap_or_default();
+    let mut row = was.clone();
+    edit(&mut row);
+    if row != was {
+        draft.set_annex(name, (row != Annex::default()).then_some(row));
+    }
+}
+
+/// A start of this instance's agent was accepted. `level` is `None` for an agent of an older release.
+pub(super) fn agent_started(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    instance: &InstanceName,
+    level: Option<u32>,
+) {
+    let role = draft.rows().roles().get(name).cloned();
+    let is_known = |one: &InstanceName| role.iter().any(|it| it.instances.contains_key(one));
+    change(draft, name, |row| {
+        row.agent_levels.retain(|one, _| one != instance && is_known(one));
+        row.agent_levels.extend(level.map(|level| (instance.clone(), level)));
+    });
+}
+
+/// The role change that this entry has begun is for a region.
+pub(super) fn aim_at(draft: &mut Draft<'_>, name: &ServiceName, region: String) {
+    let operation = draft.revision;
+    change(draft, name, |row| row.region = Some((operation, region)));
+}
+
+/// The row goes with its service.
+pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
+    change(draft, name, |row| *row = Annex::default());
+}
