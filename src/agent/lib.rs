@@ -60,6 +60,7 @@ mod status;
 mod steady;
 mod steps;
 mod stopping;
+mod streams;
 mod unnoted;
 mod upkeep;
 

@@ -197,6 +197,7 @@ async fn attach(
         start,
         checks_settings: true,
         knows_sites: true,
+        feature_level: regent_core::state::version::FEATURE_LEVEL,
     };
     let stream = AgentStream::connect(client, hello, CONNECT_WITHIN).await;
     let mut stream = stream?;

@@ -25,8 +25,8 @@ pub fn found(found: &Discovery) -> Found {
     }
 }
 
-/// What a look at the server shows.
-pub fn seen(it: regent_engine::Observation) -> Seen {
+/// What a look at the server shows. `senders` are the streams of instances among those of the look.
+pub fn seen(it: regent_engine::Observation, senders: Vec<Sender>) -> Seen {
     let replayed = it.replayed;
     let receiver = |it: regent_engine::Receiver| SeenReceiver {
         address: address(&it.host, it.port),
@@ -34,20 +34,12 @@ pub fn seen(it: regent_engine::Observation) -> Seen {
         silent_ms: it.last_message_age.map_or(u64::MAX, millis),
         head: it.head.unwrap_or_default(),
     };
-    let sender = |it: regent_engine::Sender| {
-        Some(Sender {
-            to: it.name.parse().ok()?,
-            streams: it.state == "streaming",
-            is_sync: matches!(it.sync_state.as_str(), "sync" | "quorum"),
-            flushed: it.flushed.unwrap_or_default(),
-        })
-    };
     Seen {
         in_recovery: it.in_recovery,
         position: it.position,
         replay_lag_bytes: it.replay_lag_bytes(),
         receiver: it.receiver.map(receiver),
-        senders: it.senders.into_iter().filter_map(sender).collect(),
+        senders,
         sync_names: it.sync_names,
         overrides: it.overrides,
         disk_free_bytes: it.disk_free_bytes,

@@ -137,6 +137,10 @@ impl Agent {
         let mut seen = self.local.observation(&self.cluster.view, &self.notes.book, now);
         seen.sights = self.sights.now();
         seen.struck = self.faults.struck;
+        if let Some(text) = self.foreign_streams.tampered(now).filter(|_| seen.tampered.is_empty())
+        {
+            text.clone_into(&mut seen.tampered);
+        }
         seen.lacks_site_slot = self.tools.member.lacks_slot();
         self.page.lock().roster.saw(&seen.sights);
         seen.check.clone_from(&self.identity.check);

@@ -75,6 +75,7 @@ pub struct Agent {
     pub(crate) outbox: Outbox,
     pub(crate) faults: Faults,
     pub(crate) cutovers: crate::cutover::Cutovers,
+    pub(crate) foreign_streams: regent_core::agent::streams::ForeignStreams,
 }
 
 impl Agent {
@@ -239,7 +240,10 @@ impl Agent {
 
     pub(crate) fn instructed(&mut self, told: Box<Instruction>) {
         let directive = &told.directive;
-        let taken = self.notes.change(|book| book.take(directive));
+        let taken = self.notes.change(|book| {
+            book.stream_names.take((told.at.0.counter, told.at.1), &told.stream_names);
+            book.take(directive)
+        });
         match taken {
             Err(error) => return self.put_off(told, &error),
             Ok(Taken::Stale { have }) => {
@@ -271,6 +275,7 @@ impl Agent {
             self.latch("another may be primary");
         }
         self.page.lock().roster = Roster::of(&told, &self.tools.me);
+        self.work.said_end &= !told.repeat_start;
         self.take_cutover(&told);
         self.cluster.instruction = Some(told.clone());
         self.lease.hold.told(&told.spec.policy, told.paused);
@@ -346,7 +351,10 @@ impl Agent {
                 if self.local.running {
                     self.server_is_up();
                     let streamed = self.local.streams();
-                    self.local.observed(asked, seen(facts), now);
+                    let names = &self.notes.book.stream_names;
+                    let streams = crate::streams::sort(&facts.senders, names, &self.tools.declared);
+                    self.local.observed(asked, seen(facts, streams.own), now);
+                    self.end_foreign_streams(&streams.foreign, now);
                     if self.work.busy.is_none() && self.local.judge_names(now) {
                         let found = self.local.shown_names();
                         tracing::warn!(
@@ -473,6 +481,7 @@ impl Agent {
         self.rest();
         self.carry();
         self.halt();
+        self.rename_streams();
         let answers =
             self.cluster.instruction.as_ref().and_then(|told| told.upstream()).is_some_and(|up| {
                 self.sights.now().iter().any(|sight| {

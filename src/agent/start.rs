@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::agent::{Feeling, Local, Wanted};
-use regent_core::id::{Epoch, Nonce};
+use regent_core::agent::{Feeling, Local, Notebook, Wanted};
+use regent_core::id::Nonce;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::Engine;
 use regent_engine::postgres::staging::Staging;
@@ -131,7 +131,7 @@ pub async fn run(
     let engine: Arc<dyn Engine> = postgres.clone();
     let mut known = Local::new(config.instance.clone());
     known.discovered(local::found(&engine.check().await?));
-    adopt(&mut known, &guard, notes.book.led, engine.as_ref()).await;
+    adopt(&mut known, &guard, &notes.book, engine.as_ref()).await;
     let client = Client::of_agent(&config.nodes, Arc::clone(&tls))
         .map_err(|error| StartError::Client(error.to_string()))?;
 
@@ -241,6 +241,7 @@ pub async fn run(
             led: notes.book.led,
             lowered: Wanted::default(),
             declared: Vec::new(),
+            stream_names: notes.book.stream_names.clone(),
             has_died: false,
             failed_starts: 0,
             discard: false,
@@ -273,6 +274,7 @@ pub async fn run(
         outbox: Outbox::new(beat),
         faults: crate::faults::Faults::new(cut),
         cutovers,
+        foreign_streams: Default::default(),
     };
     tracing::info!(service = %config.service, instance = %config.instance, "the agent runs");
     let ended = agent.run(heard, news, done, stop).await;
@@ -305,7 +307,7 @@ fn cutovers(
 }
 
 /// What a former start of the agent left running is taken over (E2): the fencer never stopped.
-async fn adopt(known: &mut Local, guard: &Guard, led: Epoch, engine: &dyn Engine) {
+async fn adopt(known: &mut Local, guard: &Guard, book: &Notebook, engine: &dyn Engine) {
     if !guard.is_running() {
         // Without a receipt the end is not proven: this fencer did not start what ran before.
         known.proven = crate::guard::is_proof(&guard.status());
@@ -317,7 +319,10 @@ async fn adopt(known: &mut Local, guard: &Guard, led: Epoch, engine: &dyn Engine
     match engine.observe(ANSWERS_WITHIN).await {
         // Whether clients may connect is not asked: letting them in again does no harm, nor does
         // shutting them out once more before a promotion.
-        Ok(seen) => known.observed(asked, local::seen(seen), regent_fencer::clock::now()),
+        Ok(seen) => {
+            let own = crate::streams::sort(&seen.senders, &book.stream_names, &[]).own;
+            known.observed(asked, local::seen(seen, own), regent_fencer::clock::now());
+        }
         // Nothing can be done there for a while: a primary that serves is to go on being called one.
         Err(error) if error.answer().is_some() => {
             let refused = Feeling::Refused(ConditionKind::LoginRefused, error.words());
@@ -326,5 +331,5 @@ async fn adopt(known: &mut Local, guard: &Guard, led: Epoch, engine: &dyn Engine
         }
         Err(_) => {}
     }
-    tracing::info!(%led, "took over what runs under the fencer");
+    tracing::info!(led = %book.led, "took over what runs under the fencer");
 }

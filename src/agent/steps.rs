@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_core::agent::streams::StreamNames;
 use regent_core::agent::{Local, Step, Wanted};
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::mutant::{Mutant, leaves_out};
@@ -78,6 +79,8 @@ pub struct Tools {
     pub lowered: Wanted,
     /// Where the instances are.
     pub declared: Vec<InstanceSpec>,
+    /// The names under which the instances stream.
+    pub stream_names: StreamNames,
     /// The last run ended by itself.
     pub has_died: bool,
     /// So many runs in a row ended by themselves before they answered.
@@ -343,7 +346,8 @@ impl Tools {
     }
 
     fn member(&self, name: &InstanceName) -> Result<MemberName, StepError> {
-        MemberName::parse(name.as_str()).map_err(failed("naming an instance"))
+        let stream = MemberName::parse(self.stream_names.of(name));
+        Ok(stream.map_err(failed("naming an instance"))?.of(name.as_str()))
     }
 
     async fn start(&self, start: &StartAs, bound: Bound) -> Result<u64, StepError> {

@@ -134,6 +134,7 @@ mod tests {
             pid,
             user: user.to_owned(),
             name: String::new(),
+            slot: None,
             address: None,
             state: state.to_owned(),
             sync_state: String::new(),

@@ -209,6 +209,8 @@ pub struct Sender {
     pub user: String,
     /// Name under which the other replicates.
     pub name: String,
+    /// The replication slot that the stream holds.
+    pub slot: Option<String>,
     /// Its address; none over a socket.
     pub address: Option<String>,
     /// `streaming`, `catchup`, `backup`, ...

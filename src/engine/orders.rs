@@ -11,10 +11,13 @@ const MAX_MEMBER_BYTES: usize = 63;
 /// The name that no instance has: a set of it lets no commit through (protocol.md D).
 pub(crate) const NOBODY: &str = "regent_nobody";
 
-/// The name under which an instance replicates. The caller makes it of the instance and its
-/// membership nonce, so that one that left and returned is another.
+/// The name under which an instance replicates (D18).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct MemberName(String);
+pub struct MemberName {
+    stream: String,
+    /// The instance's own name, which names its slot.
+    instance: String,
+}
 
 /// Why a text cannot name a member of a synchronous set.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,21 +36,32 @@ impl MemberName {
         let plain = |c: char| c.is_ascii_alphanumeric() || "._-/:".contains(c);
         let fits = !text.is_empty() && text.len() <= MAX_MEMBER_BYTES;
         if fits && text.chars().all(plain) && !text.eq_ignore_ascii_case(NOBODY) {
-            Ok(Self(text.to_owned()))
+            Ok(Self { stream: text.to_owned(), instance: text.to_owned() })
         } else {
             Err(NotAMemberName(text.chars().take(80).collect()))
         }
     }
 
+    /// The same name, for an instance that is called otherwise than its stream.
+    #[must_use]
+    pub fn of(self, instance: &str) -> Self {
+        Self { instance: instance.to_owned(), ..self }
+    }
+
     /// The text itself.
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.stream
+    }
+
+    /// The instance's own name.
+    pub fn instance(&self) -> &str {
+        &self.instance
     }
 }
 
 impl fmt::Display for MemberName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.stream)
     }
 }
 

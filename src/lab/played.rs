@@ -179,7 +179,14 @@ impl Life<'_> {
             run: Nonce(0),
         };
         let (service, instance) = (self.service.clone(), self.one.name.clone());
-        let hello = Hello { service, instance, start, checks_settings: false, knows_sites: false };
+        let hello = Hello {
+            service,
+            instance,
+            start,
+            checks_settings: false,
+            knows_sites: false,
+            feature_level: 0,
+        };
         let mut stream = AgentStream::connect(client, hello, Duration::from_secs(1)).await.ok()?;
         let (mut changes, mut losses) = (hold.subscribe(), self.shared.gone.subscribe());
         let mut tick = tokio::time::interval(TICK);

@@ -125,6 +125,7 @@ impl Conditions {
         for kind in [LoginRefused, ConnectionsFull, CommitsWait, WritesRefused, RestartPending] {
             self.held.remove(&kind);
         }
+        self.held.remove(&ConditionKind::ForeignStream);
     }
 
     /// All that hold, for an observation.

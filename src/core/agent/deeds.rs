@@ -109,6 +109,17 @@ impl Local {
         }
     }
 
+    /// D18: names of streams have changed. A standby with a new name follows its upstream again. A primary
+    /// whose set has a renamed member puts the set in force again, through the closed one (D7).
+    pub fn renamed(&mut self, is_own_name: bool, is_member: bool) {
+        if is_own_name && matches!(self.data, Data::Present(OnDisk::Standby(Some(_)))) {
+            self.doubt_upstream();
+        }
+        if is_member {
+            (self.names, self.in_force) = (None, None);
+        }
+    }
+
     /// Everything of this run is over.
     pub fn ended(&mut self, proven: bool, in_order: bool) {
         (self.running, self.stopping, self.open) = (false, false, false);

@@ -34,6 +34,7 @@ pub mod room;
 pub mod slots;
 mod starved;
 pub mod step;
+pub mod streams;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod world;

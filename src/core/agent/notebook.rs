@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::streams::StreamNames;
 use crate::id::{Epoch, Nonce, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{Directive, DirectiveNumber, Position, Proof};
@@ -32,6 +33,9 @@ pub struct Notebook {
     /// (D, degraded): a certificate proves nothing then, and a lapse does (OUT (b)).
     #[serde(default)]
     pub unprotected: bool,
+    /// The names under which the instances stream (D18).
+    #[serde(default)]
+    pub stream_names: StreamNames,
 }
 
 /// A promise, kept over restarts until a higher directive ends it.

@@ -63,13 +63,17 @@ pub enum ConditionKind {
     ReplayDelayed,
     /// The server ends at each start, before it answers; the detail has its last words.
     StartsFail,
+    /// A receiver of WAL that is no instance uses an instance's name or slot.
+    ForeignStream,
+    /// The agent overrides a setting of the declaration or of the host, because it would bypass the log.
+    SettingIgnored,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 23] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -90,6 +94,8 @@ impl ConditionKind {
         Self::ArchiveFails,
         Self::ReplayDelayed,
         Self::StartsFail,
+        Self::ForeignStream,
+        Self::SettingIgnored,
         Self::Other,
     ];
 
@@ -116,6 +122,8 @@ impl ConditionKind {
             Self::ArchiveFails => "archive_fails",
             Self::ReplayDelayed => "replay_delayed",
             Self::StartsFail => "starts_fail",
+            Self::ForeignStream => "foreign_stream",
+            Self::SettingIgnored => "setting_ignored",
             Self::Other => "other",
         }
     }

@@ -296,7 +296,7 @@ impl Managed {
         if self.syncs_slots() {
             let slots = match names {
                 SyncNames::Any { members, .. } => {
-                    members.iter().map(|it| slot_name(it.as_str())).collect()
+                    members.iter().map(|it| slot_name(it.instance())).collect()
                 }
                 SyncNames::Blocked | SyncNames::Unprotected => Vec::new(),
             };

@@ -106,6 +106,7 @@ pub use declared::{Declared, DeclaredSettings};
 pub use options::Options;
 pub use programs::Programs;
 pub use secure::TlsFiles;
+pub use slots::slot_name;
 
 use crate::checks::{Pending, Replay, Review};
 use crate::engine::{Engine, Postmaster, Turn};

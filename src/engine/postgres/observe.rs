@@ -41,7 +41,8 @@ const RECEIVER: &str = "SELECT pid, status, sender_host, sender_port, received_t
   latest_end_lsn AS head FROM pg_stat_wal_receiver";
 const SENDERS: &str = "SELECT pid, usename::text AS usename, application_name,
   host(client_addr) AS address, state, sync_state, flush_lsn,
-  extract(epoch FROM clock_timestamp() - backend_start)::float8 AS age
+  extract(epoch FROM clock_timestamp() - backend_start)::float8 AS age,
+  (SELECT min(slot_name::text) FROM pg_replication_slots WHERE active_pid = pid) AS slot
   FROM pg_stat_replication";
 const SLOTS: &str = "SELECT slot_name::text AS slot_name, active,
   pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn()
@@ -95,6 +96,7 @@ fn sender(row: &tokio_postgres::Row) -> Result<Sender, SqlError> {
         pid: get(row, "pid")?,
         user: get(row, "usename")?,
         name: get(row, "application_name")?,
+        slot: get(row, "slot")?,
         address: get(row, "address")?,
         // Null for a role without the right to see it: that must not read as "no stream".
         state: get(row, "state")?,

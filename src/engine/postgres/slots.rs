@@ -31,7 +31,7 @@ const MAX_KEPT: usize = 63 - PREFIX.len() - 9;
 
 /// A slot's name for an instance. Slots allow less than names do, so one that had to be changed
 /// gets a hash: two instances never share a slot.
-pub(super) fn slot_name(instance: &str) -> String {
+pub fn slot_name(instance: &str) -> String {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
     let kept: String =
         instance.chars().take(MAX_KEPT).map(|c| if plain(c) { c } else { '_' }).collect();

@@ -1,8 +1,10 @@
 //! What an agent is told: its row, and what it needs to obey it. Pure.
 
+use regent_core::cutover::CutoverOrder;
 use regent_core::decide::roles::expected;
 use regent_core::id::{InstanceName, Revision, SessionId};
 use regent_core::state::role::plan::is_prepared;
+use regent_core::state::version::ANNEX_LEVEL;
 use regent_rpc::convert::agent::Instruction;
 use regent_rpc::convert::upkeep::InstructedSettings;
 
@@ -37,8 +39,14 @@ pub fn instruction(
         // PostgreSQL's highest value: the standby must not pass the moment while it is copied.
         settings.parameters.insert("recovery_min_apply_delay".to_owned(), i32::MAX.to_string());
     }
+    let annex = (rows.feature_level >= ANNEX_LEVEL).then(|| rows.annex.clone().unwrap_or_default());
+    let names = annex.as_ref().map(|annex| annex.stream_names(rows.at.0, &service.spec, role));
+    let history = |id| annex.as_ref()?.history_of(id);
     Some(Instruction {
-        cutover: cutover.map(|row| row.order_for(instance)),
+        cutover: cutover
+            .map(|row| CutoverOrder { history: history(row.id), ..row.order_for(instance) }),
+        stream_names: names.unwrap_or_default(),
+        repeat_start: annex.as_ref().is_some_and(|annex| !annex.is_current(instance)),
         at: rows.at,
         directive: row.directive.clone(),
         epoch: role.epoch,

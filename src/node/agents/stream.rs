@@ -21,7 +21,7 @@ use regent_core::state::State;
 use regent_core::state::cutover::CutoverChange;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::row::InstanceRow;
-use regent_core::state::version::REPORTS_LEVEL;
+use regent_core::state::version::{ANNEX_LEVEL, REPORTS_LEVEL};
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::agent::{
     Ask, FromAgent, HELLO, Hello, Instruction, Outcome, RefusedAsk, agent_in, answer_out,
@@ -124,6 +124,7 @@ where
         news: false,
         checks_settings: hello.checks_settings,
         knows_sites: hello.knows_sites,
+        agent_level: hello.feature_level,
         questions: None,
         asked: BTreeMap::new(),
         questions_asked: 0,
@@ -155,6 +156,8 @@ struct Serving {
     checks_settings: bool,
     /// The agent obeys the order for a site.
     knows_sites: bool,
+    /// The feature level that the agent has stated; 0: none.
+    agent_level: u32,
     /// Questions that come, once its start is accepted.
     questions: Option<mpsc::Receiver<Question>>,
     /// Questions that it has not answered yet, by their numbers.
@@ -283,11 +286,14 @@ impl Serving {
     ) -> BoxFuture<'static, Done> {
         let service = self.agent.service.clone();
         let command = match &ask {
-            Ask::Start(start) => Command::AcceptStart {
-                service,
-                instance: self.agent.instance.clone(),
-                start: start.clone(),
-            },
+            Ask::Start(start) => {
+                let (instance, start) = (self.agent.instance.clone(), start.clone());
+                let level = self.agent_level;
+                match level.min(self.parts.state.read().cluster().feature_level) >= ANNEX_LEVEL {
+                    true => Command::AcceptAgent { service, instance, start, level },
+                    false => Command::AcceptStart { service, instance, start },
+                }
+            }
             _ if self.accepted.is_none() => {
                 let why = "no start of this agent was accepted on this stream";
                 let refused = status::refused("not_accepted", why, "begin with a new start");

@@ -132,6 +132,7 @@ impl Rig {
             start: start(7),
             checks_settings: false,
             knows_sites: false,
+            feature_level: 0,
         };
         let (says, incoming) = mpsc::channel(64);
         let hears = serve(parts, agent, hello, None, ReceiverStream::new(incoming)).unwrap();

@@ -35,6 +35,7 @@ pub(super) fn hello(instance: &str, session: SessionId) -> Hello {
         start,
         checks_settings: false,
         knows_sites: false,
+        feature_level: 0,
     }
 }
 

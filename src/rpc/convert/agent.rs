@@ -1,5 +1,7 @@
 //! The messages between an agent and a node, as the core's types.
 
+use std::collections::BTreeMap;
+
 use regent_core::command::Request;
 use regent_core::cutover::{CutoverOrder, CutoverReport};
 use regent_core::drill::Fault;
@@ -43,6 +45,8 @@ pub struct Hello {
     pub checks_settings: bool,
     /// Whether it obeys the order for a site.
     pub knows_sites: bool,
+    /// The highest feature level that it knows; 0: it does not say.
+    pub feature_level: u32,
 }
 
 /// What an agent wants to have in the log.
@@ -173,6 +177,10 @@ pub struct Instruction {
     pub site: Option<SiteOrder>,
     /// The order of the newest cutover.
     pub cutover: Option<CutoverOrder>,
+    /// The name under which each instance streams (D18). An instance that is not listed uses its own name.
+    pub stream_names: BTreeMap<InstanceName, String>,
+    /// The log lacks the agent's feature level, so the agent must say its start again.
+    pub repeat_start: bool,
 }
 
 /// One message of a node.
@@ -229,6 +237,7 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
             request: request.map(request_out),
             checks_settings: hello.checks_settings,
             knows_sites: hello.knows_sites,
+            feature_level: hello.feature_level,
         }),
         FromAgent::Checked(checked) => M::Checked(upkeep::checked_out(checked)),
         FromAgent::Ask(number, ask, request) => {
@@ -273,6 +282,7 @@ pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<Fr
                 start: start_in("hello.start", hello.start)?,
                 checks_settings: hello.checks_settings,
                 knows_sites: hello.knows_sites,
+                feature_level: hello.feature_level,
             };
             Ok(FromAgent::Hello(Box::new(hello), id))
         }
@@ -367,6 +377,7 @@ fn stamp_of((incarnation, revision): (Incarnation, Revision), node: u64) -> v1::
 
 /// An instruction for the wire, from node `node`.
 pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage {
+    let history = told.cutover.as_ref().and_then(|order| order.history);
     let instruction = v1::Instruction {
         stamp: Some(stamp_of(told.at, node)),
         directive: Some(directive_out(&told.directive)),
@@ -389,6 +400,13 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         fault: told.fault.map(super::drills::fault_out),
         site: told.site.as_ref().map(SiteOrder::encode).unwrap_or_default().into(),
         cutover: told.cutover.as_ref().map(CutoverOrder::encode).unwrap_or_default().into(),
+        stream_names: told
+            .stream_names
+            .iter()
+            .map(|(of, it)| (of.to_string(), it.clone()))
+            .collect(),
+        repeat_start: told.repeat_start,
+        restore_history: history.map(|it| it.to_string()).unwrap_or_default(),
     };
     let message = v1::coordinator_message::Message::Instruction(instruction);
     v1::CoordinatorMessage { message: Some(message) }
@@ -447,6 +465,8 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
     };
     let spec = spec_in(told.spec.ok_or_else(|| not_set("spec"))?);
     let site = (!told.site.is_empty()).then(|| SiteOrder::decode(&told.site));
+    let history = super::cutovers::history_in("restore_history", &told.restore_history)?;
+    let named = |(of, name): (String, String)| Ok((instance_name("stream_names", &of)?, name));
     Ok(Instruction {
         at: told.stamp.as_ref().map(stamp_in).unwrap_or_default(),
         directive: directive_in("directive", told.directive.ok_or_else(|| not_set("directive"))?)?,
@@ -468,9 +488,11 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         work: upkeep::instructed_work_in(told.work),
         fault: told.fault.and_then(super::drills::fault_in),
         cutover: (!told.cutover.is_empty())
-            .then(|| CutoverOrder::decode(&told.cutover))
+            .then(|| CutoverOrder::decode(&told.cutover).map(|it| CutoverOrder { history, ..it }))
             .transpose()
             .map_err(|_| Invalid::new("cutover", "it cannot be read", "run a newer agent"))?,
+        stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,
+        repeat_start: told.repeat_start,
         site: site
             .transpose()
             .map_err(|_| Invalid::new("site", "it cannot be read", "run a newer agent"))?,

@@ -1,6 +1,6 @@
 //! Cutovers, for the wire.
 
-use regent_core::cutover::{Depth, Goal, Way};
+use regent_core::cutover::{Depth, Goal, History, Way};
 use regent_core::id::ServiceName;
 use regent_core::state::cutover::row::Cutover;
 use regent_core::time::WallMs;
@@ -55,6 +55,15 @@ pub fn goal_in(
         begin::Depth::Whole => Depth::Whole,
     };
     Ok((goal, depth))
+}
+
+/// The history that a field names; `None`: the field is empty.
+///
+/// # Errors
+/// [`Invalid`].
+pub fn history_in(field: &str, text: &str) -> Result<Option<History>, Invalid> {
+    let wrong = |_| Invalid::new(field, "it is no timeline", "write 3, or SYSTEM/3");
+    (!text.is_empty()).then(|| text.parse().map_err(wrong)).transpose()
 }
 
 /// A cutover for people.

@@ -207,7 +207,14 @@ fn from_agent() -> impl Strategy<Value = FromAgent> {
     let hello = start().prop_map(|start| {
         let (service, instance) = ("orders".parse().unwrap(), "pg1".parse().unwrap());
         let checks_settings = start.boot % 2 == 0;
-        Box::new(Hello { service, instance, start, checks_settings, knows_sites: !checks_settings })
+        Box::new(Hello {
+            service,
+            instance,
+            start,
+            checks_settings,
+            knows_sites: !checks_settings,
+            feature_level: 17,
+        })
     });
     let ask = prop_oneof![
         start().prop_map(|start| Ask::Start(Box::new(start))),
@@ -287,6 +294,11 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
             }),
             site: None,
             cutover: None,
+            stream_names: flags[0]
+                .then(|| ("pg2".parse().unwrap(), "pg2.tag".to_owned()))
+                .into_iter()
+                .collect(),
+            repeat_start: flags[1],
             fault: flags[3].then_some((
                 Revision(4),
                 if flags[0] { Fault::Kill } else { Fault::Cut { seconds: 3 } },
