@@ -18,7 +18,7 @@ use super::programs::Programs;
 use super::{access, durable, init, link, marker, passfile, slots, start};
 use crate::error::{DiskError, RebuildError};
 use crate::facts::{ClusterState, Discovery, GenerationId};
-use crate::orders::{Secrets, SyncNames};
+use crate::orders::Secrets;
 
 /// Most clusters checkpoint in seconds; a large one may take minutes.
 const CHECKPOINT: Duration = Duration::from_secs(600);
@@ -273,7 +273,7 @@ impl Survey {
         let mut ours = Managed::afresh(&options.data_dir, programs.owner);
         ours.base(options);
         ours.no_upstream();
-        ours.names(&SyncNames::Blocked);
+        ours.names_of_standby();
         for (key, value) in ours.all() {
             if let Some(found) = theirs.get(key).filter(|found| *found != value) {
                 self.replaced.push(format!("{key} = '{}'", shown(key, found)));

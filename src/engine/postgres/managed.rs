@@ -29,6 +29,7 @@ pub(super) const CONNINFO: &str = "primary_conninfo";
 pub(super) const SLOT: &str = "primary_slot_name";
 pub(super) const RESTORE: &str = "restore_command";
 pub(super) const NAMES: &str = "synchronous_standby_names";
+const HOLDS_SUBSCRIBERS: &str = "synchronized_standby_slots";
 const RECEIVER_TIMEOUT: &str = "wal_receiver_timeout";
 /// The first version whose standbys synchronise logical slots.
 const SYNCS_SLOTS: u32 = 17;
@@ -293,15 +294,27 @@ impl Managed {
     /// otherwise they could have changes that a new primary does not have.
     pub(super) fn names(&mut self, names: &SyncNames) {
         self.set(NAMES, names_text(names));
+        self.hold_subscribers_for(names);
+    }
+
+    /// Makes logical subscribers wait for a set. An empty list would let them pass every standby, so blocked
+    /// names keep the former list. Early releases of version 17 refuse the name of a slot that does not exist.
+    pub(super) fn hold_subscribers_for(&mut self, names: &SyncNames) {
+        let members = match names {
+            SyncNames::Any { members, .. } => members.as_slice(),
+            SyncNames::Unprotected => &[],
+            SyncNames::Blocked => return,
+        };
         if self.syncs_slots() {
-            let slots = match names {
-                SyncNames::Any { members, .. } => {
-                    members.iter().map(|it| slot_name(it.instance())).collect()
-                }
-                SyncNames::Blocked | SyncNames::Unprotected => Vec::new(),
-            };
-            self.set("synchronized_standby_slots", slots.join(","));
+            let slots: Vec<_> = members.iter().map(|it| slot_name(it.instance())).collect();
+            self.set(HOLDS_SUBSCRIBERS, slots.join(","));
         }
+    }
+
+    /// The names of a standby: no stream releases a commit, and no slot of another primary is listed.
+    pub(super) fn names_of_standby(&mut self) {
+        self.hold_subscribers_for(&SyncNames::Unprotected);
+        self.names(&SyncNames::Blocked);
     }
 
     /// Writes the file, synced, and makes sure that nothing overrides it.

@@ -33,7 +33,7 @@ use crate::checks::{Replay, list};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::facts::Switch;
-use crate::orders::{SyncNames, Upstream};
+use crate::orders::Upstream;
 
 /// Between two looks at the server; a look takes half a millisecond.
 const LOOK: Duration = Duration::from_millis(2);
@@ -80,7 +80,7 @@ pub(super) async fn erase(pg: &Postgres) -> Result<(), DiskError> {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
         managed.no_upstream();
         managed.keep_delay(options);
-        managed.names(&SyncNames::Blocked);
+        managed.names_of_standby();
         managed.store()
     })
     .await
@@ -92,7 +92,7 @@ async fn erase_soon(pg: &Postgres) -> Result<(), DiskError> {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
         managed.no_upstream();
         managed.keep_delay(options);
-        managed.names(&SyncNames::Blocked);
+        managed.names_of_standby();
         managed.store_soon()
     })
     .await
@@ -271,7 +271,7 @@ pub(super) async fn follow(
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
         managed.upstream(&upstream, options);
         // The names of a grant that came to nothing are erased here, too, as in [`erase`].
-        managed.names(&SyncNames::Blocked);
+        managed.names_of_standby();
         managed.store_soon()
     })
     .await?;

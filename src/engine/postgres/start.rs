@@ -8,7 +8,7 @@ use super::programs::Programs;
 use super::{Postgres, control, copy, durable, hba, history, marker, site, unbegun, wal};
 use crate::error::DiskError;
 use crate::facts::Cluster;
-use crate::orders::{StartAs, StartCommand, SyncNames};
+use crate::orders::{StartAs, StartCommand};
 
 /// Prepares the directory and its WAL for a start.
 pub(super) async fn prepare_all(pg: &Postgres, start: StartAs) -> Result<StartCommand, DiskError> {
@@ -60,7 +60,7 @@ pub(super) fn prepare(
                 None => managed.no_upstream(),
             }
             managed.keep_delay(options);
-            managed.names(&SyncNames::Blocked);
+            managed.names_of_standby();
             managed.store()?;
         }
         StartAs::Primary { names } => {
@@ -126,7 +126,7 @@ pub(super) fn lay_closed(options: &Options, programs: &Programs) -> Result<(), D
     let mut managed = Managed::afresh(&options.data_dir, programs.owner);
     managed.base(options);
     managed.no_upstream();
-    managed.names(&SyncNames::Blocked);
+    managed.names_of_standby();
     managed.store()?;
     hba::put(options, None, programs.owner)
 }

@@ -28,6 +28,9 @@
 //! so that each is younger than the reload. Commits then wait until every standby has connected
 //! again, for 100 ms. Whatever fails on the way, the names on disk are at least as strict as the
 //! stricter of the two sets.
+//!
+//! Logical subscribers wait for the slots of S' from the first step on. They get a change only when
+//! each member of S' has it, and a failover during the change asks a member of S' (D7).
 
 use tokio::time::{Instant, timeout_at};
 
@@ -48,18 +51,19 @@ const UNSETTLED: &str = "SELECT pid, sync_priority FROM pg_stat_replication
 const NUDGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
   UPDATE regent.canary SET n = n + 1 WHERE id = 3; COMMIT";
 
-/// Writes the names, and returns when the postmaster has read them.
+/// Writes the names, and returns when the postmaster has read them. Subscribers wait for the `coming` set.
 async fn put(
     pg: &Postgres,
-    names: &SyncNames,
+    (names, coming): (&SyncNames, &SyncNames),
     postmaster: &dyn Postmaster,
     by: Instant,
 ) -> Result<(), ChangeError> {
     let text = managed::names_text(names);
-    let names = names.clone();
+    let (names, coming) = (names.clone(), coming.clone());
     pg.change(move |options, programs| {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
         managed.names(&names);
+        managed.hold_subscribers_for(&coming);
         managed.store()
     })
     .await?;
@@ -100,10 +104,11 @@ async fn probe_waits(link: &Link, by: Instant) -> Result<bool, ChangeError> {
 async fn block(
     pg: &Postgres,
     link: &Link,
+    coming: &SyncNames,
     postmaster: &dyn Postmaster,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    put(pg, &SyncNames::Blocked, postmaster, by).await?;
+    put(pg, (&SyncNames::Blocked, coming), postmaster, by).await?;
     // What is forked from here on has read the new names.
     let reloaded = now(link, by).await?;
     let unsettled = format!("{UNSETTLED}'{reloaded}'))");
@@ -184,12 +189,12 @@ pub(super) async fn set(
     }
     let passes = leaves_out(Mutant::NamesThroughNobody) && *names != SyncNames::Blocked;
     if *names != SyncNames::Unprotected && !passes {
-        block(pg, &link, postmaster, by).await?;
+        block(pg, &link, names, postmaster, by).await?;
     }
     if *names == SyncNames::Blocked {
         return Ok(());
     }
-    put(pg, names, postmaster, by).await?;
+    put(pg, (names, names), postmaster, by).await?;
     if *names != SyncNames::Unprotected {
         released(pg, &link, by).await?;
     }
