@@ -80,7 +80,7 @@ pub async fn watch(
     }
 }
 
-fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<String>); 5] {
+fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<String>); 6] {
     let paused = match replay {
         Replay::GoesOn => None,
         Replay::Paused => Some("replay was paused by hand (pg_wal_replay_pause)".to_owned()),
@@ -104,6 +104,7 @@ fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<Strin
         (ConditionKind::AccessRulesInvalid, joined(&review.access)),
         (ConditionKind::ClientsShutOut, joined(&review.shuts_out)),
         (ConditionKind::ConfigInvalid, joined(&review.faults)),
+        (ConditionKind::SettingIgnored, joined(&review.ignored)),
     ]
 }
 

@@ -5,6 +5,7 @@
 //! `spec/validate.rs` and `spec/survival.rs`, the words of each choice in `spec/words.rs`.
 
 mod approvals;
+mod bypass;
 mod pair;
 mod placement;
 mod safer;
@@ -16,6 +17,7 @@ mod weights;
 mod words;
 
 pub use approvals::Approvals;
+pub use bypass::{BYPASSES, Bypass, Countermeasure};
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
 pub use settings::{InstanceSettings, Parameters, Settings};

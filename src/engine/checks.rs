@@ -75,6 +75,8 @@ pub struct Review {
     pub is_deaf: bool,
     /// Settings that are too low for the WAL here. A standby is started with higher ones all the same.
     pub low: Vec<Demand>,
+    /// Settings that the agent overrides, because the server would act without the log.
+    pub ignored: Vec<String>,
 }
 
 impl Review {

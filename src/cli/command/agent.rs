@@ -207,13 +207,15 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
         let what = format!("{} has to be corrected", path.display());
         return Err(CliError { causes, ..CliError::usage(what) });
     }
-    let notes: Vec<String> = found.low.iter().map(ToString::to_string).collect();
+    let low: Vec<String> = found.low.iter().map(ToString::to_string).collect();
+    let notes = [low.as_slice(), &found.ignored].concat();
     let instance = &config.instance;
     let value =
         json!({ "ok": true, "service": config.service, "instance": instance, "notes": notes });
     let text = || {
         let how = "a standby is started with that all the same, a primary is not";
-        let notes: String = notes.iter().map(|note| format!("note: {note}; {how}\n")).collect();
+        let notes = low.iter().map(|note| format!("{note}; {how}")).chain(found.ignored.clone());
+        let notes: String = notes.map(|note| format!("note: {note}\n")).collect();
         format!("{notes}{}: instance {instance} is well configured", path.display())
     };
     context.out.value(|| value, text);

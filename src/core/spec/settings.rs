@@ -188,6 +188,31 @@ mod tests {
     }
 
     #[test]
+    fn a_setting_that_bypasses_the_log_is_refused_when_it_is_new_and_loads_when_it_is_stored() {
+        let spec = spec(&["a", "b", "c"]);
+        for bypass in crate::spec::BYPASSES {
+            let with = |value| {
+                let parameters = of(&[(bypass.name, value)]);
+                let own = InstanceSettings { parameters: parameters.clone(), ..Default::default() };
+                Settings {
+                    parameters,
+                    instances: [("b".parse().unwrap(), own)].into(),
+                    access: None,
+                }
+            };
+            let fields = |stored: Option<&Settings>| -> Vec<_> {
+                with("x").new_bypasses(stored, &spec).into_iter().map(|it| it.field).collect()
+            };
+            let both =
+                ["postgresql", "instances[1]"].map(|it| format!("{it}.parameters.{}", bypass.name));
+            assert_eq!(fields(None), both);
+            assert_eq!(fields(Some(&with("y"))), both);
+            assert_eq!(fields(Some(&with("x"))), Vec::<String>::new());
+            assert_eq!(with("x").validate(&spec), []);
+        }
+    }
+
+    #[test]
     fn an_instances_own_value_counts() {
         let name: InstanceName = "a".parse().unwrap();
         let own = InstanceSettings { parameters: of(&[("work_mem", "8MB")]), ..Default::default() };

@@ -19,6 +19,7 @@ use super::{access, durable, init, link, marker, passfile, slots, start};
 use crate::error::{DiskError, RebuildError};
 use crate::facts::{ClusterState, Discovery, GenerationId};
 use crate::orders::Secrets;
+use regent_core::spec::Bypass;
 
 /// Most clusters checkpoint in seconds; a large one may take minutes.
 const CHECKPOINT: Duration = Duration::from_secs(600);
@@ -267,8 +268,8 @@ impl Survey {
         let mut theirs = foreign::settings_below(&self.files.config)?;
         let auto = durable::read(&options.data_dir.join("postgresql.auto.conf"))?;
         theirs.extend(foreign::settings([auto.unwrap_or_default().as_str()]));
-        for key in foreign::targets(&theirs) {
-            self.obstacles.push(format!("{key} is set: recovery would end by itself"));
+        for Bypass { name, effect, .. } in Bypass::in_force(&theirs) {
+            self.obstacles.push(format!("{name} is set: {effect}"));
         }
         let mut ours = Managed::afresh(&options.data_dir, programs.owner);
         ours.base(options);

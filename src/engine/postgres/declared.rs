@@ -17,7 +17,7 @@ use super::link::{Link, get};
 use super::managed::Managed;
 use super::options::Options;
 use super::programs::Programs;
-use super::{Postgres, access, demands, durable, scratch};
+use super::{Postgres, access, bypass, demands, durable, scratch};
 use crate::checks::Pending;
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, DiskError, SqlError};
@@ -76,7 +76,7 @@ impl DeclaredSettings {
     }
 }
 
-fn file(options: &Options) -> PathBuf {
+pub(super) fn file(options: &Options) -> PathBuf {
     options.state_dir.join(FILE)
 }
 
@@ -128,6 +128,9 @@ pub(super) async fn apply(
     postmaster: Option<&dyn Postmaster>,
 ) -> Result<Vec<(String, String)>, ChangeError> {
     let was = pg.options.declared.now();
+    if let Some(postmaster) = postmaster {
+        bypass::revert(pg, postmaster).await?;
+    }
     if was == wanted {
         return Ok(Vec::new());
     }

@@ -11,14 +11,6 @@ use crate::error::DiskError;
 /// Settings that say where files are, or how the server was reached: wrong for a server that Regent
 /// starts, so they are put out of force in the copy of the configuration.
 const PLACES: [&str; 4] = ["data_directory", "hba_file", "ident_file", "external_pid_file"];
-/// With one of these, recovery ends by itself, and the standby becomes a primary without a grant.
-const TARGETS: [&str; 5] = [
-    "recovery_target",
-    "recovery_target_lsn",
-    "recovery_target_name",
-    "recovery_target_time",
-    "recovery_target_xid",
-];
 
 /// Where the configuration lies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,12 +65,6 @@ pub(super) fn rules(text: &str) -> Vec<String> {
         (!words.is_empty()).then(|| words.join(" "))
     };
     text.lines().filter_map(line).collect()
-}
-
-/// Of settings, those by which recovery would end by itself.
-pub(super) fn targets(settings: &BTreeMap<String, String>) -> Vec<&'static str> {
-    let is_set = |key: &&str| settings.get(*key).is_some_and(|value| !value.is_empty());
-    TARGETS.into_iter().filter(is_set).collect()
 }
 
 /// Where the files are: as the command line of the last start says, which the server keeps in

@@ -19,6 +19,7 @@ use super::slots::slot_name;
 use crate::error::DiskError;
 use crate::orders::{NOBODY, SyncNames, Upstream};
 use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::spec::{Bypass, Countermeasure};
 
 pub(super) const FILE: &str = "regent.conf";
 const HEADER: &str =
@@ -185,14 +186,18 @@ impl Managed {
 
     /// Takes out what is not declared any more.
     pub(super) fn forget(&mut self, keys: &BTreeSet<String>) {
-        self.map.retain(|key, _| !keys.contains(key));
+        self.map.retain(|key, _| !keys.contains(key) || is_managed(key));
     }
 
     /// What every start needs, whatever the role.
     pub(super) fn base(&mut self, options: &Options) {
         self.isolation(options);
         self.archive(options);
-        for (key, value) in options.declared.now().parameters.iter().chain(&options.settings) {
+        // An earlier release wrote such settings of a declaration into this file.
+        self.map.retain(|key, _| Bypass::overridden(key).is_none() || is_managed(key));
+        let declared = options.declared.now().parameters;
+        let all = declared.iter().chain(&options.settings);
+        for (key, value) in all.filter(|(key, _)| Bypass::overridden(key).is_none()) {
             self.set(key, value);
         }
         let fixed: [(&str, &str); 12] = [
@@ -348,7 +353,10 @@ impl Managed {
 
     fn text(&self) -> Result<String, DiskError> {
         let mut text = HEADER.to_owned();
-        for (key, value) in &self.map {
+        // A declared `include` comes first, so that its file overrides nothing of Regent's.
+        let (includes, others): (Vec<_>, Vec<_>) =
+            self.map.iter().partition(|(key, _)| key.starts_with("include"));
+        for (key, value) in includes.into_iter().chain(others) {
             if value.contains(['\n', '\r', '\0'])
                 || !key.chars().all(|c| c.is_ascii_alphanumeric() || "._".contains(c))
             {
@@ -381,6 +389,11 @@ impl Managed {
         let kept: Vec<_> = text.lines().filter(|line| !ours(line)).collect();
         durable::write(&path, &(kept.join("\n") + "\n"), self.owner)
     }
+}
+
+/// Whether a setting is in the file for the server's role, whatever a declaration says.
+fn is_managed(key: &str) -> bool {
+    Bypass::overridden(key).is_some_and(|it| it.countermeasure == Countermeasure::Managed)
 }
 
 /// The key that a line of a configuration file sets; empty for a comment.

@@ -30,6 +30,7 @@
 mod access;
 mod adopt;
 mod archive;
+mod bypass;
 mod checkpoint;
 mod clients;
 mod commit;

@@ -19,7 +19,7 @@ use super::link::Link;
 use super::options::Options;
 use super::programs::Programs;
 use super::{AGENT, Postgres, REPLICATION, REWIND};
-use super::{access, demands, knock, own_files, passfile, scratch};
+use super::{access, bypass, demands, knock, own_files, passfile, scratch};
 use crate::checks::Review;
 use crate::error::DiskError;
 
@@ -44,7 +44,7 @@ fn files(options: &Options) -> Vec<PathBuf> {
     let in_data = ["PG_VERSION", "postgresql.conf", "postgresql.auto.conf", "pg_ident.conf"];
     let mut files: Vec<_> = in_data.map(|name| options.data_dir.join(name)).into();
     files.push(options.data_dir.join("standby.signal"));
-    files.push(options.passfile.clone());
+    files.extend([options.passfile.clone(), super::declared::file(options)]);
     if let Some(tls) = &options.tls {
         files.extend([tls.cert.clone(), tls.key.clone(), tls.ca.clone()]);
     }
@@ -119,6 +119,8 @@ pub(super) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
     certificates(&mut review, options, &verdict);
     if has_data {
         passwords(&mut review, options, programs);
+        // A file that cannot be read is among the faults already.
+        review.ignored = pg.disk(|options, _| bypass::ignored(options)).await.unwrap_or_default();
     }
     addresses(&mut review, options, link.as_deref()).await;
     sockets(&mut review, options);

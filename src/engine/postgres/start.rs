@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use super::managed::Managed;
 use super::options::Options;
 use super::programs::Programs;
-use super::{Postgres, control, copy, durable, hba, history, marker, site, unbegun, wal};
+use super::{Postgres, bypass, control, copy, durable, hba, history, marker, site, unbegun, wal};
 use crate::error::DiskError;
 use crate::facts::Cluster;
 use crate::orders::{StartAs, StartCommand};
@@ -154,7 +154,8 @@ fn command(options: &Options, programs: &Programs) -> StartCommand {
         ("restart_after_crash", "off".to_owned()),
         ("hba_file", options.data_dir.join(hba::IN_USE).display().to_string()),
     ];
-    for (key, value) in settings {
+    let emptied = bypass::emptied(&options.data_dir).map(|key| (key, String::new()));
+    for (key, value) in settings.into_iter().chain(emptied) {
         args.extend([OsString::from("-c"), format!("{key}={value}").into()]);
     }
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());

@@ -134,6 +134,8 @@ impl TopologyHandler {
     ) -> Result<Option<Settings>, Status> {
         let Some(settings) = settings.map(settings_in).transpose()? else { return Ok(None) };
         refuse(settings.validate(spec), "")?;
+        let stored = self.0.state.read().upkeep().get(&spec.name).cloned();
+        refuse(settings.new_bypasses(stored.as_ref().map(|row| &row.settings), spec), "")?;
         let needed = if settings.is_empty() { 0 } else { UPKEEP_LEVEL };
         let level = self.level_for(needed, until).await;
         if level >= UPKEEP_LEVEL || settings.is_empty() {

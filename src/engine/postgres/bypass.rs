@@ -1,0 +1,62 @@
+//! Keeps the settings of [`BYPASSES`] out of force, wherever they are written (D19).
+
+use std::path::Path;
+
+use regent_core::spec::{BYPASSES, Bypass, Countermeasure, Parameters};
+
+use super::managed::Managed;
+use super::options::Options;
+use super::{Postgres, control, durable, foreign};
+use crate::engine::Postmaster;
+use crate::error::{ChangeError, DiskError};
+
+/// The settings that a start gives as empty. A real target must follow these on the command line: PostgreSQL
+/// refuses even an empty target once another one is set.
+pub(super) fn emptied(data_dir: &Path) -> impl Iterator<Item = &'static str> + use<> {
+    let version = control::data_version(data_dir).ok().flatten().unwrap_or(u32::MAX);
+    let counts = move |it: &&Bypass| {
+        it.countermeasure == Countermeasure::Emptied && version <= it.last_version
+    };
+    BYPASSES.iter().filter(counts).map(|it| it.name)
+}
+
+fn altered(options: &Options) -> Result<Parameters, DiskError> {
+    let text = durable::read(&options.data_dir.join("postgresql.auto.conf"))?;
+    Ok(foreign::settings([text.unwrap_or_default().as_str()]))
+}
+
+/// A sentence for each setting of the declaration or of the host that the agent overrides.
+pub(super) fn ignored(options: &Options) -> Result<Vec<String>, DiskError> {
+    let declared = options.declared.now().parameters;
+    let mut host = foreign::settings_below(&options.data_dir.join("postgresql.conf"))?;
+    host.extend(altered(options)?);
+    let declared = declared.keys().filter_map(|name| Bypass::overridden(name));
+    let places = declared
+        .map(|it| (it, "the declaration"))
+        .chain(Bypass::in_force(&host).map(|it| (it, "the server's configuration files")));
+    let sentence = |(Bypass { name, effect, .. }, place): (&Bypass, &str)| {
+        format!("the agent ignores {name}, because {effect}: remove it from {place}")
+    };
+    Ok(places.map(sentence).collect())
+}
+
+/// Reverts an `ALTER SYSTEM` of a setting that Regent manages.
+pub(super) async fn revert(pg: &Postgres, postmaster: &dyn Postmaster) -> Result<(), ChangeError> {
+    let found = |options: &Options, managed: &Managed| -> Result<Vec<&'static str>, DiskError> {
+        let altered = altered(options)?;
+        let is_ours = |name: &&str| managed.all().any(|(key, _)| key == *name);
+        let names = BYPASSES.iter().filter(|it| altered.contains_key(it.name));
+        Ok(names.map(|it| it.name).filter(is_ours).collect())
+    };
+    let look = move |options: &Options, programs: &super::Programs| {
+        found(options, &Managed::load(&options.data_dir, programs.owner)?)
+    };
+    let settings = pg.disk(look).await?;
+    if settings.is_empty() {
+        return Ok(());
+    }
+    tracing::warn!(?settings, "ALTER SYSTEM overrides settings that Regent manages; reverting it");
+    pg.change(|options, programs| Managed::load(&options.data_dir, programs.owner)?.store())
+        .await?;
+    postmaster.reload().await.map_err(ChangeError::Signal)
+}
