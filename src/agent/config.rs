@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use regent_core::id::{InstanceName, ServiceName};
+use regent_rpc::path::normal;
 use serde::Deserialize;
 
 /// The whole file.
@@ -326,9 +327,13 @@ impl AgentConfig {
         .chain(
             config.postgres.tls.iter_mut().flat_map(|it| [&mut it.cert, &mut it.key, &mut it.ca]),
         ) {
-            // `join` keeps an absolute path as it is.
-            *entry = base.join(&*entry);
+            *entry = normal(base, entry);
         }
+        // The check refuses relative paths of tablespaces.
+        let whole = |it: PathBuf| if it.is_absolute() { normal(base, &it) } else { it };
+        let spaces = std::mem::take(&mut config.postgres.tablespaces).into_iter();
+        config.postgres.tablespaces =
+            spaces.map(|(there, here)| (whole(there), whole(here))).collect();
         if let Some(watchdog) = &mut config.watchdog {
             watchdog.device = base.join(&watchdog.device);
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use regent_core::agent::Data;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{Copied, HistoryFile, RebuildError, Relation};
+use regent_engine::{Copied, Discovery, HistoryFile, RebuildError, Relation};
 
 use crate::local::found;
 use crate::report::Report;
@@ -133,6 +133,17 @@ impl Tools {
         primary.clone()
     }
 
+    /// Waits while the data directory is no usable cluster, and returns whether it was none. The agent looks
+    /// at the directory before its next step, so a cluster whose mode was corrected needs no clone.
+    async fn wait_for_operator(&self) -> bool {
+        let mut has_waited = false;
+        while matches!(self.engine.check().await, Ok(Discovery::Unsafe { .. })) {
+            has_waited = true;
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        has_waited
+    }
+
     pub(crate) async fn clone_from(&self, primary: &InstanceName) -> Result<Change, StepError> {
         let name = &self.clone_source(primary).await;
         let (source, primary) = (self.source(name)?, self.source(primary)?);
@@ -152,10 +163,17 @@ impl Tools {
         };
         let cloned = clone.await;
         tell(ConditionKind::Copying, None);
+        let is_refused = matches!(cloned, Err(RebuildError::NotOurs { .. }));
         let cloned = cloned.map_err(failed("cloning"));
         let why =
             cloned.as_ref().err().map(|error| format!("the copy of {name} failed: {}", error.why));
+        if let Some(why) = why.as_ref().filter(|_| is_refused) {
+            tracing::error!(why, "the data directory is not Regent's to replace; leaving it alone");
+        }
         tell(ConditionKind::CopyFailed, why);
+        if is_refused && self.wait_for_operator().await {
+            tell(ConditionKind::CopyFailed, None);
+        }
         let generation = cloned?;
         let now = self.engine.check().await.map_err(failed("cloning"))?;
         Ok(Box::new(move |local| {

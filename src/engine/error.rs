@@ -213,6 +213,14 @@ pub enum RebuildError {
     /// The directory is not empty.
     #[error("{} is not empty", .0.display())]
     NotEmpty(PathBuf),
+    /// The directory has content that Regent does not recognise as its own.
+    #[error("nothing is replaced, because {} {why}", dir.display())]
+    NotOurs {
+        /// The data directory.
+        dir: PathBuf,
+        /// What is there, and what an operator can do.
+        why: String,
+    },
     /// A server runs on it, or seems to.
     #[error("{} may be in use by process {pid}", path.display())]
     InUse {

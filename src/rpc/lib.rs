@@ -25,6 +25,7 @@ pub mod files;
 pub mod hook;
 pub mod limits;
 pub mod mux;
+pub mod path;
 pub mod pb;
 pub mod pki;
 pub mod room;

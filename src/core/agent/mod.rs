@@ -26,6 +26,7 @@ pub mod hold;
 pub mod local;
 pub mod lowered;
 pub mod notebook;
+pub mod ownership;
 pub mod pause;
 pub mod reports;
 pub mod rest;

@@ -405,6 +405,10 @@ pub(super) async fn adopt(
         // The old file would open what Regent closed, so no start may find it any more (E3).
         let mut aside = config.clone().into_os_string();
         aside.push(ASIDE);
+        // An earlier adoption may have left a file of that name.
+        while std::fs::symlink_metadata(&aside).is_ok() {
+            aside.push("~");
+        }
         std::fs::rename(config, &aside).map_err(|source| DiskError::Io {
             what: "put aside",
             path: config.clone(),

@@ -35,20 +35,8 @@ pub(super) async fn discover(
     if durable::names(dir)?.iter().all(|name| copy::is_nothing(name)) {
         return Ok(Discovery::Empty);
     }
-    let meta = std::fs::metadata(dir).map_err(|source| DiskError::Io {
-        what: "look at",
-        path: dir.clone(),
-        source,
-    })?;
-    let uid = programs.owner.map_or_else(|| rustix::process::geteuid().as_raw(), |(uid, _)| uid);
-    if meta.uid() != uid {
-        let why = format!("{} belongs to user {}, not {uid}", dir.display(), meta.uid());
-        return Ok(Discovery::Unsafe { why });
-    }
-    let mode = meta.mode() & 0o777;
-    if !MODES.contains(&mode) {
-        let why = format!("{} has mode {mode:o}; it must be 700 or 750", dir.display());
-        return Ok(Discovery::Unsafe { why });
+    if let Some(wrong) = wrong_rights(dir, programs.owner)? {
+        return Ok(Discovery::Unsafe { why: format!("{} {wrong}", dir.display()) });
     }
     if data_version(dir)?.is_none() {
         let why = format!("{} holds files, but no cluster", dir.display());
@@ -61,6 +49,19 @@ pub(super) async fn discover(
         return Ok(Discovery::Foreign { found: cluster.system_identifier, wanted });
     }
     Ok(Discovery::Cluster(Box::new(cluster)))
+}
+
+/// Why the server would refuse the owner or the mode of a directory. The text follows the directory's name.
+pub(super) fn wrong_rights(dir: &Path, owner: durable::Owner) -> Result<Option<String>, DiskError> {
+    let failed = |source| DiskError::Io { what: "look at", path: dir.to_owned(), source };
+    let meta = std::fs::metadata(dir).map_err(failed)?;
+    let uid = owner.map_or_else(|| rustix::process::geteuid().as_raw(), |(uid, _)| uid);
+    let mode = meta.mode() & 0o777;
+    Ok(match meta.uid() {
+        found if found != uid => Some(format!("belongs to user {found}, not {uid}")),
+        _ if !MODES.contains(&mode) => Some(format!("has mode {mode:o}; it must be 700 or 750")),
+        _ => None,
+    })
 }
 
 /// The lines of the control file.

@@ -147,6 +147,16 @@ pub(super) fn make_dir(dir: &Path, owner: Owner) -> Result<(), DiskError> {
     sync_dir(parent(dir))
 }
 
+/// Where a link leads. A relative link counts from its own directory.
+pub(super) fn link_target(link: &Path) -> Option<std::path::PathBuf> {
+    let target = fs::read_link(link).ok()?;
+    if target.is_absolute() {
+        return Some(target.components().collect());
+    }
+    let whole = parent(link).join(target);
+    Some(whole.canonicalize().unwrap_or(whole))
+}
+
 /// The names in a directory; none when there is no such directory.
 pub(super) fn names(dir: &Path) -> Result<Vec<String>, DiskError> {
     let entries = match fs::read_dir(dir) {

@@ -9,6 +9,9 @@ use super::options::Options;
 use crate::error::DiskError;
 use crate::facts::GenerationId;
 
+/// The file that names a copy.
+pub(super) const GENERATION: &str = "regent.generation";
+
 fn incomplete(options: &Options) -> PathBuf {
     options.state_dir.join("regent.incomplete")
 }
@@ -30,7 +33,7 @@ pub(super) fn interrupted(options: &Options) -> Result<Option<String>, DiskError
 }
 
 fn generation_file(data_dir: &std::path::Path) -> PathBuf {
-    data_dir.join("regent.generation")
+    data_dir.join(GENERATION)
 }
 
 /// Gives the copy in `data_dir` a new identity.

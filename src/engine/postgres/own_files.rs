@@ -20,7 +20,7 @@ const WAL_LINK: &str = ".pg_wal";
 const CONFIG: &str = "postgresql.conf";
 const AUTO: &str = "postgresql.auto.conf";
 /// Files of the database itself. Any other file at the top of the directory is the host's.
-const DATABASE: [&str; 11] = [
+pub(super) const DATABASE: [&str; 11] = [
     "PG_VERSION",
     "backup_label",
     "backup_label.old",
@@ -78,6 +78,18 @@ fn is_small(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|meta| meta.is_symlink() || is_file(&meta))
 }
 
+/// Whether the agent has kept a copy of this file of `dir`, or of each file in this directory of `dir`.
+pub(super) fn is_kept(options: &Options, dir: &Path, name: &str) -> bool {
+    let kept = options.state_dir.join(DIR);
+    let has_copy =
+        |file: &Path| is_small(&dir.join(file)) && fs::symlink_metadata(kept.join(file)).is_ok();
+    if !fs::symlink_metadata(dir.join(name)).is_ok_and(|meta| meta.is_dir()) {
+        return has_copy(Path::new(name));
+    }
+    durable::names(&dir.join(name))
+        .is_ok_and(|files| files.iter().all(|file| has_copy(&Path::new(name).join(file))))
+}
+
 fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
     let path = path.to_owned();
     move |source| DiskError::Io { what, path, source }
@@ -126,7 +138,7 @@ pub(super) fn keep(options: &Options, owner: Owner) -> Result<(), DiskError> {
     for file in &files {
         copy(&dir.join(file), &kept.join(file), owner)?;
     }
-    if let Ok(target) = fs::read_link(dir.join("pg_wal")) {
+    if let Some(target) = durable::link_target(&dir.join("pg_wal")) {
         durable::write_if_other(&kept.join(WAL_LINK), &target.to_string_lossy(), owner)?;
     }
     for gone in list(&kept)?.into_iter().filter(|file| !files.contains(file)) {
@@ -175,7 +187,7 @@ pub(super) async fn carry_over(
 
 /// Where this host's WAL was, if that was outside of the data directory.
 pub(super) fn wal_link(options: &Options) -> Result<Option<PathBuf>, DiskError> {
-    if let Ok(target) = fs::read_link(options.data_dir.join("pg_wal")) {
+    if let Some(target) = durable::link_target(&options.data_dir.join("pg_wal")) {
         return Ok(Some(target));
     }
     let kept = durable::read(&options.state_dir.join(DIR).join(WAL_LINK))?;

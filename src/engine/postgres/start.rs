@@ -49,6 +49,7 @@ pub(super) fn prepare(
         return Err(DiskError::ForeignStandby(running.pid));
     }
     copy::remove_unfinished(dir)?;
+    copy::owned::begin(options, programs.owner)?;
     let mut managed = Managed::load(dir, programs.owner)?;
     managed.base(options);
     match start {

@@ -9,13 +9,13 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use super::super::durable::{self, Owner};
 use super::super::options::Options;
-use super::super::own_files;
+use super::super::{control, own_files};
 use super::origin::{Origin, Space};
-use super::{beside, failed};
+use super::{beside, failed, owned};
 use crate::error::{DiskError, RebuildError};
 
 /// Between the name of a directory and the number of the copy.
@@ -24,7 +24,7 @@ const NUMBER: &str = ".regent-";
 pub(super) const INSIDE: &str = "regent.copy";
 pub(super) const OUTDATED: &str = "regent.outdated";
 /// What a file system has of itself in its first directory.
-const LOST: &str = "lost+found";
+pub(super) const LOST: &str = "lost+found";
 /// Directories that copies were given outside of the data directory: they are this instance's to remove.
 const RECORD: &str = "directories";
 
@@ -58,6 +58,28 @@ pub(in super::super) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
         let _ = fs::remove_dir(&probe);
     }
     made
+}
+
+/// Why the kernel would refuse to rename a directory that exists; `None`: nothing is known against it.
+pub(in super::super) fn why_stuck(dir: &Path) -> Option<String> {
+    let look = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS).ok();
+    let parent = durable::parent(dir);
+    let (own, above, me) = (look(dir)?, look(parent)?, rustix::process::geteuid());
+    let is_fixed = (own.stx_attributes | above.stx_attributes)
+        .intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND);
+    let is_sticky = above.stx_mode & 0o1000 != 0;
+    let why = if is_mount(dir) {
+        "keep the data one directory below its mount point".to_owned()
+    } else if is_fixed {
+        "it or its parent is immutable or append-only (chattr)".to_owned()
+    } else if rustix::fs::access(parent, Access::WRITE_OK).is_err()
+        || is_sticky && !me.is_root() && ![own.stx_uid, above.stx_uid].contains(&me.as_raw())
+    {
+        format!("let the agent's user write to {}", parent.display())
+    } else {
+        return None;
+    };
+    Some(format!("{} cannot be renamed: {why}", dir.display()))
 }
 
 /// A directory without the number of a copy.
@@ -134,7 +156,7 @@ impl Layout {
         owner: Owner,
     ) -> Result<Self, RebuildError> {
         let dir = &options.data_dir;
-        let inside = dir.is_dir() && !has_room_beside(dir, owner);
+        let inside = dir.is_dir() && (why_stuck(dir).is_some() || !has_room_beside(dir, owner));
         let new = if inside { dir.join(INSIDE) } else { beside(dir, ".regent-copy") };
         let mut layout = Self { new, inside, ..Self::default() };
         let mut outside = recorded(options)?;
@@ -202,53 +224,73 @@ fn links(dir: &Path) -> Vec<PathBuf> {
     let spaces = dir.join("pg_tblspc");
     let names = durable::names(&spaces).unwrap_or_default();
     let links = names.into_iter().map(|name| spaces.join(name)).chain([dir.join("pg_wal")]);
-    links.filter_map(|link| fs::read_link(link).ok()).collect()
+    links.filter_map(|link| durable::link_target(&link)).map(|target| real(&target)).collect()
 }
 
-/// Removes the directories outside that copies were given and no copy here links to any more. A tablespace
-/// that PostgreSQL made is left: on a host with several instances it may be another one's.
-pub(super) fn tidy(options: &Options, owner: Owner) -> Result<(), DiskError> {
-    let dir = &options.data_dir;
-    let parent = durable::parent(dir);
-    let base = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+fn real(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+/// The links of all clusters in and beside the data directory, also of those that operators have put there.
+fn linked(options: &Options, except: Option<&Path>) -> Vec<PathBuf> {
+    let (dir, parent) = (&options.data_dir, durable::parent(&options.data_dir));
     let mut homes = vec![dir.clone(), dir.join(OUTDATED), dir.join(INSIDE)];
-    let kept = durable::names(parent).unwrap_or_default().into_iter();
-    homes.extend(kept.filter(|name| name.starts_with(&base)).map(|name| parent.join(name)));
-    let live: Vec<PathBuf> = homes.iter().flat_map(|home| links(home)).collect();
+    homes.extend(
+        durable::names(parent).unwrap_or_default().into_iter().map(|name| parent.join(name)),
+    );
+    homes
+        .iter()
+        .filter(|home| Some(home.as_path()) != except)
+        .flat_map(|home| links(home))
+        .collect()
+}
+
+/// Clears the directories outside that copies were given and no copy here links to any more. A tablespace
+/// that PostgreSQL made is left: on a host with several instances it may be another one's.
+pub(in super::super) fn tidy(options: &Options, owner: Owner) -> Result<(), DiskError> {
+    let live = linked(options, None);
     let (stay, go): (Vec<_>, Vec<_>) =
-        recorded(options)?.into_iter().partition(|dir| live.contains(dir));
-    for dir in go {
-        clear(&dir, &live)?;
-    }
+        recorded(options)?.into_iter().partition(|dir| live.contains(&real(dir)));
+    let version = control::data_version(&options.data_dir).ok().flatten();
+    go.iter().try_for_each(|dir| clear(dir, version))?;
     note(options, &stay, owner)
 }
 
-/// Removes a cluster that lies beside the data directory, and the WAL that it links to. The WAL of the other
-/// clusters there stays, also if it lies below that one.
-pub(in super::super) fn remove_beside(options: &Options, dir: &Path) -> Result<(), DiskError> {
-    let parent = durable::parent(&options.data_dir);
-    let others =
-        durable::names(parent)?.into_iter().map(|name| parent.join(name)).filter(|it| it != dir);
-    let live: Vec<PathBuf> = others.flat_map(|home| links(&home)).collect();
-    if let Some(wal) = fs::read_link(dir.join("pg_wal")).ok().filter(|wal| !live.contains(wal)) {
-        clear(&wal, &live)?;
+/// Removes a recorded cluster that lies beside the data directory, and the WAL that it alone links to.
+pub(in super::super) fn remove_beside(
+    options: &Options,
+    dir: &Path,
+    owner: Owner,
+) -> Result<(), DiskError> {
+    let live = linked(options, Some(dir));
+    if let Some(wal) =
+        durable::link_target(&dir.join("pg_wal")).filter(|it| !live.contains(&real(it)))
+    {
+        clear(&wal, None)?;
     }
-    remove_tree(dir)
+    owned::remove_cluster(options, dir, owner)
 }
 
-/// Removes a directory; of a mount point, only what is inside. `live` directories below it stay.
-fn clear(dir: &Path, live: &[PathBuf]) -> Result<(), DiskError> {
-    if !is_mount(dir) && !live.iter().any(|live| live.starts_with(dir)) {
-        return remove_tree(dir);
+fn is_wal(name: &str) -> bool {
+    let digits = name.bytes().take_while(|it| matches!(it, b'0'..=b'9' | b'A'..=b'F')).count();
+    let ending = name[digits..].trim_end_matches(".regent-new");
+    digits == 24 && (["", ".partial"].contains(&ending) || ending.ends_with(".backup"))
+        || digits == 8 && ending == ".history"
+        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"].contains(&name)
+        || name.starts_with("xlogtemp.")
+}
+
+/// Removes the WAL in a directory, and the tablespace of that major version. Then removes the directory if
+/// it is empty.
+fn clear(dir: &Path, version: Option<u32>) -> Result<(), DiskError> {
+    let space = version.map(|version| format!("PG_{version}_"));
+    let is_ours =
+        |name: &String| is_wal(name) || space.as_ref().is_some_and(|it| name.starts_with(it));
+    for name in durable::names(dir)?.into_iter().filter(is_ours) {
+        owned::remove_entry(&dir.join(name))?;
     }
-    for name in durable::names(dir)?.into_iter().filter(|name| name != LOST) {
-        let path = dir.join(name);
-        if live.iter().any(|live| live.starts_with(&path)) {
-            continue;
-        }
-        let gone = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        gone.map_err(failed("remove", &path))?;
-    }
+    // A mount point stays, and so does a directory with other files.
+    let _ = fs::remove_dir(dir);
     Ok(())
 }
 
@@ -262,6 +304,24 @@ mod tests {
         assert_eq!(of("/disk2/ts.regent-3"), "/disk2/ts");
         assert_eq!(of("/disk2/ts"), "/disk2/ts");
         assert_eq!(of("/disk2/ts.regent-x"), "/disk2/ts.regent-x");
+    }
+
+    #[test]
+    fn a_directory_of_outdated_wal_keeps_what_is_no_wal_and_a_relative_link_counts() {
+        let dir = std::env::temp_dir().join(format!("regent-layout-{}", rand::random::<u64>()));
+        let options = Options::new(dir.join("data"), 5432);
+        let (old, live, segment) = (dir.join("old"), dir.join("live"), "000000010000000000000002");
+        for made in [&old.join("archive"), &live, &options.data_dir] {
+            fs::create_dir_all(made).expect("a directory");
+        }
+        let files = [old.join(segment), old.join("archive").join(segment), live.join(segment)];
+        files.iter().for_each(|file| fs::write(file, "").expect("a file"));
+        std::os::unix::fs::symlink("../live/", options.data_dir.join("pg_wal")).expect("a link");
+        note(&options, &[old, live], None).expect("a record");
+        tidy(&options, None).expect("tidy");
+        let left = files.map(|file| file.exists());
+        fs::remove_dir_all(&dir).expect("it is there");
+        assert_eq!(left, [false, true, true]);
     }
 
     #[test]

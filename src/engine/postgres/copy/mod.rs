@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `origin` | the source's sizes and tablespaces |
 //! | `layout` | where the parts of the copy go, and which of them can be removed again |
+//! | `owned` | which directories and files Regent may remove |
 //! | `swap` | the copy takes the place of the data directory |
 //!
 //! The old directory is untouched until the swap, so an interrupted copy costs nothing but time. It is kept
@@ -12,6 +13,7 @@
 
 mod layout;
 mod origin;
+pub(super) mod owned;
 mod swap;
 
 use std::ffi::{OsStr, OsString};
@@ -31,12 +33,14 @@ use super::{
     Postgres, REPLICATION, control, durable, managed, marker, own_files, rewind, source as upstream,
 };
 use crate::error::{DiskError, RebuildError, SqlError};
-use crate::facts::{Copied, GenerationId, HistoryFile};
+use crate::facts::{Copied, GenerationId, HistoryFile, SourceLine};
 use crate::orders::Source;
 use layout::Layout;
 use origin::Origin;
 
-pub(super) use layout::{first_wal_dir, has_room_beside, is_nothing, remove_beside, remove_tree};
+pub(super) use layout::{
+    first_wal_dir, has_room_beside, is_nothing, remove_beside, remove_tree, tidy, why_stuck,
+};
 pub(super) use origin::spaces;
 
 /// Terabytes take hours; beyond this it hangs.
@@ -48,9 +52,9 @@ const SPARE_BYTES: u64 = 64 << 20;
 const QUESTION: Duration = Duration::from_secs(5);
 
 pub(super) fn beside(dir: &Path, ending: &str) -> PathBuf {
-    let mut name = dir.as_os_str().to_owned();
+    let mut name = dir.file_name().unwrap_or_default().to_owned();
     name.push(ending);
-    PathBuf::from(name)
+    dir.with_file_name(name)
 }
 
 fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
@@ -104,8 +108,8 @@ fn make_room(
         }
         let (home, _) = free(&options.data_dir)?;
         if !removed && disks.iter().any(|(_, disk, _)| disk.needs > disk.free) {
-            let kept = swap::kept(options)?.into_iter();
-            let kept = kept.map(|name| bytes_below(&durable::parent(&options.data_dir).join(name)));
+            let kept =
+                owned::recorded(options, owned::OLD)?.into_iter().map(|dir| bytes_below(&dir));
             let old = bytes_below(&options.data_dir) + kept.sum::<u64>();
             disks.iter_mut().filter(|(of, ..)| *of == home).for_each(|(_, disk, _)| disk.old = old);
         }
@@ -137,8 +141,8 @@ fn make_room(
             copies = origin.copies,
             "the disk has no room for two copies: the outdated one is removed first"
         );
-        for name in swap::kept(options)? {
-            layout::remove_tree(&durable::parent(&options.data_dir).join(name))?;
+        for dir in owned::recorded(options, owned::OLD)? {
+            owned::remove_cluster(options, &dir, owner)?;
         }
         swap::discard(options, owner)?;
         if layout.inside {
@@ -160,15 +164,15 @@ fn lay_out(
 }
 
 /// Whether the directory here may have data that the source lacks. Its WAL from there on is kept aside.
-async fn has_more(pg: &Postgres, source: &Source) -> Result<bool, RebuildError> {
+async fn has_more(pg: &Postgres, line: Option<&SourceLine>) -> Result<bool, RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
-    if control::data_version(&options.data_dir)?.is_none() {
-        return Ok(false);
+    if !matches!(control::data_version(&options.data_dir), Ok(Some(_))) {
+        // Nobody can tell what a damaged cluster holds.
+        return Ok(options.data_dir.join("base").exists());
     }
-    if marker::interrupted(options)?.is_some() {
+    let Some(line) = line.filter(|_| matches!(marker::interrupted(options), Ok(None))) else {
         return Ok(true);
-    }
-    let Ok(line) = upstream::line(options, source, QUESTION).await else { return Ok(true) };
+    };
     let HistoryFile { timeline, text } = &line.history;
     let Ok(parting) = rewind::parting(options, programs, *timeline, text).await else {
         return Ok(true);
@@ -272,14 +276,22 @@ pub(super) async fn copy(
     if let Some(version) = origin.version {
         pg.use_version(version)?;
     }
+    let has_files = durable::names(&options.data_dir)?.iter().any(|name| !is_nothing(name));
+    let line = if has_files { upstream::line(options, source, QUESTION).await.ok() } else { None };
+    let system = line.as_ref().map(|line| line.system_identifier);
+    owned::is_replaceable(options, pg.programs(), system, false).await?;
     own_files::keep_valid(pg).await?;
-    let keep = has_more(pg, source).await?;
+    let keep = has_more(pg, line.as_ref()).await?;
     let total = origin.bytes();
     let layout =
         pg.change(move |o, programs| Ok(lay_out(o, &origin, discard, programs.owner))).await??;
     tracing::info!(mib = total >> 20, from = source.host, port = source.port, "copying begins");
     run(pg, source, &layout, total, progress).await?;
     own_files::put_back(options, pg.programs(), &layout.new).await?;
+    // A copy takes hours, and the directory may have got other content meanwhile.
+    let system = control::read(&layout.new, pg.programs()).await?.system_identifier;
+    owned::is_replaceable(options, pg.programs(), Some(system), false).await?;
+    let keep = keep || !has_files && options.data_dir.join("base").exists();
     let generation = pg
         .change(move |options, programs| {
             // The copy is closed before it gets its name. If a rewind of the old directory was

@@ -10,7 +10,7 @@ use super::super::durable::{self, Owner};
 use super::super::marker;
 use super::super::options::Options;
 use super::layout::{INSIDE, Layout, OUTDATED, is_nothing, remove_tree};
-use super::{beside, failed};
+use super::{beside, failed, owned};
 use crate::error::DiskError;
 
 /// `keep`: the old directory has data that the source lacks.
@@ -30,20 +30,18 @@ pub(super) fn swap(
         fs::rename(&layout.new, dir).map_err(failed("replace", dir))?;
         return durable::sync_dir(parent);
     }
-    let old = kept(options)?;
-    let number = |name: &String| name.rsplit('-').next().and_then(|it| it.parse().ok());
-    let next = old.iter().filter_map(number).max().unwrap_or(0u64) + 1;
-    let kept = beside(dir, &format!(".old-{next}"));
+    let old = owned::recorded(options, owned::OLD)?;
+    let numbers = owned::numbered(options, owned::OLD)?.into_iter().map(|(number, _)| number);
+    let kept =
+        beside(dir, &format!("{}{}", owned::OLD, numbers.max().unwrap_or(0).saturating_add(1)));
+    owned::claim(options, &kept, owner)?;
     let exchanged = renameat_with(CWD, &layout.new, CWD, dir, RenameFlags::EXCHANGE);
     let outdated = or_rename(exchanged, &layout.new, dir, &kept)?;
-    durable::sync_dir(parent)?;
-    if !keep {
-        return remove_tree(outdated);
-    }
     // A rename onto itself does nothing.
     fs::rename(outdated, &kept).map_err(failed("keep", &kept))?;
     durable::sync_dir(parent)?;
-    old.iter().try_for_each(|name| remove_tree(&parent.join(name)))
+    let gone = if keep { old.into_iter().filter(|it| *it != kept).collect() } else { vec![kept] };
+    gone.iter().try_for_each(|dir| owned::remove_cluster(options, dir, owner))
 }
 
 /// Puts `new` in the place of `dir` if the file system could not exchange them, as some network and FUSE file
@@ -67,17 +65,10 @@ fn or_rename<'p>(
     }
 }
 
-/// The names of the outdated directories beside the data directory.
-pub(super) fn kept(options: &Options) -> Result<Vec<String>, DiskError> {
-    let dir = &options.data_dir;
-    let base = dir.file_name().unwrap_or_default().to_string_lossy().into_owned() + ".old-";
-    let names = durable::names(durable::parent(dir))?;
-    Ok(names.into_iter().filter(|name| name.starts_with(&base)).collect())
-}
-
-/// Moves all files of `from` into `to`, but for those that are no data.
-fn move_all(from: &Path, to: &Path) -> Result<(), DiskError> {
-    for name in durable::names(from)?.into_iter().filter(|name| !is_nothing(name)) {
+/// Moves the files of `from` into `to`, but for those that are no data, and those that `stay`.
+fn move_all(from: &Path, to: &Path, stay: &[String]) -> Result<(), DiskError> {
+    let moves = |name: &String| !is_nothing(name) && !stay.contains(name);
+    for name in durable::names(from)?.into_iter().filter(moves) {
         let (path, target) = (from.join(&name), to.join(&name));
         fs::rename(&path, &target).map_err(failed("move", &path))?;
     }
@@ -92,8 +83,9 @@ fn exchange(options: &Options, owner: Owner) -> Result<(), DiskError> {
     let old = dir.join(OUTDATED);
     marker::begin(options, "clone", owner)?;
     durable::make_dir(&old, owner)?;
-    move_all(dir, &old)?;
-    move_all(&dir.join(INSIDE), dir)?;
+    let stay = owned::strangers(options, dir, Some(&dir.join(INSIDE)))?;
+    move_all(dir, &old, &stay)?;
+    move_all(&dir.join(INSIDE), dir, &stay)?;
     remove_tree(&dir.join(INSIDE))?;
     remove_tree(&old)
 }
@@ -102,11 +94,13 @@ fn exchange(options: &Options, owner: Owner) -> Result<(), DiskError> {
 pub(super) fn discard(options: &Options, owner: Owner) -> Result<(), DiskError> {
     let dir = &options.data_dir;
     marker::begin(options, "clone", owner)?;
-    for name in durable::names(dir)?.into_iter().filter(|name| name != "lost+found") {
-        let path = dir.join(name);
-        let is_dir = fs::symlink_metadata(&path).is_ok_and(|meta| meta.is_dir());
-        let gone = if is_dir { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
-        gone.map_err(failed("remove", &path))?;
+    let mut stay = owned::strangers(options, dir, None)?;
+    // Without the mark, the next try would take a directory of strangers for somebody else's.
+    if stay.iter().any(|name| !is_nothing(name)) {
+        stay.push(marker::GENERATION.to_owned());
+    }
+    for name in durable::names(dir)?.into_iter().filter(|name| !stay.contains(name)) {
+        owned::remove_entry(&dir.join(name))?;
     }
     durable::sync_dir(dir)
 }

@@ -35,6 +35,7 @@ impl Staging {
         delayed: Option<&Source>,
         progress: Progress<'_>,
     ) -> Result<Built, StageError> {
+        self.expect_swap(order)?;
         let begun = Instant::now();
         let mut notes = match &order.goal {
             Goal::Restore { of, to, .. } => {
@@ -192,7 +193,7 @@ impl Staging {
         server.psql.run("postgres", upgrade::RENUMBER).await?;
         self.own(&server).await?;
         let new = self.live.options.programs(version)?;
-        let copy = copy.upgrade(server, &new, &self.live.options).await?;
+        let copy = copy.upgrade(server, &new).await?;
         let mut server =
             Server::start(&copy.options, &new, Reach::Port(self.free_port()), settings).await?;
         server.until("true").await?;
@@ -242,6 +243,7 @@ impl Staging {
         order: &CutoverOrder,
         progress: Progress<'_>,
     ) -> Result<(), StageError> {
+        self.expect_swap(order)?;
         if order.goal == Goal::Back {
             return Ok(());
         }
@@ -290,6 +292,7 @@ impl Staging {
         order: &CutoverOrder,
         progress: Progress<'_>,
     ) -> Result<Built, StageError> {
+        self.expect_swap(order)?;
         let (options, programs) = (self.live.options.clone(), self.live.programs().clone());
         if let Some(tally) = &mut self.tally {
             tally.read(&options, &programs).await?;

@@ -57,7 +57,9 @@ impl Staging {
         delayed: Option<&Source>,
     ) -> Result<Vec<String>, StageError> {
         let (options, is_builder) = (&self.live.options, order.builder == self.me);
-        let dir = &options.data_dir;
+        if order.goal != Goal::Discard {
+            self.check_swap(order).await?;
+        }
         let plan = match &order.goal {
             Goal::Discard => {
                 let all = dirs::kept(options)?.into_iter();
@@ -70,12 +72,6 @@ impl Staging {
                     )
                 };
                 return Ok(all.map(one).collect());
-            }
-            _ if dir.is_dir() && !copy::has_room_beside(dir, self.live.programs().owner) => {
-                return Err(refused(format!(
-                    "{} cannot be renamed: keep the data one directory below its mount point",
-                    dir.display()
-                )));
             }
             Goal::Back => self.check_back(order)?,
             Goal::Upgrade { version, way } => {
@@ -109,6 +105,17 @@ impl Staging {
             return Err(refused(format!("{path} is missing: copy it from a host of the service")));
         }
         Ok(if is_builder { plan } else { Vec::new() })
+    }
+
+    /// Fails unless the data directory is Regent's, and can be put aside.
+    async fn check_swap(&self, order: &CutoverOrder) -> Result<(), StageError> {
+        let (options, programs) = (&self.live.options, self.live.programs());
+        dirs::can_swap(options, order)?;
+        let dir = &options.data_dir;
+        if !copy::has_room_beside(dir, programs.owner) {
+            return Err(refused(format!("no directory can be made beside {}", dir.display())));
+        }
+        Ok(copy::owned::is_replaceable(options, programs, None, true).await?)
     }
 
     async fn size(&self) -> u64 {

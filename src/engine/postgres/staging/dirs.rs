@@ -14,13 +14,12 @@ use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::id::Revision;
 
 use crate::error::DiskError;
+use crate::postgres::copy::owned::{self, BEFORE, STAGED};
 use crate::postgres::copy::{self, beside};
 use crate::postgres::durable::{self, Owner};
 use crate::postgres::options::Options;
 use crate::postgres::{control, marker};
 
-const STAGED: &str = ".staged-";
-const BEFORE: &str = ".before-";
 /// A server that was told to quit is gone after so many looks, unless its disk hangs.
 const LOOKS: u32 = 500;
 
@@ -32,32 +31,51 @@ pub(super) fn before(options: &Options, id: Revision) -> PathBuf {
     beside(&options.data_dir, &format!("{BEFORE}{id}"))
 }
 
-fn all(options: &Options, kind: &str) -> Result<Vec<PathBuf>, DiskError> {
-    let parent = durable::parent(&options.data_dir);
-    let name = options.data_dir.file_name().unwrap_or_default().to_string_lossy() + kind;
-    let names = durable::names(parent)?.into_iter().filter(|it| it.starts_with(&*name));
-    Ok(names.map(|it| parent.join(it)).collect())
-}
-
 /// The data that cutovers have kept.
 pub(super) fn kept(options: &Options) -> Result<Vec<PathBuf>, DiskError> {
-    all(options, BEFORE)
+    Ok(owned::recorded(options, BEFORE)?.into_iter().filter(|dir| dir.exists()).collect())
 }
 
-/// Removes each staged copy. Call it only when no cutover needs one.
-pub(super) fn remove_staged(options: &Options) -> Result<(), DiskError> {
-    all(options, STAGED)?.iter().try_for_each(|dir| remove(options, dir))?;
-    copy::remove_tree(&options.state_dir.join("staged"))
+/// Where the staged copy keeps its records. Nothing that tidies up after it knows of the instance's WAL.
+pub(super) fn state(options: &Options) -> PathBuf {
+    options.state_dir.join("staged")
 }
 
-/// Removes a copy and its WAL. A server that `pg_upgrade` has started outlives that program, so it is ended.
-pub(super) fn remove(options: &Options, dir: &Path) -> Result<(), DiskError> {
+/// Removes each staged copy, and the WAL directories that were made for it. Call it only when no cutover
+/// needs a copy.
+pub(super) fn remove_staged(options: &Options, owner: Owner) -> Result<(), DiskError> {
+    for dir in owned::recorded(options, STAGED)? {
+        // A clone and `pg_upgrade` work beside the copy.
+        for ending in ["", ".old", ".old-1", ".regent-copy"] {
+            remove(&beside(&dir, ending))?;
+        }
+        owned::forget(options, &dir, owner)?;
+    }
+    if state(options).exists() {
+        copy::tidy(&Options { state_dir: state(options), ..options.clone() }, owner)?;
+    }
+    copy::remove_tree(&state(options))
+}
+
+/// Removes a copy, and follows none of its links. A server that `pg_upgrade` has started outlives that
+/// program, so it is ended.
+pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
     for _ in 0..LOOKS {
         let Some(running) = control::running(dir)? else { break };
         let _ = kill(Pid::from_raw(running.pid), Signal::SIGQUIT);
         std::thread::sleep(Duration::from_millis(20));
     }
-    copy::remove_beside(options, dir)
+    copy::remove_tree(dir)
+}
+
+/// Fails if [`swap`] is known to fail. After the first host has swapped there is no way back, so each stage
+/// before that asks.
+pub(super) fn can_swap(options: &Options, order: &CutoverOrder) -> Result<(), DiskError> {
+    owned::is_free(options, &staged(options, order.id))?;
+    owned::is_free(options, &before(options, order.id))?;
+    let stuck =
+        copy::why_stuck(&options.data_dir).or_else(|| copy::why_stuck(&incoming(options, order)));
+    stuck.map_or(Ok(()), |why| Err(DiskError::Setting(why)))
 }
 
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), DiskError> {
@@ -94,13 +112,15 @@ pub(super) fn swap(
     if !before.exists() {
         // What an interrupted rewind has left must not return as a database.
         if marker::interrupted(options)?.is_some() {
-            remove(options, data)?;
+            durable::remove(&data.join("PG_VERSION"))?;
         }
+        owned::claim(options, &before, owner)?;
         durable::make_dir(data, owner)?;
         rename(data, &before)?;
     }
     marker::end(options)?;
     rename(&incoming, data)?;
+    owned::forget(options, &incoming, owner)?;
     Ok(true)
 }
 

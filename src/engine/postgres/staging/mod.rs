@@ -128,6 +128,8 @@ pub struct Staging {
     follower: Option<logical::Follower>,
     tally: Option<tally::Tally>,
     extensions: Vec<String>,
+    /// The cutover whose swap is still to come.
+    coming: Option<CutoverOrder>,
 }
 
 impl Staging {
@@ -141,21 +143,27 @@ impl Staging {
             follower: None,
             tally: None,
             extensions: Vec::new(),
+            coming: None,
         }
     }
 
-    /// An empty copy with this host's settings. It has a state directory of its own, so that nothing that
-    /// tidies up after it knows of the instance's WAL directory.
+    /// Fails if the swap of this cutover would fail. [`Self::look`] asks again from here on.
+    fn expect_swap(&mut self, order: &CutoverOrder) -> Result<(), StageError> {
+        self.coming = Some(order.clone());
+        Ok(dirs::can_swap(&self.live.options, order)?)
+    }
+
+    /// An empty copy with this host's settings.
     fn copy_of(&self, order: &CutoverOrder, version: u32) -> Result<Copy, StageError> {
         let (live, programs) = (&self.live.options, self.live.options.programs(version)?);
         let options = Options {
             data_dir: dirs::staged(live, order.id),
-            state_dir: live.state_dir.join("staged"),
+            state_dir: dirs::state(live),
             wal_dir: own_files::wal_link(live)?.or_else(|| live.wal_dir.clone()),
             shared: Arc::default(),
             ..Options::clone(live)
         };
-        durable::make_dir(&live.state_dir, programs.owner)?;
+        copy::owned::claim(live, &options.data_dir, programs.owner)?;
         own_files::lend(live, &options, programs.owner)?;
         Ok(Copy { options, programs })
     }
@@ -201,6 +209,7 @@ impl Staging {
         source: &Source,
         progress: Progress<'_>,
     ) -> Result<(), StageError> {
+        self.expect_swap(order)?;
         let copy = self.copy_of(order, order.staged.version)?;
         StageError::unless(upgrade::lacking(&copy.programs, &order.staged.extensions).await)?;
         if source.port != 0 {
@@ -223,6 +232,7 @@ impl Staging {
         source: &Source,
         progress: Progress<'_>,
     ) -> Result<(), StageError> {
+        self.expect_swap(order)?;
         if order.goal == Goal::Back {
             let kept = dirs::incoming(&self.live.options, order);
             return Ok(durable::make_dir(&kept, self.live.programs().owner)?);
@@ -252,6 +262,9 @@ impl Staging {
         if self.staged.is_some() {
             self.has_no_tablespace()?;
         }
+        if let Some(order) = &self.coming {
+            dirs::can_swap(&self.live.options, order)?;
+        }
         match (&mut self.staged, &self.follower) {
             (Some((_, server)), Some(follower)) => follower.look(server, &drop).await,
             (Some((_, server)), None) => server.is_alive(),
@@ -264,6 +277,7 @@ impl Staging {
     /// # Errors
     /// When a directory cannot be renamed; the same call goes on.
     pub async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError> {
+        self.coming = None;
         if let Err(error) = self.stop_server().await {
             tracing::warn!(%error, "the new data begins with a crash recovery");
         }
@@ -277,7 +291,7 @@ impl Staging {
     /// Removes the staged copy.
     async fn discard(&mut self) -> Result<(), StageError> {
         self.staged = None;
-        Ok(self.live.disk(|options, _| dirs::remove_staged(options)).await?)
+        Ok(self.live.disk(|options, it| dirs::remove_staged(options, it.owner)).await?)
     }
 
     /// Removes all that a cutover has left on this host, except kept data.
@@ -285,7 +299,7 @@ impl Staging {
     /// # Errors
     /// When a file cannot be removed.
     pub async fn tidy(&mut self) -> Result<(), StageError> {
-        (self.follower, self.tally, self.extensions) = (None, None, Vec::new());
+        (self.follower, self.tally, self.extensions, self.coming) = (None, None, Vec::new(), None);
         self.discard().await?;
         self.admit(None).await
     }
@@ -308,8 +322,10 @@ impl Staging {
     /// # Errors
     /// When a file cannot be removed.
     pub async fn discard_kept(&self) -> Result<(), StageError> {
-        let all = |options: &Options, _: &Programs| {
-            dirs::kept(options)?.iter().try_for_each(|dir| copy::remove_beside(options, dir))
+        let all = |options: &Options, programs: &Programs| {
+            let remove =
+                |dir: &std::path::PathBuf| copy::remove_beside(options, dir, programs.owner);
+            dirs::kept(options)?.iter().try_for_each(remove)
         };
         Ok(self.live.disk(all).await?)
     }

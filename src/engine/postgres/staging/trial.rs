@@ -46,9 +46,7 @@ struct Scratch(Options);
 impl Drop for Scratch {
     fn drop(&mut self) {
         let home = durable::parent(&self.0.data_dir);
-        if let Err(error) =
-            dirs::remove(&self.0, &self.0.data_dir).and_then(|()| copy::remove_tree(home))
-        {
+        if let Err(error) = dirs::remove(&self.0.data_dir).and_then(|()| copy::remove_tree(home)) {
             tracing::error!(%error, "the restored copy is still there");
         }
     }

@@ -9,7 +9,6 @@ use tokio::sync::Mutex;
 
 use super::server::{Home, Psql, Server};
 use super::{Copy, StageError, dirs};
-use crate::postgres::options::Options;
 use crate::postgres::programs::Programs;
 use crate::postgres::{control, copy, durable, marker, own_files, start};
 
@@ -36,12 +35,7 @@ END $$";
 
 impl Copy {
     /// Stops the server of this copy, and upgrades the copy to the version of `new`.
-    pub(super) async fn upgrade(
-        self,
-        server: Server,
-        new: &Programs,
-        live: &Options,
-    ) -> Result<Self, StageError> {
+    pub(super) async fn upgrade(self, server: Server, new: &Programs) -> Result<Self, StageError> {
         let (dir, user) = (&self.options.data_dir, server.psql.user.clone());
         let locale = server.psql.run("postgres", LOCALE).await?;
         server.stop().await?;
@@ -81,7 +75,8 @@ impl Copy {
         })?;
         start::lay_closed(&self.options, new)?;
         run(&self.programs, new, (&old, dir), &user).await?;
-        dirs::remove(live, &old)?;
+        dirs::remove(&old)?;
+        copy::tidy(&self.options, new.owner)?;
         start::after(&self.options)?;
         marker::new_generation(dir, new.owner)?;
         Ok(Self { programs: new.clone(), ..self })
