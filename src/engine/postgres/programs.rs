@@ -242,7 +242,18 @@ impl Programs {
         let mut command = self.command(program, args);
         // A group of its own: what the program starts itself is ended with it.
         command.envs(env.iter().copied()).stdin(Stdio::null()).process_group(0);
-        let mut child = command.spawn().map_err(|e| self.cannot_run(program, e))?;
+        let child = command.spawn().map_err(|e| self.cannot_run(program, e))?;
+        self.finish_alone(turn, program, child, within).await
+    }
+
+    /// The rest of [`Self::run_alone`], for a program that runs in a group of its own with both pipes.
+    pub(super) async fn finish_alone(
+        &self,
+        turn: OwnedMutexGuard<()>,
+        program: &str,
+        mut child: tokio::process::Child,
+        within: Duration,
+    ) -> Result<Ended, DiskError> {
         let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
         let out = child.stdout.take().expect("it was asked to be a pipe");
         let err = child.stderr.take().expect("it was asked to be a pipe");

@@ -76,6 +76,7 @@ pub async fn run(context: &Context, recipe: &Recipe, measured: &Mutex<Measured>)
     match ended {
         Ok(trial) => {
             context.out.note(&format!("backup {} is restored, checked and removed", trial.backup));
+            trial.caveat.iter().for_each(|caveat| context.out.note(caveat));
             figures.acked_count = recipe.checks.len() as u64;
             figures.lost =
                 Some(Lost { row_count: 0, span_ms: begun_ms.saturating_sub(trial.newest.0) });

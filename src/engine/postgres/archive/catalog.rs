@@ -68,6 +68,8 @@ pub(in crate::postgres) struct Route {
     pub segment_bytes: u64,
     /// The first segment to replay, and the last one of the archive that the moment can need.
     pub segments: (u64, u64),
+    /// The last segment that the archive has of this line.
+    pub last_archived: u64,
     /// The highest timeline that the archive has of this system.
     pub newest_timeline: u32,
 }
@@ -243,10 +245,11 @@ impl Catalog {
         let on_line =
             |name: &String| segment_of(name, size).filter(|it| line.file_of(*it, size) == *name);
         let (start, stop) = (backup.start.0 / size, backup.stop.0.saturating_sub(1) / size);
-        let last = ours.clone().filter_map(|(_, name)| on_line(name)).fold(stop, u64::max);
+        let last_archived = ours.clone().filter_map(|(_, name)| on_line(name)).fold(stop, u64::max);
         // A segment that was archived after the moment may end before it, so recovery has the last word.
         let is_beyond = |number| to.zip(archived(number)).is_some_and(|(to, at)| at > to);
-        let last = (stop..=last).find(|number| is_beyond(*number)).unwrap_or(last);
+        let last =
+            (stop..=last_archived).find(|number| is_beyond(*number)).unwrap_or(last_archived);
         let is_here = |name: &String| live.is_some_and(|live| live.files.contains(name));
         let missing = (start..=last).filter(|number| archived(*number).is_none());
         if let Some(name) = missing.map(|it| line.file_of(it, size)).find(|name| !is_here(name)) {
@@ -259,6 +262,6 @@ impl Catalog {
         let histories = self.histories.keys().filter(|(of, _)| *of == system).map(|it| it.1);
         let newest_timeline = timelines.chain(histories).fold(line.timeline, u32::max);
         let (backup, segments) = (backup.clone(), (start, last));
-        Ok(Route { backup, line, segment_bytes: size, segments, newest_timeline })
+        Ok(Route { backup, line, segment_bytes: size, segments, last_archived, newest_timeline })
     }
 }

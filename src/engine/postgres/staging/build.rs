@@ -8,9 +8,10 @@ use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::logical::{self, Follower};
-use super::server::{Reach, Server, Settings};
+use super::sandbox::Reach;
+use super::server::{Server, Settings};
 use super::tally::Tally;
-use super::{Copy, Progress, StageError, Staging, dirs, recover, refused, upgrade};
+use super::{Copy, Progress, StageError, Staging, dirs, recover, refused, subscriptions, upgrade};
 use crate::engine::Engine as _;
 use crate::orders::{Secrets, Source};
 use crate::postgres::{AGENT, REPLICATION, REWIND, control, history, init, passfile, wal};
@@ -83,22 +84,8 @@ impl Staging {
             let (route, live) = self.route(&archive, to).await?;
             let copy = self.copy_of(order, route.backup.version)?;
             copy.restore(&archive, &route, progress).await?;
-            let mut command = format!("{} fetch %f %p", archive.command(&options));
-            if live.is_some() {
-                // The last minute is not archived yet.
-                command += &format!(" || {}", recover::from_dir(&options.data_dir.join("pg_wal")));
-            }
-            let (from, begun) = ((command, route.line.timeline), Instant::now());
-            let tell = |server: &Server| progress(recover::replayed(server, &route, begun));
-            let timeline = order.timeline.max(route.newest_timeline + 1);
-            let done = copy.recover(from, (to, timeline), reach, tell).await?;
-            let (_, fork) = done.1;
-            if to.is_none() && fork.0 / route.segment_bytes < route.segments.1 {
-                let errors = done.0.errors();
-                return Err(refused(format!(
-                    "replay ended at {fork}, before the archive does: {errors}"
-                )));
-            }
+            let wal = (&archive, &route, live.as_ref().map(|_| options.data_dir.join("pg_wal")));
+            let done = copy.recover_archived(wal, (to, order.timeline), reach, progress).await?;
             (copy, done, live.is_some())
         };
         let sql = "SELECT to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', \
@@ -106,6 +93,8 @@ impl Staging {
         let last = server.psql.run("postgres", sql).await?;
         let mut notes = vec![format!("the last restored commit is of {last}, at {fork}")];
         self.own(&server).await?;
+        let is_other = options.archive.as_ref().is_some_and(|own| own.service != of);
+        notes.extend(subscriptions::restored(&server.psql, !is_other).await?);
         if is_own {
             progress("lists the later commits".to_owned());
             let list = options.state_dir.join(format!("after-{}.txt", order.id));
@@ -159,7 +148,7 @@ impl Staging {
             self.follower = Some(follower);
         }
         let begun = Instant::now();
-        let fork = self.convert(version, settings, progress).await?;
+        let (fork, notes) = self.convert(version, settings, progress).await?;
         let took = begun.elapsed().as_secs_f64();
         let (_, server) = self.staged.as_mut().ok_or_else(gone)?;
         if let Some(follower) = &self.follower {
@@ -168,16 +157,17 @@ impl Staging {
             upgrade::analyze(&server.psql, false).await?;
             follower.catch_up(server, progress).await?;
         }
-        Ok(vec![format!("pg_upgrade took {took:.1} s")])
+        Ok([vec![format!("pg_upgrade took {took:.1} s")], notes].concat())
     }
 
-    /// Promotes the copy, upgrades it, and starts it. Returns where it has left the primary's WAL.
+    /// Promotes the copy, upgrades it, and starts it. Returns where it has left the primary's WAL, and
+    /// notes.
     async fn convert(
         &mut self,
         version: u32,
         settings: Settings,
         progress: Progress<'_>,
-    ) -> Result<Lsn, StageError> {
+    ) -> Result<(Lsn, Vec<String>), StageError> {
         progress("runs pg_upgrade on the copy".to_owned());
         let (copy, mut server) = self.staged.take().ok_or_else(gone)?;
         server.psql.run("postgres", "SELECT pg_promote(false)").await?;
@@ -192,14 +182,16 @@ impl Staging {
         // Earlier releases have made tables and a setting that `pg_upgrade` cannot restore.
         server.psql.run("postgres", upgrade::RENUMBER).await?;
         self.own(&server).await?;
+        let carried = subscriptions::read(&server.psql).await?;
         let new = self.live.options.programs(version)?;
         let copy = copy.upgrade(server, &new).await?;
         let mut server =
             Server::start(&copy.options, &new, Reach::Port(self.free_port()), settings).await?;
         server.until("true").await?;
         self.own(&server).await?;
+        carried.write(&server.psql).await?;
         self.staged = Some((copy, server));
-        Ok(fork)
+        Ok((fork, carried.notes))
     }
 
     /// Gives a copy Regent's roles with this service's passwords. Its epochs may be of another cluster.
@@ -317,9 +309,11 @@ impl Staging {
             (Goal::Upgrade { version, .. }, _) => {
                 let end = self.clean_end().await?;
                 self.replay_to(end).await?;
-                self.convert(*version, Settings::new(), progress).await?;
+                let (_, notes) = self.convert(*version, Settings::new(), progress).await?;
                 upgrade::analyze(&self.server()?.psql, true).await?;
-                vec![format!("proof: the copy has replayed the primary's WAL to its end at {end}")]
+                let proof =
+                    format!("proof: the copy has replayed the primary's WAL to its end at {end}");
+                [vec![proof], notes].concat()
             }
         };
         let aside = dirs::before(&options, order.id);
@@ -342,7 +336,7 @@ impl Staging {
             server.stop().await?;
             let own = recover::from_dir(&self.live.options.data_dir.join("pg_wal"));
             let settings = Settings::from([("restore_command", own)]);
-            server = Server::start(&copy.options, &copy.programs, Reach::Socket, settings).await?;
+            server = Server::start(&copy.options, &copy.programs, Reach::Nothing, settings).await?;
         }
         let late = |_| refused(format!("the copy has not replayed the primary's WAL up to {end}"));
         tokio::time::timeout(REPLAY, server.until(&has("replay"))).await.map_err(late)??;

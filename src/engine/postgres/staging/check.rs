@@ -7,7 +7,8 @@ use regent_core::cutover::{CutoverOrder, Goal, Way};
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
-use super::{StageError, Staging, dirs, logical, refused, upgrade};
+use super::sandbox::Kernel;
+use super::{StageError, Staging, dirs, logical, refused, subscriptions, upgrade};
 use crate::orders::Source;
 use crate::postgres::archive::Archive;
 use crate::postgres::archive::catalog::{Live, Route};
@@ -104,7 +105,10 @@ impl Staging {
             let path = options.passfile.display();
             return Err(refused(format!("{path} is missing: copy it from a host of the service")));
         }
-        Ok(if is_builder { plan } else { Vec::new() })
+        let mut notes = if is_builder { plan } else { Vec::new() };
+        let caveat = Kernel::here().caveat().filter(|_| order.goal != Goal::Back);
+        notes.extend(caveat.map(|caveat| format!("on {}, {caveat}", self.me)));
+        Ok(notes)
     }
 
     /// Fails unless the data directory is Regent's, and can be put aside.
@@ -236,11 +240,7 @@ impl Staging {
         plan.extend(unlogged.map(|(database, it)| {
             format!("{it} of {database} will be empty, as after a failover")
         }));
-        if primary.run("postgres", "SELECT count(*) FROM pg_subscription").await? != "0" {
-            plan.push(
-                "subscriptions will be disabled: enable and refresh them afterwards".to_owned(),
-            );
-        }
+        plan.extend(subscriptions::read(&primary).await?.notes);
         Ok(plan)
     }
 }

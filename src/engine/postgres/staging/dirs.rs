@@ -109,6 +109,7 @@ pub(super) fn swap(
         }
         return Err(DiskError::Setting(format!("{} is gone", incoming.display())));
     }
+    super::sandbox::unlock(&incoming)?;
     if !before.exists() {
         // What an interrupted rewind has left must not return as a database.
         if marker::interrupted(options)?.is_some() {

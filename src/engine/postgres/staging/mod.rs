@@ -5,7 +5,9 @@
 //! |---|---|
 //! | `check`, `build` | the stages of a cutover |
 //! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
-//! | `server`, `dirs` | the copy's server, and the exchange of the directories |
+//! | `server`, `sandbox`, `feed` | the copy's server, its limits, and its way to the archive |
+//! | `subscriptions` | the service's own subscriptions |
+//! | `dirs` | the exchange of the directories |
 //! | `tally` | what was committed after a position |
 //! | `trial` | the restore of a drill |
 //!
@@ -15,9 +17,12 @@
 mod build;
 mod check;
 mod dirs;
+mod feed;
 mod logical;
 mod recover;
+mod sandbox;
 mod server;
+mod subscriptions;
 mod tally;
 mod trial;
 mod upgrade;
@@ -29,7 +34,8 @@ use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::id::InstanceName;
 use tokio::time::Instant;
 
-use self::server::{Psql, Reach, Server, Settings};
+use self::sandbox::Reach;
+use self::server::{Psql, Server, Settings};
 pub use self::trial::{Recipe, Trial};
 use super::link::get;
 use super::options::Options;
@@ -113,7 +119,8 @@ impl Copy {
             ("wal_receiver_create_temp_slot", "on".into()),
         ]);
         let mut server =
-            Server::start(&self.options, &self.programs, Reach::Socket, settings).await?;
+            Server::start(&self.options, &self.programs, Reach::Upstream(source.port), settings)
+                .await?;
         server.until("true").await?;
         Ok(server)
     }

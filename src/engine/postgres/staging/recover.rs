@@ -1,6 +1,6 @@
 //! A copy of an earlier state: a base backup or a delayed standby, and WAL up to a moment.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use regent_core::calendar::utc;
@@ -8,7 +8,9 @@ use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
-use super::server::{Reach, Server, Settings};
+use super::feed::Feed;
+use super::sandbox::Reach;
+use super::server::{Server, Settings};
 use super::{Copy, Progress, StageError, estimate, refused};
 use crate::orders::Source;
 use crate::postgres::archive::catalog::{Route, segment_of};
@@ -41,8 +43,13 @@ impl Copy {
                 }
             }
         }
+        // A backup may have the link of the host that took it. The directory there is not the copy's.
+        let link = dir.join("pg_wal");
+        if link.is_symlink() {
+            durable::remove(&link)?;
+            durable::make_dir(&link, programs.owner)?;
+        }
         if let Some(wal) = copy::first_wal_dir(options, programs.owner)? {
-            let link = dir.join("pg_wal");
             copy::remove_tree(&link)?;
             std::os::unix::fs::symlink(&wal, &link).map_err(|source| crate::DiskError::Io {
                 what: "link",
@@ -54,6 +61,29 @@ impl Copy {
         own_files::put_back(options, programs, dir).await?;
         rewind::close_copy(options, programs)?;
         Ok(())
+    }
+
+    /// As [`Self::recover`], along a route through the archive. `recent` has WAL that is not archived yet.
+    pub(super) async fn recover_archived(
+        &self,
+        (archive, route, recent): (&Archive, &Route, Option<PathBuf>),
+        (to, least): (Option<WallMs>, u32),
+        reach: Reach,
+        progress: Progress<'_>,
+    ) -> Result<(Server, (Lsn, Lsn)), StageError> {
+        let (mut feed, begun) = (Feed::new(self, (archive, route), recent)?, Instant::now());
+        let (from, timeline) =
+            ((feed.command(), route.line.timeline), least.max(route.newest_timeline + 1));
+        let tell = |server: &Server| progress(replayed(server, route, begun));
+        let done = tokio::select! {
+            done = self.recover(from, (to, timeline), reach, tell) => done,
+            error = feed.serve() => Err(error),
+        };
+        let done = done.map_err(|error| feed.failure().unwrap_or(error))?;
+        if to.is_none() {
+            feed.is_exhausted()?;
+        }
+        Ok(done)
     }
 
     /// Replays to the moment, or to the end of the WAL, and begins `timeline` there. Returns the server, and
@@ -116,7 +146,7 @@ impl Copy {
 }
 
 /// Settings for a replay along the timeline `line`. Without readers it needs no setting as high as it was.
-pub(super) fn replay_settings(command: String, line: u32) -> Settings {
+fn replay_settings(command: String, line: u32) -> Settings {
     Settings::from([
         ("restore_command", command),
         ("recovery_target_timeline", line.to_string()),
@@ -131,7 +161,7 @@ pub(super) fn from_dir(dir: &Path) -> String {
 }
 
 /// How far a server has replayed the segments of `route`.
-pub(super) fn replayed(server: &Server, route: &Route, begun: Instant) -> String {
+fn replayed(server: &Server, route: &Route, begun: Instant) -> String {
     let (tail, size, (first, last)) = (server.tail(), route.segment_bytes, route.segments);
     let names = tail.split("restored log file \"").skip(1);
     let at = names.filter_map(|rest| segment_of(rest.get(..24)?, size)).last().unwrap_or(first);

@@ -2,7 +2,7 @@
 //!
 //! The server runs beside the instance's own and not under its fencer. So it must never admit a client: the
 //! superuser comes through a socket in a private directory, and the network admits only Regent's roles. It
-//! loads no library and starts no subscription of the application, because these would act on the outside.
+//! starts no worker of the application, and runs in a [`Sandbox`].
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -13,13 +13,14 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
-use super::{StageError, refused};
+use super::sandbox::{self, Kernel, Parent, Reach, Sandbox};
+use super::{StageError, feed, refused};
 use crate::error::DiskError;
 use crate::postgres::options::Options;
 use crate::postgres::programs::{MAX_OUTPUT, Programs};
-use crate::postgres::{control, durable, hba, link};
+use crate::postgres::{bypass, control, durable, hba, link};
 
 /// `ANALYZE` of a large database takes hours; beyond this a statement hangs.
 const STATEMENT: Duration = Duration::from_secs(24 * 3600);
@@ -49,6 +50,7 @@ pub(super) struct Server {
     log: PathBuf,
     pub psql: Psql,
     _home: Home,
+    _parent: Parent,
 }
 
 impl Psql {
@@ -115,13 +117,17 @@ impl Home {
     }
 
     /// What each server on a staged copy needs. It takes little of the memory of the instance's own server.
-    pub fn settings(&self, version: u32) -> Settings {
+    pub fn settings(&self, dir: &Path, version: u32) -> Settings {
         let mut all = Settings::from(
             [
                 ("archive_cleanup_command", ""),
                 ("archive_mode", "off"),
-                ("recovery_end_command", ""),
+                ("dynamic_shared_memory_type", "mmap"),
                 ("huge_pages", "off"),
+                ("local_preload_libraries", ""),
+                ("max_logical_replication_workers", "0"),
+                ("recovery_end_command", ""),
+                ("session_preload_libraries", ""),
                 ("lc_messages", "C"),
                 ("log_destination", "stderr"),
                 ("log_min_messages", "warning"),
@@ -134,6 +140,8 @@ impl Home {
         );
         all.extend((version >= 15).then(|| ("archive_library", String::new())));
         all.extend((version < 15).then(|| ("stats_temp_directory", "pg_stat_tmp".to_owned())));
+        // The host's files may name the instance's own directory.
+        all.insert("data_directory", dir.display().to_string());
         all.insert("external_pid_file", self.0.join("pid").display().to_string());
         all.insert("hba_file", self.rules().display().to_string());
         all
@@ -146,17 +154,6 @@ impl Drop for Home {
     }
 }
 
-/// How a server is started beside its settings.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reach {
-    /// It listens on its socket alone.
-    Socket,
-    /// Other instances can copy it at this port.
-    Port(u16),
-    /// It has a network of its own, which leads nowhere.
-    Nothing,
-}
-
 impl Server {
     /// Starts a server on the data directory of `options`. It may not answer yet.
     pub async fn start(
@@ -165,19 +162,19 @@ impl Server {
         reach: Reach,
         more: Settings,
     ) -> Result<Self, StageError> {
-        has_own_wal(&options.data_dir)?;
+        let mut writable = sandbox::lock(&options.data_dir)?;
         let home = Home::new(programs, &hba::closed_rules(options))?;
+        writable.extend([home.0.clone(), feed::dir(options)]);
         let (port, listen) = match reach {
             Reach::Port(port) => (port, options.listen.join(",")),
-            Reach::Socket | Reach::Nothing => (options.port, String::new()),
+            Reach::Upstream(_) | Reach::Nothing => (options.port, String::new()),
         };
-        let mut all = home.settings(programs.version);
+        let mut all = home.settings(&options.data_dir, programs.version);
         all.extend([
             ("port", port.to_string()),
             ("listen_addresses", listen),
             ("unix_socket_directories", home.0.display().to_string()),
             ("shared_preload_libraries", String::new()),
-            ("max_logical_replication_workers", "0".to_owned()),
         ]);
         // The certificate of a backup may be on another host.
         all.extend((!matches!(reach, Reach::Port(_))).then(|| ("ssl", "off".to_owned())));
@@ -189,17 +186,21 @@ impl Server {
         let failed =
             |source| DiskError::Io { what: "start a server with", path: log.clone(), source };
         let file = std::fs::File::create(&log).map_err(failed)?;
-        let mut command = command(programs, reach);
+        let sandbox = Sandbox { kernel: Kernel::here(), writable, reach };
+        let mut command = sandbox.command(programs, "postgres");
         command.arg("-D").arg(&options.data_dir);
-        command
-            .args(all.iter().flat_map(|(key, value)| ["-c".to_owned(), format!("{key}={value}")]));
-        let child = command.stdout(Stdio::null()).stderr(file).spawn().map_err(failed)?;
+        let emptied = bypass::emptied(&options.data_dir).map(|key| (key, String::new()));
+        let pairs = emptied.chain(all).map(|(key, value)| format!("{key}={value}"));
+        command.args(pairs.flat_map(|pair| ["-c".to_owned(), pair]));
+        command.stdout(Stdio::null()).stderr(file);
+        let (child, parent) = sandbox.spawn(command).await.map_err(failed)?;
         let (programs, socket_dir) = (programs.clone(), home.0.clone());
         Ok(Self {
             child,
             log,
             psql: Psql { programs, socket_dir, port, user: String::new() },
             _home: home,
+            _parent: parent,
         })
     }
 
@@ -232,6 +233,9 @@ impl Server {
     pub fn is_alive(&mut self) -> Result<(), StageError> {
         match self.child.try_wait() {
             Ok(None) => Ok(()),
+            _ if self.tail().contains("for Tablespace/CREATE") => Err(refused(
+                "the WAL creates a tablespace, and the copy may not write into its directory",
+            )),
             _ => Err(refused(format!("the staged server has ended: {}", self.errors()))),
         }
     }
@@ -299,39 +303,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.signal(Signal::SIGQUIT);
     }
-}
-
-/// A server that shared its WAL directory with the instance would destroy the instance's data.
-fn has_own_wal(dir: &Path) -> Result<(), StageError> {
-    let (parent, wal) = (durable::parent(dir), |dir: &Path| dir.join("pg_wal").canonicalize().ok());
-    let mut others = durable::names(parent)?.into_iter().map(|name| parent.join(name));
-    match others.find(|other| other != dir && wal(other).is_some() && wal(other) == wal(dir)) {
-        Some(other) => {
-            Err(refused(format!("the copy has the WAL directory of {}", other.display())))
-        }
-        None => Ok(()),
-    }
-}
-
-fn command(programs: &Programs, reach: Reach) -> Command {
-    let mut words = Vec::new();
-    if reach == Reach::Nothing {
-        words.extend(["unshare", "--net"].map(str::to_owned));
-        if !rustix::process::geteuid().is_root() {
-            words.push("--map-current-user".to_owned());
-        }
-    }
-    // The agent's unit gives it a capability for its fencer.
-    let setpriv = ["setpriv", "--pdeathsig=QUIT", "--inh-caps=-all", "--ambient-caps=-all"];
-    words.extend(setpriv.map(str::to_owned));
-    if let Some((uid, gid)) = programs.owner {
-        words.extend([format!("--reuid={uid}"), format!("--regid={gid}"), "--init-groups".into()]);
-    }
-    let mut command = Command::new(&words[0]);
-    command.args(&words[1..]).arg(programs.path("postgres")).env_clear().env("LC_ALL", "C");
-    command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
-    command.current_dir("/").stdin(Stdio::null());
-    command
 }
 
 /// The settings that a standby needs at least as high as its primary had them.

@@ -1,18 +1,14 @@
 //! The restore of a drill: the newest state of an archive is restored, checked by SQL, and removed.
 //!
-//! The copy replays as a standby, which runs no job. It opens only in a network of its own, because a
-//! database that is restored sends the mails and calls the servers of the real one.
+//! The copy has no network, because a restored database sends the mails and calls the servers of the real one.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use regent_core::time::WallMs;
-use tokio::time::Instant;
 
-use super::server::{Reach, Server};
-use super::{Copy, Progress, StageError, dirs, recover, refused};
-use crate::postgres::archive::catalog::{Route, segment_of};
-use crate::postgres::archive::{Archive, word};
+use super::sandbox::{Kernel, Reach};
+use super::{Copy, Progress, StageError, dirs, refused};
+use crate::postgres::archive::Archive;
 use crate::postgres::options::Options;
 use crate::postgres::{copy, durable};
 
@@ -38,6 +34,8 @@ pub struct Trial {
     pub backup: String,
     /// When its newest commit was made.
     pub newest: WallMs,
+    /// What the kernel of this host could not enforce.
+    pub caveat: Option<String>,
 }
 
 /// The directory of one drill. It is removed however the drill ends.
@@ -58,10 +56,12 @@ impl Recipe {
     /// # Errors
     /// When the restore fails, or a check does not answer true.
     pub async fn run(&self, progress: Progress<'_>) -> Result<Trial, StageError> {
-        let home = self.dir.join(format!("regent-drill-{}", std::process::id()));
+        let home = self.dir.join(format!("regent-drill-{:016x}", rand::random::<u64>()));
         let (bin_dir, run_as) = (self.bin_dir.clone(), self.run_as.clone());
         let options = Options { bin_dir, run_as, ..Options::new(home.join("data"), 5432) };
         let any = options.any_programs()?;
+        durable::make_dir(&home, any.owner)?;
+        let _scratch = Scratch(options.clone());
         let route = self.archive.list(&options, &any).await?.route(None, None).map_err(refused)?;
         let (needs, (_, free)) = (route.backup.bytes + (256 << 20), copy::free(&self.dir)?);
         if needs > free {
@@ -73,15 +73,10 @@ impl Recipe {
         if route.backup.space_count > 0 {
             return Err(refused("the backup has tablespaces, which a drill cannot isolate"));
         }
-        let copy =
-            Copy { programs: options.programs(route.backup.version)?, options: options.clone() };
-        let _scratch = Scratch(options);
-        durable::make_dir(&home, copy.programs.owner)?;
+        let copy = Copy { programs: options.programs(route.backup.version)?, options };
         copy.restore(&self.archive, &route, progress).await?;
-        self.replay(&copy, &route, progress).await?;
-        let (from, to) =
-            (("false".to_owned(), route.line.timeline), (None, route.newest_timeline + 1));
-        let (server, _) = copy.recover(from, to, Reach::Nothing, |_| {}).await?;
+        let wal = (&self.archive, &route, None);
+        let (server, _) = copy.recover_archived(wal, (None, 0), Reach::Nothing, progress).await?;
         let sql = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
         let newest =
             server.psql.run("postgres", sql).await?.parse().map_or(route.backup.ended, WallMs);
@@ -97,43 +92,6 @@ impl Recipe {
                 )));
             }
         }
-        Ok(Trial { backup: route.backup.id, newest })
-    }
-
-    /// Replays until the server asks for a segment beyond the archive's last one.
-    async fn replay(
-        &self,
-        copy: &Copy,
-        route: &Route,
-        progress: Progress<'_>,
-    ) -> Result<(), StageError> {
-        let missing = copy.options.data_dir.with_extension("missing");
-        let (program, note) =
-            (self.archive.command(&copy.options), word(&missing.display().to_string()));
-        let command = format!("{program} fetch %f %p || {{ echo %f >> {note}; exit 1; }}");
-        let mut settings = recover::replay_settings(command, route.line.timeline);
-        settings.insert("wal_retrieve_retry_interval", "1s".to_owned());
-        let mut server =
-            Server::start(&copy.options, &copy.programs, Reach::Socket, settings).await?;
-        let begun = Instant::now();
-        loop {
-            server.is_alive()?;
-            let asked = durable::read(&missing)?.unwrap_or_default();
-            let ours = |name: &&str| {
-                segment_of(name, route.segment_bytes)
-                    .is_some_and(|it| route.line.file_of(it, route.segment_bytes) == *name)
-            };
-            if let Some(name) = asked.lines().find(ours) {
-                return match segment_of(name, route.segment_bytes) > Some(route.segments.1) {
-                    true => server.stop().await,
-                    false => Err(refused(format!(
-                        "the WAL segment {name} cannot be fetched: {}",
-                        server.errors()
-                    ))),
-                };
-            }
-            progress(recover::replayed(&server, route, begun));
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
+        Ok(Trial { backup: route.backup.id, newest, caveat: Kernel::here().caveat() })
     }
 }

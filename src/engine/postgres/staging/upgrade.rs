@@ -2,11 +2,13 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 
+use super::sandbox::{self, Kernel, Reach, Sandbox};
 use super::server::{Home, Psql, Server};
 use super::{Copy, StageError, dirs};
 use crate::postgres::programs::Programs;
@@ -90,11 +92,16 @@ async fn run(
     user: &str,
 ) -> Result<(), StageError> {
     let home = Home::new(new, "")?;
-    let settings = |programs: &Programs| {
-        let all = home.settings(programs.version).into_iter();
-        all.map(|(key, value)| format!("-c {key}={value}")).collect::<Vec<_>>().join(" ")
+    // Some extensions need their library at the start. Without workers the library runs no job.
+    let settings = |dir, programs: &Programs| {
+        let mut all = home.settings(dir, programs.version);
+        all.insert("max_worker_processes", "0".to_owned());
+        // A shell reads these words.
+        let word =
+            |(key, value): (_, String)| format!("-c {key}='{}'", value.replace('\'', "'\\''"));
+        all.into_iter().map(word).collect::<Vec<_>>().join(" ")
     };
-    let (program, theirs, ours) = (new.path("pg_upgrade"), settings(old), settings(new));
+    let (theirs, ours) = (settings(from, old), settings(to, new));
     let jobs =
         std::thread::available_parallelism().map_or(1, |it| it.get().div_ceil(2)).to_string();
     let pairs: [(&str, &OsStr); 9] = [
@@ -108,11 +115,20 @@ async fn run(
         ("-j", jobs.as_ref()),
         ("--socketdir", home.0.as_ref()),
     ];
+    let writable = [sandbox::lock(from)?, sandbox::lock(to)?, vec![home.0.clone()]].concat();
+    let sandbox = Sandbox { kernel: Kernel::here(), writable, reach: Reach::Nothing };
+    let mut command = sandbox.command(new, "pg_upgrade");
+    command
+        .arg("--link")
+        .args(pairs.into_iter().flat_map(|(flag, value)| [OsStr::new(flag), value]));
     // It writes its reports into the working directory.
-    let mut args = vec!["-C".as_ref(), home.0.as_os_str(), program.as_os_str(), "--link".as_ref()];
-    args.extend(pairs.into_iter().flat_map(|(flag, value)| [OsStr::new(flag), value]));
+    command.current_dir(&home.0).env("TZ", "UTC").process_group(0);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let failed =
+        |source| crate::DiskError::Io { what: "run", path: new.path("pg_upgrade"), source };
+    let (child, _parent) = sandbox.spawn(command).await.map_err(failed)?;
     let turn = Arc::new(Mutex::new(())).lock_owned().await;
-    let ended = new.run_alone(turn, "/usr/bin/env", &args, &[], LONG).await?;
+    let ended = new.finish_alone(turn, "pg_upgrade", child, LONG).await?;
     if ended.ok {
         return Ok(());
     }

@@ -1,0 +1,283 @@
+//! The sandbox of each server that runs on a copy (R5).
+//!
+//! The WAL and the catalogue of a copy name paths and servers of the real service, and no check beforehand
+//! can know all of them. So the kernel enforces the limits: Landlock for files and TCP ports, and a network
+//! namespace where a step needs no network. Where the kernel lacks these, [`lock`] still keeps the replay of a
+//! tablespace inside, and [`Kernel::caveat`] tells the operator.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::{LazyLock, mpsc};
+
+use landlock::{
+    ABI, Access as _, AccessFs, AccessNet, CompatLevel, Compatible as _, NetPort, Ruleset,
+    RulesetAttr as _, RulesetCreatedAttr as _, RulesetError, path_beneath_rules,
+};
+use tokio::process::{Child, Command};
+
+use super::{StageError, refused};
+use crate::error::DiskError;
+use crate::postgres::durable;
+use crate::postgres::programs::Programs;
+
+/// The network that a step needs. Each server also has its own socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// None.
+    Nothing,
+    /// It streams from a server at this port.
+    Upstream(u16),
+    /// Other instances copy it at this port.
+    Port(u16),
+}
+
+/// What this host's kernel can enforce.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Kernel {
+    limits_files: bool,
+    limits_ports: bool,
+    has_namespaces: bool,
+}
+
+/// The limits of one program and its children.
+pub(super) struct Sandbox {
+    pub kernel: Kernel,
+    pub writable: Vec<PathBuf>,
+    pub reach: Reach,
+}
+
+/// Keeps the thread that has started a program. The program gets `SIGQUIT` when that thread ends.
+pub(super) struct Parent {
+    _alive: mpsc::Sender<()>,
+}
+
+fn unshare() -> Vec<OsString> {
+    let mut words = vec!["unshare".into(), "--net".into()];
+    if !rustix::process::geteuid().is_root() {
+        words.push("--map-current-user".into());
+    }
+    words
+}
+
+impl Kernel {
+    pub fn here() -> Self {
+        static FOUND: LazyLock<Kernel> = LazyLock::new(|| {
+            let strict = || Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
+            let words = unshare();
+            let mut probe = std::process::Command::new(&words[0]);
+            probe.args(&words[1..]).arg("true").stdin(Stdio::null()).stderr(Stdio::null());
+            Kernel {
+                // The first version of Landlock forbids each rename between two directories.
+                limits_files: strict().handle_access(AccessFs::from_write(ABI::V2)).is_ok(),
+                limits_ports: strict().handle_access(AccessNet::from_all(ABI::V4)).is_ok(),
+                has_namespaces: probe.status().is_ok_and(|status| status.success()),
+            }
+        });
+        *FOUND
+    }
+
+    /// What settings and checks of paths must do alone on this host.
+    pub fn caveat(self) -> Option<String> {
+        let lacks = [
+            (!self.limits_files).then_some("from writing elsewhere (Landlock, Linux 5.19)"),
+            (!self.limits_ports).then_some("from connecting to other ports (Landlock, Linux 6.7)"),
+            (!self.has_namespaces && !self.limits_ports).then_some("from the network (unshare)"),
+        ];
+        let lacks: Vec<_> = lacks.into_iter().flatten().collect();
+        (!lacks.is_empty()).then(|| {
+            let lacks = lacks.join(", nor ");
+            format!("the kernel cannot keep the copy {lacks}: only settings and checks of paths do")
+        })
+    }
+}
+
+impl Sandbox {
+    /// The command for a program of PostgreSQL, as the owner of the data.
+    pub fn command(&self, programs: &Programs, program: &str) -> Command {
+        let is_alone = self.reach == Reach::Nothing && self.kernel.has_namespaces;
+        let mut words = if is_alone { unshare() } else { Vec::new() };
+        // The agent's unit gives it a capability for its fencer.
+        let setpriv = ["setpriv", "--pdeathsig=QUIT", "--inh-caps=-all", "--ambient-caps=-all"];
+        words.extend(setpriv.map(OsString::from));
+        if let Some((uid, gid)) = programs.owner {
+            let ids = [format!("--reuid={uid}"), format!("--regid={gid}"), "--init-groups".into()];
+            words.extend(ids.map(OsString::from));
+        }
+        let mut command = Command::new(&words[0]);
+        command.args(&words[1..]).arg(programs.path(program)).env_clear().env("LC_ALL", "C");
+        command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
+        command.current_dir("/").stdin(Stdio::null());
+        command
+    }
+
+    /// Starts the command. Landlock restricts a thread for good, so each start has a thread of its own.
+    pub async fn spawn(self, mut command: Command) -> io::Result<(Child, Parent)> {
+        let (runtime, (tell, told)) =
+            (tokio::runtime::Handle::current(), tokio::sync::oneshot::channel());
+        let (alive, until) = mpsc::channel();
+        std::thread::Builder::new().name("sandbox".into()).spawn(move || {
+            let _inside = runtime.enter();
+            let child = self.restrict().map_err(io::Error::other).and_then(|()| command.spawn());
+            drop(command);
+            let _ = tell.send(child);
+            let _ = until.recv();
+        })?;
+        Ok((told.await.map_err(io::Error::other)??, Parent { _alive: alive }))
+    }
+
+    fn restrict(&self) -> Result<(), RulesetError> {
+        if !self.kernel.limits_files {
+            return Ok(());
+        }
+        let all = AccessFs::from_write(ABI::V3);
+        // The replay of a tablespace makes a link. It fails there, and not at the first row.
+        let own = all & !(AccessFs::MakeSym | AccessFs::MakeChar | AccessFs::MakeBlock);
+        // `unshare` writes its map of users to `/proc`.
+        let files =
+            path_beneath_rules(["/dev/null", "/proc"], AccessFs::WriteFile | AccessFs::Truncate);
+        let port = match self.reach {
+            Reach::Nothing => None,
+            Reach::Upstream(port) => Some(NetPort::new(port, AccessNet::ConnectTcp)),
+            Reach::Port(port) => Some(NetPort::new(port, AccessNet::BindTcp)),
+        };
+        Ruleset::default()
+            .handle_access(all)?
+            .handle_access(AccessNet::from_all(ABI::V4))?
+            .create()?
+            .add_rules(path_beneath_rules(&self.writable, own).chain(files))?
+            .add_rules(port.map(Ok::<_, RulesetError>))?
+            .restrict_self()
+            .map(drop)
+    }
+}
+
+/// Checks that no link of a copy leads its server outside, and keeps the server from making one. Returns the
+/// directories of the copy.
+pub(super) fn lock(dir: &Path) -> Result<Vec<PathBuf>, StageError> {
+    let map = durable::read(&dir.join("tablespace_map"))?.unwrap_or_default();
+    if !map.trim().is_empty() || !durable::names(&dir.join("pg_tblspc"))?.is_empty() {
+        return Err(refused(
+            "the copy has tablespaces, whose directories are those of the service",
+        ));
+    }
+    let is_data = |name: &String| {
+        ["base", "global"].contains(&name.as_str())
+            || name.starts_with("pg_")
+                && !name.contains('.')
+                && !["pg_wal", "pg_log"].contains(&name.as_str())
+    };
+    let top = durable::names(dir)?.into_iter().filter(is_data).map(|name| dir.join(name));
+    let databases = durable::names(&dir.join("base"))?.into_iter();
+    if let Some(link) =
+        top.chain(databases.map(|it| dir.join("base").join(it))).find(|it| it.is_symlink())
+    {
+        return Err(refused(format!(
+            "{} is a link, so the copy would write elsewhere",
+            link.display()
+        )));
+    }
+    // A server that shared its WAL directory with the instance would destroy the instance's data.
+    let (parent, wal) = (durable::parent(dir), |dir: &Path| dir.join("pg_wal").canonicalize().ok());
+    let mut others = durable::names(parent)?.into_iter().map(|name| parent.join(name));
+    if let Some(other) =
+        others.find(|other| other != dir && wal(other).is_some() && wal(other) == wal(dir))
+    {
+        return Err(refused(format!("the copy has the WAL directory of {}", other.display())));
+    }
+    set_tablespace_mode(dir, 0o500)?;
+    Ok([dir.to_owned()].into_iter().chain(wal(dir)).collect())
+}
+
+/// Allows tablespaces again, before a copy becomes the data.
+pub(super) fn unlock(dir: &Path) -> Result<(), DiskError> {
+    let Ok(meta) = std::fs::metadata(dir) else { return Ok(()) };
+    set_tablespace_mode(dir, meta.permissions().mode() & 0o750)
+}
+
+fn set_tablespace_mode(dir: &Path, mode: u32) -> Result<(), DiskError> {
+    let path = dir.join("pg_tblspc");
+    match std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => {
+            Err(DiskError::Io { what: "change the mode of", path, source })
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn home() -> (PathBuf, PathBuf, PathBuf) {
+        let home = std::env::temp_dir().join(format!("regent-sandbox-{}", rand::random::<u64>()));
+        let (copy, live) = (home.join("copy"), home.join("live"));
+        for dir in [&copy, &live] {
+            for name in ["base/1", "pg_tblspc", "pg_wal"] {
+                fs::create_dir_all(dir.join(name)).unwrap();
+            }
+        }
+        (home, copy, live)
+    }
+
+    async fn works(copy: &Path, reach: Reach, script: &str) -> bool {
+        let sandbox = Sandbox { kernel: Kernel::here(), writable: vec![copy.to_owned()], reach };
+        let shell = Programs { bin: "/bin".into(), version: 15, owner: None };
+        let mut command = sandbox.command(&shell, "bash");
+        command.args(["-c", script]).current_dir(copy).stderr(Stdio::null());
+        let (mut child, _parent) = sandbox.spawn(command).await.unwrap();
+        child.wait().await.unwrap().success()
+    }
+
+    /// On an older kernel this shows that the caveat is true.
+    #[tokio::test]
+    async fn a_program_writes_and_connects_only_where_its_step_needs_to() {
+        let ((home, copy, live), kernel) = (home(), Kernel::here());
+        symlink(&live, copy.join("link")).unwrap();
+        assert!(
+            works(&copy, Reach::Nothing, "echo >base/a && mv base/a pg_wal && echo >/dev/null")
+                .await
+        );
+        for script in ["echo >../live/a", "echo >link/b", "rmdir ../live/base/1", "ln -s / root"] {
+            assert_eq!(
+                works(&copy, Reach::Nothing, script).await,
+                !kernel.limits_files,
+                "{script}"
+            );
+        }
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let connect = format!("echo >/dev/tcp/127.0.0.1/{port}");
+        assert!(works(&copy, Reach::Upstream(port), &connect).await);
+        assert_eq!(works(&copy, Reach::Port(port), &connect).await, !kernel.limits_ports);
+        let is_cut = kernel.limits_ports || kernel.has_namespaces;
+        assert_eq!(works(&copy, Reach::Nothing, &connect).await, !is_cut);
+        assert_eq!(kernel.caveat().is_none(), kernel.limits_files && kernel.limits_ports);
+        fs::remove_dir_all(home).unwrap();
+    }
+
+    #[test]
+    fn a_copy_with_a_way_outside_gets_no_server() {
+        for link in ["pg_tblspc/16400", "pg_xact", "base/5", "pg_wal"] {
+            let (home, copy, live) = home();
+            let _ = fs::remove_dir(copy.join(link));
+            symlink(live.join("pg_wal"), copy.join(link)).unwrap();
+            assert!(lock(&copy).is_err(), "{link}");
+            fs::remove_dir_all(home).unwrap();
+        }
+        let (home, copy, _) = home();
+        let can_write =
+            || fs::metadata(copy.join("pg_tblspc")).unwrap().permissions().mode() & 0o200 != 0;
+        assert!(lock(&copy).is_ok() && !can_write());
+        assert!(unlock(&copy).is_ok() && can_write());
+        fs::write(copy.join("tablespace_map"), "16400 /disk2\n").unwrap();
+        assert!(lock(&copy).is_err());
+        fs::remove_dir_all(home).unwrap();
+    }
+}

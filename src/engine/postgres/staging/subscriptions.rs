@@ -1,0 +1,103 @@
+//! The service's own subscriptions in a cutover. No copy runs them (R5).
+//!
+//! From a version before 17, `pg_upgrade` keeps neither the tables of a subscription nor its position. A worker
+//! would then confirm each change to the publisher, and drop it. So both are carried over here.
+
+use super::StageError;
+use super::server::Psql;
+
+/// The first version from which `pg_upgrade` carries subscriptions over.
+const CARRIED_FROM: u32 = 17;
+const HERE: &str =
+    "FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid AND datname = current_database()";
+
+/// What an upgrade must repeat in the new cluster.
+#[derive(Default)]
+pub(super) struct Carried {
+    /// A database and a script each.
+    scripts: Vec<(String, String)>,
+    /// What the operator has to do afterwards.
+    pub notes: Vec<String>,
+}
+
+async fn has_any(server: &Psql) -> Result<bool, StageError> {
+    let sql = "SELECT count(*) FROM pg_subscription WHERE subname <> 'regent_upgrade'";
+    Ok(server.run("postgres", sql).await? != "0")
+}
+
+/// Fails while a table is in its first copy, whose progress no upgrade can keep.
+async fn are_ready(server: &Psql) -> Result<(), StageError> {
+    let sql = format!(
+        "SELECT format('subscription %I still copies %s', subname, srrelid::regclass) {HERE}
+           JOIN pg_subscription_rel ON srsubid = s.oid WHERE srsubstate <> 'r' LIMIT 5"
+    );
+    let sentence = |(database, it)| {
+        format!("in database {database}, {it}: let it finish, or drop the subscription")
+    };
+    StageError::unless(server.in_each(&sql).await?.into_iter().map(sentence).collect())
+}
+
+/// Reads the subscriptions of a cluster before its upgrade.
+pub(super) async fn read(old: &Psql) -> Result<Carried, StageError> {
+    let mut carried = Carried::default();
+    if !has_any(old).await? {
+        return Ok(carried);
+    }
+    are_ready(old).await?;
+    if old.programs.version >= CARRIED_FROM {
+        return Ok(carried);
+    }
+    let own = "FROM pg_subscription WHERE subname = %L AND subdbid =
+        (SELECT oid FROM pg_database WHERE datname = current_database());";
+    let script = format!(
+        "SELECT format($f$INSERT INTO pg_subscription_rel SELECT oid, %L::regclass, 'r', %L {own}$f$,
+             srrelid::regclass, srsublsn, subname)
+           {HERE} JOIN pg_subscription_rel ON srsubid = s.oid;
+         SELECT format($f$SELECT pg_replication_origin_advance('pg_' || oid, %L) {own}$f$, remote_lsn, subname)
+           {HERE} JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid"
+    );
+    let enabled =
+        format!("SELECT format('ALTER SUBSCRIPTION %I ENABLE', subname) {HERE} WHERE subenabled");
+    for (_, database) in old.databases().await? {
+        for statement in old.run(&database, &enabled).await?.lines() {
+            carried.notes.push(format!(
+                "the upgrade disables a subscription, and keeps its position: afterwards run `{statement}` \
+                 in database {database}"
+            ));
+        }
+        let script = old.run(&database, &script).await?;
+        carried.scripts.extend((!script.is_empty()).then_some((database, script)));
+    }
+    Ok(carried)
+}
+
+impl Carried {
+    /// Gives the subscriptions of the upgraded cluster their tables and positions.
+    pub async fn write(&self, new: &Psql) -> Result<(), StageError> {
+        for (database, script) in &self.scripts {
+            new.run(database, &format!("\\o /dev/null\n{script}")).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Notes for a restored copy. The copy of another service must not take that service's slots, so its
+/// subscriptions are disabled.
+pub(super) async fn restored(copy: &Psql, is_own: bool) -> Result<Vec<String>, StageError> {
+    if !has_any(copy).await? {
+        return Ok(Vec::new());
+    }
+    let names = copy.in_each(&format!("SELECT subname {HERE} WHERE subenabled")).await?;
+    let what = if is_own {
+        "will lack the changes that the service has confirmed since the moment: copy its tables again"
+    } else {
+        let disable =
+            format!("SELECT format('ALTER SUBSCRIPTION %I DISABLE', subname) {HERE} \\gexec\n");
+        copy.in_each(&disable).await?;
+        "is disabled, because its slot belongs to the other service"
+    };
+    Ok(names
+        .iter()
+        .map(|(database, name)| format!("subscription {name} of {database} {what}"))
+        .collect())
+}
