@@ -22,8 +22,8 @@ const NEEDED: [&str; 6] =
 /// Where packages put them, newest version first; `{}` is the major version.
 const PLACES: [&str; 3] =
     ["/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/postgresql/{}/bin"];
-const OLDEST: u32 = 13;
-const NEWEST: u32 = 18;
+pub(super) const OLDEST: u32 = 13;
+pub(super) const NEWEST: u32 = 18;
 /// Asking a program for its version, or for the control file, takes milliseconds.
 pub(super) const SHORT: Duration = Duration::from_secs(10);
 /// How much of what a failed program said goes into the error.

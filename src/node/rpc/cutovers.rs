@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use regent_core::authz::Verb;
+use regent_core::calendar::utc;
 use regent_core::command::Command;
 use regent_core::cutover::{Depth, Goal};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::cutover::CutoverChange;
 use regent_rpc::convert::common::service_name;
-use regent_rpc::convert::cutovers::{cutover_out, goal_in};
+use regent_rpc::convert::cutovers::{cutover_out, goal_in, history_in};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cutover_service_server::CutoverService;
@@ -31,6 +32,29 @@ impl CutoverHandler {
         }
         let cutover = state.cutovers().get(service).map(|row| cutover_out(row));
         Ok(Response::new(v1::CutoverResponse { stamp: Some(self.0.stamp(&state, 0)), cutover }))
+    }
+
+    /// A cutover replaces the data of a delayed standby too, so that standby has no earlier moment (R6).
+    fn check_delayed(&self, service: &ServiceName, goal: &Goal) -> Result<(), Status> {
+        let Goal::Restore { to: Some(to), delayed: Some(delayed), .. } = goal else {
+            return Ok(());
+        };
+        let state = self.0.state.read();
+        match state.cutovers().get(service).and_then(|row| row.kept.as_ref()) {
+            Some(kept) if *to < kept.at => {
+                let why = format!(
+                    "cutover {} replaced the data of {delayed} at {}",
+                    kept.id,
+                    utc(kept.at)
+                );
+                Err(status::refused(
+                    "invalid",
+                    why,
+                    "restore from the archive, or use `regent database back`",
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     async fn change(
@@ -79,7 +103,18 @@ impl CutoverService for CutoverHandler {
                 "wait for its end, or remove it",
             ));
         }
-        let change = CutoverChange::Begin { goal, depth, reason: reason(&request.reason)? };
+        self.check_delayed(&service, &goal)?;
+        let history = match &request.goal {
+            Some(v1::begin_cutover_request::Goal::RestoreOn(it)) => {
+                history_in("restore_on.history", &it.history)?
+            }
+            _ => None,
+        };
+        let reason = reason(&request.reason)?;
+        let change = match history {
+            Some(history) => CutoverChange::BeginOn { goal, depth, reason, history },
+            None => CutoverChange::Begin { goal, depth, reason },
+        };
         self.change(caller, request.request, service, change).await
     }
 

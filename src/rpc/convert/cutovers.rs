@@ -21,24 +21,10 @@ pub fn goal_in(
 ) -> Result<(Goal, Depth), Invalid> {
     let goal = match &request.goal {
         None => return Err(Invalid::new("goal", "it is not set or not known", "name one")),
-        Some(begin::Goal::Restore(it)) if it.to_ms.is_some_and(|to| to > now.0) => {
-            return Err(Invalid::new(
-                "restore.to_ms",
-                "it is in the future",
-                "check the time zone",
-            ));
+        Some(begin::Goal::Restore(it)) => restore_in(service, it, now)?,
+        Some(begin::Goal::RestoreOn(it)) => {
+            restore_in(service, &it.restore.clone().unwrap_or_default(), now)?
         }
-        Some(begin::Goal::Restore(it)) => Goal::Restore {
-            of: if it.of.is_empty() {
-                service.clone()
-            } else {
-                service_name("restore.of", &it.of)?
-            },
-            to: it.to_ms.map(WallMs),
-            delayed: (!it.delayed.is_empty())
-                .then(|| instance_name("restore.delayed", &it.delayed))
-                .transpose()?,
-        },
         Some(begin::Goal::Upgrade(it)) => Goal::Upgrade {
             version: it.version,
             way: if it.physical { Way::Physical } else { Way::Logical },
@@ -55,6 +41,19 @@ pub fn goal_in(
         begin::Depth::Whole => Depth::Whole,
     };
     Ok((goal, depth))
+}
+
+fn restore_in(service: &ServiceName, it: &v1::RestoreGoal, now: WallMs) -> Result<Goal, Invalid> {
+    if it.to_ms.is_some_and(|to| to > now.0) {
+        return Err(Invalid::new("restore.to_ms", "it is in the future", "check the time zone"));
+    }
+    Ok(Goal::Restore {
+        of: if it.of.is_empty() { service.clone() } else { service_name("restore.of", &it.of)? },
+        to: it.to_ms.map(WallMs),
+        delayed: (!it.delayed.is_empty())
+            .then(|| instance_name("restore.delayed", &it.delayed))
+            .transpose()?,
+    })
 }
 
 /// The history that a field names; `None`: the field is empty.

@@ -113,6 +113,9 @@ pub struct Restore {
     /// Read this delayed standby, and no archive
     #[arg(long, value_name = "INSTANCE")]
     from_delayed: Option<String>,
+    /// Follow this history, where two of them had the moment
+    #[arg(long, value_name = "[SYSTEM/]NUMBER", conflicts_with = "from_delayed")]
+    timeline: Option<regent_core::cutover::History>,
     /// Restore beside the data, list what would be lost, and remove the copy
     #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
     rehearse: bool,
@@ -141,7 +144,13 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             let to_ms = moment(&args.to, args.time_zone.as_deref())?;
             let (of, delayed) =
                 (args.of.unwrap_or_default(), args.from_delayed.unwrap_or_default());
-            let goal = Goal::Restore(v1::RestoreGoal { of, to_ms, delayed });
+            let restore = v1::RestoreGoal { of, to_ms, delayed };
+            let goal = match args.timeline.map(|it| it.to_string()) {
+                Some(history) => {
+                    Goal::RestoreOn(v1::RestoreOnGoal { restore: Some(restore), history })
+                }
+                None => Goal::Restore(restore),
+            };
             begin(context, args.common, goal, args.rehearse).await
         }
         Verb::Upgrade(args) => {

@@ -1,15 +1,15 @@
-//! What an archive holds, and the way through it to a moment: which backup, which timeline, which segments.
+//! What an archive holds, and the way along one of its histories: which backup, which segments.
 //!
-//! PostgreSQL takes a missing segment for the end of the archive. So this file must find each gap before a
-//! restore begins.
+//! The times of archived files are those of the storage, and each copy of a repository renews them. They
+//! only estimate how much WAL a moment needs. [`super::histories`] chooses the history.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::UNIX_EPOCH;
 
 use regent_core::calendar::utc;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
+use super::histories::Branch;
 use crate::error::DiskError;
 use crate::postgres::history::{self, Line};
 use crate::postgres::options::Options;
@@ -45,8 +45,8 @@ pub(in crate::postgres) struct Catalog {
     pub backups: Vec<Backup>,
     /// By system and name: when it was archived.
     segments: BTreeMap<(u64, String), WallMs>,
-    /// By system and timeline: when it was archived, and its text.
-    histories: BTreeMap<(u64, u32), (WallMs, String)>,
+    /// By system and timeline.
+    histories: BTreeMap<(u64, u32), Line>,
 }
 
 /// The data directory beside the restore. Its WAL is newer than the archive's.
@@ -56,7 +56,8 @@ pub(in crate::postgres) struct Live {
     pub timeline: u32,
     pub segment_bytes: u64,
     pub checkpoint: Lsn,
-    pub histories: BTreeMap<u32, (WallMs, String)>,
+    pub version: u32,
+    pub histories: BTreeMap<u32, String>,
     pub files: BTreeSet<String>,
 }
 
@@ -102,26 +103,21 @@ impl Live {
     pub async fn read(options: &Options, programs: &Programs) -> Result<Option<Self>, DiskError> {
         let dir = &options.data_dir;
         let Ok(cluster) = control::read(dir, programs).await else { return Ok(None) };
-        let mut histories = BTreeMap::new();
-        for file in history::read_all(dir)? {
-            let path = dir.join(format!("pg_wal/{:08X}.history", file.timeline));
-            let written =
-                std::fs::metadata(path).and_then(|it| it.modified()).unwrap_or(UNIX_EPOCH);
-            let seconds = written.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-            histories.insert(file.timeline, (WallMs(seconds * 1_000), file.text));
-        }
+        let histories =
+            history::read_all(dir)?.into_iter().map(|it| (it.timeline, it.text)).collect();
         Ok(Some(Self {
             system: cluster.system_identifier,
             timeline: wal::newest_timeline(dir, cluster.timeline)?,
             segment_bytes: cluster.segment_bytes,
             checkpoint: cluster.checkpoint,
+            version: cluster.version,
             histories,
             files: durable::names(&dir.join("pg_wal"))?.into_iter().collect(),
         }))
     }
 
     pub fn line(&self) -> Line {
-        Line::parse(self.timeline, self.histories.get(&self.timeline).map_or("", |it| &it.1))
+        Line::parse(self.timeline, self.histories.get(&self.timeline).map_or("", String::as_str))
     }
 }
 
@@ -165,8 +161,9 @@ impl Catalog {
                 self.segments.insert((system.parse().ok()?, name.to_owned()), seconds(at)?);
             }
             ["history", system, name, at, ref text @ ..] => {
-                let (key, text) = ((system.parse().ok()?, timeline_of(name)?), text.join(" "));
-                self.histories.insert(key, (seconds(at)?, text.replace(';', "\n")));
+                seconds(at)?;
+                let line = Line::parse(timeline_of(name)?, &text.join(" ").replace(';', "\n"));
+                self.histories.insert((system.parse().ok()?, line.timeline), line);
             }
             ["backup" | "wal" | "history", ..] => return None,
             _ => {}
@@ -181,58 +178,95 @@ impl Catalog {
             && self.segments.range((system, String::new())..key).next().is_some()
     }
 
-    /// The system that wrote at the moment. An upgrade begins another one.
-    fn system_at(&self, to: Option<WallMs>, live: Option<&Live>) -> Option<u64> {
-        let earlier = self.segments.iter().filter(|(_, at)| to.is_none_or(|to| **at <= to));
-        let archived = earlier.max_by_key(|(_, at)| **at).map(|((system, _), _)| *system);
-        let newest = self.backups.iter().max_by_key(|it| it.ended).map(|it| it.system);
-        live.filter(|_| to.is_none()).map(|live| live.system).or(archived).or(newest)
+    /// Whether the archive lists this file.
+    pub fn has(&self, system: u64, name: &str) -> bool {
+        self.segments.contains_key(&(system, name.to_owned()))
     }
 
-    /// The line that was in use at the moment. A later failover continues that line; a later restore left it.
-    fn line_at(&self, system: u64, to: Option<WallMs>, live: Option<&Live>) -> Line {
-        let history = |timeline: u32| {
-            let own = live.and_then(|live| live.histories.get(&timeline));
-            self.histories.get(&(system, timeline)).or(own)
-        };
-        let newest_before = |end: WallMs| {
-            let all = self.segments.iter().filter(|((of, _), at)| *of == system && **at < end);
-            all.filter_map(|((_, name), at)| Some((*at, timeline_of(name)?))).max().map(|it| it.1)
-        };
-        let mut end = WallMs(u64::MAX);
-        let mut timeline = live.map(|live| live.timeline).or(newest_before(end)).unwrap_or(1);
-        loop {
-            let text = history(timeline).map_or("", |it| &it.1);
-            let line = Line::parse(timeline, text);
-            let children = line.ancestors.iter().skip(1).map(|it| it.timeline).chain([timeline]);
-            let left = line.ancestors.iter().zip(children).find_map(|(parent, child)| {
-            let mut entries = text.lines().map(|it| it.split_whitespace().collect::<Vec<_>>());
-            let is_restore = entries.any(|words| {
-                matches!(words[..], [of, _, "before" | "after", ..] if of == parent.timeline.to_string())
+    fn line(&self, system: u64, timeline: u32, live: Option<&Live>) -> Line {
+        let own =
+            live.filter(|live| live.system == system && live.timeline == timeline).map(Live::line);
+        let of_descendant = || {
+            let mut all = self.histories.iter().filter(|((of, _), _)| *of == system);
+            let ancestors = all.find_map(|(_, line)| {
+                let at = line.ancestors.iter().position(|it| it.timeline == timeline)?;
+                Some(line.ancestors[..at].to_vec())
             });
-            let at = history(child)?.0;
-            (is_restore && to? < at && at < end).then_some((at, parent.timeline))
-        });
-            let Some((at, parent)) = left else { return line };
-            (end, timeline) = (at, newest_before(at).unwrap_or(parent));
+            Line { timeline, ancestors: ancestors.unwrap_or_default() }
+        };
+        self.histories.get(&(system, timeline)).cloned().or(own).unwrap_or_else(of_descendant)
+    }
+
+    fn branch(&self, system: u64, timeline: u32, live: Option<&Live>) -> Branch {
+        let own = live.filter(|live| live.system == system);
+        let backup = self.backups.iter().find(|it| it.system == system);
+        // An upgrade keeps the size of a segment.
+        let likely = live.map(|live| live.segment_bytes);
+        let size = backup.or(self.backups.first()).and_then(|it| it.segment_bytes(likely));
+        let (line, size) = (self.line(system, timeline, live), size.unwrap_or(16 << 20));
+        let on = |line: &Line, name: &str| {
+            segment_of(name, size).filter(|it| line.file_of(*it, size) == name)
+        };
+        let archived = self.segments.keys().filter(|(of, _)| *of == system).map(|(_, name)| name);
+        let own_line = own.map(Live::line);
+        let is_current =
+            |name: &&String| own_line.as_ref().is_some_and(|line| on(line, name).is_some());
+        let here = own.into_iter().flat_map(|live| &live.files).filter(is_current);
+        let numbers: BTreeSet<_> =
+            archived.clone().chain(here).filter_map(|name| on(&line, name)).collect();
+        let is_own = |name: &String| timeline_of(name) == Some(timeline);
+        let is_live = own.is_some_and(|live| live.timeline == timeline);
+        Branch {
+            system,
+            segment_bytes: size,
+            version: backup.map(|it| it.version).or(own.map(|live| live.version)),
+            numbers: numbers.into_iter().collect(),
+            last_own: archived
+                .filter(|name| is_own(name))
+                .filter_map(|it| segment_of(it, size))
+                .max(),
+            is_live,
+            line,
         }
     }
 
-    /// The way to `to`, or to the end of the archive.
+    /// Each timeline that the archive or the instance knows of, with its ancestors.
+    pub fn timelines(&self, live: Option<&Live>) -> Vec<Branch> {
+        let named = |(system, name): (u64, &str)| Some((system, timeline_of(name)?));
+        let segments = self.segments.keys().map(|(system, name)| (*system, name.as_str()));
+        let backups = self.backups.iter().map(|it| (it.system, it.first_segment.as_str()));
+        let mut all: BTreeSet<_> = segments.chain(backups).filter_map(named).collect();
+        all.extend(
+            self.histories.keys().copied().chain(live.map(|live| (live.system, live.timeline))),
+        );
+        all.into_iter().map(|(system, timeline)| self.branch(system, timeline, live)).collect()
+    }
+
+    /// Fails if no backup is old enough for the moment.
     ///
     /// # Errors
-    /// Why there is none, for people.
-    pub fn route(&self, to: Option<WallMs>, live: Option<&Live>) -> Result<Route, String> {
+    /// Why, for people.
+    pub fn has_backup(&self, to: Option<WallMs>) -> Result<(), String> {
         let first = self.backups.iter().map(|it| it.ended).min();
         let first =
             first.ok_or("the archive has no backup: take one with `regent agent backup`")?;
-        if let Some(to) = to.filter(|to| *to < first) {
-            let (to, first) = (utc(to), utc(first));
-            return Err(format!("{to} is before the first backup, which ended at {first}"));
-        }
-        let system = self.system_at(to, live).unwrap_or_default();
+        to.filter(|to| *to < first).map_or(Ok(()), |to| {
+            Err(format!("{} is before the first backup, which ended at {}", utc(to), utc(first)))
+        })
+    }
+
+    /// The way along a history to `to`, or to the end of its archived WAL.
+    ///
+    /// # Errors
+    /// Why there is none, for people.
+    pub fn route(
+        &self,
+        branch: &Branch,
+        to: Option<WallMs>,
+        live: Option<&Live>,
+    ) -> Result<Route, String> {
+        let (system, line) = (branch.system, branch.line.clone());
         let live = live.filter(|live| live.system == system);
-        let line = self.line_at(system, to, live);
         let usable = self.backups.iter().filter(|it| to.is_none_or(|to| it.ended <= to));
         let backup = usable.filter(|it| it.leads_to(system, &line)).max_by_key(|it| it.ended);
         let backup = backup.ok_or(

@@ -3,7 +3,9 @@
 //! The program runs as PostgreSQL's user. Regent knows nothing of repositories, encryption or retention.
 
 pub(super) mod catalog;
+mod histories;
 mod keep;
+mod survey;
 #[cfg(test)]
 mod tests;
 

@@ -1,29 +1,64 @@
 //! Ways through archives with failovers, restores, upgrades and gaps.
 
+use async_trait::async_trait;
 use regent_core::time::WallMs;
 
 use super::catalog::{Catalog, Live};
+use super::histories::{self, Branch, Mark, Reader};
 
-/// Segments 2 to 4 of timeline 1, a failover in segment 5, and segments 5 and 6 of timeline 3.
+/// Segments 2 to 4 of timeline 1, a failover in segment 5, and segments 5 and 6 of timeline 3. After the time of
+/// archiving, a line has the seconds of the segment's commits, and its stops.
 const FAILOVER: &str = "backup one 7 15 100 9000 0 000000010000000000000002 0/2000028 0/2000100
-wal 7 000000010000000000000002 100
-wal 7 000000010000000000000003 200
-wal 7 000000010000000000000004 300
+wal 7 000000010000000000000002 100 90
+wal 7 000000010000000000000003 200 110 190
+wal 7 000000010000000000000004 300 210 260 290
 history 7 00000003.history 350 1 0/5000100 no recovery target specified
-wal 7 000000030000000000000005 400
-wal 7 000000030000000000000006 500
+wal 7 000000030000000000000005 400 310 stop 350 390
+wal 7 000000030000000000000006 500 410 490 590
 a line of a later contract";
 /// At second 600 the service was restored to second 250, and a backup followed.
-const RESTORED: &str = "history 7 00000004.history 600 1 0/4000100 before 1970-01-01 00:04:10+00
-wal 7 000000040000000000000004 650
+const RESTORED: &str = "history 7 00000004.history 600 1 0/4000100 before 1970-01-01 00:04:20+00
+wal 7 000000040000000000000004 650 210 stop 600 640
 backup two 7 15 700 9000 0 000000040000000000000005 0/5000028 0/5000100
-wal 7 000000040000000000000005 700";
+wal 7 000000040000000000000005 700 670 690";
+/// At second 800 the service returned to the data that the restore had kept.
+const BACK: &str = "wal 7 000000030000000000000007 900 stop 800 850";
 
-fn route(text: &str, to_s: Option<u64>, live: Option<&Live>) -> Result<String, String> {
+/// The WAL that the lines of a list describe.
+struct Listed<'l>(&'l str);
+
+#[async_trait]
+impl Reader for Listed<'_> {
+    async fn marks(&mut self, branch: &Branch, number: u64) -> Result<Vec<Mark>, String> {
+        let start = format!("wal {} {} ", branch.system, branch.line.file_of(number, 16 << 20));
+        let line = self.0.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default();
+        let mark = |word: &str| match word.parse::<u64>() {
+            Ok(second) => Ok(Mark::Commit(WallMs(second * 1_000).into())),
+            Err(_) if word == "stop" => Ok(Mark::Stop),
+            Err(_) => Err(word.to_owned()),
+        };
+        line.split(' ').skip(1).map(mark).collect()
+    }
+}
+
+fn catalog(text: &str) -> Catalog {
     let mut catalog = Catalog::default();
     text.lines().for_each(|line| catalog.take(line).expect(line));
-    let it = catalog.route(to_s.map(|to| WallMs(to * 1_000)), live)?;
+    catalog
+}
+
+fn route(text: &str, to_s: Option<u64>, live: Option<&Live>) -> Result<String, String> {
+    let (catalog, to) = (catalog(text), to_s.map(|to| WallMs(to * 1_000)));
+    catalog.has_backup(to)?;
+    let (all, mut reader) = (catalog.timelines(live), Listed(text));
+    let chosen =
+        futures::executor::block_on(histories::choose(&all, &catalog.backups, to, &mut reader));
+    let it = catalog.route(chosen.map_err(|lines| lines.join("\n"))?.0, to, live)?;
     Ok(format!("{} on {} over {:?}", it.backup.id, it.line.timeline, it.segments))
+}
+
+fn timeline(text: &str, to_s: Option<u64>) -> Result<String, String> {
+    route(text, to_s, None).map(|it| it.split(' ').nth(2).unwrap_or_default().to_owned())
 }
 
 #[test]
@@ -45,9 +80,63 @@ fn a_moment_that_an_earlier_restore_has_undone_is_found_on_the_old_timeline() {
 }
 
 #[test]
+fn the_times_of_files_choose_no_history() {
+    let copied = |line: &str| {
+        let mut words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+        if let Some(time) =
+            words.get(3).and_then(|it| it.parse::<u64>().ok()).filter(|_| words[0] != "backup")
+        {
+            words[3] = (9_000 - time).to_string();
+        }
+        words.join(" ") + "\n"
+    };
+    let both: String = format!("{FAILOVER}\n{RESTORED}").lines().map(copied).collect();
+    let found = [None, Some(660), Some(450)].map(|to| timeline(&both, to).expect("a way"));
+    assert_eq!(found, ["4", "4", "3"]);
+}
+
+#[test]
+fn after_the_way_back_each_moment_has_the_history_that_the_service_had() {
+    let all = format!("{FAILOVER}\n{RESTORED}\n{BACK}");
+    let found =
+        [Some(450), Some(660), Some(820), None].map(|to| timeline(&all, to).expect("a way"));
+    assert_eq!(found, ["3", "4", "3", "3"]);
+    assert!(timeline(&all, Some(750)).expect_err("no commit").contains("ends before it"));
+    let unarchived: Vec<_> = all.lines().filter(|it| !it.contains(" 00000004000")).collect();
+    assert!(
+        timeline(&unarchived.join("\n"), Some(660)).expect_err("lost").contains("cannot be read")
+    );
+}
+
+#[test]
+fn an_operator_chooses_where_two_histories_had_the_moment() {
+    let both = format!("{FAILOVER}\n{RESTORED}\n{}", BACK.replace("stop ", ""));
+    for to in [Some(660), None] {
+        let question = timeline(&both, to).expect_err("two");
+        assert!(
+            question.contains("--timeline 3:") && question.contains("--timeline 4:"),
+            "{question}"
+        );
+    }
+    let all = catalog(&both).timelines(None);
+    let named = |name: &str| {
+        histories::named(&all, name.parse().expect("a name")).map(|it| it.line.timeline)
+    };
+    assert_eq!([named("4"), named("7/3")], [Ok(4), Ok(3)]);
+    assert!(named("2").expect_err("no WAL").ends_with("1, 3, 4"));
+}
+
+#[test]
+fn a_host_with_outdated_data_does_not_choose_the_end() {
+    let live = Live { system: 7, timeline: 1, segment_bytes: 16 << 20, ..Live::default() };
+    assert_eq!(route(FAILOVER, None, Some(&live)), Ok("one on 3 over (2, 6)".into()));
+}
+
+#[test]
 fn a_gap_counts_only_before_the_moment_and_only_if_the_host_lacks_the_segment_too() {
     let name = "000000010000000000000004";
-    let gap = FAILOVER.replace(&format!("wal 7 {name} 300"), "");
+    let gap: Vec<_> = FAILOVER.lines().filter(|line| !line.contains(name)).collect();
+    let gap = gap.join("\n");
     assert!(route(&gap, None, None).expect_err("a gap").contains(name));
     assert_eq!(route(&gap, Some(150), None), Ok("one on 3 over (2, 3)".into()));
     let files = [name.to_owned()].into();
@@ -57,9 +146,11 @@ fn a_gap_counts_only_before_the_moment_and_only_if_the_host_lacks_the_segment_to
 
 #[test]
 fn a_backup_from_before_an_upgrade_does_not_pass_for_the_newest_state() {
-    let upgraded = format!("{FAILOVER}\nwal 8 000000010000000000000009 800");
-    assert!(route(&upgraded, None, None).expect_err("no backup").contains("last upgrade"));
-    assert_eq!(route(&upgraded, Some(450), None), Ok("one on 3 over (2, 6)".into()));
+    for content in ["790", "unreadable"] {
+        let upgraded = format!("{FAILOVER}\nwal 8 000000010000000000000009 1 {content}");
+        assert!(route(&upgraded, None, None).expect_err("no backup").contains("last upgrade"));
+        assert_eq!(route(&upgraded, Some(450), None), Ok("one on 3 over (2, 6)".into()));
+    }
 }
 
 #[test]

@@ -81,12 +81,12 @@ impl Staging {
             (copy, done, true)
         } else {
             let archive = self.archive(of)?;
-            let (route, live) = self.route(&archive, to).await?;
+            let (route, _, is_continued) = self.route(&archive, (to, order.history)).await?;
             let copy = self.copy_of(order, route.backup.version)?;
             copy.restore(&archive, &route, progress).await?;
-            let wal = (&archive, &route, live.as_ref().map(|_| options.data_dir.join("pg_wal")));
+            let wal = (&archive, &route, is_continued.then(|| options.data_dir.join("pg_wal")));
             let done = copy.recover_archived(wal, (to, order.timeline), reach, progress).await?;
-            (copy, done, live.is_some())
+            (copy, done, is_continued)
         };
         let sql = "SELECT to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', \
                    'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')";

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use regent_core::calendar::utc;
-use regent_core::cutover::{CutoverOrder, Goal, Way};
+use regent_core::cutover::{CutoverOrder, Goal, History, Way};
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
@@ -30,22 +30,22 @@ impl Staging {
         Ok(Archive { service: of.to_owned(), ..own })
     }
 
-    /// The way through the archive, and the instance's own data if that continues the archive.
+    /// The way through the archive, the reason for its history, and whether the instance's own data continues
+    /// the archive.
     pub(super) async fn route(
         &self,
         archive: &Archive,
-        to: Option<WallMs>,
-    ) -> Result<(Route, Option<Live>), StageError> {
+        goal: (Option<WallMs>, Option<History>),
+    ) -> Result<(Route, Option<String>, bool), StageError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         let is_own = options.archive.as_ref() == Some(archive);
         let live = Live::read(options, programs).await?.filter(|_| is_own);
-        let route =
-            archive.list(options, programs).await?.route(to, live.as_ref()).map_err(refused)?;
+        let (route, why) = archive.route((options, programs), live.as_ref(), goal).await?;
         if route.backup.space_count > 0 {
             return Err(refused("the backup has tablespaces, which a cutover cannot stage"));
         }
-        let system = route.backup.system;
-        Ok((route, live.filter(|live| live.system == system)))
+        let is_continued = live.is_some_and(|live| live.system == route.backup.system);
+        Ok((route, why, is_continued))
     }
 
     /// Returns the plan, if this is the builder.
@@ -79,11 +79,12 @@ impl Staging {
                 self.check_upgrade(*version, *way, is_builder).await?
             }
             Goal::Restore { of, to, delayed: None } => {
-                let (route, _) = self.route(&self.archive(of.as_str())?, *to).await?;
+                let (route, why, _) =
+                    self.route(&self.archive(of.as_str())?, (*to, order.history)).await?;
                 let Route { backup, segments: (first, last), segment_bytes, .. } = &route;
                 options.programs(backup.version)?;
                 self.has_room(backup.bytes)?;
-                vec![format!(
+                let way = format!(
                     "backup {} of {} (PostgreSQL {}, {} MiB), and {} MiB of archived WAL on timeline {}",
                     backup.id,
                     utc(backup.ended),
@@ -91,7 +92,8 @@ impl Staging {
                     backup.bytes >> 20,
                     ((last + 1 - first) * segment_bytes) >> 20,
                     route.line.timeline
-                )]
+                );
+                [way].into_iter().chain(why).collect()
             }
             Goal::Restore { to, .. } => {
                 self.has_room(self.size().await)?;

@@ -62,7 +62,7 @@ impl Recipe {
         let any = options.any_programs()?;
         durable::make_dir(&home, any.owner)?;
         let _scratch = Scratch(options.clone());
-        let route = self.archive.list(&options, &any).await?.route(None, None).map_err(refused)?;
+        let (route, _) = self.archive.route((&options, &any), None, (None, None)).await?;
         let (needs, (_, free)) = (route.backup.bytes + (256 << 20), copy::free(&self.dir)?);
         if needs > free {
             let (dir, needs, free) = (self.dir.display(), needs >> 20, free >> 20);

@@ -1,0 +1,270 @@
+//! Which history of an archive a restore follows (R6).
+//!
+//! Failovers, restores, upgrades and `database back` leave several histories in one archive. Only the times of
+//! the commits in the WAL tell which of them the service had at a moment. An agent commits on its primary every
+//! few seconds, so the history with the last commit before the moment is the one. Where the commits do not
+//! decide, an operator does.
+
+use async_trait::async_trait;
+use regent_core::calendar::utc;
+use regent_core::cutover::History;
+use regent_core::time::WallMs;
+
+use super::catalog::Backup;
+use crate::postgres::history::Line;
+
+/// The end of a backup is rounded to seconds, and follows the last commit in it.
+const BACKUP_SLACK_MS: u64 = 60_000;
+
+/// A timeline with its ancestors.
+#[derive(Clone, Debug)]
+pub(in crate::postgres) struct Branch {
+    pub system: u64,
+    pub line: Line,
+    pub segment_bytes: u64,
+    /// Its major version, if a backup or the instance tells.
+    pub version: Option<u32>,
+    /// The segments of the line that the archive or the instance has, in order.
+    pub numbers: Vec<u64>,
+    /// The last archived segment of the timeline itself.
+    pub last_own: Option<u64>,
+    /// The instance's own data is on this timeline.
+    pub is_live: bool,
+}
+
+/// An instant as RFC 3339 with microseconds. Its text sorts as its time does.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Time(pub String);
+
+/// A record of the WAL that tells when a server ran.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Mark {
+    /// A transaction ended.
+    Commit(Time),
+    /// The server stopped, or ended its recovery.
+    Stop,
+    /// Records cannot be read here.
+    Hole,
+}
+
+/// Reads segments.
+#[async_trait]
+pub(super) trait Reader: Send {
+    /// The marks of one segment of a branch.
+    async fn marks(&mut self, branch: &Branch, number: u64) -> Result<Vec<Mark>, String>;
+}
+
+/// A history around a moment.
+#[derive(Clone, Debug, Default)]
+struct Activity {
+    /// The last commit up to the moment, and the first one after it.
+    before: Option<Time>,
+    after: Option<Time>,
+    /// Between these two.
+    has_stop: bool,
+    has_hole: bool,
+}
+
+impl From<WallMs> for Time {
+    fn from(at: WallMs) -> Self {
+        Self(utc(at).replace('Z', "000Z"))
+    }
+}
+
+impl Activity {
+    /// Whether one server committed before the moment and after it.
+    fn ran(&self) -> bool {
+        self.before.is_some() && self.after.is_some() && !self.has_stop && !self.has_hole
+    }
+}
+
+impl Branch {
+    fn has_wal(&self) -> bool {
+        self.last_own.is_some() || self.is_live
+    }
+
+    /// `initdb` puts its time into the upper half of a system identifier.
+    fn born(&self) -> WallMs {
+        WallMs((self.system >> 32) * 1_000)
+    }
+
+    /// The later of two branches has the higher rank.
+    fn rank(&self) -> (u64, u32) {
+        (self.system, self.line.timeline)
+    }
+
+    /// Whether another branch has all of this one, or this one is older than the archive's oldest WAL.
+    fn is_outdated(&self, all: &[Self]) -> bool {
+        let mut same = all.iter().filter(|it| it.system == self.system && it.has_wal());
+        let continues = |other: &Self| {
+            let fork = other.line.ancestors.iter().find(|it| it.timeline == self.line.timeline);
+            fork.is_some_and(|it| {
+                self.last_own.is_none_or(|last| last < it.end.0 / self.segment_bytes)
+            })
+        };
+        !self.is_live && (self.numbers.is_empty() && !self.has_wal() || same.any(continues))
+    }
+
+    /// Its name for `--timeline`.
+    fn name(&self, all: &[Self]) -> History {
+        let system = all.iter().any(|it| it.system != self.system).then_some(self.system);
+        History { system, timeline: self.line.timeline }
+    }
+
+    /// Finds the segment with the last commit up to `to`, and reads on from there. Most branches end before the
+    /// moment, so the search begins at the end.
+    async fn activity(
+        &self,
+        to: Option<&Time>,
+        reader: &mut dyn Reader,
+    ) -> Result<Activity, String> {
+        let is_before = |time: &Time| to.is_none_or(|to| time <= to);
+        let (mut low, mut high, mut found) = (0, self.numbers.len(), 0);
+        while low < high {
+            let probe =
+                if high == self.numbers.len() && low == 0 { high - 1 } else { low.midpoint(high) };
+            let mut first = None;
+            for at in (low..=probe).rev() {
+                let marks = reader.marks(self, self.numbers[at]).await?;
+                first = marks.into_iter().find_map(|mark| match mark {
+                    Mark::Commit(time) => Some((at, time)),
+                    Mark::Stop | Mark::Hole => None,
+                });
+                if first.is_some() {
+                    break;
+                }
+            }
+            match first {
+                Some((at, time)) if !is_before(&time) => high = at,
+                other => (low, found) = (probe + 1, other.map_or(found, |(at, _)| at)),
+            }
+        }
+        let (mut seen, mut last) = (Activity::default(), None);
+        for number in self.numbers.iter().skip(found) {
+            seen.has_hole |= last.replace(*number).is_some_and(|last| last + 1 != *number);
+            for mark in reader.marks(self, *number).await? {
+                match mark {
+                    Mark::Commit(time) if is_before(&time) => {
+                        seen = Activity { before: Some(time), ..Activity::default() };
+                    }
+                    Mark::Commit(time) => return Ok(Activity { after: Some(time), ..seen }),
+                    Mark::Stop => seen.has_stop = true,
+                    Mark::Hole => seen.has_hole = true,
+                }
+            }
+        }
+        Ok(seen)
+    }
+}
+
+/// The branch that an operator has named.
+pub(super) fn named(all: &[Branch], wanted: History) -> Result<&Branch, String> {
+    let usable = all.iter().filter(|it| it.has_wal());
+    let fits = |it: &&Branch| {
+        it.line.timeline == wanted.timeline
+            && wanted.system.is_none_or(|system| system == it.system)
+    };
+    match usable.clone().filter(fits).collect::<Vec<_>>()[..] {
+        [one] => Ok(one),
+        _ => {
+            let names: Vec<_> = usable.map(|it| it.name(all).to_string()).collect();
+            Err(format!("--timeline {wanted} does not name one of these: {}", names.join(", ")))
+        }
+    }
+}
+
+type Seen<'b> = (&'b Branch, Result<Activity, String>);
+
+/// The branch that the service had at `to`, or had last. With it comes the reason, if there was a choice.
+///
+/// # Errors
+/// A question to the operator, and one line for each history.
+pub(super) async fn choose<'b>(
+    all: &'b [Branch],
+    backups: &[Backup],
+    to: Option<WallMs>,
+    reader: &mut dyn Reader,
+) -> Result<(&'b Branch, Option<String>), Vec<String>> {
+    let counts =
+        |it: &&Branch| !it.is_outdated(all) && to.map_or(it.has_wal(), |to| it.born() <= to);
+    let branches: Vec<_> = all.iter().filter(counts).collect();
+    if let [one] = branches[..] {
+        return Ok((one, None));
+    }
+    let (moment, mut seen) = (to.map(Time::from), Vec::<Seen<'_>>::new());
+    for branch in branches {
+        seen.push(match branch.has_wal() {
+            true => (branch, branch.activity(moment.as_ref(), reader).await),
+            false => (branch, Err("none of its own WAL is archived".to_owned())),
+        });
+    }
+    let ask = |why: &str| {
+        let question = format!("{why}: choose a history with --timeline");
+        [question].into_iter().chain(seen.iter().map(|it| describe(it, all))).collect::<Vec<_>>()
+    };
+    let read = seen.iter().filter_map(|(branch, seen)| Some((*branch, seen.as_ref().ok()?)));
+    let best = read.max_by_key(|(branch, it)| {
+        (it.before.clone(), it.after.is_some(), !it.has_hole, branch.is_live, branch.rank())
+    });
+    let Some((winner, own @ Activity { before: Some(last), .. })) = best else {
+        return Err(ask("no history is known to have a commit before that moment"));
+    };
+    for (rival, theirs) in seen.iter().filter(|(rival, _)| rival.rank() != winner.rank()) {
+        match (theirs, to) {
+            (Ok(theirs), _) if theirs.before == own.before => {}
+            (Ok(theirs), Some(_)) => contest(own, theirs).map_err(ask)?,
+            (Ok(theirs), None) if rival.rank() > winner.rank() && theirs.before.is_some() => {
+                // A later history that ended while this one ran may be the service's, on a slow clock.
+                let then = winner.activity(theirs.before.as_ref(), reader).await;
+                if !then.is_ok_and(|then| !then.ran() || then.before == theirs.before) {
+                    return Err(ask("two histories went on at the same time"));
+                }
+            }
+            (Ok(_), None) => {}
+            (Err(_), Some(_)) if own.ran() => {}
+            (Err(_), None) if rival.system < winner.system => {}
+            (Err(_), _) => {
+                return Err(ask(
+                    "another history, such as that of the last upgrade or restore, cannot be read",
+                ));
+            }
+        }
+    }
+    let is_newer = |it: &&Backup| {
+        to.is_none_or(|to| it.ended <= to)
+            && Time::from(WallMs(it.ended.0.saturating_sub(BACKUP_SLACK_MS))) > *last
+            && !it.leads_to(winner.system, &winner.line)
+    };
+    if let Some(backup) = backups.iter().find(is_newer) {
+        return Err(ask(&format!("the newer backup {} is of another history", backup.id)));
+    }
+    let (name, count) = (winner.name(all), seen.len());
+    Ok((
+        winner,
+        Some(format!("of {count} histories, timeline {name} has the last commit, at {}", last.0)),
+    ))
+}
+
+/// Fails if a rival may have had the moment, although the winner has the last commit before it.
+fn contest(winner: &Activity, rival: &Activity) -> Result<(), &'static str> {
+    if rival.ran() {
+        Err("two histories had that moment")
+    } else if !winner.ran() && (rival.has_hole || rival.before.is_none()) {
+        Err("another history lacks its WAL of that moment")
+    } else if winner.after.is_none() && rival.after.is_some() {
+        Err(
+            "the history of that moment ends before it. Name an earlier moment, or its end with --to end",
+        )
+    } else {
+        Ok(())
+    }
+}
+
+fn describe((branch, seen): &Seen<'_>, all: &[Branch]) -> String {
+    let time = |time: &Option<Time>| time.as_ref().map_or("none".to_owned(), |it| it.0.clone());
+    let what = match seen {
+        Ok(it) => format!("last commit {}, next commit {}", time(&it.before), time(&it.after)),
+        Err(why) => why.clone(),
+    };
+    format!("--timeline {}: {what}", branch.name(all))
+}

@@ -1,0 +1,209 @@
+//! Finds the way through an archive. Where it has several histories, a few segments of each are read.
+
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::path::PathBuf;
+
+use async_trait::async_trait;
+use regent_core::cutover::History;
+use regent_core::time::WallMs;
+
+use super::catalog::{Catalog, Live, Route};
+use super::histories::{self, Branch, Mark, Reader, Time};
+use super::{Archive, SHORT};
+use crate::error::DiskError;
+use crate::postgres::options::Options;
+use crate::postgres::programs::{NEWEST, OLDEST, Programs};
+use crate::postgres::staging::StageError;
+use crate::postgres::{copy, durable};
+
+/// Reads segments in a directory of its own.
+struct Survey<'s> {
+    archive: &'s Archive,
+    options: &'s Options,
+    catalog: &'s Catalog,
+    live: Option<&'s Live>,
+    dir: PathBuf,
+    /// By system: its programs, and a data directory by which the backup program knows it.
+    systems: HashMap<u64, (Programs, Options)>,
+    read: HashMap<(u64, String), Vec<Mark>>,
+}
+
+impl Archive {
+    /// The way to a moment, and why it follows its history. `wanted` is an operator's choice.
+    pub(in crate::postgres) async fn route(
+        &self,
+        (options, programs): (&Options, &Programs),
+        live: Option<&Live>,
+        (to, wanted): (Option<WallMs>, Option<History>),
+    ) -> Result<(Route, Option<String>), StageError> {
+        let refused = |why| StageError::Refused(vec![why]);
+        let catalog = self.list(options, programs).await?;
+        catalog.has_backup(to).map_err(refused)?;
+        let all = catalog.timelines(live);
+        let (branch, why) = if let Some(wanted) = wanted {
+            (histories::named(&all, wanted).map_err(refused)?, None)
+        } else {
+            let mut survey = Survey {
+                archive: self,
+                options,
+                catalog: &catalog,
+                live,
+                dir: options.state_dir.join("survey"),
+                systems: HashMap::new(),
+                read: HashMap::new(),
+            };
+            histories::choose(&all, &catalog.backups, to, &mut survey)
+                .await
+                .map_err(StageError::Refused)?
+        };
+        Ok((catalog.route(branch, to, live).map_err(refused)?, why))
+    }
+}
+
+/// The mark in a line of `pg_waldump`.
+fn mark(line: &str) -> Option<Mark> {
+    let (head, what) = line.split_once("desc: ")?;
+    match (head.split_whitespace().nth(1)?, what.split([' ', '_']).next()?) {
+        ("Transaction", "COMMIT" | "ABORT") => {
+            let mut words = what.split_once(" UTC")?.0.rsplit(' ');
+            let (time, day) = (words.next()?, words.next()?);
+            Some(Mark::Commit(Time(format!("{day}T{time}Z"))))
+        }
+        ("XLOG", _)
+            if what.starts_with("CHECKPOINT_SHUTDOWN") || what.starts_with("END_OF_RECOVERY") =>
+        {
+            Some(Mark::Stop)
+        }
+        _ => None,
+    }
+}
+
+/// Gives a control file another system identifier. Its checksum follows the fields, whose length differs
+/// between versions.
+fn of_system(control: &mut [u8], system: u64) -> Option<()> {
+    let is_sum = |at: &usize| {
+        control.get(*at..*at + 4) == Some(&crc32c::crc32c(&control[..*at]).to_ne_bytes()[..])
+    };
+    let end = (64..control.len().min(512)).step_by(4).find(is_sum)?;
+    control[..8].copy_from_slice(&system.to_ne_bytes());
+    let sum = crc32c::crc32c(&control[..end]).to_ne_bytes();
+    control[end..end + 4].copy_from_slice(&sum);
+    Some(())
+}
+
+impl Survey<'_> {
+    /// A backup program finds the WAL of a system by the control file in the data directory. After the loss of
+    /// all hosts there is none, so an empty cluster stands in.
+    async fn stand_in(&self, system: u64, programs: &Programs) -> Result<Options, DiskError> {
+        if self.live.is_some_and(|live| live.system == system) {
+            return Ok(self.options.clone());
+        }
+        let data_dir = self.dir.join(format!("{system}-{}", programs.version));
+        copy::remove_tree(&data_dir)?;
+        let args = ["-N", "-A", "reject", "--wal-segsize=1", "-D"].map(OsStr::new);
+        let args = [&args[..], &[data_dir.as_os_str()]].concat();
+        let ended = programs.run("initdb", &args, &[], "", SHORT).await?;
+        if !ended.ok {
+            return Err(ended.failure("initdb"));
+        }
+        let path = data_dir.join("global/pg_control");
+        let mut control = tokio::fs::read(&path).await.unwrap_or_default();
+        match of_system(&mut control, system) {
+            Some(()) if tokio::fs::write(&path, control).await.is_ok() => {
+                Ok(Options { data_dir, ..self.options.clone() })
+            }
+            _ => Err(DiskError::Unreadable { what: "the checksum".to_owned(), path }),
+        }
+    }
+
+    /// Fetches a segment, and returns the programs that read it. Without a backup, the version of a system is
+    /// the one with which the backup program finds its WAL.
+    async fn fetch(&mut self, branch: &Branch, name: &str) -> Result<Programs, DiskError> {
+        let to = self.dir.join(name);
+        if let Some((programs, options)) = self.systems.get(&branch.system) {
+            return self
+                .archive
+                .fetch(options, programs, name, &to)
+                .await
+                .map(|()| programs.clone());
+        }
+        let mut error = DiskError::Setting("this host has no PostgreSQL of its version".to_owned());
+        for version in
+            (OLDEST..=NEWEST).rev().filter(|it| branch.version.is_none_or(|own| own == *it))
+        {
+            let Ok(programs) = self.options.programs(version) else { continue };
+            durable::make_dir(&self.options.state_dir, programs.owner)?;
+            durable::make_dir(&self.dir, programs.owner)?;
+            let options = self.stand_in(branch.system, &programs).await?;
+            match self.archive.fetch(&options, &programs, name, &to).await {
+                Ok(()) => {
+                    self.systems.insert(branch.system, (programs.clone(), options));
+                    return Ok(programs);
+                }
+                Err(failed) => error = failed,
+            }
+        }
+        Err(error)
+    }
+
+    async fn dump(&mut self, branch: &Branch, name: &str) -> Result<Vec<Mark>, DiskError> {
+        let is_archived = self.catalog.has(branch.system, name);
+        let (programs, path) = match branch.version.filter(|_| !is_archived) {
+            Some(version) => {
+                (self.options.programs(version)?, self.options.data_dir.join("pg_wal").join(name))
+            }
+            None => (self.fetch(branch, name).await?, self.dir.join(name)),
+        };
+        let (mut marks, args) = (Vec::new(), [path.as_os_str()]);
+        let take = |line: &str| marks.extend(mark(line));
+        let ended = programs.run_lines("pg_waldump", &args, &[], SHORT, take).await?;
+        // The instance's own WAL ends in the middle of a file.
+        if is_archived {
+            marks.extend((!ended.ok).then_some(Mark::Hole));
+            durable::remove(&path)?;
+        }
+        Ok(marks)
+    }
+}
+
+#[async_trait]
+impl Reader for Survey<'_> {
+    async fn marks(&mut self, branch: &Branch, number: u64) -> Result<Vec<Mark>, String> {
+        let key = (branch.system, branch.line.file_of(number, branch.segment_bytes));
+        if !self.read.contains_key(&key) {
+            let marks = self.dump(branch, &key.1).await;
+            let marks = marks
+                .map_err(|error| format!("the WAL segment {} cannot be read: {error}", key.1))?;
+            self.read.insert(key.clone(), marks);
+        }
+        Ok(self.read[&key].clone())
+    }
+}
+
+impl Drop for Survey<'_> {
+    fn drop(&mut self) {
+        let _ = copy::remove_tree(&self.dir);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commits_and_stops_are_found_in_the_words_of_pg_waldump() {
+        let of = |manager, what| {
+            mark(&format!("rmgr: {manager:<11} len (rec/tot): 34/ 34, desc: {what}"))
+        };
+        let commit = Some(Mark::Commit(Time("2027-03-06T09:41:00.000017Z".to_owned())));
+        assert_eq!(
+            of("Transaction", "COMMIT 2027-03-06 09:41:00.000017 UTC; inval msgs: 1"),
+            commit
+        );
+        assert_eq!(of("Transaction", "COMMIT_PREPARED 7: 2027-03-06 09:41:00.000017 UTC"), commit);
+        assert_eq!(of("XLOG", "CHECKPOINT_SHUTDOWN redo 0/1; tli 1"), Some(Mark::Stop));
+        assert_eq!(of("XLOG", "CHECKPOINT_ONLINE redo 0/1; tli 1"), None);
+        assert_eq!(of("Transaction", "PREPARE gid COMMIT: 2027-03-06 09:41:00.000017 UTC"), None);
+    }
+}
