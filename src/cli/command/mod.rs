@@ -14,6 +14,7 @@ pub mod drill;
 pub mod election;
 pub mod evacuate;
 pub mod explain;
+mod goal;
 pub mod haproxy_sync;
 pub mod instances;
 pub mod internal;

@@ -4,9 +4,11 @@
 use regent_core::state::version::PLACEMENT_LEVEL;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde_json::json;
 
 use super::election::Read;
+use super::goal::{self, Follow};
 use super::{windows, work};
 use crate::connect::Cluster;
 use crate::context::Context;
@@ -15,13 +17,17 @@ use crate::instant;
 use crate::level::needs_level;
 use crate::render::{json, role};
 
+/// The reason of a dry run that names none.
+const DRY_RUN: &str = "a dry run";
+
 /// Options of `switchover`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
   regent switchover orders --reason upgrade
   regent switchover orders --to orders-b --reason upgrade
-  regent switchover orders --to-region us --reason storm
+  regent switchover orders --to-region us --dry-run
+  regent switchover orders --to-region us --reason storm --wait
   regent switchover orders --at '2027-03-06 03:00' --time-zone Europe/Berlin --reason kernel
 
 The old primary checkpoints and stops first; nothing that was acknowledged is lost.
@@ -42,10 +48,10 @@ pub struct Switchover {
     )]
     pub to_region: String,
     /// Reason, for the audit chain
-    #[arg(long)]
-    pub reason: String,
+    #[arg(long, required_unless_present = "dry_run")]
+    pub reason: Option<String>,
     /// Begin later: +2h, 2027-03-06T03:00Z, or a date and time in --time-zone
-    #[arg(long, value_name = "TIME")]
+    #[arg(long, value_name = "TIME", conflicts_with_all = ["dry_run", "wait"])]
     pub at: Option<String>,
     /// Time zone of --at, such as Europe/Berlin
     #[arg(long, value_name = "NAME", requires = "at")]
@@ -53,6 +59,8 @@ pub struct Switchover {
     /// Begin during a freeze too
     #[arg(long = "override")]
     pub override_freeze: bool,
+    #[command(flatten)]
+    follow: Follow,
 }
 
 /// Options of `failover`.
@@ -60,7 +68,8 @@ pub struct Switchover {
 #[command(after_help = "\
 Examples:
   regent failover orders --reason fire --yes
-  regent failover orders --to orders-b --reason fire --yes
+  regent failover orders --to orders-b --dry-run
+  regent failover orders --to orders-b --reason fire --yes --wait
 
 The one named by --to is waited for and taken before the others, if nothing is lost by that.
 In quorum mode, a failover to another region that could lose commits asks first, and fences after that.
@@ -82,14 +91,16 @@ pub struct Failover {
     )]
     pub to_region: String,
     /// Reason, for the audit chain
-    #[arg(long)]
-    pub reason: String,
+    #[arg(long, required_unless_present = "dry_run")]
+    pub reason: Option<String>,
     /// Confirm that the primary is to be fenced
     #[arg(long)]
     pub yes: bool,
     /// Begin during a freeze too
     #[arg(long = "override")]
     pub override_freeze: bool,
+    #[command(flatten)]
+    follow: Follow,
 }
 
 /// Options of `pause` and `resume`.
@@ -163,7 +174,7 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
             once,
             to,
             to_region,
-            reason,
+            reason: reason.unwrap_or_default(),
             override_freeze,
             ..Default::default()
         };
@@ -176,24 +187,31 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
         request: cluster.request(),
         service: args.service.clone(),
         to: args.to,
-        reason: args.reason,
+        reason: args.reason.unwrap_or_else(|| DRY_RUN.to_owned()),
         seen: None,
         to_region: args.to_region,
         override_freeze: args.override_freeze,
     };
+    if args.follow.dry_run {
+        return goal::preview(context, &cluster, Change::Switchover(request)).await;
+    }
     let answer = cluster
         .ask(&format!("switch {} over", args.service), |channel| {
             let request = request.clone();
             async move { OperationServiceClient::new(channel).switchover(request).await }
         })
         .await?;
+    if args.follow.wait {
+        let begun = (args.service.as_str(), answer.operation, &answer.stamp);
+        return goal::wait(context, &cluster, begun, args.follow.within).await;
+    }
     begun(context, &args.service, answer.operation, &answer.stamp);
     Ok(())
 }
 
 /// Runs `failover`.
 pub async fn failover(context: &Context, args: Failover) -> Outcome {
-    if !args.yes {
+    if !args.yes && !args.follow.dry_run {
         return Err(CliError::usage(format!("no failover of {:?} was begun", args.service))
             .because("the primary is fenced, whether it is well or not")
             .hint("add --yes if you mean it; for a primary that is well use `regent switchover`"));
@@ -205,17 +223,24 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
         request: cluster.request(),
         service: args.service.clone(),
         to: args.to,
-        reason: args.reason,
+        reason: args.reason.unwrap_or_else(|| DRY_RUN.to_owned()),
         seen: None,
         to_region: args.to_region,
         override_freeze: args.override_freeze,
     };
+    if args.follow.dry_run {
+        return goal::preview(context, &cluster, Change::Failover(request)).await;
+    }
     let answer = cluster
         .ask(&format!("fail {} over", args.service), |channel| {
             let request = request.clone();
             async move { OperationServiceClient::new(channel).failover(request).await }
         })
         .await?;
+    if args.follow.wait {
+        let begun = (args.service.as_str(), answer.operation, &answer.stamp);
+        return goal::wait(context, &cluster, begun, args.follow.within).await;
+    }
     begun(context, &args.service, answer.operation, &answer.stamp);
     if may_ask {
         super::approvals::show_if_asked(context, &cluster, &args.service, answer.operation).await;

@@ -101,7 +101,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     Ok(())
 }
 
-fn as_json(it: &v1::Forecast) -> Value {
+pub(super) fn as_json(it: &v1::Forecast) -> Value {
     let (loss, terms) =
         (it.loss.unwrap_or_default(), it.question.as_ref().and_then(|asked| asked.terms.as_ref()));
     let approvals = terms.map(|terms| {
@@ -150,7 +150,7 @@ fn table(all: &[v1::Forecast]) -> Table {
     table
 }
 
-fn screen(it: &v1::Forecast) -> String {
+pub(super) fn screen(it: &v1::Forecast) -> String {
     let (mut head, mut plan) = (Table::pairs(), Table::new(["after", "the leader"]));
     for (name, cell) in HEAD.into_iter().zip(cells(it)) {
         head.pair(name, if name == "outcome" { &it.summary } else { &cell });

@@ -137,6 +137,7 @@ pub fn operation(row: &v1::Operation) -> Value {
         "loss": loss(&row.loss),
         "phase": row.phase,
         "over": row.over,
+        "missed": row.missed,
         "history": history.collect::<Vec<_>>(),
         "approval": approval,
     })
@@ -210,6 +211,9 @@ pub fn note(role: &v1::Role) -> String {
     if role.phase == "approval" || role.phase == "prepare" && !role.holder_live {
         notes.push(format!("operation {} waits: see `regent approvals list`", role.operation));
     }
+    if role.phase == "missed" {
+        notes.push(format!("operation {} missed its goal", role.operation));
+    }
     notes.join("; ")
 }
 
@@ -261,6 +265,9 @@ pub fn operation_text(row: &v1::Operation) -> String {
     head.pair("operation", format!("{} of {}", row.id, row.service));
     head.pair("kind", &row.kind);
     head.pair("phase", &row.phase);
+    if !row.missed.is_empty() {
+        head.pair("missed", &row.missed);
+    }
     head.pair("by", &row.by);
     head.pair("reason", &row.reason);
     head.pair("verdict", &row.verdict);

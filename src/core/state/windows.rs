@@ -260,7 +260,7 @@ pub(super) fn run(
     by_cluster(draft)?;
     let row = draft.rows().windows().get(&id).filter(|row| row.end.is_none()).cloned();
     let row = row.ok_or_else(|| not_found("scheduled switchover", id))?;
-    let (WindowKind::Switchover { .. }, [service]) =
+    let (WindowKind::Switchover { to: goal, .. }, [service]) =
         (&row.spec.kind, &row.spec.selector.services[..])
     else {
         return Err(not_found("scheduled switchover", id));
@@ -273,6 +273,11 @@ pub(super) fn run(
         seen,
         row.spec.reason.clone(),
     )?;
+    if let Destination::Region(region) = goal
+        && draft.level() >= super::version::ANNEX_LEVEL
+    {
+        super::annex::aim_at(draft, service, region.clone());
+    }
     end(draft, id, format!("it began as operation {}", draft.revision))
 }
 

@@ -2,27 +2,28 @@
 
 use std::sync::Arc;
 
-use regent_core::authz::Verb;
+use regent_core::authz::{Principal, Verb};
 use regent_core::calendar::{DAY_MS, Span};
 use regent_core::command::Command;
-use regent_core::decide::forecast::{Event, Forecaster};
+use regent_core::decide::forecast::{Event, Fate, Forecaster};
 use regent_core::decide::roles::View;
-use regent_core::id::{Nonce, Revision};
+use regent_core::id::{Nonce, Revision, ServiceName};
 use regent_core::spec::ServiceSpec;
 use regent_core::state::State;
 use regent_core::time::WallMs;
-use regent_rpc::convert::common::positive;
+use regent_rpc::convert::common::{positive, service_name};
 use regent_rpc::convert::drills::{
     drill_out, events_in, forecast_out, measured_in, plan_in, recovery_out, tier_in,
 };
 use regent_rpc::convert::{Invalid, status};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::drill_service_server::DrillService;
+use regent_rpc::pb::v1::preview_role_change_request::Change;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::operation::reason;
+use super::operation::{OperationHandler, reason};
 use super::page::page;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
@@ -115,8 +116,59 @@ fn simulate(
     })
 }
 
+/// Plays a role change on a copy of the state.
+fn preview(
+    context: &NodeContext,
+    service: &ServiceName,
+    (by, command): (Principal, Command),
+) -> v1::PreviewRoleChangeResponse {
+    let (state, facts) = (context.state.read().clone(), context.observations.facts().clone());
+    let (skew, now, wall) = (context.comparison.skew(), context.clock.now(), context.clock.wall());
+    let (view, hooks) =
+        (View { state: &state, facts: &facts, term: None, skew, now, wall }, &context.config.hooks);
+    let hook_ms = (!hooks.fence.is_empty()).then_some(hooks.timeout_ms);
+    let forecast = Forecaster::new(&view, &[], &[], hook_ms).of_request(service, by, command);
+    let is_in_vain = matches!(forecast.fate, Fate::Stays | Fate::Stuck);
+    let missed = forecast.miss.clone().or_else(|| is_in_vain.then(|| forecast.to_string()));
+    v1::PreviewRoleChangeResponse {
+        stamp: Some(context.stamp(&state, 0)),
+        missed: missed.unwrap_or_default(),
+        forecast: Some(forecast_out(service, forecast)),
+    }
+}
+
 #[tonic::async_trait]
 impl DrillService for DrillHandler {
+    async fn preview_role_change(
+        &self,
+        request: Request<v1::PreviewRoleChangeRequest>,
+    ) -> Answer<v1::PreviewRoleChangeResponse> {
+        let service = match &request.get_ref().change {
+            Some(Change::Switchover(it)) => it.service.as_str(),
+            Some(Change::Failover(it)) => it.service.as_str(),
+            None => "",
+        };
+        let caller = self.context.admit(&request, Verb::OperationsRead, service)?;
+        let (service, context) = (service_name("service", service)?, self.context.clone());
+        if !context.leadership.is_here() {
+            return Err(status::not_leader(context.leadership.now(), RETRY_AFTER));
+        }
+        let operations = OperationHandler(context.clone());
+        let command = match &request.get_ref().change {
+            Some(Change::Switchover(it)) => operations.switchover_command(it, caller.until).await?,
+            Some(Change::Failover(it)) => operations.failover_command(it, caller.until).await?.0,
+            None => {
+                return Err(Invalid::new("change", "it is not set or not known", "name one").into());
+            }
+        };
+        let (turn, by) = (self.simulation.clone().lock_owned().await, caller.principal.clone());
+        let answer = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            preview(&context, &service, (by, command))
+        });
+        answer.await.map(Response::new).map_err(|_| Status::internal("the simulation has failed"))
+    }
+
     async fn simulate(
         &self,
         request: Request<v1::SimulateRequest>,

@@ -23,6 +23,7 @@ pub mod pairs;
 pub mod peer;
 pub mod raft;
 pub mod rights;
+mod role_change;
 pub mod routing;
 pub mod topology;
 pub mod watches;

@@ -7,15 +7,12 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_core::authz::Verb;
 use regent_core::command::Command;
-use regent_core::decide::roles::in_region;
-use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
-use regent_core::role::FenceKind;
+use regent_core::id::{Revision, ServiceName};
 use regent_core::state::State;
 use regent_core::state::role::plan;
 use regent_core::state::role::row::ServiceRole;
-use regent_core::state::version::PREPARE_LEVEL;
 use regent_core::state::windows::Freeze;
-use regent_rpc::convert::common::{epoch_in, freshness, instance_name, service_name, text};
+use regent_rpc::convert::common::{freshness, instance_name, service_name, text};
 use regent_rpc::convert::operation::{instance_view, operation_out, role_out, said_out};
 use regent_rpc::convert::pairs::takeover_out;
 use regent_rpc::convert::topology::life_text;
@@ -30,9 +27,6 @@ use super::page::page;
 use crate::agents::service_rows::Rows;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
-
-/// The verdict of a failover that a person asked for.
-const OPERATOR: &str = "operator";
 
 /// Serves operations.
 pub struct OperationHandler(pub Arc<NodeContext>);
@@ -74,7 +68,7 @@ fn one_or_all(service: &str) -> Result<Option<ServiceName>, Status> {
 
 impl OperationHandler {
     /// The role of a service, as everything acknowledged before left it.
-    async fn role(
+    pub(super) async fn role(
         &self,
         service: &ServiceName,
         until: Instant,
@@ -147,59 +141,6 @@ impl OperationHandler {
             operation: newest.map(|(id, row)| operation_out(service, *id, row)),
         }
     }
-
-    /// The log judges what a candidate of a failover must be; that one is there at all, it cannot
-    /// know. And once a fence is open, the wish is whose it is.
-    fn can_be_wished_for(&self, role: &ServiceRole, to: &InstanceName) -> Result<(), Status> {
-        if let Some(open) = role.fence.as_ref().filter(|open| open.kind.wanted() != Some(to)) {
-            let why = format!("operation {} is open, and not for {to}", open.operation);
-            let hint = "leave --to out, or `regent operations abort` it first";
-            return Err(status::refused("fence_open", why, hint));
-        }
-        let row = role.instances.get(to);
-        if row.is_some_and(|row| !self.0.clocks.believed_live(row.session)) {
-            let why = format!("the agent of {to} is not heard: it could not take over");
-            let hint = "start its agent, or leave --to out: the best of the others is promoted";
-            return Err(status::refused("not_free", why, hint));
-        }
-        Ok(())
-    }
-
-    /// The instance that a request means, by its name or by its region.
-    fn wanted(
-        &self,
-        service: &ServiceName,
-        role: &ServiceRole,
-        to: &str,
-        region: &str,
-    ) -> Result<Option<InstanceName>, Status> {
-        if !to.is_empty() {
-            return Ok(Some(instance_name("to", to)?));
-        }
-        if region.is_empty() {
-            return Ok(None);
-        }
-        let state = self.0.state.read();
-        let Some(row) = state.services().get(service) else {
-            return Err(status::not_found("service", service.as_str()));
-        };
-        let live = |name: &InstanceName| {
-            let row = role.instances.get(name).filter(|row| row.quarantined.is_none());
-            row.is_some_and(|row| self.0.clocks.believed_live(row.session))
-        };
-        match in_region(&row.spec, region, role.holder.as_ref(), live) {
-            Ok(found) => Ok(Some(found)),
-            Err(why) => {
-                let hint = "see `regent explain` and policy.primary_regions";
-                Err(status::refused("not_free", why, hint))
-            }
-        }
-    }
-
-    /// What a person's role change is refused or begun with: the epoch that must be in force.
-    fn seen(role: &ServiceRole, given: Option<v1::Epoch>) -> Epoch {
-        given.map_or(role.epoch, epoch_in)
-    }
 }
 
 #[tonic::async_trait]
@@ -212,23 +153,7 @@ impl OperationService for OperationHandler {
     ) -> Result<Response<v1::SwitchoverResponse>, Status> {
         let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
-        let (service, reason) =
-            (service_name("service", &request.service)?, reason(&request.reason)?);
-        let role = self.role(&service, caller.until).await?;
-        let reason = past_freeze(
-            self.0.state.read().freeze_of(&service, self.0.clock.wall()),
-            request.override_freeze,
-            &reason,
-        )?;
-        let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
-        let seen = Self::seen(&role, request.seen);
-        let command = match self.0.state.read().cluster().feature_level < PREPARE_LEVEL {
-            false => Command::PlanSwitchover { service, to, seen, reason },
-            true => {
-                let kind = FenceKind::Switchover { to };
-                Command::OpenFence { service, kind, seen, reason }
-            }
-        };
+        let command = self.switchover_command(&request, caller.until).await?;
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(v1::SwitchoverResponse {
             stamp: Some(self.0.stamp_at(reply.revision())),
@@ -242,32 +167,7 @@ impl OperationService for OperationHandler {
     ) -> Result<Response<v1::FailoverResponse>, Status> {
         let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
-        let (service, reason) =
-            (service_name("service", &request.service)?, reason(&request.reason)?);
-        let role = self.role(&service, caller.until).await?;
-        let reason = past_freeze(
-            self.0.state.read().freeze_of(&service, self.0.clock.wall()),
-            request.override_freeze,
-            &reason,
-        )?;
-        let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
-        if let Some(to) = &to {
-            self.can_be_wished_for(&role, to)?;
-        }
-        let verdict = OPERATOR.to_owned();
-        let planned = role.fence.as_ref().filter(|fence| fence.kind.is_planned());
-        let (command, operation) = match planned {
-            Some(open) => {
-                let fence = open.fence;
-                let command = Command::TakeOverFence { service, fence, verdict, reason };
-                (command, Some(open.operation))
-            }
-            None => {
-                let seen = Self::seen(&role, request.seen);
-                let state = self.0.state.read();
-                (plan::failover(&state, service, (verdict, to), seen, reason), None)
-            }
-        };
+        let (command, operation) = self.failover_command(&request, caller.until).await?;
         let reply = self.0.write(caller, request.request, &command).await?;
         let operation = operation.or(reply.revision());
         Ok(Response::new(v1::FailoverResponse {

@@ -37,9 +37,8 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             _ => Verb::OperationsRun,
         },
         "regent.v1.WindowService" | "regent.v1.DrillService" => match method {
-            "ListWindows" | "Simulate" | "ShowDrill" | "ListDrills" | "ShowRecovery" => {
-                Verb::OperationsRead
-            }
+            "ListWindows" | "Simulate" | "PreviewRoleChange" | "ShowDrill" | "ListDrills"
+            | "ShowRecovery" => Verb::OperationsRead,
             "SetTargets" => Verb::ServicesWrite,
             _ => Verb::OperationsRun,
         },

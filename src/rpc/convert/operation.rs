@@ -45,7 +45,7 @@ pub fn role_out(
         }),
         fence: row.fence.as_ref().map(fence_out),
         operation: row.operation.map_or(0, |operation| operation.0),
-        phase: phase.map(|operation| operation.phase.to_string()).unwrap_or_default(),
+        phase: phase.map(phase_out).unwrap_or_default(),
         instances: row.instances.iter().map(|(name, row)| instance_out(name, row, &live)).collect(),
         promotion: row.promoted.map(|promotion| v1::RolePromotion {
             timeline: promotion.timeline,
@@ -144,7 +144,8 @@ pub fn operation_out(service: &ServiceName, id: Revision, row: &Operation) -> v1
         out: row.out.map(|proof| proof.as_str().to_owned()).unwrap_or_default(),
         complete: row.complete.map(|proof| proof.as_str().to_owned()).unwrap_or_default(),
         loss: Some(loss_out(row.loss)),
-        phase: row.phase.to_string(),
+        phase: phase_out(row),
+        missed: row.miss().unwrap_or_default(),
         over: row.phase.is_over(),
         history: history
             .map(|(phase, revision, at)| v1::PhaseBegan {
@@ -154,6 +155,15 @@ pub fn operation_out(service: &ServiceName, id: Revision, row: &Operation) -> v1
             })
             .collect(),
         approval: row.approval.as_ref().map(approval_out),
+    }
+}
+
+/// "done" promises the goal.
+fn phase_out(row: &Operation) -> String {
+    if row.phase.is_over() && row.miss().is_some() {
+        "missed".to_owned()
+    } else {
+        row.phase.to_string()
     }
 }
 

@@ -56,6 +56,39 @@ async fn in_lease_mode_a_switchover_loses_no_row_either() {
     there_and_back("lease-switchover", Mode::Lease).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_goal_is_reached() {
+    let rig = Rig::up("goal", Mode::Quorum).await;
+    let old = rig.redundant().await;
+    let (next, last) = ((old + 1) % 3, (old + 2) % 3);
+    let run = |verb: &str, to: usize, more: &str| {
+        let words = format!("{verb} {SERVICE} --to {} {more} -o json", rig.name(to));
+        let out = rig.cluster.verb(&words.split(' ').collect::<Vec<_>>());
+        (
+            out.status.code(),
+            serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap_or_default(),
+        )
+    };
+    for verb in ["switchover", "failover"] {
+        let (code, said) = run(verb, next, "--dry-run");
+        assert_eq!(said["forecast"]["candidates"][0], rig.name(next).as_str(), "{said}");
+        assert_eq!((code, run(verb, old, "--dry-run").0), (Some(0), Some(1)));
+    }
+    assert_eq!(rig.operations().await, []);
+
+    let (code, said) = run("failover", next, "--reason test --yes --wait");
+    assert_eq!((code, &said["reached"]), (Some(0), &true.into()), "{said}");
+    let session = rig.access.host(next, PATIENCE).await.unwrap();
+    session.batch("CREATE TABLE at_once (n int)", PATIENCE).await.unwrap();
+    rig.redundant().await;
+
+    // The instance that is asked for goes before the nodes can know.
+    rig.kill_host(last);
+    let (code, said) = run("failover", last, "--reason test --yes --wait");
+    assert_eq!((code, &said["reached"]), (Some(1), &false.into()), "{said}");
+    assert!(said["record"]["missed"].as_str().unwrap().contains("was asked for"), "{said}");
+}
+
 /// A receiver of WAL with the role of an instance, and frozen. The server has a minute of patience with it.
 async fn frozen_receiver(rig: &Rig, primary: usize) -> tokio::process::Child {
     let instance = &rig.instances()[primary];

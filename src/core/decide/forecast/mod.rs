@@ -102,6 +102,8 @@ pub struct Forecast {
     pub takes_writes: bool,
     /// What people are asked.
     pub question: Option<Approval>,
+    /// How a role change would miss its goal.
+    pub miss: Option<String>,
     /// What the leader does and waits for, with the milliseconds since the failure was noticed.
     pub plan: Vec<(u64, String)>,
 }
@@ -137,6 +139,8 @@ pub struct Forecaster<'f> {
     has_majority: bool,
     hook_ms: Option<u64>,
     copy: State,
+    /// A role change that somebody asks for at the start.
+    request: Option<(Principal, Command)>,
 }
 
 impl<'f> Forecaster<'f> {
@@ -155,7 +159,18 @@ impl<'f> Forecaster<'f> {
             .filter(|voter| (voter.is_current || voter.leads) && !is_hit(voter))
             .count();
         let has_majority = !voters.iter().any(is_hit) || left * 2 > voters.len();
-        Self { live, events, has_majority, hook_ms, copy: live.state.clone() }
+        Self { live, events, has_majority, hook_ms, copy: live.state.clone(), request: None }
+    }
+
+    /// The forecast for a role change that `by` asks for now.
+    pub fn of_request(
+        mut self,
+        service: &ServiceName,
+        by: Principal,
+        command: Command,
+    ) -> Forecast {
+        self.request = Some((by, command));
+        self.of(service)
     }
 
     /// Whether enough nodes are left to decide.
@@ -203,7 +218,8 @@ impl<'f> Forecaster<'f> {
         while ms < end_ms {
             let (now, wall) =
                 (self.live.now.plus(Micros::from_ms(ms)), WallMs(self.live.wall.0 + ms));
-            for (by, command) in played.obey(&self.copy, ms) {
+            let request = self.request.take();
+            for (by, command) in request.into_iter().chain(played.obey(&self.copy, ms)) {
                 if let Reply::Rejected(why) = self.apply(wall, by, &command)
                     && ms == 0
                 {
@@ -212,10 +228,14 @@ impl<'f> Forecaster<'f> {
             }
             let newest = self.copy.operations_of(name).last().map(|(_, row)| row);
             if let Some(row) = newest.filter(|row| row.epoch > Some(role.epoch)) {
-                (forecast.candidate, forecast.loss) = (row.to.clone(), row.loss);
+                (forecast.candidate, forecast.loss, forecast.miss) =
+                    (row.to.clone(), row.loss, row.miss());
                 forecast.fate =
                     if row.to.as_ref() == Some(primary) { Fate::Stays } else { Fate::Changes };
-                if forecast.fate == Fate::Changes && !row.kind.is_planned() {
+                if forecast.fate == Fate::Changes
+                    && !row.kind.is_planned()
+                    && (row.is_automatic() || row.kind.wanted().is_none())
+                {
                     forecast.equals = played.equals(row.to.as_ref());
                 }
                 return;

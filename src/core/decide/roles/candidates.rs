@@ -9,7 +9,7 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::role::{Position, Proof, Receipt, condition};
 use crate::spec::{InstanceSpec, Mode, OnViolation, Scope, ServiceSpec, SyncScope};
 use crate::state::role::judge::Case;
-use crate::state::role::row::ServiceRole;
+use crate::state::role::row::{Fence, ServiceRole};
 use crate::time::Micros;
 
 /// A primary that is down, or answers no query, while no instance could follow it, is left to itself for this
@@ -148,6 +148,19 @@ impl<'l> Look<'l> {
     /// How far an automatic failover may go from where the holder is.
     pub(super) fn in_scope(&self, candidate: &InstanceSpec) -> bool {
         is_in_scope(self.spec, home(self.spec, self.role), candidate)
+    }
+
+    /// For a switchover to a region: another instance there, if the chosen one has gone since.
+    pub(super) fn substitute(&self, fence: &Fence) -> Option<&'l InstanceName> {
+        let region = self.view.state.annexes().get(self.name)?.region_of(fence.operation)?;
+        let is_there = |name: &InstanceName| {
+            self.is_reachable(name) || fence.receipts.get(name).and_then(recruited).is_some()
+        };
+        if !fence.kind.is_planned() || fence.kind.wanted().is_none_or(is_there) {
+            return None;
+        }
+        let other = in_region(self.spec, region, self.role.holder.as_ref(), is_there).ok()?;
+        self.spec.instance(&other).map(|one| &one.name)
     }
 
     /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one that

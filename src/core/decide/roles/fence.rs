@@ -88,7 +88,7 @@ impl Look<'_> {
 
     fn unplanned(&self, fence: &Fence, since: Micros) -> Action {
         let abroad = self.left_abroad(fence);
-        let asked = abroad.or(fence.kind.wanted());
+        let asked = abroad.or_else(|| self.substitute(fence)).or(fence.kind.wanted());
         let candidates = self.candidates(asked);
         let mut why_not = Vec::new();
         for (at, candidate) in candidates.iter().enumerate() {

@@ -9,6 +9,7 @@ mod calm;
 mod cutovers;
 mod drills;
 mod fences;
+mod goals;
 mod impaired;
 mod lives;
 mod losses;

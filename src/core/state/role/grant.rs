@@ -15,6 +15,7 @@ use crate::role::{CompleteProof, FenceKind, HolderInstant, Loss, OutProof, Phase
 use crate::spec::{Mode, ServiceSpec};
 use crate::state::journal::Draft;
 use crate::state::session;
+use crate::state::version::ANNEX_LEVEL;
 
 /// The instance that is to be primary, and what may be lost by it.
 pub(super) struct Bid {
@@ -56,9 +57,31 @@ pub(super) fn grant(
     renew_sets(draft, &service.spec, &mut role, &candidate, recruits);
     holder::followed(draft, name, role.epoch, out_by);
     take_role(draft, name, role, candidate);
+    let miss = judge_goal(draft, &service.spec, key.1, &mut row);
     draft.set_operation(&key, Some(row));
     draft.note("role.granted", name.as_str(), &format!("fence {fence}"), &outcome);
+    if let Some(miss) = miss {
+        draft.note("operation.missed", &format!("{name}/{}", key.1), "", &miss);
+    }
     Ok(Reply::Granted { epoch, revision: draft.revision })
+}
+
+/// The audit text of a grant that misses the goal. For a region, each instance there is the goal.
+fn judge_goal(
+    draft: &Draft<'_>,
+    spec: &ServiceSpec,
+    id: Revision,
+    row: &mut Operation,
+) -> Option<String> {
+    let annex = draft.rows().annexes().get(&spec.name);
+    let region = annex.and_then(|annex| annex.region_of(id));
+    let granted = spec.instance(row.to.as_ref()?)?;
+    if region == Some(&granted.locality.region) {
+        let (FenceKind::Failover { to, .. } | FenceKind::Switchover { to }) = &mut row.kind;
+        *to = Some(granted.name.clone());
+    }
+    let miss = row.miss().filter(|_| draft.level() >= ANNEX_LEVEL)?;
+    Some(region.map_or(miss.clone(), |region| format!("not in region {region}: {miss}")))
 }
 
 /// What a grant rests on.

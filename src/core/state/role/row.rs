@@ -178,6 +178,21 @@ impl Operation {
     pub fn is_automatic(&self) -> bool {
         self.by.starts_with("node/")
     }
+
+    /// How it has missed its goal; `None`: it has not, or has granted nothing. Any primary is the goal of a
+    /// failover that the cluster has begun.
+    pub fn miss(&self) -> Option<String> {
+        let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
+        let was_promoted = self.history.iter().any(|(phase, ..)| *phase == Phase::Repair);
+        match self.kind.wanted().filter(|wanted| is_asked && *wanted != to) {
+            Some(wanted) => Some(format!("{wanted} was asked for, and the role went to {to}")),
+            None if is_asked && self.from.as_ref() == Some(to) => {
+                Some(format!("the role went back to the old primary {to}"))
+            }
+            None => (self.phase.is_over() && !was_promoted)
+                .then(|| format!("{to} got the role, and lost it before it took writes")),
+        }
+    }
 }
 
 /// A question to people (protocol.md H).

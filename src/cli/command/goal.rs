@@ -1,0 +1,137 @@
+//! `--dry-run` and `--wait` of `switchover` and `failover`. Their exit code says whether the goal is reached.
+
+use std::time::Duration;
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use regent_rpc::pb::v1::preview_role_change_request::Change;
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::{explain, simulate};
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::duration;
+use crate::error::{CliError, Kind, Outcome};
+use crate::render::{json, role};
+
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// The options that both verbs have.
+#[derive(Debug, clap::Args)]
+pub struct Follow {
+    /// Show what would happen, and change nothing; exit code 1 if the goal would be missed
+    #[arg(long, conflicts_with = "wait")]
+    pub dry_run: bool,
+    /// Wait until the new primary takes writes; exit code 1 if the goal is missed
+    #[arg(long)]
+    pub wait: bool,
+    /// Stop waiting after this time, with exit code 1. The operation goes on
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = duration::parse)]
+    #[arg(requires = "wait")]
+    pub within: Duration,
+}
+
+/// Shows the forecast of a role change.
+pub async fn preview(context: &Context, cluster: &Cluster, change: Change) -> Outcome {
+    let request = v1::PreviewRoleChangeRequest { change: Some(change) };
+    let answer = cluster.ask("try the role change", |channel| {
+        let request = request.clone();
+        async move { DrillServiceClient::new(channel).preview_role_change(request).await }
+    });
+    let v1::PreviewRoleChangeResponse { forecast, missed, .. } = answer.await?;
+    let forecast = forecast.unwrap_or_default();
+    // A request that the log refuses has no plan, and stops no writes.
+    if context.out.is_json() || forecast.plan.len() > 1 || missed.is_empty() {
+        context.out.value(
+            || json!({ "dry_run": true, "missed": missed, "forecast": simulate::as_json(&forecast) }),
+            || simulate::screen(&forecast),
+        );
+    }
+    if missed.is_empty() {
+        context.out.note("nothing was changed");
+        return Ok(());
+    }
+    Err(CliError::refused("the goal would be missed; nothing was changed").because(missed))
+}
+
+/// Why an operation will not reach its goal. A node of an earlier release names no miss.
+fn miss(row: &v1::Operation) -> Option<String> {
+    let is_other = row.to == row.from || !row.wanted.is_empty() && row.to != row.wanted;
+    if !row.missed.is_empty() {
+        Some(row.missed.clone())
+    } else if row.to.is_empty() {
+        row.over.then(|| "it was given up".to_owned())
+    } else {
+        is_other.then(|| format!("the role went to {}", row.to))
+    }
+}
+
+/// The operation, and whether the primary of its grant takes writes.
+async fn look(cluster: &Cluster, service: &str, operation: u64) -> Outcome<(v1::Operation, bool)> {
+    let request = v1::ShowOperationRequest { service: service.to_owned(), operation, read: None };
+    let answer = cluster.ask("show the operation", |channel| {
+        let request = request.clone();
+        async move { OperationServiceClient::new(channel).show_operation(request).await }
+    });
+    let row = answer.await?.operation.unwrap_or_default();
+    let role = explain::ask(cluster, service).await?.role.unwrap_or_default();
+    let takes_writes = role.epoch == row.epoch && role.holder_live && role.routes_open;
+    Ok((row, takes_writes))
+}
+
+/// Follows an operation until the service takes writes again, or the operation is over.
+pub async fn wait(
+    context: &Context,
+    cluster: &Cluster,
+    (service, operation, stamp): (&str, u64, &Option<v1::Stamp>),
+    within: Duration,
+) -> Outcome {
+    let (begun, mut row) = (Instant::now(), v1::Operation::default());
+    let problem = loop {
+        match look(cluster, service, operation).await {
+            Ok((now, takes_writes)) => {
+                let asked =
+                    now.approval.as_ref().filter(|it| it.answer.is_none() && now.to.is_empty());
+                if let Some(asked) =
+                    asked.filter(|it| Some(it.id) != row.approval.as_ref().map(|was| was.id))
+                {
+                    context.out.note(&format!("approval request {}: {}", asked.id, asked.question));
+                }
+                if now.phase != row.phase {
+                    context.out.note(&format!("operation {operation}: {}", now.phase));
+                }
+                row = now;
+                if takes_writes || row.over {
+                    let has_lost =
+                        || (!takes_writes).then(|| format!("{} takes no writes", row.to));
+                    break miss(&row).or_else(has_lost).map(|why| ("has missed its goal", why));
+                }
+            }
+            // The nodes may elect a leader meanwhile.
+            Err(error) if error.kind == Kind::Unreachable => {}
+            Err(error) => return Err(error),
+        }
+        if begun.elapsed() >= within {
+            break Some((
+                "goes on",
+                format!("after {within:?} it is in the phase {:?}", row.phase),
+            ));
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    };
+    context.out.value(
+        || {
+            json!({
+                "service": service, "operation": operation, "stamp": json::stamp(stamp),
+                "reached": problem.is_none(), "record": role::operation(&row),
+            })
+        },
+        || role::operation_text(&row),
+    );
+    problem.map_or(Ok(()), |(what, why)| {
+        let error = CliError::refused(format!("operation {operation} {what}")).because(why);
+        Err(error.hint(format!("see `regent explain {service}`")))
+    })
+}

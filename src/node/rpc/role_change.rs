@@ -1,0 +1,147 @@
+//! From a person's request for a switchover or a failover to its command. A dry run uses the same command.
+
+use regent_core::command::Command;
+use regent_core::decide::roles::in_region;
+use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
+use regent_core::role::FenceKind;
+use regent_core::state::role::plan;
+use regent_core::state::role::row::ServiceRole;
+use regent_core::state::version::{ANNEX_LEVEL, PREPARE_LEVEL};
+use regent_rpc::convert::common::{epoch_in, instance_name, service_name};
+use regent_rpc::convert::status;
+use regent_rpc::pb::v1;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::operation::{OperationHandler, past_freeze, reason};
+
+/// The verdict of a failover that a person asked for.
+const OPERATOR: &str = "operator";
+
+impl OperationHandler {
+    pub(super) async fn switchover_command(
+        &self,
+        request: &v1::SwitchoverRequest,
+        until: Instant,
+    ) -> Result<Command, Status> {
+        let (service, reason) =
+            (service_name("service", &request.service)?, reason(&request.reason)?);
+        let role = self.role(&service, until).await?;
+        let reason = self.past_freeze(&service, request.override_freeze, &reason)?;
+        let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
+        let seen = Self::seen(&role, request.seen);
+        let command = if self.0.state.read().cluster().feature_level < PREPARE_LEVEL {
+            Command::OpenFence { service, kind: FenceKind::Switchover { to }, seen, reason }
+        } else {
+            Command::PlanSwitchover { service, to, seen, reason }
+        };
+        Ok(self.with_region(command, &request.to, &request.to_region))
+    }
+
+    /// With the command comes the operation that it takes over.
+    pub(super) async fn failover_command(
+        &self,
+        request: &v1::FailoverRequest,
+        until: Instant,
+    ) -> Result<(Command, Option<Revision>), Status> {
+        let (service, reason) =
+            (service_name("service", &request.service)?, reason(&request.reason)?);
+        let role = self.role(&service, until).await?;
+        let reason = self.past_freeze(&service, request.override_freeze, &reason)?;
+        let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
+        if let Some(to) = &to {
+            self.can_be_wished_for(&role, to)?;
+        }
+        let verdict = OPERATOR.to_owned();
+        if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_planned()) {
+            let command = Command::TakeOverFence { service, fence: open.fence, verdict, reason };
+            return Ok((command, Some(open.operation)));
+        }
+        let seen = Self::seen(&role, request.seen);
+        let command = plan::failover(&self.0.state.read(), service, (verdict, to), seen, reason);
+        Ok((self.with_region(command, &request.to, &request.to_region), None))
+    }
+
+    fn past_freeze(
+        &self,
+        service: &ServiceName,
+        overrides: bool,
+        reason: &str,
+    ) -> Result<String, Status> {
+        past_freeze(self.0.state.read().freeze_of(service, self.0.clock.wall()), overrides, reason)
+    }
+
+    /// Tells the log that the goal is a region, and not the instance that was chosen there.
+    fn with_region(&self, command: Command, to: &str, region: &str) -> Command {
+        let level = self.0.state.read().cluster().feature_level;
+        let (is_for_region, region) = (to.is_empty() && !region.is_empty(), region.to_owned());
+        match command {
+            _ if !is_for_region || level < ANNEX_LEVEL => command,
+            Command::PlanSwitchover { service, to, seen, reason } => Command::PlanToRegion {
+                service,
+                kind: FenceKind::Switchover { to },
+                region,
+                seen,
+                reason,
+            },
+            Command::PlanFailover { service, to, verdict, seen, reason } => {
+                let kind = FenceKind::Failover { verdict, to: Some(to) };
+                Command::PlanToRegion { service, kind, region, seen, reason }
+            }
+            other => other,
+        }
+    }
+
+    /// The log judges what a candidate of a failover must be; that one is there at all, it cannot
+    /// know. And once a fence is open, the wish is whose it is.
+    fn can_be_wished_for(&self, role: &ServiceRole, to: &InstanceName) -> Result<(), Status> {
+        if let Some(open) = role.fence.as_ref().filter(|open| open.kind.wanted() != Some(to)) {
+            let why = format!("operation {} is open, and not for {to}", open.operation);
+            let hint = "leave --to out, or `regent operations abort` it first";
+            return Err(status::refused("fence_open", why, hint));
+        }
+        let row = role.instances.get(to);
+        if row.is_some_and(|row| !self.0.clocks.believed_live(row.session)) {
+            let why = format!("the agent of {to} is not heard: it could not take over");
+            let hint = "start its agent, or leave --to out: the best of the others is promoted";
+            return Err(status::refused("not_free", why, hint));
+        }
+        Ok(())
+    }
+
+    /// The instance that a request means, by its name or by its region.
+    fn wanted(
+        &self,
+        service: &ServiceName,
+        role: &ServiceRole,
+        to: &str,
+        region: &str,
+    ) -> Result<Option<InstanceName>, Status> {
+        if !to.is_empty() {
+            return Ok(Some(instance_name("to", to)?));
+        }
+        if region.is_empty() {
+            return Ok(None);
+        }
+        let state = self.0.state.read();
+        let Some(row) = state.services().get(service) else {
+            return Err(status::not_found("service", service.as_str()));
+        };
+        let live = |name: &InstanceName| {
+            let row = role.instances.get(name).filter(|row| row.quarantined.is_none());
+            row.is_some_and(|row| self.0.clocks.believed_live(row.session))
+        };
+        match in_region(&row.spec, region, role.holder.as_ref(), live) {
+            Ok(found) => Ok(Some(found)),
+            Err(why) => {
+                let hint = "see `regent explain` and policy.primary_regions";
+                Err(status::refused("not_free", why, hint))
+            }
+        }
+    }
+
+    /// What a person's role change is refused or begun with: the epoch that must be in force.
+    fn seen(role: &ServiceRole, given: Option<v1::Epoch>) -> Epoch {
+        given.map_or(role.epoch, epoch_in)
+    }
+}
