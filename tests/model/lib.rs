@@ -9,7 +9,8 @@
 //! PostgreSQL; [`role_change`] is section D with parts of B and E, with PostgreSQL and no clock, as quorum
 //! mode promises. [`certificate`] and [`hold`] are section K, the one place of quorum mode where a clock
 //! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md), and
-//! [`cutover`] is section R. [`timelines`] has the forks of PostgreSQL's WAL, D15 to D17.
+//! [`cutover`] is section R. [`timelines`] has the forks of PostgreSQL's WAL, D15 to D17, and
+//! [`streams`] the names of its streams, D18.
 
 pub mod certificate;
 pub mod cutover;
@@ -17,6 +18,7 @@ pub mod hold;
 pub mod lease;
 pub mod partitions;
 pub mod role_change;
+pub mod streams;
 #[cfg(test)]
 mod tests;
 pub mod timelines;

@@ -12,6 +12,7 @@ use crate::hold::{self, Hold};
 use crate::lease::{self, Lease};
 use crate::partitions::{self, Partitions};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
+use crate::streams::{self, Streams};
 use crate::timelines::{self, Timelines};
 
 /// Checks every reachable state: no invariant breaks, and whatever must be possible is. Returns how
@@ -86,6 +87,15 @@ fn a_primary_has_ended_when_its_hold_lapses() {
 fn each_rule_of_the_hold_is_needed() {
     for rule in hold::Rule::ALL {
         breaks(Hold { off: Some(rule) }, &rule, hold::OUT);
+    }
+}
+
+#[test]
+fn only_own_streams_acknowledge_and_each_rule_of_their_names_is_needed() {
+    let model = Streams::default();
+    assert!(holds(model, &model) > 100);
+    for rule in streams::Rule::ALL {
+        breaks(Streams { off: Some(rule) }, &rule, streams::HELD);
     }
 }
 

@@ -295,9 +295,11 @@ async fn all_stream(databases: &Databases, seen: &DatabasesView) -> Result<(), S
     let region = |id: &str| {
         databases.instances.iter().find(|one| one.id == id).map(|one| one.region.as_str())
     };
+    // The name of a stream may have a tag after a colon.
+    let is_listed = |id: &str| ['"', ':'].iter().any(|end| names.contains(&format!("\"{id}{end}")));
     let missing: Vec<&str> = others
         .into_iter()
-        .filter(|id| region(id) == region(&primary.id) && !names.contains(&format!("\"{id}\"")))
+        .filter(|id| region(id) == region(&primary.id) && !is_listed(id))
         .collect();
     if databases.mode == Mode::Quorum && !missing.is_empty() {
         return Err(format!("not in the sync set ({names}): {}", missing.join(", ")));

@@ -65,6 +65,7 @@ mod sites;
 mod slots;
 mod stalled;
 mod strange;
+mod streams;
 mod tamper;
 mod tutorial;
 mod upkeep;
