@@ -303,7 +303,8 @@ impl Managed {
     }
 
     /// Makes logical subscribers wait for a set. An empty list would let them pass every standby, so blocked
-    /// names keep the former list. Early releases of version 17 refuse the name of a slot that does not exist.
+    /// names keep the former list. Early releases of version 17 refuse the name of a slot that does not
+    /// exist.
     pub(super) fn hold_subscribers_for(&mut self, names: &SyncNames) {
         let members = match names {
             SyncNames::Any { members, .. } => members.as_slice(),

@@ -1,7 +1,7 @@
 //! Settings that a service declares.
 
-use regent_engine::Engine;
 use regent_engine::postgres::{DeclaredSettings, Postgres};
+use regent_engine::{Engine, StartAs};
 
 use crate::rig::{LONG, Rig};
 
@@ -58,4 +58,35 @@ async fn the_server_refuses_what_it_would_not_start_with_and_keeps_what_it_took(
     // An agent that starts without a coordinator has them, too.
     let again = Postgres::new(primary.options.clone()).unwrap();
     assert_eq!(again.pending(LONG).await.unwrap().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_setting_promotes_a_standby_wherever_it_is_written() {
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    let mut standby = rig.standby("b", &primary).await;
+    standby.crash();
+    let stored = [("recovery_target", "immediate"), ("recovery_target_action", "promote")];
+    assert_eq!(standby.pg.declare(declare(&stored, None), None).await.unwrap(), []);
+    let (dir, trigger) = (standby.options.data_dir.clone(), rig.base.join("trigger"));
+    let append = |file: &str, line: &str| {
+        let text = std::fs::read_to_string(dir.join(file)).unwrap_or_default();
+        std::fs::write(dir.join(file), format!("{text}{line}\n")).unwrap();
+        crate::rig::give(&dir.join(file));
+    };
+    append("postgresql.conf", "include 'restore.conf'");
+    append("restore.conf", "Recovery_Target_LSN = '0/1'");
+    let mut names = vec!["recovery_target,", "recovery_target_lsn,"];
+    if standby.pg.programs().version < 16 {
+        std::fs::write(&trigger, "").unwrap();
+        append("postgresql.auto.conf", &format!("promote_trigger_file = '{}'", trigger.display()));
+        names.push("promote_trigger_file,");
+    }
+    standby.start(&StartAs::Standby { upstream: Some(primary.upstream_of("b")) }).await;
+    primary.pg.canary(LONG).await.unwrap();
+    let written = primary.pg.observe(LONG).await.unwrap().position.end;
+    assert!(standby.until("the commit", |seen| seen.replayed >= written).await.in_recovery);
+    let review = standby.pg.review(true).await.unwrap();
+    assert!(names.iter().all(|it| review.ignored.concat().contains(it)), "{review:?}");
+    assert_eq!(review.errors(), Vec::<&str>::new());
 }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use regent_engine::{ChangeError, CommitError, Engine, SyncNames};
+use regent_engine::postgres::DeclaredSettings;
+use regent_engine::{ChangeError, CommitError, Engine, StartAs, SyncNames};
 
-use crate::rig::{LONG, Rig, any, epoch};
+use crate::rig::{LONG, Node, Rig, any, epoch};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sets_change_under_load_and_each_is_confirmed() {
@@ -179,4 +180,46 @@ async fn wait_until(mut holds: impl AsyncFnMut() -> bool) {
         assert!(began.elapsed() < LONG);
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// PostgreSQL holds subscribers back from version 17 on. Before that, Regent must not write the setting.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logical_subscribers_wait_for_a_set_whenever_commits_do() {
+    let mut rig = Rig::new();
+    rig.logical = true;
+    let mut primary = rig.primary("a").await;
+    let _b = rig.standby("b", &primary).await;
+    let slots =
+        "SELECT pg_create_physical_replication_slot('regent_' || n) FROM unnest('{b,c}'::text[]) n";
+    primary.admin(&rig).await.batch_execute(slots).await.unwrap();
+    let waits_for = async |primary: &Node, slot: &str| {
+        let sql = "SELECT current_setting('synchronized_standby_slots', true)";
+        let found: Option<String> =
+            primary.agent(&rig).await.query_one(sql, &[]).await.unwrap().get(0);
+        assert_eq!(found.as_deref(), (primary.pg.programs().version >= 17).then_some(slot));
+    };
+    let (handle, short) = (primary.handle(), Duration::from_millis(500));
+    primary.pg.set_sync_names(&any(1, &["b"]), &handle, LONG).await.unwrap();
+
+    // Neither a stored declaration nor a superuser empties the list.
+    let altered = primary.options.data_dir.join("postgresql.auto.conf");
+    if primary.pg.programs().version >= 17 {
+        std::fs::write(altered, "synchronized_standby_slots = ''\n").unwrap();
+        for value in [Some(""), None] {
+            let pair = value.map(|it| ("synchronized_standby_slots".to_owned(), it.to_owned()));
+            let declared =
+                DeclaredSettings { parameters: pair.into_iter().collect(), access: None };
+            assert_eq!(primary.pg.declare(declared, Some(&handle)).await.unwrap(), []);
+            waits_for(&primary, "regent_b").await;
+        }
+    }
+    primary.pg.set_sync_names(&SyncNames::Blocked, &handle, LONG).await.unwrap();
+    waits_for(&primary, "regent_b").await;
+    primary.crash();
+    primary.start(&StartAs::Primary { names: SyncNames::Blocked }).await;
+    waits_for(&primary, "regent_b").await;
+
+    // The change to a set that never answers does not end.
+    assert!(primary.pg.set_sync_names(&any(1, &["c"]), &primary.handle(), short).await.is_err());
+    waits_for(&primary, "regent_c").await;
 }
