@@ -1,4 +1,4 @@
-//! Whether the content of a data directory is Regent's to replace (R7).
+//! Whether the content of a data directory is Regent's to replace (R8).
 //!
 //! A clone and a cutover both ask here. A wrong path in the agent's file, a volume that is mounted elsewhere
 //! and a changed mode all look like a broken standby, and none of them may cost data.

@@ -16,7 +16,7 @@ use crate::error::DiskError;
 
 /// In `pg_wal`, which may lie on a disk of its own. PostgreSQL and its programs pass over names there that
 /// are no segments.
-const FILE: &str = "regent.disk";
+pub(super) const FILE: &str = "regent.disk";
 
 /// Writes and syncs the file, and returns the room that is left. This runs in a thread of its own,
 /// which may hang as long as the disk does. The end of this process does not wait for that thread.

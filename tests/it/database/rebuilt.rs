@@ -1,5 +1,7 @@
 //! A standby whose data directory is of no use any more comes back by itself, as a new copy.
 
+use std::os::unix::fs::PermissionsExt;
+
 use regent_core::spec::Mode;
 use regent_lab::databases::SERVICE;
 
@@ -84,4 +86,26 @@ async fn a_standby_that_ends_at_each_start_says_why_until_it_starts_again() {
     std::fs::remove_file(&label).unwrap();
     assert_eq!(rig.redundant().await, primary);
     until("the end of the condition", async || !explained().contains(said)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it_is_corrected() {
+    let mut rig = Rig::up("mode", Mode::Quorum).await;
+    let primary = rig.redundant().await;
+    let standby = (primary + 1) % 3;
+    let (copies, dir) =
+        (rig.log(standby).matches(COPIED).count(), rig.instances()[standby].data_dir());
+    let set_mode = |mode| std::fs::set_permissions(&dir, PermissionsExt::from_mode(mode)).unwrap();
+    rig.kill_host(standby);
+    rig.host_gone(standby).await;
+    set_mode(0o755);
+    regent_lab::databases::start_agent(&mut rig.cluster.lab, standby).unwrap();
+    until("the reason", async || {
+        let told = rig.cluster.json(&["explain", SERVICE])["instances"].to_string();
+        told.contains("nothing is replaced") && told.contains("has mode 755")
+    })
+    .await;
+    set_mode(0o700);
+    assert_eq!(rig.redundant().await, primary);
+    assert_eq!(rig.log(standby).matches(COPIED).count(), copies);
 }

@@ -13,7 +13,7 @@ use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
 use super::super::durable::{self, Owner};
 use super::super::options::Options;
-use super::super::{control, own_files};
+use super::super::{control, own_files, touch};
 use super::origin::{Origin, Space};
 use super::{beside, failed, owned};
 use crate::error::{DiskError, RebuildError};
@@ -271,12 +271,13 @@ pub(in super::super) fn remove_beside(
     owned::remove_cluster(options, dir, owner)
 }
 
-fn is_wal(name: &str) -> bool {
+pub(super) fn is_wal(name: &str) -> bool {
     let digits = name.bytes().take_while(|it| matches!(it, b'0'..=b'9' | b'A'..=b'F')).count();
     let ending = name[digits..].trim_end_matches(".regent-new");
     digits == 24 && (["", ".partial"].contains(&ending) || ending.ends_with(".backup"))
         || digits == 8 && ending == ".history"
-        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY"].contains(&name)
+        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY", touch::FILE]
+            .contains(&name)
         || name.starts_with("xlogtemp.")
 }
 

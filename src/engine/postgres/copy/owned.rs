@@ -1,4 +1,4 @@
-//! What Regent may remove (R7): the directories that it has recorded, and in them the files that it knows.
+//! What Regent may remove (R8): the directories that it has recorded, and in them the files that it knows.
 //!
 //! A name alone proves nothing. Operators call their own copies `data.old-1`, and put dumps into a data
 //! directory. Whatever is not recognised stays, and the log names it.
@@ -14,7 +14,7 @@ use super::super::durable::{self, Owner};
 use super::super::options::Options;
 use super::super::programs::Programs;
 use super::super::{control, managed, marker, own_files};
-use super::layout::{LOST, is_mount, is_nothing};
+use super::layout::{LOST, is_mount, is_nothing, is_wal};
 use super::{bytes_below, failed};
 use crate::error::{DiskError, RebuildError};
 
@@ -32,6 +32,9 @@ const CLUSTER: &str = "autoprewarm.blocks base global log pg_commit_ts pg_dynshm
     pg_log pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp \
     pg_subtrans pg_tblspc pg_twophase pg_upgrade_output.d pg_wal pg_xact postgresql.auto.conf \
     postgresql.auto.conf.tmp postgresql.conf";
+
+/// The endings of Regent's own entries there.
+const REGENT: &str = "conf copy generation hba last.conf link outdated";
 
 /// The names of the recorded directories.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +80,7 @@ fn has_mark(dir: &Path) -> bool {
 fn is_known(name: &str) -> bool {
     CLUSTER.split(' ').any(|it| it == name)
         || own_files::DATABASE.contains(&name)
-        || name.starts_with("regent.")
+        || REGENT.split(' ').any(|it| name.strip_prefix("regent.") == Some(it))
         || name.ends_with(".regent-new")
 }
 
@@ -163,14 +166,35 @@ pub(super) fn remove_entry(path: &Path) -> Result<(), DiskError> {
     gone.map_err(failed("remove", path))
 }
 
+/// Removes an entry of a cluster. In the directories where operators put files, only PostgreSQL's go.
+pub(super) fn remove_known(dir: &Path, name: &str) -> Result<(), DiskError> {
+    let path = dir.join(name);
+    let is_ours: fn(&str) -> bool = match name {
+        _ if !fs::symlink_metadata(&path).is_ok_and(|meta| meta.is_dir()) => {
+            return remove_entry(&path);
+        }
+        "base" => |name| name == "pgsql_tmp" || name.parse::<u32>().is_ok(),
+        "log" | "pg_log" => |name| name.starts_with("postgresql-"),
+        "pg_wal" => is_wal,
+        _ => return remove_entry(&path),
+    };
+    for name in durable::names(&path)?.into_iter().filter(|name| is_ours(name)) {
+        remove_entry(&path.join(name))?;
+    }
+    // It stays if it has other files.
+    let _ = fs::remove_dir(path);
+    Ok(())
+}
+
 /// Removes a recorded cluster beside the data directory. With strangers in it, the directory becomes the
 /// operators' own.
 pub(super) fn remove_cluster(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
     if fs::symlink_metadata(dir).is_ok_and(|meta| meta.is_dir()) {
         let files = strangers(options, dir, Some(&options.data_dir))?;
         for name in durable::names(dir)?.into_iter().filter(|name| !files.contains(name)) {
-            remove_entry(&dir.join(name))?;
+            remove_known(dir, &name)?;
         }
+        let files = durable::names(dir)?;
         if files.is_empty() {
             fs::remove_dir(dir).map_err(failed("remove", dir))?;
         } else {
@@ -257,12 +281,18 @@ mod tests {
             "data/cloned.txt",
             "data.old-1/pg_dump.sql",
             "data.old-1/backups/monday",
+            "data.old-1/regent.notes",
+            "data.old-1/log/incident.txt",
+            "data.old-1/pg_wal/000000010000000000000002",
         ]);
         let (home, old) =
             (durable::parent(&options.data_dir), options.data_dir.with_extension("old-1"));
         remove_cluster(&options, &old, None).unwrap();
         let left: BTreeSet<_> = durable::names(&old).unwrap().into_iter().collect();
-        assert_eq!(left, ["backups", "pg_dump.sql"].map(str::to_owned).into());
+        assert_eq!(
+            left,
+            ["backups", "log", "pg_dump.sql", "regent.notes"].map(str::to_owned).into()
+        );
         assert_eq!(recorded(&options, OLD).unwrap(), [] as [PathBuf; 0]);
         fs::remove_dir_all(home).unwrap();
     }
@@ -274,6 +304,8 @@ mod tests {
             Record::parse(&String::from_utf8_lossy(bytes))
                 .ok_or_else(|| "it has no header".to_owned())
         };
-        regent_formats::Format::new(env!("CARGO_MANIFEST_DIR"), "beside", &encode, &decode).check();
+        let names = Record(["data.before-40", "data.old-1"].map(str::to_owned).into());
+        regent_formats::Format::new(env!("CARGO_MANIFEST_DIR"), "beside", &encode, &decode)
+            .check_cases(vec![("empty", Record::default()), ("names", names)]);
     }
 }

@@ -100,7 +100,7 @@ pub(super) fn discard(options: &Options, owner: Owner) -> Result<(), DiskError> 
         stay.push(marker::GENERATION.to_owned());
     }
     for name in durable::names(dir)?.into_iter().filter(|name| !stay.contains(name)) {
-        owned::remove_entry(&dir.join(name))?;
+        owned::remove_known(dir, &name)?;
     }
     durable::sync_dir(dir)
 }

@@ -1,7 +1,7 @@
 //! Copies on the hosts that people have: settings of their own, disks of their own, links, little room.
 
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 use nix::mount::{MsFlags, mount, umount};
@@ -237,4 +237,62 @@ async fn a_standby_gets_the_directories_of_new_tablespaces() {
     fs::remove_dir_all(rig.base.join("x")).unwrap();
     let absent = other.pg.make_tablespaces(&primary.source(), LONG).await.unwrap();
     assert_eq!(absent, [here], "its disk is missing");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_replaces_no_directory_that_is_not_regents() {
+    let rig = Rig::new();
+    let (primary, mut other) = (rig.primary("a").await, rig.primary("other").await);
+    let is_refused = async |node: &Node, why: &str| {
+        let error = node.pg.clone_from(&primary.source(), true, &|_| ()).await.unwrap_err();
+        assert!(
+            matches!(&error, RebuildError::NotOurs { why: said, .. } if said.contains(why)),
+            "{error}"
+        );
+    };
+    let notes = rig.node("notes");
+    for dir in [&notes.options.data_dir, &notes.options.state_dir] {
+        fs::create_dir(dir).unwrap();
+        fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).unwrap();
+        give(dir);
+    }
+    append(&notes, "notes.txt", "mine");
+    is_refused(&notes, "not Regent's").await;
+    fs::write(notes.options.state_dir.join("regent.incomplete"), "clone\n").unwrap();
+    is_refused(&notes, "not Regent's").await;
+    assert_eq!(fs::read_to_string(notes.options.data_dir.join("notes.txt")).unwrap(), "mine");
+
+    is_refused(&other, "in use").await;
+    other.crash();
+    is_refused(&other, "database system").await;
+    let mut standby = rig.standby("b", &primary).await;
+    standby.crash();
+    fs::set_permissions(&standby.options.data_dir, fs::Permissions::from_mode(0o755)).unwrap();
+    is_refused(&standby, "mode 755").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_clone_leaves_the_files_of_operators_in_and_beside_the_data() {
+    let rig = Rig::new();
+    let mut old = rig.primary("a").await;
+    let new = rig.standby("b", &old).await;
+    append(&old, "pg_dump.sql", &"x".repeat(2 << 20));
+    let copy = rig.base.join("a.old-7");
+    fs::create_dir(&copy).unwrap();
+    fs::copy(old.options.data_dir.join("regent.generation"), copy.join("regent.generation"))
+        .unwrap();
+    part(&mut old, &new).await;
+    old.pg.clone_from(&new.source(), false, &|_| ()).await.unwrap();
+    assert!(rig.base.join("a.old-8/base").is_dir(), "it has a commit that the source lacks");
+
+    // A damaged cluster is kept in turn, and the one before it goes.
+    fs::remove_file(old.options.data_dir.join("PG_VERSION")).unwrap();
+    old.pg.clone_from(&new.source(), false, &|_| ()).await.unwrap();
+    let names = |dir: &str| -> Vec<_> {
+        fs::read_dir(rig.base.join(dir)).unwrap().map(|it| it.unwrap().file_name()).collect()
+    };
+    assert_eq!(names("a.old-7"), ["regent.generation"]);
+    assert_eq!(names("a.old-8"), ["pg_dump.sql"]);
+    assert!(rig.base.join("a.old-9/base").is_dir());
+    follows(&mut old, &new).await;
 }
