@@ -34,7 +34,7 @@ impl CutoverHandler {
         Ok(Response::new(v1::CutoverResponse { stamp: Some(self.0.stamp(&state, 0)), cutover }))
     }
 
-    /// A cutover replaces the data of a delayed standby too, so that standby has no earlier moment (R6).
+    /// A cutover replaces the data of a delayed standby too, so that standby has no earlier moment (R7).
     fn check_delayed(&self, service: &ServiceName, goal: &Goal) -> Result<(), Status> {
         let Goal::Restore { to: Some(to), delayed: Some(delayed), .. } = goal else {
             return Ok(());

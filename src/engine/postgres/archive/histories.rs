@@ -1,9 +1,9 @@
-//! Which history of an archive a restore follows (R6).
+//! Which history of an archive a restore follows (R7).
 //!
-//! Failovers, restores, upgrades and `database back` leave several histories in one archive. Only the times of
-//! the commits in the WAL tell which of them the service had at a moment. An agent commits on its primary every
-//! few seconds, so the history with the last commit before the moment is the one. Where the commits do not
-//! decide, an operator does.
+//! Failovers, restores, upgrades and `database back` leave several histories in one archive. Only the times
+//! of the commits in the WAL tell which of them the service had at a moment. An agent commits on its primary
+//! every few seconds, so the history with the last commit before the moment is the one. Where the commits do
+//! not decide, an operator does.
 
 use async_trait::async_trait;
 use regent_core::calendar::utc;
@@ -111,8 +111,8 @@ impl Branch {
         History { system, timeline: self.line.timeline }
     }
 
-    /// Finds the segment with the last commit up to `to`, and reads on from there. Most branches end before the
-    /// moment, so the search begins at the end.
+    /// Finds the segment with the last commit up to `to`, and reads on from there. Most branches end before
+    /// the moment, so the search begins at the end.
     async fn activity(
         &self,
         to: Option<&Time>,

@@ -93,8 +93,8 @@ fn of_system(control: &mut [u8], system: u64) -> Option<()> {
 }
 
 impl Survey<'_> {
-    /// A backup program finds the WAL of a system by the control file in the data directory. After the loss of
-    /// all hosts there is none, so an empty cluster stands in.
+    /// A backup program finds the WAL of a system by the control file in the data directory. After the loss
+    /// of all hosts there is none, so an empty cluster stands in.
     async fn stand_in(&self, system: u64, programs: &Programs) -> Result<Options, DiskError> {
         if self.live.is_some_and(|live| live.system == system) {
             return Ok(self.options.clone());

@@ -6,8 +6,8 @@ use regent_core::time::WallMs;
 use super::catalog::{Catalog, Live};
 use super::histories::{self, Branch, Mark, Reader};
 
-/// Segments 2 to 4 of timeline 1, a failover in segment 5, and segments 5 and 6 of timeline 3. After the time of
-/// archiving, a line has the seconds of the segment's commits, and its stops.
+/// Segments 2 to 4 of timeline 1, a failover in segment 5, and segments 5 and 6 of timeline 3. After the time
+/// of archiving, a line has the seconds of the segment's commits, and its stops.
 const FAILOVER: &str = "backup one 7 15 100 9000 0 000000010000000000000002 0/2000028 0/2000100
 wal 7 000000010000000000000002 100 90
 wal 7 000000010000000000000003 200 110 190

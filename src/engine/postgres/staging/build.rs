@@ -66,7 +66,7 @@ impl Staging {
         progress: Progress<'_>,
     ) -> Result<Vec<String>, StageError> {
         let (options, reach) = (self.live.options.clone(), Reach::Port(self.free_port()));
-        let (copy, (server, (redo, fork)), is_own) = if let Some(source) = delayed {
+        let (copy, (server, (redo, fork)), lost_from) = if let Some(source) = delayed {
             let copy = self.copy_of(order, self.live.programs().version)?;
             copy.clone_from(source, progress).await?;
             let wal = copy.options.state_dir.join("wal");
@@ -78,15 +78,18 @@ impl Staging {
             let (from, to) = ((command, line), (to, order.timeline.max(line + 1)));
             let done =
                 copy.recover(from, to, reach, |_| progress("replays WAL".to_owned())).await?;
-            (copy, done, true)
+            let (_, fork) = done.1;
+            (copy, done, Some(fork))
         } else {
             let archive = self.archive(of)?;
-            let (route, _, is_continued) = self.route(&archive, (to, order.history)).await?;
+            let (route, _, own) = self.route(&archive, (to, order.history)).await?;
             let copy = self.copy_of(order, route.backup.version)?;
             copy.restore(&archive, &route, progress).await?;
-            let wal = (&archive, &route, is_continued.then(|| options.data_dir.join("pg_wal")));
+            let wal = (&archive, &route, own.as_ref().map(|_| options.data_dir.join("pg_wal")));
             let done = copy.recover_archived(wal, (to, order.timeline), reach, progress).await?;
-            (copy, done, is_continued)
+            // On another history, all that the instance has beyond the common part is given up.
+            let (_, fork) = done.1;
+            (copy, done, own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork)))
         };
         let sql = "SELECT to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', \
                    'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')";
@@ -95,11 +98,11 @@ impl Staging {
         self.own(&server).await?;
         let is_other = options.archive.as_ref().is_some_and(|own| own.service != of);
         notes.extend(subscriptions::restored(&server.psql, !is_other).await?);
-        if is_own {
+        if let Some(from) = lost_from {
             progress("lists the later commits".to_owned());
             let list = options.state_dir.join(format!("after-{}.txt", order.id));
             let mut tally = Tally::new(&server.psql, Some(list.clone())).await?;
-            tally.read_after((redo, fork), &options, self.live.programs()).await?;
+            tally.read_after((redo.min(from), from), &options, self.live.programs()).await?;
             notes.extend(tally.summary("after the moment, so far"));
             notes.push(format!("{} lists each transaction in {}", self.me, list.display()));
             self.tally = Some(tally);
@@ -148,7 +151,7 @@ impl Staging {
             self.follower = Some(follower);
         }
         let begun = Instant::now();
-        let (fork, notes) = self.convert(version, settings, progress).await?;
+        let (fork, _) = self.convert(version, settings, progress).await?;
         let took = begun.elapsed().as_secs_f64();
         let (_, server) = self.staged.as_mut().ok_or_else(gone)?;
         if let Some(follower) = &self.follower {
@@ -157,7 +160,7 @@ impl Staging {
             upgrade::analyze(&server.psql, false).await?;
             follower.catch_up(server, progress).await?;
         }
-        Ok([vec![format!("pg_upgrade took {took:.1} s")], notes].concat())
+        Ok(vec![format!("pg_upgrade took {took:.1} s")])
     }
 
     /// Promotes the copy, upgrades it, and starts it. Returns where it has left the primary's WAL, and

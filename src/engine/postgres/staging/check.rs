@@ -12,6 +12,7 @@ use super::{StageError, Staging, dirs, logical, refused, subscriptions, upgrade}
 use crate::orders::Source;
 use crate::postgres::archive::Archive;
 use crate::postgres::archive::catalog::{Live, Route};
+use crate::postgres::history::Line;
 use crate::postgres::link::{Link, get};
 use crate::postgres::{control, copy, durable};
 
@@ -30,13 +31,13 @@ impl Staging {
         Ok(Archive { service: of.to_owned(), ..own })
     }
 
-    /// The way through the archive, the reason for its history, and whether the instance's own data continues
-    /// the archive.
+    /// The way through the archive, the reason for its history, and the line of the instance's own data if
+    /// that is of the same system.
     pub(super) async fn route(
         &self,
         archive: &Archive,
         goal: (Option<WallMs>, Option<History>),
-    ) -> Result<(Route, Option<String>, bool), StageError> {
+    ) -> Result<(Route, Option<String>, Option<Line>), StageError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         let is_own = options.archive.as_ref() == Some(archive);
         let live = Live::read(options, programs).await?.filter(|_| is_own);
@@ -44,8 +45,8 @@ impl Staging {
         if route.backup.space_count > 0 {
             return Err(refused("the backup has tablespaces, which a cutover cannot stage"));
         }
-        let is_continued = live.is_some_and(|live| live.system == route.backup.system);
-        Ok((route, why, is_continued))
+        let own = live.filter(|live| live.system == route.backup.system).map(|live| live.line());
+        Ok((route, why, own))
     }
 
     /// Returns the plan, if this is the builder.
@@ -74,7 +75,7 @@ impl Staging {
                 };
                 return Ok(all.map(one).collect());
             }
-            Goal::Back => self.check_back(order)?,
+            Goal::Back => [self.check_back(order)?, self.outrun_subscriptions().await].concat(),
             Goal::Upgrade { version, way } => {
                 self.check_upgrade(*version, *way, is_builder).await?
             }
@@ -156,6 +157,16 @@ impl Staging {
             true => Ok(()),
             false => Err(refused("the database has tablespaces, which a cutover cannot stage")),
         }
+    }
+
+    /// The subscriptions that have confirmed changes which the kept data lacks. A dead server names none.
+    async fn outrun_subscriptions(&self) -> Vec<String> {
+        let (sql, by) =
+            ("SELECT subname::text AS name FROM pg_subscription", Instant::now() + QUESTION);
+        let rows = async { self.live.monitor(by).await?.rows("list subscriptions", sql, by).await };
+        let names =
+            rows.await.unwrap_or_default().into_iter().filter_map(|row| get(&row, "name").ok());
+        names.map(|name: String| format!("subscription {name} {}", subscriptions::OUTRUN)).collect()
     }
 
     fn check_back(&self, order: &CutoverOrder) -> Result<Vec<String>, StageError> {

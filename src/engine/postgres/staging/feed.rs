@@ -1,8 +1,8 @@
 //! Brings archived WAL to a server that replays in its sandbox.
 //!
 //! The backup program needs the network and directories of its own, so this process runs it. The server's
-//! `restore_command` only asks, through a pair of pipes. PostgreSQL takes each failure of that command for the
-//! end of the archive; the feed knows better, and has the last word (R6).
+//! `restore_command` only asks, through a pair of pipes. PostgreSQL takes each failure of that command for
+//! the end of the archive; the feed knows better, and has the last word (R7).
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

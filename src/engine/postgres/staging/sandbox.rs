@@ -1,9 +1,9 @@
-//! The sandbox of each server that runs on a copy (R5).
+//! The sandbox of each server that runs on a copy (R6).
 //!
 //! The WAL and the catalogue of a copy name paths and servers of the real service, and no check beforehand
 //! can know all of them. So the kernel enforces the limits: Landlock for files and TCP ports, and a network
-//! namespace where a step needs no network. Where the kernel lacks these, [`lock`] still keeps the replay of a
-//! tablespace inside, and [`Kernel::caveat`] tells the operator.
+//! namespace where a step needs no network. Where the kernel lacks these, [`lock`] still keeps the replay of
+//! a tablespace inside, and [`Kernel::caveat`] tells the operator.
 
 use std::ffi::OsString;
 use std::io;

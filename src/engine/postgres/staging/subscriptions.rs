@@ -1,7 +1,7 @@
-//! The service's own subscriptions in a cutover. No copy runs them (R5).
+//! The service's own subscriptions in a cutover. No copy runs them (R6).
 //!
-//! From a version before 17, `pg_upgrade` keeps neither the tables of a subscription nor its position. A worker
-//! would then confirm each change to the publisher, and drop it. So both are carried over here.
+//! From a version before 17, `pg_upgrade` keeps neither the tables of a subscription nor its position. A
+//! worker would then confirm each change to the publisher, and drop it. So both are carried over here.
 
 use super::StageError;
 use super::server::Psql;
@@ -10,6 +10,10 @@ use super::server::Psql;
 const CARRIED_FROM: u32 = 17;
 const HERE: &str =
     "FROM pg_subscription s JOIN pg_database d ON d.oid = subdbid AND datname = current_database()";
+
+/// What becomes of a subscription when the service returns to earlier data.
+pub(super) const OUTRUN: &str =
+    "will lack the changes that it has confirmed since: copy its tables again";
 
 /// What an upgrade must repeat in the new cluster.
 #[derive(Default)]
@@ -53,7 +57,8 @@ pub(super) async fn read(old: &Psql) -> Result<Carried, StageError> {
         "SELECT format($f$INSERT INTO pg_subscription_rel SELECT oid, %L::regclass, 'r', %L {own}$f$,
              srrelid::regclass, srsublsn, subname)
            {HERE} JOIN pg_subscription_rel ON srsubid = s.oid;
-         SELECT format($f$SELECT pg_replication_origin_advance('pg_' || oid, %L) {own}$f$, remote_lsn, subname)
+         SELECT format($f$SELECT pg_replication_origin_advance('pg_' || oid, %L) {own}$f$,
+             remote_lsn, subname)
            {HERE} JOIN pg_replication_origin_status ON external_id = 'pg_' || s.oid"
     );
     let enabled =
@@ -89,7 +94,7 @@ pub(super) async fn restored(copy: &Psql, is_own: bool) -> Result<Vec<String>, S
     }
     let names = copy.in_each(&format!("SELECT subname {HERE} WHERE subenabled")).await?;
     let what = if is_own {
-        "will lack the changes that the service has confirmed since the moment: copy its tables again"
+        OUTRUN
     } else {
         let disable =
             format!("SELECT format('ALTER SUBSCRIPTION %I DISABLE', subname) {HERE} \\gexec\n");

@@ -104,9 +104,12 @@ impl Tally {
         options: &Options,
         programs: &Programs,
     ) -> Result<(), StageError> {
+        let Some(live) = Live::read(options, programs).await? else { return Ok(()) };
         let mut back = LOOK_BACK_BYTES;
         loop {
-            let next = Lsn(fork.0.saturating_sub(back)).max(floor);
+            // A segment that was ended early has no record in its rest, and `pg_waldump` would find none.
+            let earlier = fork.0.saturating_sub(back);
+            let next = Lsn(earlier - earlier % live.segment_bytes).max(floor);
             let (names, list) = (std::mem::take(&mut self.names), self.list.take());
             list.as_deref().map(durable::remove).transpose()?;
             *self = Self { next, from: fork, names, list, ..Self::default() };
@@ -238,7 +241,8 @@ impl Tally {
     pub fn summary(&self, title: &str) -> Vec<String> {
         let mut lines = vec![match &self.times {
             Some((first, last)) => format!("{} transactions, from {first} to {last}", self.count),
-            None => "no transaction".to_owned(),
+            None if self.is_whole => "no transaction".to_owned(),
+            None => "not known".to_owned(),
         }];
         let mut tables: Vec<_> = self.tables.iter().collect();
         tables.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.iter().sum::<u64>()));

@@ -1,6 +1,7 @@
 //! The restore of a drill: the newest state of an archive is restored, checked by SQL, and removed.
 //!
-//! The copy has no network, because a restored database sends the mails and calls the servers of the real one.
+//! The copy has no network, because a restored database sends the mails and calls the servers of the real
+//! one.
 
 use std::path::PathBuf;
 

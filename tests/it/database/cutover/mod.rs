@@ -2,6 +2,8 @@
 //!
 //! [`site`] has the lab. `REGENT_UPGRADE_TO` names the version of the upgrades; it is 18 by default.
 
+mod harmless;
+mod histories;
 mod restores;
 mod site;
 mod upgrades;

@@ -18,7 +18,7 @@ const ROWS: &str =
 const COUNT: &str = "SELECT count(*) FROM t";
 
 /// Ends the present segment, waits until it is archived, and returns its name.
-async fn archived(site: &Site, at: usize) -> String {
+pub(super) async fn archived(site: &Site, at: usize) -> String {
     let name =
         site.sql(at, "CREATE TEMP TABLE w (); SELECT pg_walfile_name(pg_switch_wal())").await;
     let has = format!("SELECT last_archived_wal >= '{name}' FROM pg_stat_archiver");
@@ -26,14 +26,14 @@ async fn archived(site: &Site, at: usize) -> String {
     name
 }
 
-fn in_archive(site: &Site, name: &str) -> Option<PathBuf> {
+pub(super) fn in_archive(site: &Site, name: &str) -> Option<PathBuf> {
     let mut find = Command::new("find");
     let found = find.arg(site.store().join("repo/archive")).args(["-name", &format!("{name}-*")]);
     well(&found.output().unwrap()).lines().next().map(PathBuf::from)
 }
 
 /// Runs a restore drill with one check.
-fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
+pub(super) fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
     let (store, lab) = (site.store(), site.rig.cluster.lab.databases.as_ref().unwrap());
     let run_as = lab.run_as.as_ref().map(|user| format!("run_as = {user:?}")).unwrap_or_default();
     let recipe = format!(

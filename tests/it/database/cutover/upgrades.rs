@@ -21,7 +21,7 @@ const LONG: Duration = Duration::from_secs(90);
 
 /// A lab, and the version that it can be upgraded to. Debian 12's pgBackRest knows no later version, so
 /// `tests/hosts/database` has the upgrade with an archive.
-async fn up(what: &str, mode: Mode) -> Option<(Site, String)> {
+pub(super) async fn up(what: &str, mode: Mode) -> Option<(Site, String)> {
     let to = std::env::var("REGENT_UPGRADE_TO").unwrap_or_else(|_| "18".to_owned());
     let more = format!("[postgres]\nother_bin_dirs = [{:?}]\n", programs(&to)?);
     let site =

@@ -1,0 +1,142 @@
+//! A copy touches nothing outside itself (protocol.md R6).
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use regent_core::spec::Mode;
+use regent_lab::databases::SERVICE;
+
+use super::restores::drill;
+use super::site::{Site, ask, give, refused, well};
+use super::upgrades::up;
+use crate::cluster::until;
+
+fn files_below(dir: &Path) -> String {
+    well(&Command::new("find").arg(dir).args(["-printf", "%p %s %T@\n"]).output().unwrap())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_writes_to_no_path_that_its_wal_its_settings_or_its_checks_name() {
+    let site = Site::up("harmless", Mode::Quorum, |text, _| text).await;
+    let at = site.rig.redundant().await;
+    let (one, outside) = (&site.rig.instances()[at], site.store().join("outside"));
+    fs::create_dir(&outside).unwrap();
+    give(&outside, &one.dir);
+    // The standbys share this host, and would share the tablespace.
+    (0..3).filter(|other| *other != at).for_each(|other| site.rig.kill_host(other));
+    let alone =
+        async |sql: &str| site.sql(at, &format!("SET synchronous_commit = local; {sql}")).await;
+    let config = one.data_dir().join("postgresql.conf");
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(&config, format!("data_directory = '{}'\n{text}", one.data_dir().display())).unwrap();
+    well(&site.backup(at, &[]));
+    let is_elsewhere = "SELECT current_setting('data_directory') LIKE '%regent-drill%'";
+    assert_eq!(drill(&site, is_elsewhere, 600_000)["outcome"], "passed");
+    let writes = format!("COPY (SELECT 1) TO '{}/file'; SELECT true", outside.display());
+    let report = drill(&site, &writes, 600_000);
+    assert!(report["reason"].as_str().unwrap().contains("Permission denied"), "{report}");
+
+    let mut psql =
+        Command::new(site.rig.cluster.lab.databases.as_ref().unwrap().bin_dir.join("psql"));
+    psql.env("PGOPTIONS", "-c synchronous_commit=local")
+        .args(["-U", "postgres", "-d", "app", "-h"]);
+    psql.arg(&one.dir).args(["-p", &one.port.to_string(), "-c"]);
+    well(
+        &psql
+            .arg(format!("CREATE TABLESPACE far LOCATION '{}'", outside.display()))
+            .output()
+            .unwrap(),
+    );
+    alone("CREATE TABLE t TABLESPACE far AS SELECT 'old' AS v").await;
+    let name = alone("SELECT pg_walfile_name(pg_switch_wal())").await;
+    let has = format!("SELECT last_archived_wal >= '{name}' FROM pg_stat_archiver");
+    until("the archiver", async || alone(&has).await == "t").await;
+    alone("UPDATE t SET v = 'new'").await;
+    alone("CHECKPOINT").await;
+    let before = files_below(&outside);
+    let report = drill(&site, "SELECT true", 600_000);
+    assert!(report["reason"].as_str().unwrap().contains("creates a tablespace"), "{report}");
+    well(&site.backup(at, &[]));
+    let report = drill(&site, "SELECT true", 600_000);
+    assert!(report["reason"].as_str().unwrap().contains("has tablespaces"), "{report}");
+    assert_eq!(files_below(&outside), before);
+}
+
+/// A server that Regent does not run.
+struct Publisher {
+    dir: PathBuf,
+    /// The words before a program of PostgreSQL, with its directory at the end.
+    start: String,
+}
+
+impl Publisher {
+    fn up(site: &Site) -> Self {
+        let (lab, dir) =
+            (site.rig.cluster.lab.databases.as_ref().unwrap(), site.store().join("publisher"));
+        let user = lab
+            .run_as
+            .iter()
+            .map(|user| format!("setpriv --reuid={user} --regid={user} --init-groups "));
+        let it =
+            Self { start: format!("{}{}/", user.collect::<String>(), lab.bin_dir.display()), dir };
+        it.run("initdb -N -A trust -U postgres");
+        let settings = format!("-k {} -c listen_addresses= -c wal_level=logical", it.dir.display());
+        it.run(&format!("pg_ctl -w start -l {}/log -o '{settings}'", it.dir.display()));
+        it.run(&format!("createdb -h {} -U postgres app", it.dir.display()));
+        it
+    }
+
+    fn run(&self, words: &str) {
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", &format!("{}{words}", self.start)])
+            .env("PGDATA", &self.dir)
+            .current_dir("/");
+        well(&shell.output().unwrap());
+    }
+}
+
+impl Drop for Publisher {
+    fn drop(&mut self) {
+        self.run("pg_ctl -w stop -m immediate");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscriber_has_each_published_row_once_after_a_rehearsal_and_an_upgrade() {
+    let Some((site, to)) = up("subscriber", Mode::Quorum).await else { return };
+    let (at, publisher) = (site.rig.redundant().await, Publisher::up(&site));
+    let publish = async |sql: &str| ask(&publisher.dir, 5432, sql).await;
+    publish("CREATE TABLE t (n serial); CREATE TABLE u (n int); CREATE PUBLICATION p FOR TABLE t")
+        .await;
+    site.sql(at, "CREATE TABLE t (n int); CREATE TABLE u (n int CHECK (n > 0))").await;
+    let server = format!("host={} user=postgres dbname=app", publisher.dir.display());
+    site.sql(at, &format!("CREATE SUBSCRIPTION s CONNECTION '{server}' PUBLICATION p")).await;
+
+    // The first copy of this table cannot end.
+    let words = format!("--to {to} --way physical");
+    publish("INSERT INTO u VALUES (0); ALTER PUBLICATION p ADD TABLE u").await;
+    site.sql(at, "ALTER SUBSCRIPTION s REFRESH PUBLICATION").await;
+    refused(&site.database("upgrade", &words), "subscription s still copies");
+    site.sql(at, "ALTER TABLE u DROP CONSTRAINT u_n_check").await;
+    let is_ready = "SELECT bool_and(srsubstate = 'r') FROM pg_subscription_rel";
+    until("the first copies", async || site.sql(at, is_ready).await == "t").await;
+
+    let dir = publisher.dir.clone();
+    let writer = tokio::spawn(async move {
+        loop {
+            ask(&dir, 5432, "INSERT INTO t DEFAULT VALUES; SELECT pg_sleep(0.02)").await;
+        }
+    });
+    well(&site.database("upgrade", &format!("{words} --rehearse")));
+    let done = well(&site.database("upgrade", &format!("{words} --yes --reason newer")));
+    writer.abort();
+    well(&site.rig.cluster.verb(&["wait", SERVICE]));
+    if let Some(advice) = done.split('`').find(|it| it.starts_with("ALTER SUBSCRIPTION")) {
+        site.sql(at, advice).await;
+    }
+    let rows = "SELECT (count(*), sum(n))::text FROM t";
+    until("each row once", async || site.sql(at, rows).await == publish(rows).await).await;
+    assert!(well(&site.database("back", "")).contains("subscription s will lack"));
+}

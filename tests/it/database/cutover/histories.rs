@@ -1,0 +1,70 @@
+//! A restore from an archive with several histories (protocol.md R7).
+
+use std::fs;
+use std::process::Command;
+
+use regent_core::spec::Mode;
+
+use super::restores::{archived, drill, in_archive};
+use super::site::{Site, refused, well};
+
+const ROWS: &str = "SELECT string_agg(n::text, '' ORDER BY n) FROM t";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_moment_has_its_own_rows_after_a_restore_and_the_way_back() {
+    let with_slash = |text: String, _: &_| text.replace("/data\"", "/data/\"");
+    let site = Site::up("histories", Mode::Quorum, with_slash).await;
+    let at = site.rig.redundant().await;
+    let copy = site.rig.instances()[at].dir.join("data.before-upgrade");
+    fs::create_dir_all(copy.join("base")).unwrap();
+    site.sql(at, "CREATE TABLE t (n int)").await;
+    well(&site.backup(at, &[]));
+    let write = async |n: u32| {
+        site.sql(at, &format!("SELECT pg_sleep(2); INSERT INTO t VALUES ({n})")).await;
+        site.moment(at).await
+    };
+    let cut_over = async |verb: &str, words: &str| {
+        archived(&site, at).await;
+        well(&site.database(verb, &format!("{words} --yes --reason test")));
+        site.rig.redundant().await;
+        site.sql(at, ROWS).await
+    };
+    let (one, _) = (write(1).await, write(2).await);
+    assert_eq!(cut_over("restore", &format!("--to {one}")).await, "1");
+    let (three, _) = (write(3).await, write(4).await);
+    let restored = site.sql(at, "SELECT timeline_id FROM pg_control_checkpoint()").await;
+    assert_eq!(cut_over("back", "").await, "12");
+    write(5).await;
+    let last = archived(&site, at).await;
+
+    // As in a copy of the repository, the files of the abandoned history are the newest.
+    let mut touch = Command::new("find");
+    touch.arg(site.store().join("repo/archive")).args(["-name", &format!("{restored:0>8}*")]);
+    well(&touch.args(["-exec", "touch", "-d", "tomorrow", "{}", "+"]).output().unwrap());
+    let report = drill(&site, &format!("SELECT ({ROWS}) = '125'"), 600_000);
+    assert_eq!(report["outcome"], "passed", "{report}");
+
+    // A drill has only the archive, so it must not pass without the last segment.
+    let file = in_archive(&site, &last).unwrap();
+    let whole = fs::read(&file).unwrap();
+    fs::write(&file, &whole[..whole.len() / 2]).unwrap();
+    let report = drill(&site, "SELECT true", 600_000);
+    assert!(report["reason"].as_str().unwrap().contains(&last), "{report}");
+    fs::write(&file, whole).unwrap();
+
+    // The list of the loss begins in the empty rest of a segment that was ended early.
+    for _ in 0..20 {
+        archived(&site, at).await;
+    }
+    site.sql(at, "CREATE TABLE pad AS SELECT generate_series(1, 9000)").await;
+    let (six, _) = (write(6).await, write(7).await);
+    let lost = |to: &str| well(&site.database("restore", &format!("--to {to} --rehearse")));
+    assert!(lost(&six).contains("app.public.t: 1 inserted"));
+    assert!(lost(&three).contains("app.public.t: 4 inserted"), "all rows of the present history");
+
+    assert_eq!(cut_over("restore", &format!("--to {three}")).await, "13");
+    refused(&site.database("restore", "--to end --timeline 99"), "does not name one of these");
+    assert_eq!(cut_over("restore", &format!("--to end --timeline {restored}")).await, "134");
+    well(&site.database("discard", "--yes --reason room"));
+    assert_eq!((site.dirs("before"), copy.join("base").is_dir()), (1, true));
+}
