@@ -28,11 +28,15 @@ async fn one_change_reaches_a_thousand_watchers_over_a_dozen_connections() {
     for mut observer in observers {
         let told = told.clone();
         tokio::spawn(async move {
-            while let Ok(Event::Change(change)) = observer.next().await {
-                let _ = told.send((change.revision, Instant::now()));
+            // On a slow machine, bookmarks come between the changes.
+            while let Ok(event) = observer.next().await {
+                if let Event::Change(change) = event {
+                    let _ = told.send((change.revision, Instant::now()));
+                }
             }
         });
     }
+    drop(told);
     let mut rounds = Vec::new();
     for round in 0..20_u8 {
         let began = Instant::now();
