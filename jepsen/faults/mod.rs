@@ -22,7 +22,6 @@ use crate::error::Result;
 use crate::plan::Fault;
 
 fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
-    upgrade::spare(strike, fault)?;
     match fault {
         Fault::Kill { part } => signal::kill(strike, *part),
         Fault::Stop => signal::stop(strike),
@@ -56,6 +55,7 @@ fn apply(strike: &Strike, fault: &Fault) -> Result<String> {
         Fault::Drill { kills } => people::drill(strike, *kills),
         Fault::HandOver => people::hand_over(strike),
         Fault::Reconnects => people::reconnect(strike),
+        Fault::ForeignReceiver => people::foreign_receiver(strike),
         Fault::StartByHand { after_ms } => people::start_by_hand(strike, *after_ms),
         Fault::Step { at, then, after_ms } => step::stop_at(strike, at, then.as_deref(), *after_ms),
     }

@@ -122,6 +122,38 @@ pub fn reconnect(strike: &Strike) -> Result<String> {
     )
 }
 
+/// `pg_receivewal` runs on the machine, with Regent's role and the name of another instance.
+pub fn foreign_receiver(strike: &Strike) -> Result<String> {
+    let (stage, machine) = (strike.stage, strike.machine()?);
+    let (instance, databases) =
+        (stage.instance(machine).doing("find the instance")?, stage.databases());
+    let other = databases.instances.iter().find(|one| one.id != machine).doing("find a standby")?;
+    let name = format!("{machine}-receiver");
+    let dir = stage.base.join(&name);
+    std::fs::create_dir_all(&dir)?;
+    std::fs::File::options().create(true).append(true).open(stage.log(&name))?;
+    let logs = strike.follow(std::slice::from_ref(&name));
+    let server = format!(
+        "host=127.0.0.1 port={} user=regent_replication passfile={} application_name={}",
+        instance.port,
+        instance.passfile().display(),
+        other.id
+    );
+    let mut words =
+        ["--synchronous", "--verbose", "-d", &server, "-D"].map(OsString::from).to_vec();
+    words.push(dir.clone().into());
+    let (lab, program) = (
+        regent_lab::Lab { launcher: None, ..stage.lab() },
+        databases.bin_dir.join("pg_receivewal"),
+    );
+    let receiver = lab.start_on(machine, &program, &words, &stage.log(&name))?;
+    strike.begin();
+    strike.hold();
+    stage.runtime.block_on(receiver.end(Duration::ZERO))?;
+    std::fs::remove_dir_all(dir)?;
+    logs.show(&["starting log streaming"])
+}
+
 pub fn start_by_hand(strike: &Strike, after_ms: u64) -> Result<String> {
     let (stage, machine) = (strike.stage, strike.machine()?);
     let (instance, databases) =

@@ -6,24 +6,10 @@ use regent_lab::process::Fault as Signal;
 
 use super::Strike;
 use crate::error::{Doing as _, Result, fail};
-use crate::plan::{Fault, Role};
+use crate::plan::Role;
 use crate::stage::retry;
 
 const START: Duration = Duration::from_secs(10);
-
-/// Refuses a fault that an agent of the previous release is known to fail: that agent drops a directive that
-/// it cannot write down. The plan `directive-that-cannot-be-noted` shows this with `previous`.
-pub fn spare(strike: &Strike, fault: &Fault) -> Result {
-    let stage = strike.stage;
-    let is_known = *fault == Fault::NoDescriptors;
-    let is_old_agent = |machine: &String| {
-        stage.instance(machine).is_some() && stage.machine(machine).binary().is_none()
-    };
-    if stage.plan.spares_previous && is_known && strike.on.iter().any(is_old_agent) {
-        return fail("an agent of the previous release is known to fail this");
-    }
-    Ok(())
-}
 
 pub fn change(strike: &Strike, for_good: bool) -> Result<String> {
     let stage = strike.stage;

@@ -94,7 +94,6 @@ pub fn draw(wish: &Wish) -> Plan {
         ttl_ms,
         holders: Holders { ttl_ms: stretch * holders.ttl_ms, ..holders },
         previous,
-        spares_previous: previous,
         seconds: wish.seconds,
         floors: Floors {
             role_changes,
@@ -187,7 +186,7 @@ impl Draw<'_> {
     /// A fault of a family, with its targets.
     fn of(&mut self, family: Family) -> (Vec<Role>, Fault) {
         let part = self.one_of(&[Part::Machine, Part::Agent, Part::Fencer, Part::Postmaster]);
-        let mut all: Vec<(&[Role], Fault)> = match family {
+        let all: Vec<(&[Role], Fault)> = match family {
             Family::Signal => vec![
                 (&ANY, Fault::Kill { part }),
                 (&ANY, Fault::Freeze { part }),
@@ -250,13 +249,6 @@ impl Draw<'_> {
             Family::People => self.of_people(),
             Family::Step => self.of_steps(),
         };
-        if self.wish.families.contains(&Family::Upgrade) {
-            // The previous release is known to fail these: see the bugs in docs/correctness.md.
-            let wrong_name = Fault::Certificate { is: Certificate::WrongName };
-            all.retain(|(_, fault)| {
-                ![&Fault::Replace, &Fault::FlipBit, &wrong_name].contains(&fault)
-            });
-        }
         let (roles, fault) = self.one_of(&all);
         (vec![self.one_of(roles)], fault)
     }
@@ -281,8 +273,12 @@ impl Draw<'_> {
             (primary, Fault::Pause),
             (primary, Fault::Reconnects),
         ];
-        // The previous release has no drills, and a site has none of its own.
-        if self.wish.layout != Layout::Sites && !self.wish.families.contains(&Family::Upgrade) {
+        // The previous release takes a foreign receiver for a standby.
+        if !self.wish.families.contains(&Family::Upgrade) {
+            all.push((primary, Fault::ForeignReceiver));
+        }
+        // A site has no drills of its own.
+        if self.wish.layout != Layout::Sites {
             let kills = self.wish.mode == Mode::Quorum && self.random.random();
             all.push((primary, Fault::Drill { kills }));
         }

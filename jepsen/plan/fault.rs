@@ -160,6 +160,8 @@ pub enum Fault {
     /// All nodes are lost, and come back from a backup.
     Restore,
     Reconnects,
+    /// A receiver of WAL that is no instance streams under the name of a standby.
+    ForeignReceiver,
     /// The machine dies, and a unit starts PostgreSQL without the agent.
     StartByHand {
         #[serde(default)]
@@ -249,6 +251,7 @@ impl Fault {
             | Self::HandOver
             | Self::Restore
             | Self::Reconnects
+            | Self::ForeignReceiver
             | Self::StartByHand { .. } => Family::People,
             Self::Step { .. } => Family::Step,
         }

@@ -42,8 +42,7 @@ pub struct Plan {
     pub holders: Holders,
     /// All machines begin with the previous release.
     pub previous: bool,
-    /// An agent of the previous release gets no fault that it is known to fail. It is upgraded if it has
-    /// dropped the slot of a standby, or cannot install a copy.
+    /// It has no effect. Stored runs have it.
     pub spares_previous: bool,
     /// Clocks leave the assumption A1.
     pub beyond_clocks: bool,

@@ -26,8 +26,6 @@ const SERVES: Duration = Duration::from_secs(30);
 const REDUNDANT: Duration = Duration::from_secs(90);
 /// The product gets this long to do without an approval.
 const OPERATOR: Duration = Duration::from_secs(10);
-/// An agent of the previous release gets this long to make its slots.
-const SLOTS: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(100);
 /// Among the rules that a yes overrides: the proof that the old primary has ended.
 const UNPROVEN: &str = "unproven-fence";
@@ -57,9 +55,6 @@ impl Stage {
                     began.elapsed().as_secs(),
                     busy.unwrap_or_default()
                 ));
-            }
-            if self.plan.previous && self.plan.spares_previous && began.elapsed() > SLOTS {
-                self.must(self.upgrade_stuck_agents());
             }
             if began.elapsed() > OPERATOR {
                 // Most often there is no question.

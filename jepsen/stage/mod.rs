@@ -9,7 +9,6 @@ pub mod load;
 pub mod machine;
 pub mod observe;
 mod pgbouncer;
-mod previous;
 mod processes;
 mod processors;
 pub mod resolver;
