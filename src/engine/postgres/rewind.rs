@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
+use super::copy::owned;
 use super::history::{self, Line};
 use super::link::{self, Link, get};
 use super::options::Options;
@@ -215,6 +216,9 @@ pub(super) async fn rewind(
         lost.cut_short |= cut_short;
     }
     own_files::keep_valid(pg).await?;
+    // A clone leaves such files where they are.
+    let aside = pg.change(|o, p| owned::put_aside(o, p.owner)).await;
+    let aside = aside.map_err(|error| RebuildError::CannotRewind(error.to_string()))?;
     pg.change(|o, p| {
         marker::begin(o, "rewind", p.owner)?;
         // A crashed directory is recovered by a server in single mode first, which refuses to be a
@@ -230,6 +234,7 @@ pub(super) async fn rewind(
         let why = "its WAL is on a timeline that its control file does not name";
         return Err(RebuildError::CannotRewind(why.to_owned()));
     }
+    pg.change(move |o, _| aside.iter().try_for_each(|dir| owned::take_back(o, dir))).await?;
     own_files::put_back(options, programs, &options.data_dir).await?;
     let generation = pg
         .change(|o, p| {

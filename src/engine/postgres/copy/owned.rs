@@ -15,7 +15,7 @@ use super::super::options::Options;
 use super::super::programs::Programs;
 use super::super::{control, managed, marker, own_files};
 use super::layout::{LOST, is_mount, is_nothing, is_wal};
-use super::{bytes_below, failed};
+use super::{beside, bytes_below, failed};
 use crate::error::{DiskError, RebuildError};
 
 /// Between the name of the data directory and a number: data that a clone has replaced.
@@ -82,13 +82,20 @@ fn is_known(name: &str) -> bool {
         || own_files::DATABASE.contains(&name)
         || REGENT.split(' ').any(|it| name.strip_prefix("regent.") == Some(it))
         || name.ends_with(".regent-new")
+        || name.trim_end_matches(|it: char| it.is_ascii_digit() || it == '.') == "core"
 }
 
 /// The directories of one kind beside the data directory, whoever has made them.
-pub(super) fn numbered(options: &Options, kind: &str) -> Result<Vec<(u64, PathBuf)>, DiskError> {
+fn numbered(options: &Options, kind: &str) -> Result<Vec<(u64, PathBuf)>, DiskError> {
     let (parent, stem) = (durable::parent(&options.data_dir), name(&options.data_dir) + kind);
     let one = |name: String| Some((name.strip_prefix(&stem)?.parse().ok()?, parent.join(&name)));
     Ok(durable::names(parent)?.into_iter().filter_map(one).collect())
+}
+
+/// A name for replaced data that no directory has.
+pub(super) fn next_old(options: &Options) -> Result<PathBuf, DiskError> {
+    let last = numbered(options, OLD)?.into_iter().map(|(number, _)| number).max().unwrap_or(0);
+    Ok(beside(&options.data_dir, &format!("{OLD}{}", last.saturating_add(1))))
 }
 
 /// Begins the record, so that no directory that appears later passes for one of an earlier release.
@@ -157,6 +164,45 @@ pub(super) fn strangers(
                 || !own_files::is_kept(options, dir, name) && !has_twin(name))
     };
     Ok(durable::names(dir)?.into_iter().filter(must_stay).collect())
+}
+
+/// Moves the strangers out of the data directory, because `pg_rewind` removes what its source lacks.
+/// Returns the directory that has them. It is in no record, so it stays if the rewind fails.
+pub(in super::super) fn put_aside(
+    options: &Options,
+    owner: Owner,
+) -> Result<Option<PathBuf>, DiskError> {
+    let dir = &options.data_dir;
+    let files: Vec<_> =
+        strangers(options, dir, None)?.into_iter().filter(|it| it != LOST).collect();
+    if files.is_empty() {
+        return Ok(None);
+    }
+    let aside = next_old(options)?;
+    durable::make_dir(&aside, owner)?;
+    tracing::info!(aside = %aside.display(), ?files, "a rewind would remove files; moving them aside");
+    for name in files {
+        if let Err(error) = fs::rename(dir.join(&name), aside.join(&name)) {
+            take_back(options, &aside)?;
+            return Err(failed("move aside", &dir.join(name))(error));
+        }
+    }
+    Ok(Some(aside))
+}
+
+/// Undoes [`put_aside`], but for the names that the rewind has brought from its source.
+pub(in super::super) fn take_back(options: &Options, aside: &Path) -> Result<(), DiskError> {
+    for name in durable::names(aside)? {
+        let to = options.data_dir.join(&name);
+        if fs::symlink_metadata(&to).is_err() {
+            fs::rename(aside.join(name), &to).map_err(failed("put back", &to))?;
+        }
+    }
+    if fs::remove_dir(aside).is_err() {
+        let aside = aside.display();
+        tracing::warn!(%aside, "the source has files of the same names; leaving these aside");
+    }
+    Ok(())
 }
 
 /// Removes a file, a link or a directory. No link is followed.

@@ -10,7 +10,7 @@ use super::super::durable::{self, Owner};
 use super::super::marker;
 use super::super::options::Options;
 use super::layout::{INSIDE, Layout, OUTDATED, is_nothing, remove_tree};
-use super::{beside, failed, owned};
+use super::{failed, owned};
 use crate::error::DiskError;
 
 /// `keep`: the old directory has data that the source lacks.
@@ -31,9 +31,7 @@ pub(super) fn swap(
         return durable::sync_dir(parent);
     }
     let old = owned::recorded(options, owned::OLD)?;
-    let numbers = owned::numbered(options, owned::OLD)?.into_iter().map(|(number, _)| number);
-    let kept =
-        beside(dir, &format!("{}{}", owned::OLD, numbers.max().unwrap_or(0).saturating_add(1)));
+    let kept = owned::next_old(options)?;
     owned::claim(options, &kept, owner)?;
     let exchanged = renameat_with(CWD, &layout.new, CWD, dir, RenameFlags::EXCHANGE);
     let outdated = or_rename(exchanged, &layout.new, dir, &kept)?;

@@ -66,8 +66,11 @@ async fn a_host_keeps_its_own_settings_through_a_rewind_and_a_clone() {
     give(&old.options.data_dir.join("conf.d"));
     append(&old, "conf.d/mine.conf", "temp_buffers = '9MB'\n");
     append(&new, "postgresql.conf", "\nwork_mem = '22MB'\n");
+    append(&old, "dump.sql", &"x".repeat(2 << 20));
     let history = part(&mut old, &new).await;
     old.pg.rewind(&new.source(), 2, &history).await.unwrap();
+    assert_eq!(fs::metadata(old.options.data_dir.join("dump.sql")).unwrap().len(), 2 << 20);
+    assert!(!rig.base.join("a.old-1").exists());
     follows(&mut old, &new).await;
     assert_eq!(shows(&old, &rig, "work_mem").await, "11MB");
     assert_eq!(shows(&old, &rig, "temp_buffers").await, "9MB");
