@@ -236,6 +236,15 @@ async fn adopt(rig: &mut Rig, load: &Load, primary: usize) {
     assert_eq!(rig.role().await.epoch, epoch, "another instance was promoted");
 }
 
+/// D18: both standbys are in the sync set, and so many of them under a name with a tag.
+async fn has_tags(rig: &Rig, primary: usize, count: usize) {
+    until("the names of the streams", async || {
+        let (streams, names) = rig.access.replication(primary, PATIENCE).await.unwrap_or_default();
+        (streams, names.matches(',').count(), names.matches(':').count()) == (2, 1, count)
+    })
+    .await;
+}
+
 async fn switch_over(rig: &Rig, load: &Load, to: usize) {
     let (name, asked) = (rig.name(to).to_string(), Instant::now());
     let out = rig.cluster.verb(&["switchover", SERVICE, "--to", &name, "--reason", "an upgrade"]);
@@ -268,8 +277,12 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
         load.progress(50).await;
     }
     switch_over(&rig, &load, third).await;
+    has_tags(&rig, third, 0).await;
     adopt(&mut rig, &load, third).await;
+    // The first agent started before the level rose, and has stated its level since.
+    has_tags(&rig, third, 1).await;
     replace_agent(&mut rig, second).await;
+    has_tags(&rig, third, 2).await;
     assert_eq!(rig.redundant().await, third);
 
     // All is new but two fencers; a failover ends one of them.
