@@ -133,15 +133,14 @@ impl Tools {
         primary.clone()
     }
 
-    /// Waits while the data directory is no usable cluster, and returns whether it was none. The agent looks
-    /// at the directory before its next step, so a cluster whose mode was corrected needs no clone.
+    /// Waits until an unusable data directory changes, and returns whether it was unusable. The agent
+    /// looks at the directory before its next step, so a cluster whose mode was corrected needs no clone.
     async fn wait_for_operator(&self) -> bool {
-        let mut has_waited = false;
-        while matches!(self.engine.check().await, Ok(Discovery::Unsafe { .. })) {
-            has_waited = true;
+        let Ok(found @ Discovery::Unsafe { .. }) = self.engine.check().await else { return false };
+        while self.engine.check().await.is_ok_and(|now| now == found) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
-        has_waited
+        true
     }
 
     pub(crate) async fn clone_from(&self, primary: &InstanceName) -> Result<Change, StepError> {
