@@ -62,7 +62,7 @@ fn miss(row: &v1::Operation) -> Option<String> {
     if !row.missed.is_empty() {
         Some(row.missed.clone())
     } else if row.to.is_empty() {
-        row.over.then(|| "it was given up".to_owned())
+        row.over.then(|| "the operation was aborted, and no instance was promoted".to_owned())
     } else {
         is_other.then(|| format!("the role went to {}", row.to))
     }
@@ -114,10 +114,11 @@ pub async fn wait(
             Err(error) => return Err(error),
         }
         if begun.elapsed() >= within {
-            break Some((
-                "goes on",
-                format!("after {within:?} it is in the phase {:?}", row.phase),
-            ));
+            let why = match row.phase.as_str() {
+                "" => "no node has answered".to_owned(),
+                phase => format!("its phase is {phase}"),
+            };
+            break Some(("has not ended within the time of --within, and continues", why));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     };
