@@ -84,7 +84,7 @@ fn engine_config(config: &ConsensusConfig) -> Result<openraft::Config, StartErro
         // are too few to help it, may then elect another leader (openraft #2080).
         quorum_loss_probe_interval: Some(2 * timing.election_max_ms),
         // A member that comes back is tried again at once, then less and less often.
-        backoff: "10ms 20ms 40ms ..500ms".into(),
+        backoff: Some("10ms 20ms 40ms ..500ms".into()),
         // Snapshots and purges are decided by bytes, in `keeper`.
         snapshot_policy: openraft::SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,

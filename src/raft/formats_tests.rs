@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    TransferLeaderResponse, VoteResponse,
 };
 use regent_core::id::NodeId;
 use regent_formats::Format;
@@ -25,6 +25,10 @@ use crate::store::wal::{Recovered, Wal, WalOptions};
 use crate::types::{Entry, LogId, Types, Vote};
 use crate::{log_store, wire};
 
+#[path = "formats_unchecked_tests.rs"]
+mod unchecked;
+use unchecked::Unchecked;
+
 const HOME: &str = env!("CARGO_MANIFEST_DIR");
 
 fn body<T: Debug + Serialize + DeserializeOwned>(name: &str) {
@@ -32,16 +36,35 @@ fn body<T: Debug + Serialize + DeserializeOwned>(name: &str) {
     Format::new(HOME, name, &|body: &T| wire::encode(body).to_vec(), &decode).check();
 }
 
+/// The product's type `T` reads and writes each golden value of `U`, once its voters have addresses.
+fn body_with_members<T, U>(name: &str)
+where
+    T: Debug + Serialize + DeserializeOwned,
+    U: Debug + Serialize + DeserializeOwned + Unchecked,
+{
+    let decode = |bytes: &[u8]| {
+        let read = || wire::decode::<U>(bytes).map_err(|why| why.to_string());
+        let valid = read()?.repaired();
+        let real: T = wire::decode(&wire::encode(&valid)).map_err(|why| why.to_string())?;
+        assert_eq!(format!("{real:?}"), format!("{valid:?}"));
+        assert_eq!(wire::encode(&real), wire::encode(&valid));
+        read()
+    };
+    Format::new(HOME, name, &|body: &U| wire::encode(body).to_vec(), &decode).check();
+}
+
 #[test]
 fn raft_calls_are_read_and_written_as_each_release_did() {
-    body::<VoteRequest<Types>>("raft-vote");
+    body::<wire::VoteRequest>("raft-vote");
     body::<VoteResponse<Types>>("raft-vote-answer");
-    body::<AppendEntriesRequest<Types>>("raft-append");
-    body::<AppendEntriesResponse<Types>>("raft-append-answer");
+    body_with_members::<AppendEntriesRequest<Types>, unchecked::AppendEntriesRequest>(
+        "raft-append",
+    );
+    body::<wire::AppendEntriesResponse>("raft-append-answer");
     body::<StreamAppendResult<Types>>("raft-stream-answer");
     body::<TransferLeaderRequest<Types>>("raft-transfer");
     body::<TransferLeaderResponse<Types>>("raft-transfer-answer");
-    body::<wire::SnapshotHead>("raft-snapshot");
+    body_with_members::<wire::SnapshotHead, (Vote, unchecked::SnapshotMeta)>("raft-snapshot");
     body::<SnapshotResponse<Types>>("raft-snapshot-answer");
 }
 
@@ -52,7 +75,21 @@ fn payload<T: Debug + Serialize + DeserializeOwned>(name: &str) {
 
 #[test]
 fn payloads_of_the_log_are_read_and_written_as_each_release_did() {
-    payload::<Entry>("log-entry");
+    let decode = |bytes: &[u8]| {
+        let read = || log_store::decode("entry", bytes).map_err(|why| why.to_string());
+        let valid = log_store::encode(&unchecked::Entry::repaired(read()?));
+        let real: Entry = log_store::decode("entry", &valid).map_err(|why| why.to_string())?;
+        assert_eq!(format!("{real:?}"), format!("{:?}", unchecked::Entry::repaired(read()?)));
+        assert_eq!(log_store::encode(&real), valid);
+        read()
+    };
+    Format::new(
+        HOME,
+        "log-entry",
+        &|value: &unchecked::Entry| log_store::encode(value).to_vec(),
+        &decode,
+    )
+    .check();
     payload::<Vote>("log-vote");
     payload::<LogId>("log-mark");
 }

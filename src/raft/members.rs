@@ -61,6 +61,9 @@ impl Consensus {
             Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
                 refuse("the first members must include this node".into())
             }
+            Err(RaftError::APIError(InitializeError::InvalidMembership(why))) => {
+                refuse(format!("the first members are not valid: {why}"))
+            }
             Err(RaftError::Fatal(e)) => Err(stopped(e)),
         }
     }

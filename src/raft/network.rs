@@ -17,8 +17,8 @@ use openraft::network::{
     RPCOption, RaftNetworkFactory, stream_append_sequential, v2::RaftNetworkV2,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use regent_core::id::NodeId;
@@ -31,7 +31,7 @@ use crate::config::ConsensusConfig;
 use crate::followers::{Followers, Sent};
 use crate::machine::SnapshotData;
 use crate::types::{Snapshot, Types, Vote};
-use crate::wire;
+use crate::wire::{self, AppendEntriesResponse};
 
 /// A commit that no entries carry waits this long for some. Under load the next entries come sooner
 /// and carry it. Without this wait, every write costs each member a second request and answer. A
@@ -88,7 +88,7 @@ pub(crate) struct Link {
 
 type Rpc<T> = Result<T, RPCError<Types>>;
 type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
-type Answers<'a> = Pin<Box<dyn Stream<Item = Rpc<StreamAppendResult<Types>>> + Send + 'a>>;
+type Answers<'a> = Pin<Box<dyn Stream<Item = Rpc<AppendResult<Types>>> + Send + 'a>>;
 
 fn unreachable(error: impl std::fmt::Display) -> RPCError<Types> {
     RPCError::Unreachable(Unreachable::from_string(error))
@@ -144,15 +144,15 @@ type Waiting = Arc<Mutex<VecDeque<(Instant, Sent)>>>;
 /// at once.
 const UNCOUNTED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Whether an answer may be counted.
+/// The answer as openraft takes it, if it may be counted.
 async fn counted(
     followers: &Followers,
     from: NodeId,
     sent: &Sent,
-    answer: &StreamAppendResult<Types>,
-) -> Rpc<()> {
-    match followers.judge(from, sent, answer) {
-        Ok(()) => Ok(()),
+    answer: StreamAppendResult<Types>,
+) -> Rpc<AppendResult<Types>> {
+    match followers.judge(from, sent, &answer) {
+        Ok(()) => Ok(answer.map_err(Into::into)),
         Err(why) => {
             tokio::time::sleep(UNCOUNTED_PAUSE).await;
             Err(unreachable(why))
@@ -187,7 +187,7 @@ fn watched(
                     let answer = answer.and_then(|bytes| wire::decode(&bytes));
                     let answer = match (answer, sent) {
                         (Ok(answer), Some((_, sent))) => {
-                            counted(&followers, from, &sent, &answer).await.map(|()| answer)
+                            counted(&followers, from, &sent, answer).await
                         }
                         (Ok(_), None) => Err(unreachable("replication: an answer to no request")),
                         (Err(error), _) => Err(unreachable(error)),
@@ -215,12 +215,12 @@ impl RaftNetworkV2<Types> for Link {
         &mut self,
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<Types>> {
+    ) -> Rpc<AppendResult<Types>> {
         // With entries, the answer waits for the other node's disk: give it longer than a
         // heartbeat has.
         let ttl = if rpc.entries.is_empty() { option.hard_ttl() } else { self.stall };
         let sent = self.followers.sent(self.to, &rpc.vote);
-        let answer: AppendEntriesResponse<Types> = self.call(RpcKind::Append, &rpc, ttl).await?;
+        let answer: AppendEntriesResponse = self.call(RpcKind::Append, &rpc, ttl).await?;
         let last = rpc.entries.last().map(|entry| entry.log_id()).or(rpc.prev_log_id);
         let meaning = match (&answer, rpc.prev_log_id) {
             (AppendEntriesResponse::Success, _) => Ok(last),
@@ -233,8 +233,7 @@ impl RaftNetworkV2<Types> for Link {
                 Err(StreamAppendError::HigherVote(*vote))
             }
         };
-        counted(&self.followers, self.to, &sent, &meaning).await?;
-        Ok(answer)
+        counted(&self.followers, self.to, &sent, meaning).await
     }
 
     fn stream_append<'s, S>(
@@ -285,7 +284,7 @@ impl RaftNetworkV2<Types> for Link {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<Types>> {
-        self.call(RpcKind::Vote, &rpc, option.hard_ttl()).await
+        self.call(RpcKind::Vote, &wire::VoteRequest::from(rpc), option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -293,7 +292,7 @@ impl RaftNetworkV2<Types> for Link {
         rpc: VoteRequest<Types>,
         option: RPCOption,
     ) -> Rpc<VoteResponse<Types>> {
-        self.call(RpcKind::PreVote, &rpc, option.hard_ttl()).await
+        self.call(RpcKind::PreVote, &wire::VoteRequest::from(rpc), option.hard_ttl()).await
     }
 
     async fn full_snapshot(

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
 use openraft::async_runtime::{AsyncRuntime as _, WatchReceiver as _};
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteRequest};
 use regent_core::state::State;
 
 use crate::api::{RpcKind, TransportError};
@@ -32,16 +32,18 @@ impl Consensus {
         match kind {
             RpcKind::Vote => {
                 self.inner.may_vote()?;
-                Ok(wire::encode(&raft.vote(wire::decode(&body)?).await.map_err(refuse)?))
+                Ok(wire::encode(&raft.vote(self.inner.vote_request(&body)?).await.map_err(refuse)?))
             }
             RpcKind::PreVote => {
                 self.inner.may_vote()?;
-                Ok(wire::encode(&raft.pre_vote(wire::decode(&body)?).await.map_err(refuse)?))
+                let request = self.inner.vote_request(&body)?;
+                Ok(wire::encode(&raft.pre_vote(request).await.map_err(refuse)?))
             }
             RpcKind::Append => {
                 let request = wire::decode_append(&body)?;
                 self.inner.may_append(&request)?;
-                Ok(wire::encode(&raft.append_entries(request).await.map_err(refuse)?))
+                let answer = raft.append_entries(request).await.map_err(refuse)?;
+                Ok(wire::encode(&wire::AppendEntriesResponse::from(answer)))
             }
             RpcKind::TransferLeader => {
                 self.inner.may_vote()?;
@@ -76,7 +78,9 @@ impl Consensus {
         self.inner
             .raft
             .stream_append(requests)
-            .map(|answer| answer.map(|a| wire::encode(&a)).map_err(refuse))
+            .map(|answer| {
+                Ok(wire::encode(&answer.map_err(refuse)?.map_err(StreamAppendError::from)))
+            })
             .boxed()
     }
 
@@ -120,6 +124,11 @@ impl Inner {
     pub(crate) fn apply_election_switch(&self) {
         let may = self.votes_allowed.load(Ordering::Acquire) && self.log.problem().is_empty();
         self.raft.runtime_config().elect(may);
+    }
+
+    fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<Types>, TransportError> {
+        let request: wire::VoteRequest = wire::decode(body)?;
+        Ok(request.for_voter(self.raft.metrics().borrow_watched().vote))
     }
 
     fn may_vote(&self) -> Result<(), TransportError> {

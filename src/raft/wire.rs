@@ -20,18 +20,66 @@
 
 use bytes::Bytes;
 use openraft::entry::RaftEntry as _;
-use openraft::raft::AppendEntriesRequest;
-use serde::Serialize;
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::api::TransportError;
 use crate::types::{LogId, SnapshotMeta, Types, Vote};
 
-/// The only format so far: the types of openraft 0.10.0-alpha.37.
+/// The only format so far. Where a type of openraft has changed since, this file has the earlier form.
 pub(crate) const WIRE_VERSION: u8 = 1;
 
 /// What comes before a snapshot's data.
 pub(crate) type SnapshotHead = (Vote, SnapshotMeta);
+
+/// A request for a vote or a pre-vote.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct VoteRequest {
+    vote: Vote,
+    last_log_id: Option<LogId>,
+    /// A leader has told the candidate to campaign. The format does not say which leader.
+    leadership_transfer: bool,
+}
+
+impl From<openraft::raft::VoteRequest<Types>> for VoteRequest {
+    fn from(request: openraft::raft::VoteRequest<Types>) -> Self {
+        let openraft::raft::VoteRequest { vote, last_log_id, leadership_transfer_from } = request;
+        Self { vote, last_log_id, leadership_transfer: leadership_transfer_from.is_some() }
+    }
+}
+
+impl VoteRequest {
+    /// The request for a voter whose own vote is `current`.
+    ///
+    /// A transfer counts as ordered by the leader that the voter follows. So a delayed transfer can unseat a
+    /// later leader. That costs an election and no safety, because no read relies on a leader's lease (S11).
+    pub(crate) fn for_voter(self, current: Vote) -> openraft::raft::VoteRequest<Types> {
+        let Self { vote, last_log_id, leadership_transfer } = self;
+        let leadership_transfer_from = leadership_transfer.then_some(current);
+        openraft::raft::VoteRequest { vote, last_log_id, leadership_transfer_from }
+    }
+}
+
+/// The answer to an append request outside a stream.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AppendEntriesResponse {
+    Success,
+    /// The follower has taken the entries up to this one. No release sends it.
+    PartialSuccess(Option<LogId>),
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<Types>> for AppendEntriesResponse {
+    fn from(result: AppendResult<Types>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 /// Wraps `body`.
 pub(crate) fn encode<T: Serialize>(body: &T) -> Bytes {
@@ -144,6 +192,17 @@ mod tests {
     }
 
     #[test]
+    fn only_a_transfer_arrives_as_ordered_by_the_voters_leader() {
+        let leader = Vote::new_committed(2, 1);
+        for leadership_transfer_from in [None, Some(leader)] {
+            let (vote, last_log_id) = (Vote::new(3, 2), Some(id(2, 9)));
+            let sent = openraft::raft::VoteRequest { vote, last_log_id, leadership_transfer_from };
+            let read: VoteRequest = decode(&encode(&VoteRequest::from(sent.clone()))).unwrap();
+            assert_eq!(read.for_voter(leader), sent);
+        }
+    }
+
+    #[test]
     fn an_append_request_survives_the_wire_and_one_with_a_hole_is_refused() {
         let good = encode(&request(&[5, 6]));
         assert_eq!(decode_append(&good).unwrap().entries.len(), 2);
@@ -183,7 +242,7 @@ mod tests {
             }
             let _ = decode_append(&bytes);
             let _ = decode_head(&bytes, Some(id(1, 1)));
-            let _ = decode::<openraft::raft::VoteRequest<Types>>(&bytes);
+            let _ = decode::<VoteRequest>(&bytes);
             let _ = decode::<openraft::raft::TransferLeaderRequest<Types>>(&bytes);
         }
     }

@@ -54,8 +54,8 @@ async fn a_leader_with_a_full_disk_hands_over_and_comes_back_when_there_is_space
     until("another leads", || (1..=3).any(|id| id != old && cluster.status(id).is_leader)).await;
     // The others go on without it.
     let new = (1..=3).find(|id| *id != old && cluster.status(*id).is_leader).unwrap();
-    let reply = cluster.node(new).propose(note("meanwhile"), SECOND).await.unwrap();
-    assert!(reply.revision().unwrap() > acked);
+    let meanwhile = cluster.write("meanwhile").await;
+    assert!(meanwhile > acked && cluster.status(new).is_leader);
     cluster.disks[&old].set_capacity(None);
     until("it heals", || cluster.status(old).storage_problem.is_empty()).await;
     let last = cluster.write("all three").await;

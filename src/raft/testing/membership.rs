@@ -208,14 +208,15 @@ async fn a_change_that_was_interrupted_half_way_is_finished_by_the_leader() {
     cluster.node(leader).add_learner(NodeId(4), member(4)).await.unwrap();
     until("it catches up", || cluster.status(4).applied >= cluster.status(leader).applied).await;
     tokio::time::sleep(Duration::from_millis(500)).await;
-    // The caller goes away between the two commits.
-    let node = cluster.node(leader);
-    let left = tokio::time::timeout(Duration::from_micros(900), node.promote(NodeId(4))).await;
+    // A replacement needs two commits, unlike one more voter. The caller goes away between them.
+    let (node, old) = (cluster.node(leader), NodeId(leader % 3 + 1));
+    let left = tokio::time::timeout(Duration::from_micros(900), node.replace(NodeId(4), old)).await;
     assert!(left.is_err(), "{left:?}");
     until("it is half-way", || cluster.status(leader).joint).await;
     until("it settles", || {
         let status = cluster.status(leader);
-        !status.joint && status.members.iter().filter(|(_, _, votes)| *votes).count() == 4
+        let votes = |id| status.members.iter().any(|(member, _, votes)| *member == id && *votes);
+        !status.joint && votes(NodeId(4)) && !votes(old)
     })
     .await;
 }
