@@ -8,6 +8,7 @@ use regent_core::id::{InstanceName, Revision, ServiceName};
 use regent_core::lease::holder::Standing;
 use regent_core::role::AgentStart;
 use regent_core::spec::Policy;
+use regent_rpc::backoff::Backoff;
 use regent_rpc::client::{
     AgentSender, AgentStream, CallError, CallErrorKind, Client, Session, SessionLease,
     SessionOptions,
@@ -71,7 +72,7 @@ pub async fn run(
     mut cuts: watch::Receiver<tokio::time::Instant>,
 ) {
     let mut session: Option<(Session, u64)> = None;
-    let mut pause = PAUSE;
+    let mut refusals = Backoff::new(PAUSE, LONGEST_PAUSE);
     client.go_near(&speaker.service).await;
     while !heard.is_closed() {
         let cut_until = *cuts.borrow_and_update();
@@ -108,17 +109,19 @@ pub async fn run(
             refused = broke.refused;
             let _ = heard.send(Heard::Detached(broke.why)).await;
         }
-        // Agents that were refused together do not come back together.
-        let jitter = pause.mul_f64(rand::random_range(0.0..0.25));
-        tokio::time::sleep(if refused { pause + jitter } else { PAUSE }).await;
-        pause = next_pause(pause, refused);
+        tokio::time::sleep(pause_after(refused, &mut refusals)).await;
     }
 }
 
 /// The pause doubles after each refusal in a row, and is short after anything else. A node that is
 /// gone is no reason to keep the other nodes waiting.
-fn next_pause(pause: Duration, refused: bool) -> Duration {
-    if refused { (pause * 2).min(LONGEST_PAUSE) } else { PAUSE }
+fn pause_after(refused: bool, refusals: &mut Backoff) -> Duration {
+    if !refused {
+        refusals.reset();
+        return PAUSE;
+    }
+    // Agents that were refused together do not come back together.
+    refusals.pause().mul_f64(rand::random_range(1.0..1.25))
 }
 
 /// Why a stream ended.
@@ -264,13 +267,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_refused_again_and_again_asks_more_and_more_rarely() {
-        let mut pauses = vec![PAUSE];
-        for _ in 0..10 {
-            pauses.push(next_pause(pauses[pauses.len() - 1], true));
-        }
-        assert!(pauses.windows(2).all(|two| two[0] < two[1] || two[1] == LONGEST_PAUSE));
-        assert_eq!(pauses[10], LONGEST_PAUSE);
-        assert_eq!(next_pause(LONGEST_PAUSE, false), PAUSE, "one that was heard begins anew");
+    fn an_agent_that_is_refused_again_and_again_asks_less_often() {
+        let mut refusals = Backoff::new(PAUSE, LONGEST_PAUSE);
+        let pauses = [(); 11].map(|()| pause_after(true, &mut refusals));
+        assert!(pauses[..7].is_sorted() && pauses[10] >= LONGEST_PAUSE, "{pauses:?}");
+        assert_eq!(pause_after(false, &mut refusals), PAUSE);
+        assert!(pause_after(true, &mut refusals) < 2 * PAUSE, "the backoff begins again");
     }
 }

@@ -19,6 +19,7 @@ use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::Run;
 use regent_core::spec::{LoweredSync, Policy};
 use regent_core::time::Micros;
+use regent_rpc::backoff::Backoff;
 use regent_rpc::client::SessionLease;
 use regent_rpc::convert::agent::{Ask, HELLO, Instruction, Outcome};
 use tokio::sync::mpsc;
@@ -52,7 +53,7 @@ const HOPEFUL: u32 = 50;
 const TRY_LATER: Duration = Duration::from_secs(2);
 /// Half of the pause after the first copy that failed. Each further failure doubles it, up to a minute.
 /// The first copy of a new service fails because its source is still starting, so that pause is short.
-const COPY_AGAIN: Duration = Duration::from_millis(125);
+const COPY_AGAIN: Backoff = Backoff::new(Duration::from_millis(125), Duration::from_millis(64_000));
 /// What is down follows a primary that is only being promoted after this long at the latest: it may be
 /// the very standby that the first commit waits for.
 const PROMOTES_WITHIN: Duration = Duration::from_millis(150);
@@ -458,7 +459,7 @@ impl Agent {
                 }
                 let pause = match step {
                     // A copy of the whole database loads its source.
-                    Step::Clone(_) => COPY_AGAIN * (1 << self.work.failures.min(9)),
+                    Step::Clone(_) => COPY_AGAIN.after(self.work.failures),
                     _ if self.work.failures > HOPEFUL => TRY_LATER,
                     _ => TRY_AGAIN,
                 };

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{Engine, Source};
+use regent_rpc::backoff::Backoff;
 use tokio::sync::{mpsc, watch};
 
 use crate::beat::Beat;
@@ -169,7 +170,7 @@ impl Asks {
             };
             let fails = self.problem.is_some() || self.defect.is_some();
             self.failures = if fails { self.failures.saturating_add(1) } else { 0 };
-            let pause = HURRY.saturating_mul(1 << self.failures.min(16)).min(PATIENCE);
+            let pause = Backoff::new(HURRY, PATIENCE).after(self.failures);
             self.not_before = fails.then(|| Instant::now() + pause);
         }
         problems.extend(self.problem.clone());

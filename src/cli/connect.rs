@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
+use regent_rpc::backoff::Backoff;
 use regent_rpc::calls::REQUEST_ID;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
 use regent_rpc::client::{CallError, Client, ClientOptions};
@@ -225,7 +226,7 @@ impl Cluster {
         Answer: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = Instant::now() + self.settings.timeout;
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
         let mut last: Option<(String, Status)> = None;
         loop {
             for _ in 0..self.nodes.len() {
@@ -255,8 +256,7 @@ impl Cluster {
                 self.first.store(at + 1, Ordering::Relaxed);
             }
             let jitter = rand::rng().random_range(0.5..1.0);
-            tokio::time::sleep(pause.mul_f64(jitter)).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            tokio::time::sleep(backoff.pause().mul_f64(jitter)).await;
         }
     }
 

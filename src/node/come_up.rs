@@ -13,6 +13,7 @@ use regent_core::id::{Incarnation, NodeId};
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_raft::api::Member;
 use regent_raft::held::Held;
+use regent_rpc::backoff::Backoff;
 use regent_rpc::convert::status::{self, rule};
 use regent_rpc::pb::raft::{HelloRequest, HelloResponse};
 use tokio::time::Instant;
@@ -222,7 +223,7 @@ impl NodeContext {
 
     /// Asks the voters until a majority (this node included) has not objected, or one has.
     pub async fn ask_admission(self: Arc<Self>) {
-        let mut pause = Duration::from_millis(20);
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
         loop {
             if self.admission.quarantine().is_some() {
                 return;
@@ -256,8 +257,7 @@ impl NodeContext {
                 tracing::info!(content, voters, "admitted: this node votes");
                 return;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_millis(500));
+            tokio::time::sleep(backoff.pause()).await;
         }
     }
 

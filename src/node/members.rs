@@ -17,6 +17,7 @@ use regent_core::command::{Command, Request as RequestId};
 use regent_core::id::{NodeId, Revision};
 use regent_core::reply::Reply;
 use regent_raft::api::{ConsensusError, ConsensusStatus, Member};
+use regent_rpc::backoff::Backoff;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
 use regent_rpc::pb::raft::HelloResponse;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
@@ -340,12 +341,14 @@ impl NodeContext {
     /// that removes a member is not sent to that member any more. So the node asks while nothing
     /// new comes. It asks ever more rarely, because the cluster may only be idle.
     pub async fn notice_removal(self: Arc<Self>) {
-        let (mut pause, mut ask_at, mut applied) = (REMOVAL_LOOK, Instant::now(), Revision(0));
+        let mut backoff = Backoff::new(REMOVAL_LOOK, REMOVAL_PAUSE_MAX);
+        let (mut ask_at, mut applied) = (Instant::now(), Revision(0));
         loop {
             tokio::time::sleep(REMOVAL_LOOK).await;
             let status = self.leadership.status();
             if status.is_leader || status.applied != applied {
-                (pause, ask_at, applied) = (REMOVAL_LOOK, Instant::now(), status.applied);
+                backoff.reset();
+                (ask_at, applied) = (Instant::now(), status.applied);
                 continue;
             }
             if Instant::now() < ask_at {
@@ -354,8 +357,7 @@ impl NodeContext {
             if self.is_removed(&status).await {
                 break;
             }
-            ask_at = Instant::now() + pause;
-            pause = (pause * 2).min(REMOVAL_PAUSE_MAX);
+            ask_at = Instant::now() + backoff.pause();
         }
         // A removed node would ask for votes for ever, and its id is never used again.
         self.consensus.set_votes_allowed(false);

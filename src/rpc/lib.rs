@@ -9,12 +9,14 @@
 //! - [`room`]: connections without a certificate yet, bounded.
 //! - [`channel`]: dialling one node; [`calls`]: asking it, many calls over one stream ([`mux`]).
 //! - [`client`]: talking to the cluster: leader hints, retries, watches, sessions and leases.
+//! - [`backoff`]: pauses between attempts.
 //! - [`codec`]: how messages get onto the wire; [`limits`]: how large and how many they may be.
 //! - [`text`]: files that people write; [`hook`]: programs that people write.
 //! - [`clock`]: the only place that reads a clock.
 //!
 //! Nothing here decides: what a request may do, and what becomes of it, is the core's business.
 
+pub mod backoff;
 pub mod calls;
 pub mod channel;
 pub mod client;

@@ -6,6 +6,7 @@ use regent_core::id::Epoch;
 use regent_core::site::judge::reportable;
 use regent_core::site::{Fact, Hearing, Source};
 use regent_engine::postgres::site::{Lane, Session, SiteError};
+use regent_rpc::backoff::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -43,7 +44,7 @@ impl Member {
 
     /// Works until the hearing ends with a fact, and then waits for the next hearing.
     async fn keep(&self, role: Epoch, database: &str, hearing: &Hearing) {
-        let (mut pause, is_refill) = (AGAIN, matches!(hearing, Hearing::Refill { .. }));
+        let (mut failures, is_refill) = (0_u32, matches!(hearing, Hearing::Refill { .. }));
         let fact = loop {
             let began = Instant::now();
             let error = match self.attempt(role, database, hearing).await {
@@ -57,8 +58,8 @@ impl Member {
             // A refill that cannot even begin costs the other site nothing.
             let most = AGAIN_AT_MOST[usize::from(is_refill && began.elapsed() > LOOK_EVERY)];
             self.note(|known| (known.attached, known.stream_says) = (None, error));
-            pause = (pause * 2).min(most);
-            sleep(pause).await;
+            failures = failures.saturating_add(1);
+            sleep(Backoff::new(AGAIN, most).after(failures)).await;
         };
         tracing::info!(?fact, "the stream from the other site is reported");
         self.note(|known| (known.attached, known.heard) = (None, Some((hearing.clone(), fact))));

@@ -7,6 +7,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::{Code, ConnectError, Request, Response, Status};
 
 use super::{CallError, CallErrorKind, Client};
+use crate::backoff::Backoff;
 use crate::calls::Calls;
 use crate::convert::status::{Refused, rule};
 use crate::pb::v1;
@@ -81,7 +82,8 @@ impl Client {
     {
         let deadline = Instant::now() + self.options.timeout;
         let nodes = &self.inner.nodes;
-        let (mut pause, mut patience) = (FIRST_PAUSE, self.options.attempt);
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let mut patience = self.options.attempt;
         let (mut attempts, mut hints) = (0, 0);
         // The first attempt of a write that may have taken effect.
         let mut lost: Option<CallError> = None;
@@ -118,7 +120,7 @@ impl Client {
                 }
                 Next::Follow(address) => {
                     nodes.follow(address);
-                    Some(jittered(&mut pause))
+                    Some(jittered(&mut backoff))
                 }
                 Next::Again { elsewhere, at_least } => {
                     if *elsewhere {
@@ -127,7 +129,7 @@ impl Client {
                     if refused.is_none() {
                         patience *= 2;
                     }
-                    Some(jittered(&mut pause).max(*at_least))
+                    Some(jittered(&mut backoff).max(*at_least))
                 }
             };
             match wait {
@@ -170,10 +172,8 @@ pub(super) fn never_connected(status: &Status) -> bool {
 }
 
 /// Full jitter: clients that failed together do not come back together.
-fn jittered(pause: &mut Duration) -> Duration {
-    let wait = pause.mul_f64(rand::random_range(0.0..1.0));
-    *pause = (*pause * 2).min(LONGEST_PAUSE);
-    wait
+fn jittered(backoff: &mut Backoff) -> Duration {
+    backoff.pause().mul_f64(rand::random_range(0.0..1.0))
 }
 
 fn judge(status: &Status, refused: Option<&Refused>, safety: Safety) -> Next {

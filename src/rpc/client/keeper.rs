@@ -30,6 +30,7 @@ use tonic::Status;
 use super::clocks::{Clocks, Moment};
 use super::kept::Kept;
 use super::nodes::{Node, Nodes};
+use crate::backoff::Backoff;
 use crate::clock::Clock;
 use crate::convert::election::{renewal_out, renewed_in};
 use crate::limits::MAX_RENEWALS_PER_MESSAGE;
@@ -329,7 +330,7 @@ impl Task {
         let eighth = Duration::from_millis(least / 8);
         let base = eighth.min(SILENT_AT_MOST);
         let rounds = self.changes / u32::try_from(self.nodes.all().len()).unwrap_or(1).max(1);
-        (base * 2_u32.saturating_pow(rounds.min(8))).min(eighth.max(base))
+        Backoff::new(base, eighth.min(256 * base)).after(rounds)
     }
 
     fn hear(&mut self, event: Event) {

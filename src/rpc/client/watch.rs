@@ -11,13 +11,14 @@ use regent_core::id::{Revision, ServiceName};
 use tonic::{Code, Status, Streaming};
 
 use super::{CallError, Client, election, topology};
+use crate::backoff::Backoff;
 use crate::calls::Calls;
 use crate::convert::common::{From, stamp_in, watch_from_out};
 use crate::convert::election::ObserveScope;
 use crate::pb::v1;
 
-/// Longest pause between attempts to go on.
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Pauses between attempts to go on.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Nodes send bookmarks while nothing changes. A stream that is silent for longer is broken: a
 /// frozen node keeps its connections open.
 const SILENCE: Duration = Duration::from_secs(25);
@@ -138,7 +139,8 @@ pub struct Watch<E: Events> {
     /// entry again. Rows of one entry carry its revision or, while more follow, the one before.
     told: Vec<(Revision, E::Change)>,
     announce: bool,
-    pause: Duration,
+    /// Streams that broke since the last message.
+    failures: u32,
 }
 
 impl<E: Events> Watch<E> {
@@ -153,7 +155,7 @@ impl<E: Events> Watch<E> {
             newest: Revision(0),
             told: Vec::new(),
             announce: in_snapshot,
-            pause: Duration::ZERO,
+            failures: 0,
         }
     }
 
@@ -193,7 +195,7 @@ impl<E: Events> Watch<E> {
                     continue;
                 }
             };
-            self.pause = Duration::ZERO;
+            self.failures = 0;
             if let Some(seen) = told.and_then(|told| self.note(told)) {
                 return Ok(seen);
             }
@@ -249,8 +251,8 @@ impl<E: Events> Watch<E> {
     }
 
     async fn begin(&mut self) -> Result<(), CallError> {
-        if !self.pause.is_zero() {
-            tokio::time::sleep(self.pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        if let Some(earlier) = self.failures.checked_sub(1) {
+            tokio::time::sleep(PAUSES.after(earlier).mul_f64(rand::random_range(0.5..1.0))).await;
         }
         let (events, from) = (&self.events, self.from);
         let begun = self
@@ -278,8 +280,7 @@ impl<E: Events> Watch<E> {
     /// The stream is over; decides how the next one begins.
     fn broken(&mut self, status: Option<&Status>) {
         self.stream = None;
-        let least = Duration::from_millis(20);
-        self.pause = (self.pause * 2).clamp(least, LONGEST_PAUSE);
+        self.failures = self.failures.saturating_add(1);
         let compacted = status.is_some_and(|status| status.code() == Code::OutOfRange);
         if compacted || self.in_snapshot {
             self.from = From::Snapshot;
