@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use regent_checkers::{Finding, Op, Workload};
+use regent_files::{Atomic, Flush};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -190,9 +191,9 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T, FileError> {
 /// # Errors
 /// [`FileError`].
 pub fn write(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
-    let beside = path.with_extension("new");
     let text = serde_json::to_string_pretty(value).map_err(of(path))?;
-    fs::write(&beside, text + "\n").and_then(|()| fs::rename(&beside, path)).map_err(of(path))
+    let atomic = Atomic { flush: Flush::Nothing, ..Atomic::PUBLIC };
+    atomic.replace(path, (text + "\n").as_bytes()).map_err(of(path))
 }
 
 /// Reads a JSON Lines file. A file that does not exist has no lines.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use regent_core::agent::Naming;
 use regent_core::time::Reading;
+use regent_files::{Atomic, Flush};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -176,9 +177,8 @@ impl Status {
 }
 
 fn write(path: &Path, file: &File<'_>) -> io::Result<()> {
-    let fresh = path.with_extension("new");
-    std::fs::write(&fresh, serde_json::to_vec_pretty(file)?)?;
-    std::fs::rename(&fresh, path)
+    Atomic { flush: Flush::Nothing, ..Atomic::PUBLIC }
+        .replace(path, &serde_json::to_vec_pretty(file)?)
 }
 
 #[cfg(test)]

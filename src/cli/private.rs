@@ -118,10 +118,10 @@ impl Draft {
             }
             renamed => renamed?,
         }
-        match File::open(self.path.with_file_name(".")) {
+        match regent_files::sync_directory_of(&self.path) {
             // A directory that only takes files cannot be opened for a sync.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
-            directory => directory?.sync_all(),
+            synced => synced,
         }
     }
 }

@@ -2,7 +2,7 @@
 //! by which its end can be proven later.
 
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
@@ -45,13 +45,7 @@ pub(crate) fn make_dir(dir: &Path) -> io::Result<()> {
 /// # Errors
 /// The disk's: the file is then the old one or the new one.
 pub fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let fresh = dir.join(format!("{name}.new"));
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(&fresh, dir.join(name))?;
-    File::open(dir)?.sync_all()
+    regent_files::Atomic::PRIVATE.replace(&dir.join(name), bytes)
 }
 
 /// Takes the lock of `dir`, for as long as the file lives; `None` if another process holds it.

@@ -4,11 +4,11 @@
 //! never sees half of it, and it names every process that was started.
 
 use std::ffi::OsString;
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
+use regent_files::{Atomic, Flush};
 use serde::{Deserialize, Serialize};
 
 use crate::databases::Databases;
@@ -209,18 +209,9 @@ impl Lab {
     /// # Errors
     /// The system's.
     pub fn save(&self) -> io::Result<()> {
-        let path = self.dir.join(FILE);
-        let beside = self.dir.join(format!("{FILE}.new"));
         let text = serde_json::to_vec_pretty(self).map_err(io::Error::other)?;
-        // For its owner alone: it may hold the password of the databases. What is left of a write
-        // that was interrupted may not keep another mode.
-        match fs::remove_file(&beside) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
-        file.write_all(&text)?;
-        fs::rename(beside, path)
+        // For its owner alone: it may hold the password of the databases.
+        Atomic { flush: Flush::Nothing, ..Atomic::PRIVATE }.replace(&self.dir.join(FILE), &text)
     }
 
     /// Where certificates are.

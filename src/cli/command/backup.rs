@@ -1,6 +1,6 @@
 //! `regent backup`: the replicated state in a file, complete or not there at all.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
@@ -110,9 +110,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
                 .because(format!("{written} of {} bytes came", head.size)));
         }
         file.finish().or_internal(failed)?;
-        std::fs::rename(&unfinished, path)
+        regent_files::rename(&unfinished, path)
             .or_internal(|| format!("cannot name {}", path.display()))?;
-        sync_directory(path)?;
         Ok(head)
     });
     let header = match finished {
@@ -138,15 +137,4 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         },
     );
     Ok(())
-}
-
-/// A new name is durable only once its directory is.
-fn sync_directory(path: &Path) -> Outcome {
-    let parent = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
-        _ => Path::new("."),
-    };
-    std::fs::File::open(parent)
-        .and_then(|directory| directory.sync_all())
-        .or_internal(|| format!("cannot make {} durable", path.display()))
 }

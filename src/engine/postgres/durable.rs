@@ -2,10 +2,12 @@
 //!
 //! When this process is root, what it writes belongs to the server's user.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+
+use regent_files::{Atomic, Flush};
 
 use crate::error::DiskError;
 
@@ -35,34 +37,22 @@ pub(super) fn write(path: &Path, text: &str, owner: Owner) -> Result<(), DiskErr
 
 /// As [`write`], but which of the two it is after a power cut is open until [`sync`].
 pub(super) fn write_whole(path: &Path, text: &str, owner: Owner) -> Result<(), DiskError> {
-    rename_over(path, text, owner, File::sync_all)
+    replace(path, &encode(text), owner, Flush::Content)
 }
 
 /// As [`write_whole`] without a flush: after a power cut it may be empty, too.
 pub(super) fn write_unsynced(path: &Path, text: &str, owner: Owner) -> Result<(), DiskError> {
-    rename_over(path, text, owner, |_| Ok(()))
+    replace(path, &encode(text), owner, Flush::Nothing)
 }
 
-fn rename_over(
+/// Replaces a file by these bytes, readable by its owner alone.
+pub(super) fn replace(
     path: &Path,
-    text: &str,
+    bytes: &[u8],
     owner: Owner,
-    flush: impl FnOnce(&File) -> io::Result<()>,
+    flush: Flush,
 ) -> Result<(), DiskError> {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".regent-new");
-    let beside = Path::new(&beside);
-    let put = || {
-        let mut file =
-            OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(beside)?;
-        if let Some((uid, gid)) = owner {
-            std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
-        }
-        file.write_all(&encode(text))?;
-        flush(&file)?;
-        fs::rename(beside, path)
-    };
-    put().map_err(failed("write", path))
+    Atomic { owner, flush, ..Atomic::PRIVATE }.replace(path, bytes).map_err(failed("write", path))
 }
 
 /// Makes what [`write_whole`] or [`write_unsynced`] put there survive.

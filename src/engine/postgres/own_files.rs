@@ -5,7 +5,7 @@
 //! there, the source's settings stay in force.
 
 use std::fs;
-use std::os::unix::fs::{OpenOptionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::durable::{self, Owner};
@@ -45,7 +45,7 @@ fn is_own(name: &str) -> bool {
     !DATABASE.contains(&name)
         && name != "pg_wal"
         && !name.starts_with("regent.")
-        && ![".tmp", ".regent-new"].iter().any(|ending| name.ends_with(ending))
+        && ![".tmp", regent_files::TEMPORARY].iter().any(|ending| name.ends_with(ending))
 }
 
 fn is_own_dir(name: &str) -> bool {
@@ -109,21 +109,7 @@ fn copy(from: &Path, to: &Path, owner: Owner) -> Result<(), DiskError> {
     if !to.is_symlink() && fs::read(to).is_ok_and(|there| there == bytes) {
         return Ok(());
     }
-    let mut beside = to.as_os_str().to_owned();
-    beside.push(".regent-new");
-    let beside = Path::new(&beside);
-    let put = || {
-        let mut options = fs::OpenOptions::new();
-        let options = options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(beside)?;
-        if let Some((uid, gid)) = owner {
-            std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
-        }
-        std::io::Write::write_all(&mut file, &bytes)?;
-        file.sync_all()?;
-        fs::rename(beside, to)
-    };
-    put().map_err(failed("write", to))
+    durable::replace(to, &bytes, owner, regent_files::Flush::Content)
 }
 
 /// Keeps the host's files as they are now. Call it only while the server takes them.

@@ -154,7 +154,7 @@ fn a_receipt_that_cannot_be_written_is_not_told_and_nothing_starts() {
     let mut events = fencer.watch().unwrap();
     fencer.start(&rig.script("sleep 1000", Bound::Until(arm(5, 1, in_ms(200))))).unwrap();
     // What the receipt is written to first is in the way.
-    let way = rig.options.state_dir.join("receipt.new");
+    let way = rig.options.state_dir.join("receipt.regent-new");
     std::fs::create_dir(&way).unwrap();
     wait(|| fencer.status().unwrap().receipt_error.is_some());
     assert_eq!(rig.left(), Vec::<i32>::new());

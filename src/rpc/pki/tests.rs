@@ -89,7 +89,7 @@ fn no_key_is_replaced_unless_asked_to() {
     let left: Vec<_> = std::fs::read_dir(pki.dir())
         .unwrap()
         .map(|e| e.unwrap().file_name().into_string().unwrap())
-        .filter(|name| name.ends_with(".tmp"))
+        .filter(|name| name.ends_with(regent_files::TEMPORARY))
         .collect();
     assert!(left.is_empty(), "{left:?}");
 }

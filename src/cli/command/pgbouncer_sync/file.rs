@@ -1,10 +1,10 @@
 //! The file of PgBouncer's databases.
 
-use std::io::Write as _;
 use std::path::Path;
 
 use regent_core::id::{Epoch, Revision, ServiceName};
 use regent_core::route::pgbouncer;
+use regent_files::{Atomic, Flush};
 use regent_rpc::pb::v1;
 
 use crate::error::{CliError, Outcome};
@@ -68,16 +68,10 @@ pub fn replace(path: &Path, text: &str) -> Result<bool, String> {
     if std::fs::read_to_string(path).is_ok_and(|was| was == text) {
         return Ok(false);
     }
-    // With its whole name: files of two services may differ in their ending alone.
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    let write = || {
-        let mut file = std::fs::File::create(&beside)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&beside, path)
-    };
-    write().map_err(|error: std::io::Error| format!("{}: {error}", path.display()))?;
+    let atomic = Atomic { flush: Flush::Content, ..Atomic::PUBLIC };
+    atomic
+        .replace(path, text.as_bytes())
+        .map_err(|error| format!("{}: {error}", path.display()))?;
     Ok(true)
 }
 

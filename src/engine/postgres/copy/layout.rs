@@ -273,7 +273,7 @@ pub(in super::super) fn remove_beside(
 
 pub(super) fn is_wal(name: &str) -> bool {
     let digits = name.bytes().take_while(|it| matches!(it, b'0'..=b'9' | b'A'..=b'F')).count();
-    let ending = name[digits..].trim_end_matches(".regent-new");
+    let ending = name[digits..].trim_end_matches(regent_files::TEMPORARY);
     digits == 24 && (["", ".partial"].contains(&ending) || ending.ends_with(".backup"))
         || digits == 8 && ending == ".history"
         || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY", touch::FILE]

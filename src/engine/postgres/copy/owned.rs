@@ -81,7 +81,7 @@ fn is_known(name: &str) -> bool {
     CLUSTER.split(' ').any(|it| it == name)
         || own_files::DATABASE.contains(&name)
         || REGENT.split(' ').any(|it| name.strip_prefix("regent.") == Some(it))
-        || name.ends_with(".regent-new")
+        || name.ends_with(regent_files::TEMPORARY)
         || name.trim_end_matches(|it: char| it.is_ascii_digit() || it == '.') == "core"
 }
 
