@@ -28,7 +28,6 @@ mod private;
 pub mod reference;
 pub mod render;
 pub mod sealed;
-mod suggest;
 
 use std::process::ExitCode;
 use std::time::Duration;

@@ -11,7 +11,7 @@
 //! - [`client`]: talking to the cluster: leader hints, retries, watches, sessions and leases.
 //! - [`backoff`]: pauses between attempts.
 //! - [`codec`]: how messages get onto the wire; [`limits`]: how large and how many they may be.
-//! - [`text`]: files that people write; [`hook`]: programs that people write.
+//! - [`text`]: files that people write; [`hook`]: programs that people write; [`suggest`]: "did you mean".
 //! - [`clock`]: the only place that reads a clock.
 //!
 //! Nothing here decides: what a request may do, and what becomes of it, is the core's business.
@@ -31,6 +31,7 @@ pub mod path;
 pub mod pb;
 pub mod pki;
 pub mod room;
+pub mod suggest;
 #[cfg(test)]
 mod testing;
 pub mod text;

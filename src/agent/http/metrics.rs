@@ -1,57 +1,85 @@
 //! The page of metrics of one instance.
 
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
 use regent_core::role::condition::ConditionKind;
 
 use crate::status::Published;
 
+type Labelled = Family<Vec<(&'static str, String)>, Gauge>;
+
 /// In the text format that every scraper reads.
 pub fn text(now: &Published) -> String {
-    let mut text = String::new();
-    let mut say = |name: &str, help: &str, labels: String, value: u64| {
-        text += &format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name}{labels} {value}\n");
+    let mut registry = Registry::default();
+    let help =
+        "Always 1; the labels name the instance, its role and the last epoch that it has led";
+    registry.register("regent_agent_role_info", help, role(now));
+    let help = "1 while this condition impairs the instance";
+    registry.register("regent_agent_condition_flag", help, conditions(now));
+    let mut say = |name: &str, help: &str, value: u64| {
+        registry.register(name, help, ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)));
     };
-    // Names of instances and epochs are letters, digits and a few signs: nothing is escaped.
-    let (instance, role, epoch) = (&now.service, now.run, &now.epoch);
-    // Prometheus renames `instance`, which is its own, so the name is there under others, too.
-    let (service, member) = instance.rsplit_once('/').unwrap_or((instance, ""));
-    let labels = format!(
-        "{{instance=\"{instance}\",service=\"{service}\",member=\"{member}\",role=\"{role}\",\
-         epoch=\"{epoch}\"}}"
-    );
-    say("regent_agent_role_info", "Always 1: what runs, and the last epoch it has led", labels, 1);
     for (name, help, on) in [
-        ("regent_agent_open_flag", "1 while it takes writes of clients", now.open),
-        ("regent_agent_reads_flag", "1 while it is a standby that lets clients read", now.reads),
-        ("regent_agent_held_flag", "1 while it does so without a confirmed lease", now.held),
-        ("regent_agent_answers_flag", "1 while it answers fresh connections", now.answers),
-        ("regent_agent_streams_flag", "1 while it streams from an upstream", now.streams),
-        ("regent_agent_attached_flag", "1 while a coordinator hears it", now.attached),
+        ("regent_agent_open_flag", "1 while the instance takes writes of clients", now.open),
+        ("regent_agent_reads_flag", "1 while a standby lets clients read", now.reads),
+        (
+            "regent_agent_held_flag",
+            "1 while the instance serves without a confirmed lease",
+            now.held,
+        ),
+        ("regent_agent_answers_flag", "1 while PostgreSQL answers new connections", now.answers),
+        ("regent_agent_streams_flag", "1 while the instance streams from an upstream", now.streams),
+        ("regent_agent_attached_flag", "1 while a node hears the agent", now.attached),
         ("regent_agent_armed_flag", "1 if PostgreSQL cannot outlive its fencer", now.armed),
         (
             "regent_agent_problem_flag",
-            "1 while something keeps it from its orders",
+            "1 while the agent cannot carry out its orders",
             !now.problem.is_empty(),
         ),
+        ("regent_agent_watchdog_flag", "1 if the fencer feeds a watchdog", now.watchdog_ms > 0),
+        (
+            "regent_agent_kernel_deadline_flag",
+            "1 if the kernel kills PostgreSQL at its deadline though agent and fencer are frozen",
+            now.kernel_deadline,
+        ),
     ] {
-        say(name, help, String::new(), u64::from(on));
+        say(name, help, u64::from(on));
     }
-    let lag = "WAL of the primary that was not replayed, as far as the primary has told";
-    say("regent_agent_replay_lag_bytes", lag, String::new(), now.lag_bytes);
-    let slowest = "The slowest end of everything so far; 0: none was measured";
-    say("regent_agent_fence_slowest_milliseconds", slowest, String::new(), now.slowest_fence_ms);
-    let budget = "What is set aside for the end of everything";
-    say("regent_agent_fence_budget_milliseconds", budget, String::new(), now.fence_budget_ms);
-    let fed = "1 if its fencer feeds a watchdog";
-    say("regent_agent_watchdog_flag", fed, String::new(), u64::from(now.watchdog_ms > 0));
-    let held = "1 if the kernel ends PostgreSQL at its deadline though agent and fencer are frozen";
-    say("regent_agent_kernel_deadline_flag", held, String::new(), u64::from(now.kernel_deadline));
-    let name = "regent_agent_condition_flag";
-    text += &format!("# HELP {name} 1 while this impairs the instance\n# TYPE {name} gauge\n");
-    for kind in ConditionKind::ALL {
-        let held = u8::from(now.conditions.contains_key(kind.as_str()));
-        text += &format!("{name}{{condition=\"{kind}\"}} {held}\n");
-    }
+    let lag = "WAL of the primary that is not replayed, as far as the primary has reported it";
+    say("regent_agent_replay_lag_bytes", lag, now.lag_bytes);
+    let slowest = "The slowest fence so far; 0: none was measured";
+    say("regent_agent_fence_slowest_milliseconds", slowest, now.slowest_fence_ms);
+    let budget = "The time that is set aside for a fence";
+    say("regent_agent_fence_budget_milliseconds", budget, now.fence_budget_ms);
+    let mut text = String::new();
+    encode_registry(&mut text, &registry).expect("a string takes any text");
     text
+}
+
+fn role(now: &Published) -> Labelled {
+    // Prometheus renames the label `instance`, which is its own. So two other labels have the name too.
+    let (service, member) = now.service.rsplit_once('/').unwrap_or((&now.service, ""));
+    let labels = [
+        ("instance", now.service.as_str()),
+        ("service", service),
+        ("member", member),
+        ("role", now.run),
+        ("epoch", &now.epoch),
+    ];
+    let family = Labelled::default();
+    family.get_or_create(&labels.map(|(name, value)| (name, value.to_owned())).into()).set(1);
+    family
+}
+
+fn conditions(now: &Published) -> Labelled {
+    let family = Labelled::default();
+    for kind in ConditionKind::ALL {
+        let holds = now.conditions.contains_key(kind.as_str());
+        family.get_or_create(&vec![("condition", kind.to_string())]).set(i64::from(holds));
+    }
+    family
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use regent_core::spec::Problem;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
-use crate::suggest;
+use regent_rpc::suggest;
 
 /// What was found so far.
 pub struct Reader<'t> {

@@ -1,8 +1,7 @@
 //! Small things as text: epochs, localities, instants, hashes, words.
 
+use jiff::Timestamp;
 use regent_rpc::pb::v1;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 /// `<incarnation>.<revision>`, as in logs and in `REGENT_EPOCH`.
 pub fn epoch(epoch: &v1::Epoch) -> String {
@@ -20,10 +19,8 @@ pub fn locality(locality: &Option<v1::Locality>) -> String {
 
 /// An instant of a wall clock, in UTC.
 pub fn instant(at_ms: u64) -> String {
-    OffsetDateTime::from_unix_timestamp_nanos(i128::from(at_ms) * 1_000_000)
-        .ok()
-        .and_then(|at| at.format(&Rfc3339).ok())
-        .unwrap_or_else(|| format!("{at_ms} ms since 1970"))
+    let at = i64::try_from(at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    at.map_or_else(|| format!("{at_ms} ms since 1970"), |at| at.to_string())
 }
 
 /// The same, to the second.
@@ -77,5 +74,12 @@ mod tests {
         let place = v1::Locality { region: "eu".into(), zone: "a".into(), host: String::new() };
         assert_eq!(locality(&Some(place)), "eu/a");
         assert_eq!(locality(&None), "");
+    }
+
+    #[test]
+    fn an_instant_is_rfc_3339_without_trailing_zeros() {
+        assert_eq!(instant(60_000), "1970-01-01T00:01:00Z");
+        assert_eq!(instant(1_800_000_000_120), "2027-01-15T08:00:00.12Z");
+        assert_eq!(instant(u64::MAX), format!("{} ms since 1970", u64::MAX));
     }
 }

@@ -95,8 +95,7 @@ pub(super) fn moved_in(text: &str, from: &Path) -> String {
     let line = |line: &str| match setting(line) {
         Some((key, _)) if PLACES.contains(&key.as_str()) => format!("# before Regent: {line}"),
         Some((key, path)) if key.starts_with("include") && Path::new(&path).is_relative() => {
-            let whole = base.join(path).display().to_string().replace('\'', "''");
-            format!("{key} = '{whole}'")
+            format!("{key} = {}", super::managed::quote(&base.join(path).display().to_string()))
         }
         _ => line.to_owned(),
     };

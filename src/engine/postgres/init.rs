@@ -7,6 +7,8 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::time::Duration;
 
+use postgres_protocol::escape::escape_identifier;
+
 use super::options::Options;
 use super::programs::Programs;
 use super::{AGENT, REPLICATION, REWIND};
@@ -39,10 +41,6 @@ const FIXED: [(&str, &str); 4] = [
     ("track_activities", "= on"),
     ("lc_messages", "= 'C'"),
 ];
-
-fn ident(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
 
 /// SQL with one statement a line: single mode ends a statement at a line break. It may be repeated:
 /// a role that exists has exactly these rights afterwards. It fails if the schema `regent` belongs
@@ -186,7 +184,7 @@ pub(super) async fn create_admin(
     password: &Secret,
 ) -> Result<(), RebuildError> {
     refuse_in_use(&options.data_dir)?;
-    let (user, password) = (ident(user), scram::of_people(password));
+    let (user, password) = (escape_identifier(user), scram::of_people(password));
     let sql = format!("CREATE ROLE {user} LOGIN SUPERUSER PASSWORD '{password}'\n");
     single(options, programs, &sql).await
 }
@@ -201,7 +199,7 @@ pub(super) async fn create_app(
     database: &str,
 ) -> Result<(), RebuildError> {
     refuse_in_use(&options.data_dir)?;
-    let (user, database) = (ident(user), ident(database));
+    let (user, database) = (escape_identifier(user), escape_identifier(database));
     let sql = format!(
         "CREATE ROLE {user} LOGIN PASSWORD '{}'\nCREATE DATABASE {database} OWNER {user}\n",
         scram::of_people(password)

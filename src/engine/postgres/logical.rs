@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use postgres_protocol::escape::escape_literal;
 use regent_core::role::Lsn;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -54,10 +55,6 @@ struct Here {
     confirmed: Lsn,
     is_active: bool,
     is_lost: bool,
-}
-
-fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 fn record(options: &Options) -> PathBuf {
@@ -150,7 +147,7 @@ pub(super) async fn copy(
         let is_over = was.contains(name) && !names.contains(name);
         if !copy.is_active && (is_over || copy.is_lost && names.contains(name)) {
             tracing::info!(slot = name, "the copy of a logical slot goes");
-            let sql = format!("SELECT pg_drop_replication_slot({})::text", quote(name));
+            let sql = format!("SELECT pg_drop_replication_slot({})::text", escape_literal(name));
             link.rows("drop the copy of a slot", &sql, by).await?;
             gone.insert(name.clone());
         }
@@ -166,7 +163,7 @@ pub(super) async fn copy(
                 let link = session(&pg.options, &slot.database, within, by).await?;
                 let sql = format!(
                     "SELECT end_lsn::text FROM pg_replication_slot_advance({}, '{}')",
-                    quote(&slot.name),
+                    escape_literal(&slot.name),
                     slot.confirmed
                 );
                 link.rows("advance the copy of a slot", &sql, by).await?;
@@ -205,7 +202,7 @@ async fn begin(
     let name = format!("regent_draft_{:016x}", rand::random::<u64>());
     let sql = format!(
         "SELECT lsn FROM pg_create_logical_replication_slot('{name}', {}, true, false)",
-        quote(&slot.plugin)
+        escape_literal(&slot.plugin)
     );
     let from = {
         let made = link.row("create the copy of a slot", &sql, by);
@@ -229,7 +226,7 @@ async fn finish(draft: &Draft, slot: &Wanted, by: Instant) -> Result<(), SqlErro
     let sql = format!(
         "SELECT lsn::text FROM pg_copy_logical_replication_slot('{}', {}, false)",
         draft.name,
-        quote(&slot.name)
+        escape_literal(&slot.name)
     );
     draft.link.rows("keep the copy of a slot", &sql, by).await?;
     tracing::info!(slot = slot.name, "this standby has a copy of the logical slot");
@@ -283,7 +280,7 @@ pub(super) async fn cared_for(
                 slot = name,
                 "the primary has this logical slot: it is copied from there"
             );
-            let sql = format!("SELECT pg_drop_replication_slot({})::text", quote(&name));
+            let sql = format!("SELECT pg_drop_replication_slot({})::text", escape_literal(&name));
             link.rows("drop a logical slot", &sql, by).await?;
             cared.insert(name);
         }

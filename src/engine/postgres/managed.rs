@@ -72,7 +72,7 @@ pub(super) struct Managed {
 }
 
 /// A value as `postgresql.conf` wants it.
-fn quote(value: &str) -> String {
+pub(super) fn quote(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''"))
 }
 

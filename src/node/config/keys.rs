@@ -99,37 +99,8 @@ fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<Problem>) 
 }
 
 fn suggest(key: &str, keys: &[&str]) -> String {
-    let nearest = keys.iter().map(|k| (distance(key, k), *k)).min();
-    match nearest {
-        Some((far, near)) if far <= 1 + key.len() / 3 => format!("did you mean {near:?}?"),
-        _ => format!("keys here are {}", keys.join(", ")),
-    }
-}
-
-/// Levenshtein distance: fewest insertions, deletions and replacements.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, x) in a.chars().enumerate() {
-        let mut before = row[0];
-        row[0] = i + 1;
-        for (j, y) in b.iter().enumerate() {
-            let replaced = before + usize::from(x != *y);
-            before = row[j + 1];
-            row[j + 1] = replaced.min(before + 1).min(row[j] + 1);
-        }
-    }
-    row[b.len()]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_distance_is_levenshteins() {
-        assert_eq!(distance("kitten", "sitting"), 3);
-        assert_eq!(distance("", "abc"), 3);
-        assert_eq!(distance("same", "same"), 0);
+    match regent_rpc::suggest::nearest(key, keys.iter().copied()) {
+        Some(near) => format!("did you mean {near:?}?"),
+        None => format!("keys here are {}", keys.join(", ")),
     }
 }

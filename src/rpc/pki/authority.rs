@@ -4,19 +4,20 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType, SerialNumber,
 };
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::{PkiError, read_text};
+use crate::tls::hex;
 
 /// A certificate begins to be valid this long before it is made: the peers' clocks may be behind.
-const BACKDATE: time::Duration = time::Duration::minutes(5);
+const BACKDATE: Duration = Duration::from_secs(5 * 60);
 
 /// A pair in PEM.
 pub(super) struct Pair {
@@ -29,7 +30,7 @@ pub(super) struct Pair {
 pub(super) struct Authority {
     pub trust: String,
     issuer: Issuer<'static, KeyPair>,
-    not_after: OffsetDateTime,
+    not_after: Timestamp,
 }
 
 /// Makes a CA.
@@ -43,9 +44,7 @@ pub(super) fn make(trust: &str, days: u32) -> Result<Pair, PkiError> {
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.serial_number = Some(SerialNumber::from_slice(&serial));
-    let now = OffsetDateTime::now_utc();
-    params.not_before = now - BACKDATE;
-    params.not_after = now + time::Duration::days(i64::from(days));
+    set_validity(&mut params, super::days_long(days), Timestamp::MAX);
     let cert = params.self_signed(&key)?;
     Ok(Pair {
         cert_pem: cert.pem(),
@@ -76,8 +75,9 @@ impl Authority {
             );
             return Err(bad(&key_path, problem));
         }
-        let not_after = cert.validity().not_after.to_datetime();
-        if not_after <= OffsetDateTime::now_utc() {
+        let not_after = cert.validity().not_after.timestamp();
+        let not_after = Timestamp::from_second(not_after).unwrap_or(Timestamp::MAX);
+        if not_after <= Timestamp::now() {
             return Err(bad(&cert_path, format!("the CA ended at {not_after}; rotate it")));
         }
         let trust = trust_of(&cert)
@@ -100,15 +100,23 @@ impl Authority {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         params.serial_number = Some(SerialNumber::from_slice(&serial()));
-        let now = OffsetDateTime::now_utc();
-        params.not_before = now - BACKDATE;
-        params.not_after =
-            self.not_after.min(now.saturating_add(life.try_into().unwrap_or(time::Duration::MAX)));
+        let valid_for = set_validity(&mut params, life, self.not_after);
         let key = KeyPair::generate()?;
-        let valid_for = (params.not_after - now).try_into().unwrap_or(Duration::ZERO);
         let cert = params.signed_by(&key, &self.issuer)?;
         Ok(Pair { cert_pem: cert.pem(), key_pem: key.serialize_pem(), valid_for })
     }
+}
+
+/// Makes a certificate valid for `life` from now, but not after `latest`. Returns the time that it has left.
+fn set_validity(params: &mut CertificateParams, life: Duration, latest: Timestamp) -> Duration {
+    let left = |from: Timestamp, to: Timestamp| {
+        Duration::try_from(to.duration_since(from)).unwrap_or_default()
+    };
+    let now = Timestamp::now();
+    let life = life.min(left(now, latest));
+    let now = rcgen::date_time_ymd(1970, 1, 1) + left(Timestamp::UNIX_EPOCH, now);
+    (params.not_before, params.not_after) = (now - BACKDATE, now + life);
+    life
 }
 
 /// Each address once more, as a DNS name: libpq before 15 compares the host with DNS names alone.
@@ -145,12 +153,4 @@ fn serial() -> [u8; 16] {
     let mut serial: [u8; 16] = rand::random();
     serial[0] = serial[0] & 0x7f | 0x40;
     serial
-}
-
-fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _ = write!(text, "{byte:02x}");
-        text
-    })
 }

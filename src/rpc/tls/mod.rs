@@ -38,6 +38,7 @@ use tokio::task::JoinHandle;
 pub use accept::{AcceptLimits, TlsStats, seats_of};
 pub use connection::Connection;
 pub use expiry::expiry_of_file;
+pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
 pub use places::{NoPlace, Shares};
 pub use verify::ExpectPeer;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use postgres_protocol::escape::escape_identifier;
 use regent_core::site::Side;
 use regent_core::spec::PairSpec;
 use tokio_postgres::error::SqlState;
@@ -254,8 +255,7 @@ impl Found {
         password: &str,
         has_data: bool,
     ) -> Result<(), SiteError> {
-        let (column, name) =
-            (format!("\"{}\"", spec.column.replace('"', "\"\"")), literal(&self.name));
+        let (column, name) = (escape_identifier(&spec.column), literal(&self.name));
         let mut sql = SCHEMA.replace(":column", &column);
         sql += &format!(
             "INSERT INTO regent.site (pair, name, number, part_column, is_whole) VALUES ({}, {name},

@@ -20,6 +20,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use postgres_protocol::escape::escape_literal as literal;
 use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
@@ -74,11 +75,6 @@ fn with_words(error: &SqlError) -> String {
         SqlError::Connect(_) | SqlError::Statement { .. } => format!("{error}: {}", error.words()),
         other => other.words(),
     }
-}
-
-/// A text as an SQL literal. All sessions here have `standard_conforming_strings`.
-fn literal(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
 }
 
 /// What a session is for. Each has its own, so that none waits for another's statement.

@@ -162,13 +162,13 @@ impl Follower {
         for (oid, name) in &self.databases {
             let to = format!("host={host} port={port} user={user} dbname={}", conn_value(name));
             let sql = format!(
-                "CREATE SUBSCRIPTION regent_upgrade CONNECTION '{}' PUBLICATION regent_upgrade WITH (
+                "CREATE SUBSCRIPTION regent_upgrade CONNECTION {} PUBLICATION regent_upgrade WITH (
                    copy_data = false, create_slot = false, enabled = false,
                    slot_name = 'regent_upgrade_{oid}'{owner});
                  SELECT pg_replication_origin_advance('pg_' || oid, '{fork}') FROM pg_subscription
                    WHERE subslotname = 'regent_upgrade_{oid}';
                  ALTER SUBSCRIPTION regent_upgrade ENABLE",
-                to.replace('\'', "''")
+                postgres_protocol::escape::escape_literal(&to)
             );
             copy.run(name, &sql).await?;
         }

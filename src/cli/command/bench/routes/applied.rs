@@ -5,9 +5,8 @@ use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
+use jiff::Timestamp;
 use regent_lab::Lab;
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 /// What the line says.
 const OPEN: &str = "writes are routed ";
@@ -68,7 +67,7 @@ impl Logs {
 
     fn instant(&self, line: &str) -> Option<Instant> {
         let stamp = line.split_whitespace().next()?;
-        let at: SystemTime = OffsetDateTime::parse(stamp, &Rfc3339).ok()?.into();
+        let at: SystemTime = stamp.parse::<Timestamp>().ok()?.into();
         let (wall, instant) = self.now;
         match at.duration_since(wall) {
             Ok(after) => instant.checked_add(after),

@@ -1,0 +1,28 @@
+//! "Did you mean": the nearest known word to one that is not known.
+
+/// The candidate nearest to `word`, if it is near enough to be a slip of the finger: at most a
+/// third of the letters differ. A swap of two neighbours counts as one.
+pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let word = word.to_lowercase();
+    known
+        .into_iter()
+        .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), candidate))
+        .min_by_key(|(distance, _)| *distance)
+        .filter(|(distance, candidate)| *distance <= candidate.len().max(word.len()).div_ceil(3))
+        .map(|(_, candidate)| candidate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slip_of_the_finger_finds_its_word_and_a_strange_word_finds_none() {
+        let known = ["instances", "policy", "description", "ttl_ms", "engine"];
+        assert_eq!(nearest("instnaces", known), Some("instances"));
+        assert_eq!(nearest("polcy", known), Some("policy"));
+        assert_eq!(nearest("ttl", known), None);
+        assert_eq!(nearest("TTL_MS", known), Some("ttl_ms"));
+        assert_eq!(nearest("banana", known), None);
+    }
+}
