@@ -3,5 +3,6 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
+    regent_cli::set_commit(env!("REGENT_COMMIT"));
     regent_cli::main()
 }

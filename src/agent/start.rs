@@ -276,7 +276,8 @@ pub async fn run(
         cutovers,
         foreign_streams: Default::default(),
     };
-    tracing::info!(service = %config.service, instance = %config.instance, "the agent runs");
+    let (service, instance) = (&config.service, &config.instance);
+    tracing::info!(%service, %instance, version = regent_rpc::release::version(), "the agent runs");
     let ended = agent.run(heard, news, done, stop).await;
     tasks.abort_all();
     ended

@@ -17,7 +17,8 @@ Try it:
 
 /// Decide which instance is primary, prove that no other one is, and route clients to it.
 #[derive(Debug, Parser)]
-#[command(name = "regent", version, after_help = AFTER_HELP, max_term_width = 100)]
+#[command(name = "regent", version = regent_rpc::release::version())]
+#[command(after_help = AFTER_HELP, max_term_width = 100)]
 #[command(propagate_version = true, subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli {
     /// Options that every verb understands.

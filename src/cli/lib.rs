@@ -33,6 +33,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+pub use regent_rpc::release::set_commit;
 
 use crate::args::Cli;
 use crate::context::Context;

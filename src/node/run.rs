@@ -167,7 +167,7 @@ impl Node {
         let mut identity = Identity::open(&config.data_dir, config.node_id, &config.cluster)?;
         tracing::info!(
             node = %config.node_id, cluster = config.cluster, boot = identity.boot,
-            disk = format!("{:016x}", identity.disk), "starting"
+            disk = format!("{:016x}", identity.disk), version = regent_rpc::release::version(), "starting"
         );
         let quarantined = identity.quarantined()?;
         let context = assemble(config, &identity, tls).await?;

@@ -12,6 +12,7 @@
 //! - [`backoff`]: pauses between attempts.
 //! - [`codec`]: how messages get onto the wire; [`limits`]: how large and how many they may be.
 //! - [`text`]: files that people write; [`hook`]: programs that people write; [`suggest`]: "did you mean".
+//! - [`release`]: the version of this program.
 //! - [`clock`]: the only place that reads a clock.
 //!
 //! Nothing here decides: what a request may do, and what becomes of it, is the core's business.
@@ -30,6 +31,7 @@ pub mod mux;
 pub mod path;
 pub mod pb;
 pub mod pki;
+pub mod release;
 pub mod room;
 pub mod suggest;
 #[cfg(test)]

@@ -16,6 +16,9 @@ pub fn text(now: &Published) -> String {
     let help =
         "Always 1; the labels name the instance, its role and the last epoch that it has led";
     registry.register("regent_agent_role_info", help, role(now));
+    let build = Labelled::default();
+    build.get_or_create(&vec![("version", regent_rpc::release::version().to_owned())]).set(1);
+    registry.register("regent_agent_build_info", "Always 1; the label names the build", build);
     let help = "1 while this condition impairs the instance";
     registry.register("regent_agent_condition_flag", help, conditions(now));
     let mut say = |name: &str, help: &str, value: u64| {

@@ -17,7 +17,7 @@ pub fn instance(now: &Published, roster: &Roster) -> Value {
         "xlog": { place: now.end },
         "tags": tags(roster),
         "patroni": {
-            "version": concat!("regent ", env!("CARGO_PKG_VERSION")),
+            "version": format!("regent {}", regent_rpc::release::version()),
             "scope": roster.service,
             "name": roster.me,
         },

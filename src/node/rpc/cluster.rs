@@ -69,7 +69,7 @@ impl ClusterHandler {
         };
         NodeStatus {
             id: self.0.node.0,
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: regent_rpc::release::version().to_owned(),
             role: role.to_owned(),
             last_log: status.last_log.0,
             applied: status.applied.0,

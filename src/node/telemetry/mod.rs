@@ -163,7 +163,7 @@ fn tracer(endpoint: &str, config: &TelemetryConfig) -> Result<SdkTracerProvider,
     let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batch).build();
     let resource = Resource::builder()
         .with_service_name("regent")
-        .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
+        .with_attribute(KeyValue::new("service.version", regent_rpc::release::version()))
         .with_attribute(KeyValue::new("service.instance.id", config.node.clone()))
         .with_attribute(KeyValue::new("regent.cluster", config.cluster.clone()))
         .build();

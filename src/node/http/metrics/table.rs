@@ -231,7 +231,7 @@ impl Metrics {
     /// Shows every known label at zero: a rate over a counter that appears with its first event
     /// misses that event.
     fn begin(&self) {
-        let version = env!("CARGO_PKG_VERSION");
+        let version = regent_rpc::release::version();
         self.build.get_or_create(&Build { version }).set(1);
         let counters: [(&Family<Kind, Counter>, &[&'static str]); 7] = [
             (
