@@ -278,6 +278,7 @@ pub async fn run(
     };
     let (service, instance) = (&config.service, &config.instance);
     tracing::info!(%service, %instance, version = regent_rpc::release::version(), "the agent runs");
+    regent_rpc::notify::ready();
     let ended = agent.run(heard, news, done, stop).await;
     tasks.abort_all();
     ended

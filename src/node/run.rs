@@ -127,6 +127,7 @@ pub struct Node {
 /// [`RunError`] when it could not start, or had to stop by itself.
 pub async fn run(config: NodeConfig, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
     let mut node = Node::start(config).await?;
+    regent_rpc::notify::ready();
     tokio::select! {
         why = node.failed() => {
             node.kill().await;

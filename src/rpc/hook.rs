@@ -48,6 +48,7 @@ pub async fn run(words: &[String], facts: &Value, timeout: Duration) -> Result<S
         (format!("REGENT_HOOK_{}", name.to_uppercase()), value)
     });
     let mut command = Command::new(program);
+    command.env_remove(crate::notify::SOCKET);
     command.args(arguments).envs(variables).process_group(0).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| format!("{program} cannot be run: {error}"))?;
