@@ -154,6 +154,9 @@ pub struct PostgresConfig {
     /// Where PostgreSQL's programs are; searched for when not said.
     #[serde(default)]
     pub bin_dir: Option<PathBuf>,
+    /// The newest major version that may run, if it is newer than the tested ones.
+    #[serde(default)]
+    pub allow_untested_version: Option<u32>,
     /// From where other instances stream and rewind, as in `pg_hba.conf`: addresses with a mask,
     /// names, `samehost`, `samenet`.
     #[serde(default = "peers")]

@@ -55,6 +55,7 @@ pub(crate) fn engine_options(config: &AgentConfig) -> Options {
     options.state_dir = config.state_dir.join("engine");
     options.passfile.clone_from(&postgres.passfile);
     options.bin_dir.clone_from(&postgres.bin_dir);
+    options.allow_untested_version = postgres.allow_untested_version;
     options.run_as.clone_from(&postgres.run_as);
     options.starter_changes_user = true;
     options.listen = vec![postgres.listen_host.clone()];
@@ -123,6 +124,7 @@ pub async fn run(
     let opened = tokio::task::spawn_blocking(move || Guard::open(&options, news_tx)).await;
     let guard = opened.map_err(|error| StartError::Client(error.to_string()))??;
     let postgres = Postgres::new(engine_options(&config))?;
+    postgres.programs().untested().inspect(|warning| tracing::warn!("{warning}"));
     if let Some(running) = postgres.running().await?.filter(|_| !guard.is_running()) {
         return Err(StartError::Foreign { pid: running.pid });
     }

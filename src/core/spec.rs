@@ -48,6 +48,9 @@ pub struct ServiceSpec {
     pub policy: Policy,
 }
 
+/// The major versions of PostgreSQL that Regent is tested with.
+pub const TESTED_POSTGRES: std::ops::RangeInclusive<u32> = 13..=18;
+
 /// Which engine an agent drives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Engine {

@@ -77,6 +77,8 @@ pub struct Review {
     pub low: Vec<Demand>,
     /// Settings that the agent overrides, because the server would act without the log.
     pub ignored: Vec<String>,
+    /// The warning about a version of PostgreSQL that is newer than the tested ones.
+    pub untested: Option<String>,
 }
 
 impl Review {

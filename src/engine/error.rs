@@ -32,8 +32,21 @@ pub enum DiskError {
         places: Vec<String>,
     },
     /// The programs are of a version that Regent does not know.
-    #[error("version {0:?} is not supported; 13 to 18 are")]
+    #[error("version {0:?} is not supported; Regent needs PostgreSQL 13 or newer")]
     Version(String),
+    /// The programs are newer than the tested versions, and the configuration does not allow them.
+    #[error(
+        "PostgreSQL {version} in {} is newer than the versions that this release is tested with; install \
+         version {} or older, or set postgres.allow_untested_version = {version} in the agent's file",
+        bin.display(),
+        regent_core::spec::TESTED_POSTGRES.end()
+    )]
+    Untested {
+        /// Their major version.
+        version: u32,
+        /// Where they are.
+        bin: PathBuf,
+    },
     /// The data directory and the programs do not fit together.
     #[error("the data is of version {data}, the programs in {} are of {programs}", bin.display())]
     OtherVersion {

@@ -208,13 +208,14 @@ async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome 
         return Err(CliError { causes, ..CliError::usage(what) });
     }
     let low: Vec<String> = found.low.iter().map(ToString::to_string).collect();
-    let notes = [low.as_slice(), &found.ignored].concat();
+    let others = [found.ignored.as_slice(), found.untested.as_slice()].concat();
+    let notes = [low.as_slice(), &others].concat();
     let instance = &config.instance;
     let value =
         json!({ "ok": true, "service": config.service, "instance": instance, "notes": notes });
     let text = || {
         let how = "a standby is started with that all the same, a primary is not";
-        let notes = low.iter().map(|note| format!("{note}; {how}")).chain(found.ignored.clone());
+        let notes = low.iter().map(|note| format!("{note}; {how}")).chain(others.clone());
         let notes: String = notes.map(|note| format!("note: {note}\n")).collect();
         format!("{notes}{}: instance {instance} is well configured", path.display())
     };

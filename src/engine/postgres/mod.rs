@@ -202,6 +202,7 @@ impl Postgres {
         if self.programs().version != of_source {
             let found = self.options.programs(of_source)?;
             tracing::info!(version = of_source, "uses the programs of the source's version");
+            found.untested().inspect(|warning| tracing::warn!("{warning}"));
             let _ = self.of_source.set(found);
         }
         Ok(())

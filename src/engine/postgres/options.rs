@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::access::Access;
 use super::archive::Archive;
 use super::declared::Declared;
-use super::programs::Programs;
+use super::programs::{NEWEST, Programs};
 use super::secure::TlsFiles;
 use crate::error::DiskError;
 
@@ -25,6 +25,8 @@ pub struct Options {
     pub passfile: PathBuf,
     /// Where the server's programs are; found on PATH or in Debian's places when not said.
     pub bin_dir: Option<PathBuf>,
+    /// The newest major version that may run, if it is newer than the tested ones.
+    pub allow_untested_version: Option<u32>,
     /// The user to run everything as; used only when this process is root.
     pub run_as: Option<String>,
     /// Whether the process that starts the server changes to that user itself, as the fencer does.
@@ -103,6 +105,7 @@ impl Options {
             passfile: beside(".pass"),
             data_dir,
             bin_dir: None,
+            allow_untested_version: None,
             run_as: None,
             starter_changes_user: false,
             listen: Vec::new(),
@@ -132,16 +135,33 @@ impl Options {
         }
     }
 
+    /// The newest major version that may run.
+    pub(super) fn newest_version(&self) -> u32 {
+        self.allow_untested_version.unwrap_or(NEWEST).max(NEWEST)
+    }
+
+    fn find(&self, dir: Option<&Path>, version: Option<u32>) -> Result<Programs, DiskError> {
+        Programs::find_up_to(self.newest_version(), dir, version, self.run_as.as_deref())
+    }
+
     /// The programs for a directory without data.
     pub(super) fn any_programs(&self) -> Result<Programs, DiskError> {
-        Programs::find(self.bin_dir.as_deref(), None, self.run_as.as_deref())
+        self.find(self.bin_dir.as_deref(), None)
     }
 
     /// The programs of a major version.
     pub(super) fn programs(&self, version: u32) -> Result<Programs, DiskError> {
-        let find = |dir: Option<&Path>| Programs::find(dir, Some(version), self.run_as.as_deref());
-        find(self.bin_dir.as_deref()).or_else(|error| {
-            self.other_bin_dirs.iter().find_map(|dir| find(Some(dir)).ok()).ok_or(error)
-        })
+        let mut found = self.find(self.bin_dir.as_deref(), Some(version));
+        for dir in &self.other_bin_dirs {
+            if found.is_ok() {
+                break;
+            }
+            if let other @ (Ok(_) | Err(DiskError::Untested { .. })) =
+                self.find(Some(dir), Some(version))
+            {
+                found = other;
+            }
+        }
+        found
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
+use regent_core::spec::TESTED_POSTGRES;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::sync::{OwnedMutexGuard, oneshot};
@@ -22,8 +23,10 @@ const NEEDED: [&str; 6] =
 /// Where packages put them, newest version first; `{}` is the major version.
 const PLACES: [&str; 3] =
     ["/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/postgresql/{}/bin"];
-pub(super) const OLDEST: u32 = 13;
-pub(super) const NEWEST: u32 = 18;
+pub(super) const OLDEST: u32 = *TESTED_POSTGRES.start();
+pub(super) const NEWEST: u32 = *TESTED_POSTGRES.end();
+/// The places of so many later versions are searched too, so that an error can name what is installed.
+const LATER: u32 = 10;
 /// Asking a program for its version, or for the control file, takes milliseconds.
 pub(super) const SHORT: Duration = Duration::from_secs(10);
 /// How much of what a failed program said goes into the error.
@@ -77,15 +80,12 @@ fn version_of(bin: &Path) -> Result<u32, DiskError> {
     let said = String::from_utf8_lossy(&said.stdout).trim().to_owned();
     let number = said.rsplit_once("(PostgreSQL) ").map_or(said.as_str(), |(_, rest)| rest);
     let major: String = number.chars().take_while(char::is_ascii_digit).collect();
-    match major.parse() {
-        Ok(version) if (OLDEST..=NEWEST).contains(&version) => Ok(version),
-        _ => Err(DiskError::Version(said)),
-    }
+    major.parse().map_err(|_| DiskError::Version(said))
 }
 
 impl Programs {
-    /// Finds them: in `bin_dir` when given, else of the version `wanted` when the data has one, else
-    /// the first on PATH, else the newest in the places that packages use.
+    /// Finds the programs of a tested version: in `bin_dir` when given, else of the version `wanted` when
+    /// the data has one, else the first on PATH, else the newest in the places that packages use.
     ///
     /// # Errors
     /// Names what is missing and where it was looked for.
@@ -94,10 +94,20 @@ impl Programs {
         wanted: Option<u32>,
         run_as: Option<&str>,
     ) -> Result<Self, DiskError> {
+        Self::find_up_to(NEWEST, bin_dir, wanted, run_as)
+    }
+
+    /// Like [`Self::find`], for versions up to `newest`. Programs of other versions are passed over.
+    pub(super) fn find_up_to(
+        newest: u32,
+        bin_dir: Option<&Path>,
+        wanted: Option<u32>,
+        run_as: Option<&str>,
+    ) -> Result<Self, DiskError> {
         let places: Vec<PathBuf> = match bin_dir {
             Some(dir) => vec![dir.to_owned()],
             None => {
-                let packaged = (OLDEST..=NEWEST).rev().flat_map(|v| {
+                let packaged = (OLDEST..=NEWEST + LATER).rev().flat_map(|v| {
                     PLACES.iter().map(move |p| PathBuf::from(p.replace("{}", &v.to_string())))
                 });
                 let path = std::env::var_os("PATH").unwrap_or_default();
@@ -109,11 +119,26 @@ impl Programs {
                     .collect()
             }
         };
-        let mut other = None;
+        let (mut other, mut refused) = (None, None);
         for bin in places.iter().filter(|bin| bin.join("postgres").is_file()) {
-            let version = version_of(bin)?;
+            let version = match version_of(bin) {
+                Ok(version) => version,
+                Err(error @ DiskError::Version(_)) => {
+                    refused.get_or_insert(error);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
             if wanted.is_some_and(|wanted| wanted != version) {
                 other = other.or(Some((version, bin.clone())));
+                continue;
+            }
+            if version > newest {
+                refused = Some(DiskError::Untested { version, bin: bin.clone() });
+                continue;
+            }
+            if version < OLDEST {
+                refused.get_or_insert(DiskError::Version(version.to_string()));
                 continue;
             }
             if let Some(missing) = NEEDED.iter().find(|p| !bin.join(p).is_file()) {
@@ -124,8 +149,9 @@ impl Programs {
             }
             return Ok(Self { bin: bin.clone(), version, owner: owner(run_as)? });
         }
-        match (other, wanted) {
-            (Some((programs, bin)), Some(data)) => {
+        match (refused, other, wanted) {
+            (Some(error), ..) => Err(error),
+            (None, Some((programs, bin)), Some(data)) => {
                 Err(DiskError::OtherVersion { data, programs, bin })
             }
             _ => Err(DiskError::NoProgram {
@@ -133,6 +159,17 @@ impl Programs {
                 places: places.iter().map(|p| p.display().to_string()).collect(),
             }),
         }
+    }
+
+    /// A warning for the operator, if this version is newer than the tested ones.
+    pub fn untested(&self) -> Option<String> {
+        (self.version > NEWEST).then(|| {
+            format!(
+                "PostgreSQL {} is newer than the tested versions ({OLDEST} to {NEWEST}); \
+                 rehearse a failover before you rely on it",
+                self.version
+            )
+        })
     }
 
     /// The path of a program.
@@ -312,5 +349,61 @@ fn owner(run_as: Option<&str>) -> Result<Option<(u32, u32)>, DiskError> {
     match nix::unistd::User::from_name(name) {
         Ok(Some(user)) => Ok(Some((user.uid.as_raw(), user.gid.as_raw()))),
         _ => Err(DiskError::NoUser(name.to_owned())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use crate::postgres::Options;
+
+    use super::*;
+
+    /// Programs that only say their version.
+    fn installed(dir: &Path, version: &str) -> PathBuf {
+        let bin = dir.join(version);
+        std::fs::create_dir_all(&bin).unwrap();
+        for program in NEEDED {
+            let path = bin.join(program);
+            std::fs::write(&path, format!("#!/bin/sh\necho 'postgres (PostgreSQL) {version}'\n"))
+                .unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        // A child that another test forks holds the file open for a moment, and it cannot run until then.
+        while matches!(version_of(&bin), Err(DiskError::Io { source, .. })
+            if source.kind() == std::io::ErrorKind::ExecutableFileBusy)
+        {}
+        bin
+    }
+
+    #[test]
+    fn a_newer_version_names_the_key_that_allows_it_and_then_runs_with_a_warning() {
+        let dir = std::env::temp_dir().join(format!("regent-versions-{}", std::process::id()));
+        let next = NEWEST + 1;
+        let mut options = Options::new(dir.join("data"), 5432);
+        options.bin_dir = Some(installed(&dir, &format!("{next}.0")));
+        let refused = options.any_programs().unwrap_err().to_string();
+        assert!(
+            refused.contains(&format!("postgres.allow_untested_version = {next}")),
+            "{refused}"
+        );
+
+        options.allow_untested_version = Some(next);
+        assert!(options.programs(next).unwrap().untested().is_some());
+        options.bin_dir = Some(installed(&dir, &format!("{}beta1", next + 1)));
+        assert!(matches!(options.any_programs(), Err(DiskError::Untested { .. })));
+
+        // The programs of the data's own version count, whatever else is installed.
+        options.other_bin_dirs = vec![installed(&dir, "15.4")];
+        assert_eq!(options.programs(15).unwrap().untested(), None);
+        // An upgrade finds the newer version there, and must name the key too.
+        options.other_bin_dirs = vec![options.bin_dir.replace(installed(&dir, "15.4")).unwrap()];
+        assert!(matches!(options.programs(next + 1), Err(DiskError::Untested { .. })));
+
+        options.bin_dir = Some(installed(&dir, "12.22"));
+        assert!(matches!(options.any_programs(), Err(DiskError::Version(_))));
+        std::fs::remove_dir_all(&dir).unwrap();
     }
 }

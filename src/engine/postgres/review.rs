@@ -99,7 +99,7 @@ pub(super) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
     let has_data = has_data(options);
     let by = Instant::now() + QUESTIONS;
     let link = if has_data { pg.monitor(by).await.ok() } else { None };
-    let mut review = Review::default();
+    let mut review = Review { untested: programs.untested(), ..Review::default() };
     if has_data {
         match demands::review(options, programs, link.as_deref(), by).await? {
             Ok(low) => review.low = low,

@@ -26,6 +26,8 @@ use crate::orders::Source;
 
 /// What the names of Regent's slots begin with.
 const PREFIX: &str = "regent_";
+/// PostgreSQL 19 keeps this slot for `retain_dead_tuples`. The name is reserved, so the slot cannot move.
+const OF_CONFLICTS: &str = "pg_conflict_detection";
 /// Longest name of a slot, less the prefix and a hash.
 const MAX_KEPT: usize = 63 - PREFIX.len() - 9;
 
@@ -204,7 +206,8 @@ pub(super) async fn hand_over(
         false => BTreeSet::new(),
     };
     let is_ours = |name: &String| made.contains(name) || cared.contains(name);
-    let is_foreign = |it: &Seen| !is_ours(&it.slot.name) && !it.slot.is_active;
+    let is_foreign =
+        |it: &Seen| !is_ours(&it.slot.name) && !it.slot.is_active && it.slot.name != OF_CONFLICTS;
     // An earlier release may have made a slot with such a name, for an instance that was taken out.
     let may_move = |it: &Seen| it.slot.is_physical && !it.slot.name.starts_with(PREFIX);
     let (physical, mut left): (Vec<_>, Vec<_>) = seen

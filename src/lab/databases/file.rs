@@ -47,6 +47,8 @@ struct Postgres {
     tls: ServerTls,
     bin_dir: PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
+    allow_untested_version: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     run_as: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     wal_level: Option<&'static str>,
@@ -100,6 +102,7 @@ pub fn text(
                 ca: instance.server("ca"),
             },
             bin_dir: databases.bin_dir.clone(),
+            allow_untested_version: super::ground::untested_version(&databases.bin_dir),
             run_as: databases.run_as.clone(),
             wal_level: instance.site.as_ref().map(|_| "logical"),
         },

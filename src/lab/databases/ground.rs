@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::{Uid, User};
+use regent_core::spec::TESTED_POSTGRES;
 
 use super::{Front, Wanted, proxy};
 
@@ -17,7 +18,7 @@ const BIN_DIR: &str = "REGENT_POSTGRES_BIN";
 /// PostgreSQL refuses to run as root; packages make this user.
 const OWNER: &str = "postgres";
 /// Newer versions' receivers and functions are used.
-const LEAST_VERSION: u32 = 13;
+const LEAST_VERSION: u32 = *TESTED_POSTGRES.start();
 
 /// What was found.
 #[derive(Clone, Debug)]
@@ -110,7 +111,7 @@ impl Ground {
     }
 }
 
-/// The newest of Debian's versions with all programs; else the first place on PATH.
+/// The newest of Debian's versions with all programs, a tested one if possible; else the first place on PATH.
 ///
 /// Debian first: on its machines only the clients' wrappers are on PATH, and a symbolic link there
 /// would hide where the rest is.
@@ -122,9 +123,19 @@ fn programs(on_path: &[PathBuf], debian: &Path) -> Option<PathBuf> {
         .map(|(version, path)| (version, path.join("bin")))
         .filter(|(version, path)| *version >= LEAST_VERSION && complete(path))
         .collect();
-    found.sort();
+    found.sort_by_key(|(version, _)| (TESTED_POSTGRES.contains(version), *version));
     let newest = found.pop().map(|(_, path)| path);
     newest.or_else(|| on_path.iter().find(|dir| complete(dir)).cloned())
+}
+
+/// The major version of these programs, if it is newer than the tested ones. A lab is the place to try it.
+pub(super) fn untested_version(bin_dir: &Path) -> Option<u32> {
+    let said =
+        std::process::Command::new(bin_dir.join("postgres")).arg("--version").output().ok()?;
+    let said = String::from_utf8_lossy(&said.stdout);
+    let (_, number) = said.split_once("(PostgreSQL) ")?;
+    let major = number.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?;
+    (major > *TESTED_POSTGRES.end()).then_some(major)
 }
 
 #[cfg(test)]
@@ -146,7 +157,7 @@ mod tests {
         let (debian, other) = (scratch.join("debian"), scratch.join("other"));
         install(&other);
         assert_eq!(programs(&[scratch.clone(), other.clone()], &debian), Some(other.clone()));
-        for version in ["9", "13", "15"] {
+        for version in ["9", "13", "15", "99"] {
             install(&debian.join(version).join("bin"));
         }
         fs::create_dir_all(debian.join("17/bin")).unwrap();

@@ -13,7 +13,7 @@ use super::histories::{self, Branch, Mark, Reader, Time};
 use super::{Archive, SHORT};
 use crate::error::DiskError;
 use crate::postgres::options::Options;
-use crate::postgres::programs::{NEWEST, OLDEST, Programs};
+use crate::postgres::programs::{OLDEST, Programs};
 use crate::postgres::staging::StageError;
 use crate::postgres::{copy, durable};
 
@@ -129,8 +129,9 @@ impl Survey<'_> {
                 .map(|()| programs.clone());
         }
         let mut error = DiskError::Setting("this host has no PostgreSQL of its version".to_owned());
-        for version in
-            (OLDEST..=NEWEST).rev().filter(|it| branch.version.is_none_or(|own| own == *it))
+        for version in (OLDEST..=self.options.newest_version())
+            .rev()
+            .filter(|it| branch.version.is_none_or(|own| own == *it))
         {
             let Ok(programs) = self.options.programs(version) else { continue };
             durable::make_dir(&self.options.state_dir, programs.owner)?;

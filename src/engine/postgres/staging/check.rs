@@ -228,6 +228,7 @@ impl Staging {
             new.bin.display(),
             bytes >> 20
         )];
+        plan.extend(new.untested());
         if !is_builder {
             return Ok(plan);
         }

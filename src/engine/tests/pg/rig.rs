@@ -125,6 +125,8 @@ impl Rig {
         options.logical_wal = self.logical;
         options.peers = vec!["samenet".to_owned()];
         options.bin_dir = std::env::var_os(BIN_DIR).map(PathBuf::from);
+        // A run with a newer version is how that version becomes a tested one.
+        options.allow_untested_version = Some(u32::MAX);
         let usual = [("shared_buffers", "16MB"), ("max_wal_size", "128MB")];
         for (key, value) in usual.into_iter().chain(self.settings.iter().copied()) {
             options.settings.insert(key.to_owned(), value.to_owned());

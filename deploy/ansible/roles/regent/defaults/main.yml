@@ -7,7 +7,10 @@ regent_dir: "{{ playbook_dir }}/prod"
 regent_ip: "{{ ansible_default_ipv4.address }}"
 regent_place: ""
 
-regent_postgresql_package: postgresql
+# The major version of PostgreSQL: by default the distribution's own, and on other releases the newest tested one.
+regent_postgresql_version: >-
+  {{ {"bullseye": 13, "bookworm": 15, "trixie": 17, "jammy": 14, "noble": 16}.get(ansible_distribution_release, 18) }}
+regent_postgresql_package: "postgresql-{{ regent_postgresql_version }}"
 # The first database. The password of its user is in app-password in regent_dir.
 regent_app_user: app
 regent_app_database: app
