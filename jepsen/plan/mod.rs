@@ -42,7 +42,8 @@ pub struct Plan {
     pub holders: Holders,
     /// All machines begin with the previous release.
     pub previous: bool,
-    /// It has no effect. Stored runs have it.
+    /// Stored runs have this key. It is read and ignored.
+    #[serde(skip_serializing)]
     pub spares_previous: bool,
     /// Clocks leave the assumption A1.
     pub beyond_clocks: bool,
