@@ -1,5 +1,6 @@
 //! Puts the agent together and runs it until it is told to end.
 
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,6 +111,31 @@ pub(crate) fn guard_options(
 /// # Errors
 /// [`StartError`].
 pub async fn run(
+    config: AgentConfig,
+    program: std::path::PathBuf,
+    tls: Arc<regent_rpc::tls::Tls>,
+    stop: impl Future<Output = ()>,
+) -> Result<(), StartError> {
+    let told = Arc::new(Notify::new());
+    let mut running = boxed(config, program, tls, Arc::clone(&told));
+    tokio::select! {
+        ended = &mut running => return ended,
+        () = stop => told.notify_one(),
+    }
+    running.await
+}
+
+/// With the box, this crate compiles the agent. An `async fn` is compiled in the crate that awaits it.
+fn boxed(
+    config: AgentConfig,
+    program: std::path::PathBuf,
+    tls: Arc<regent_rpc::tls::Tls>,
+    stop: Arc<Notify>,
+) -> Pin<Box<dyn Future<Output = Result<(), StartError>> + Send>> {
+    Box::pin(async move { assemble(config, program, tls, stop.notified()).await })
+}
+
+async fn assemble(
     config: AgentConfig,
     program: std::path::PathBuf,
     tls: Arc<regent_rpc::tls::Tls>,

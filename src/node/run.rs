@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use regent_core::decide::Expiry;
 use regent_core::id::NodeId;
@@ -157,7 +158,16 @@ impl Node {
     ///
     /// # Errors
     /// [`RunError`] says what is missing.
-    pub async fn start_on(
+    pub fn start_on(
+        config: NodeConfig,
+        grpc: TcpListener,
+        http: TcpListener,
+    ) -> BoxFuture<'static, Result<Self, RunError>> {
+        // With the box, this crate compiles the node. An `async fn` is compiled in the crate that awaits it.
+        Box::pin(Self::begin_serving(config, grpc, http))
+    }
+
+    async fn begin_serving(
         config: NodeConfig,
         grpc: TcpListener,
         http: TcpListener,
