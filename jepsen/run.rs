@@ -68,9 +68,9 @@ pub fn is_test_build(binary: &Path) -> Result<bool> {
 fn sha256(files: impl IntoIterator<Item = PathBuf>) -> Result<String> {
     let mut hash = Sha256::new();
     for file in files {
-        std::io::copy(&mut fs::File::open(&file).map_err(records::of(&file))?, &mut hash)?;
+        hash.update(fs::read(&file).map_err(records::of(&file))?);
     }
-    Ok(format!("{:x}", hash.finalize()))
+    Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 fn unix_ms() -> u64 {

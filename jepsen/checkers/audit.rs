@@ -48,7 +48,7 @@ impl Record {
         for at in (0..self.before.len()).step_by(2) {
             hasher.update([u8::from_str_radix(self.before.get(at..at + 2)?, 16).ok()?]);
         }
-        Some(format!("{:x}", hasher.finalize()))
+        Some(hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
     }
 }
 

@@ -29,6 +29,7 @@ mod revoked;
 mod routing;
 mod security;
 mod services;
+mod started;
 mod survive;
 mod traces;
 mod verbs;

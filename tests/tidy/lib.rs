@@ -75,7 +75,7 @@ fn files(dir: &Path, ending: &str, into: &mut Vec<PathBuf>) {
         let path = entry.path();
         let name = entry.file_name();
         if path.is_dir() {
-            if name != "target" && name != ".git" {
+            if name != "target" && name != ".git" && name != "generated" {
                 files(&path, ending, into);
             }
         } else if path.to_string_lossy().ends_with(ending) {
@@ -262,10 +262,17 @@ fn anchors(text: &str) -> Vec<String> {
 #[test]
 fn documents_point_at_files_and_headings_that_exist() {
     let root = root();
-    let mut docs: Vec<PathBuf> =
-        ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "tests/README.md"]
-            .map(|name| root.join(name))
-            .into();
+    let mut docs: Vec<PathBuf> = [
+        "README.md",
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "CHANGELOG.md",
+        "RELEASING.md",
+        "SECURITY.md",
+        "tests/README.md",
+    ]
+    .map(|name| root.join(name))
+    .into();
     files(&root.join("deploy"), ".md", &mut docs);
     files(&root.join("jepsen"), ".md", &mut docs);
     files(&root.join("docs"), ".md", &mut docs);

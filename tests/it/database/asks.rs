@@ -38,44 +38,6 @@ fn answer(cluster: &Cluster, verb: &str, operation: &v1::Operation) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_loss_beyond_the_bound_is_asked_for_and_an_approval_promotes() {
-    let mut rig = strict("approve").await;
-    let old = rig.redundant().await;
-    let load = Load::start(&rig).await;
-    let fault = Instant::now();
-    rig.kill_host(old);
-
-    let asked = question(&rig).await;
-    let at = rig.at(&asked.approval.as_ref().unwrap().candidate);
-    assert_ne!(at, old);
-    assert!(load.writer.ledger().first_ack_not_of(fault, Some(old)).is_none(), "{asked:?}");
-    // Only one role change can be open: while this one is, each further request is refused.
-    for args in [
-        &["switchover", SERVICE, "--to", rig.name((old + 1) % 3).as_str(), "--reason", "a test"][..],
-        &["failover", SERVICE, "--yes", "--reason", "a test"][..],
-    ] {
-        let out = rig.cluster.verb(args);
-        let why = String::from_utf8_lossy(&out.stderr).into_owned();
-        assert!(!out.status.success() && why.contains(&asked.id.to_string()), "{args:?}: {why}");
-    }
-    assert_eq!(rig.questions().await.len(), 1, "and the first is as it was");
-    answer(&rig.cluster, "approve", &asked);
-    assert_eq!(load.resumed(fault, Some(old)).await.host, at);
-    load.progress(100).await;
-    assert_eq!(rig.heal().await, at);
-
-    let operation = rig.finished().await;
-    assert_eq!(operation.complete, "an approval allows the loss", "{operation:?}");
-    assert_eq!(operation.out, "its armed lease lapsed", "{operation:?}");
-    let said = operation.approval.unwrap().answer.unwrap();
-    assert!(said.granted && said.reason == "a test", "{said:?}");
-    // The approval allowed a loss whose bytes and time Regent could not bound. But only the
-    // processes died here, so everything that they had sent is there.
-    let (_, verdict) = load.ended(&rig).await;
-    assert!(verdict.twice.is_empty() && verdict.refused_but_there.is_empty(), "{verdict:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_denied_loss_promotes_nobody_and_the_old_primary_goes_on_when_it_is_back() {
     let mut rig = strict("deny").await;
     let old = rig.redundant().await;
@@ -100,4 +62,57 @@ async fn a_denied_loss_promotes_nobody_and_the_old_primary_goes_on_when_it_is_ba
     assert_eq!(rig.heal().await, old, "it holds everything: it is primary again");
     load.progress(100).await;
     load.all_kept(&rig).await;
+}
+
+/// `make test` runs these.
+mod basic {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_loss_beyond_the_bound_is_asked_for_and_an_approval_promotes() {
+        let mut rig = strict("approve").await;
+        let old = rig.redundant().await;
+        let load = Load::start(&rig).await;
+        let fault = Instant::now();
+        rig.kill_host(old);
+
+        let asked = question(&rig).await;
+        let at = rig.at(&asked.approval.as_ref().unwrap().candidate);
+        assert_ne!(at, old);
+        assert!(load.writer.ledger().first_ack_not_of(fault, Some(old)).is_none(), "{asked:?}");
+        // Only one role change can be open: while this one is, each further request is refused.
+        for args in [
+            &[
+                "switchover",
+                SERVICE,
+                "--to",
+                rig.name((old + 1) % 3).as_str(),
+                "--reason",
+                "a test",
+            ][..],
+            &["failover", SERVICE, "--yes", "--reason", "a test"][..],
+        ] {
+            let out = rig.cluster.verb(args);
+            let why = String::from_utf8_lossy(&out.stderr).into_owned();
+            assert!(
+                !out.status.success() && why.contains(&asked.id.to_string()),
+                "{args:?}: {why}"
+            );
+        }
+        assert_eq!(rig.questions().await.len(), 1, "and the first is as it was");
+        answer(&rig.cluster, "approve", &asked);
+        assert_eq!(load.resumed(fault, Some(old)).await.host, at);
+        load.progress(100).await;
+        assert_eq!(rig.heal().await, at);
+
+        let operation = rig.finished().await;
+        assert_eq!(operation.complete, "an approval allows the loss", "{operation:?}");
+        assert_eq!(operation.out, "its armed lease lapsed", "{operation:?}");
+        let said = operation.approval.unwrap().answer.unwrap();
+        assert!(said.granted && said.reason == "a test", "{said:?}");
+        // The approval allowed a loss whose bytes and time Regent could not bound. But only the
+        // processes died here, so everything that they had sent is there.
+        let (_, verdict) = load.ended(&rig).await;
+        assert!(verdict.twice.is_empty() && verdict.refused_but_there.is_empty(), "{verdict:?}");
+    }
 }

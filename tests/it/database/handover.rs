@@ -47,11 +47,6 @@ async fn there_and_back(what: &str, mode: Mode) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switchover_there_and_back_under_load_costs_a_reconnection_each() {
-    there_and_back("switchover", Mode::Quorum).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn in_lease_mode_a_switchover_loses_no_row_either() {
     there_and_back("lease-switchover", Mode::Lease).await;
 }
@@ -197,4 +192,14 @@ async fn a_checkpoint_that_takes_longer_than_the_lease_fences_nobody() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nor_in_lease_mode_where_the_end_of_the_lease_would_lose_rows() {
     a_checkpoint_without_an_end("lease-long-checkpoint", Mode::Lease).await;
+}
+
+/// `make test` runs these.
+mod basic {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_switchover_there_and_back_under_load_costs_a_reconnection_each() {
+        there_and_back("switchover", Mode::Quorum).await;
+    }
 }

@@ -7,7 +7,7 @@
 //!   operator asks for a switchover. [`blind`]: the coordinators are gone. [`alone`]: the agent is gone.
 //! - [`blocked`]: the primary lives, and its commits or its agent wait. [`stalled`]: the disk of
 //!   the primary stands still.
-//! - [`cut`]: packets are dropped, on a network of the lab's own.
+//! - [`cut`]: packets are dropped, on a network of the lab's own. [`isolated`]: a cut that needs no root.
 //! - [`proxy`]: HAProxy stands between. [`pgbouncer`]: PgBouncer, which holds its clients. [`dns`]:
 //!   clients find the primary by name.
 //! - [`degraded`]: no standby is left. [`regions`]: an ocean lies between the instances.
@@ -43,6 +43,7 @@ mod hand;
 mod handover;
 mod hold;
 mod holes;
+mod isolated;
 mod kernel;
 mod lists;
 pub mod load;

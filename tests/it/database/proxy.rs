@@ -52,40 +52,6 @@ impl Visitor {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_write_port_follows_each_failover_cuts_old_sessions_and_loses_no_row() {
-    let mut rig = Rig::up_behind_haproxy("proxy", Mode::Quorum).await;
-    let databases = rig.cluster.lab.databases.clone().unwrap();
-    rig.access = databases.through_haproxy().expect("it is required");
-    let first = rig.redundant().await;
-    let load = Load::start(&rig).await;
-    let visitor = Visitor::start(rig.access.clone());
-    let reached = Arc::clone(&visitor.reached);
-    until("the visitor's first session", async || reached.load(Ordering::Relaxed)).await;
-
-    // A frozen host ends no session by itself: that is HAProxy's part.
-    let (idle, at) = rig.access.writable(Pace::STEADY, 0).await.unwrap();
-    assert_eq!(at, first);
-    let fault = Instant::now();
-    assert!(signal_host(&rig.cluster.lab, &rig.instances()[first], Fault::Freeze).unwrap() > 0);
-    until("the end of the old session", async || idle.client().is_closed()).await;
-    assert!(fault.elapsed() < Duration::from_secs(5), "{:?}", fault.elapsed());
-    let second = load.resumed(fault, Some(first)).await.host;
-    load.progress(100).await;
-    assert_eq!(rig.heal().await, second);
-
-    // A host that is gone.
-    let fault = Instant::now();
-    rig.kill_host(second);
-    let third = load.resumed(fault, Some(second)).await.host;
-    load.progress(100).await;
-    assert_eq!(rig.heal().await, third);
-    load.progress(100).await;
-
-    assert_eq!(visitor.ended().await, [first, second, third], "never two at once, never back");
-    load.all_kept(&rig).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_haproxy_that_died_is_shown_dead_and_is_healed_with_the_lab() {
     let mut rig = Rig::up_behind_haproxy("proxy-death", Mode::Quorum).await;
     let proxy = rig.cluster.lab.databases.clone().unwrap().haproxy.expect("it is required");
@@ -100,4 +66,43 @@ async fn a_haproxy_that_died_is_shown_dead_and_is_healed_with_the_lab() {
     let access = healed.through_haproxy().unwrap();
     let (_, at) = access.writable_within(Pace::STEADY, 0, Duration::from_secs(5)).await.unwrap();
     assert_eq!(at, primary);
+}
+
+/// `make test` runs these.
+mod basic {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_write_port_follows_each_failover_cuts_old_sessions_and_loses_no_row() {
+        let mut rig = Rig::up_behind_haproxy("proxy", Mode::Quorum).await;
+        let databases = rig.cluster.lab.databases.clone().unwrap();
+        rig.access = databases.through_haproxy().expect("it is required");
+        let first = rig.redundant().await;
+        let load = Load::start(&rig).await;
+        let visitor = Visitor::start(rig.access.clone());
+        let reached = Arc::clone(&visitor.reached);
+        until("the visitor's first session", async || reached.load(Ordering::Relaxed)).await;
+
+        // A frozen host ends no session by itself: that is HAProxy's part.
+        let (idle, at) = rig.access.writable(Pace::STEADY, 0).await.unwrap();
+        assert_eq!(at, first);
+        let fault = Instant::now();
+        assert!(signal_host(&rig.cluster.lab, &rig.instances()[first], Fault::Freeze).unwrap() > 0);
+        until("the end of the old session", async || idle.client().is_closed()).await;
+        assert!(fault.elapsed() < Duration::from_secs(5), "{:?}", fault.elapsed());
+        let second = load.resumed(fault, Some(first)).await.host;
+        load.progress(100).await;
+        assert_eq!(rig.heal().await, second);
+
+        // A host that is gone.
+        let fault = Instant::now();
+        rig.kill_host(second);
+        let third = load.resumed(fault, Some(second)).await.host;
+        load.progress(100).await;
+        assert_eq!(rig.heal().await, third);
+        load.progress(100).await;
+
+        assert_eq!(visitor.ended().await, [first, second, third], "never two at once, never back");
+        load.all_kept(&rig).await;
+    }
 }

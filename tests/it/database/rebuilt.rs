@@ -12,11 +12,20 @@ use crate::cluster::{PATIENCE, until};
 /// What an agent says when it has a new copy.
 const COPIED: &str = "copied anew";
 
+/// These cases judge no time, and each ends with a whole service. So they share one lab.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_was_left_half_rewound_is_copied_anew() {
-    let rig = Rig::up("half", Mode::Quorum).await;
+async fn a_standby_comes_back_from_each_kind_of_damage() {
+    let mut rig = Rig::up("rebuilt", Mode::Quorum).await;
+    a_directory_that_was_left_half_rewound_is_copied_anew(&rig).await;
+    a_standby_that_ends_at_each_start_says_why_until_it_starts_again(&rig).await;
+    a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it_is_corrected(&mut rig)
+        .await;
+    a_standby_whose_wal_is_gone_from_the_primary_is_copied_anew(&mut rig).await;
+}
+
+async fn a_directory_that_was_left_half_rewound_is_copied_anew(rig: &Rig) {
     let primary = rig.redundant().await;
-    let load = Load::start(&rig).await;
+    let load = Load::start(rig).await;
     let standby = (primary + 1) % 3;
     let copies = rig.log(standby).matches(COPIED).count();
     // An interrupted rewind leaves this mark. The agent has not noticed it yet.
@@ -30,14 +39,12 @@ async fn a_directory_that_was_left_half_rewound_is_copied_anew() {
     assert_eq!(rig.redundant().await, primary);
     assert!(!mark.exists(), "the mark of the old directory is still there");
     load.progress(100).await;
-    load.all_kept(&rig).await;
+    load.all_kept(rig).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_whose_wal_is_gone_from_the_primary_is_copied_anew() {
-    let mut rig = Rig::up("gone", Mode::Quorum).await;
+async fn a_standby_whose_wal_is_gone_from_the_primary_is_copied_anew(rig: &mut Rig) {
     let primary = rig.redundant().await;
-    let load = Load::start(&rig).await;
+    let load = Load::start(rig).await;
     let standby = (primary + 1) % 3;
     let copies = rig.log(standby).matches(COPIED).count();
     rig.kill_host(standby);
@@ -65,12 +72,10 @@ async fn a_standby_whose_wal_is_gone_from_the_primary_is_copied_anew() {
     let log = rig.log(standby);
     assert!(log.contains("has no WAL from") && log.matches(COPIED).count() > copies);
     load.progress(100).await;
-    load.all_kept(&rig).await;
+    load.all_kept(rig).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_that_ends_at_each_start_says_why_until_it_starts_again() {
-    let rig = Rig::up("ends", Mode::Quorum).await;
+async fn a_standby_that_ends_at_each_start_says_why_until_it_starts_again(rig: &Rig) {
     let primary = rig.redundant().await;
     let standby = (primary + 1) % 3;
     let label = rig.instances()[standby].data_dir().join("backup_label");
@@ -88,9 +93,9 @@ async fn a_standby_that_ends_at_each_start_says_why_until_it_starts_again() {
     until("the end of the condition", async || !explained().contains(said)).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it_is_corrected() {
-    let mut rig = Rig::up("mode", Mode::Quorum).await;
+async fn a_standby_with_a_wrong_mode_says_so_and_goes_on_without_a_clone_once_it_is_corrected(
+    rig: &mut Rig,
+) {
     let primary = rig.redundant().await;
     let standby = (primary + 1) % 3;
     let (copies, dir) =

@@ -7,8 +7,8 @@ use regent_core::command::Expect;
 use regent_core::id::{InstanceName, ServiceName};
 use regent_core::spec::{Mode, Policy, ServiceSpec};
 use regent_lab::databases::{
-    DatabasesView, Front, Ground, InstanceView, LabInstance, REDUNDANT, SERVICE, Wanted, lay_out,
-    owned, view, wait_redundant,
+    DatabasesView, Front, Ground, InstanceView, LabInstance, REDUNDANT, SERVICE, Wanted, begin,
+    lay_out, make_first_data, owned, view, wait_redundant,
 };
 use regent_lab::process::{Fault, Process};
 use regent_lab::regions::{Counts, Delay};
@@ -18,6 +18,7 @@ use regent_rpc::client::Client;
 use regent_rpc::convert::common::Freshness;
 use regent_rpc::convert::topology::spec_in;
 use regent_rpc::pb::v1;
+use regent_template::Template;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::pulse::Pulse;
@@ -26,8 +27,11 @@ use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
 /// The primary's lease in all these labs: what bounds every wait for a lapse.
 pub const TTL: Duration = Duration::from_secs(3);
 
-/// One lab has three PostgreSQL servers, three agents and three nodes. With more than one lab at a
-/// time, two cores are so busy that a deadline of the protocol passes without a fault.
+/// The application's password. It is fixed, because the template has its verifier.
+const PASSWORD: &str = "x7kq2m9vb4tn8rw3cj5hd6fp";
+
+/// Two labs at once keep two cores so busy that a deadline of the protocol passes without a fault. This
+/// lock is for `cargo test`. nextest gives each test a process, and has its rule in `.config/nextest.toml`.
 static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
 
 /// The turn of a test that makes its lab by itself.
@@ -145,9 +149,20 @@ impl Rig {
     }
 
     async fn make(what: &str, mode: Mode, network: bool, haproxy: Front) -> Self {
-        let turn = ONE_AT_A_TIME.lock().await;
+        let (mut rig, ground) = Self::lay(what, mode, network, haproxy).await;
+        rig.start(&ground).await;
+        rig
+    }
+
+    /// Three nodes and a declared service of three instances, of which none has data, nor an agent
+    /// that runs: [`Rig::start`] starts those.
+    pub async fn laid_out(what: &str, mode: Mode) -> (Self, Ground) {
+        Self::lay(what, mode, false, Front::Off).await
+    }
+
+    async fn lay(what: &str, mode: Mode, network: bool, haproxy: Front) -> (Self, Ground) {
+        let turn = turn().await;
         let scratch = Scratch::new(what);
-        let plan = plan(&scratch, network);
         let wanted = Wanted {
             instances: 3.into(),
             mode,
@@ -157,31 +172,30 @@ impl Rig {
             keep: false,
             sites: false,
         };
-        let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
-            .await
-            .unwrap_or_else(|error| panic!("lab up: {error}"));
-        Self::of(lab, scratch, turn)
+        let ground = Ground::survey(&wanted).unwrap();
+        let (mut lab, _) = regent_lab::up(&plan(&scratch, network)).await.unwrap();
+        if let Err(error) = lay_out(&mut lab, &wanted, &ground, &|_| {}).await {
+            let _ = regent_lab::down(&lab.dir).await;
+            panic!("lay out: {error}");
+        }
+        lab.databases.as_mut().unwrap().password = PASSWORD.to_owned();
+        lab.save().unwrap();
+        (Self::of(lab, scratch, turn), ground)
     }
 
-    /// Three nodes and a declared service of three instances, of which none has data, nor an agent
-    /// that runs: [`Rig::begin`] starts those.
-    pub async fn laid_out(what: &str, mode: Mode) -> (Self, Ground) {
-        let turn = ONE_AT_A_TIME.lock().await;
-        let scratch = Scratch::new(what);
-        let wanted = Wanted {
-            instances: 3.into(),
-            mode,
-            ttl: TTL,
-            haproxy: Front::Off,
-            envoy: None,
-            keep: false,
-            sites: false,
+    /// Gives the first instance a copy of the template, starts the agents, and waits for the standbys.
+    pub async fn start(&mut self, ground: &Ground) {
+        let template = Template {
+            store: Path::new(env!("CARGO_TARGET_TMPDIR")),
+            name: "lab",
+            maker: Path::new(REGENT),
+            postgres: &ground.bin_dir,
         };
-        let ground = Ground::survey(&wanted).unwrap();
-        let (mut lab, _) = regent_lab::up(&plan(&scratch, false)).await.unwrap();
-        let laid = lay_out(&mut lab, &wanted, &ground, &|_| {}).await;
-        laid.unwrap_or_else(|error| panic!("lay out: {error}"));
-        (Self::of(lab, scratch, turn), ground)
+        let first = &self.instances()[0];
+        let init = async || make_first_data(&self.cluster.lab, &|_| {}).await.unwrap();
+        template.copy_or(&[first.data_dir(), first.passfile()], init).await.unwrap();
+        let begun = begin(&mut self.cluster.lab, ground, &|_| {}).await;
+        begun.unwrap_or_else(|error| panic!("lab up: {error}"));
     }
 
     fn of(lab: Lab, scratch: Scratch, turn: MutexGuard<'static, ()>) -> Self {

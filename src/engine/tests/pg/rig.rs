@@ -5,7 +5,7 @@ use std::io;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
@@ -17,6 +17,7 @@ use regent_engine::{
     Child as Process, Engine, MemberName, Observation, Postmaster, Secret, Secrets, Source,
     StartAs, StartCommand, SyncNames, Upstream,
 };
+use regent_template::Template;
 use tokio_postgres::{Client, NoTls};
 
 /// Long enough for a machine that does other things too.
@@ -68,6 +69,13 @@ pub struct Rig {
     pub settings: Vec<(&'static str, &'static str)>,
     /// Whether they write WAL for logical replication.
     pub logical: bool,
+    /// A further primary is another cluster, and so no copy of the template.
+    has_primary: AtomicBool,
+}
+
+/// A password in the form of a random one. It is fixed, because the template has its verifier.
+fn secret(last: char) -> Secret {
+    Secret::of(&format!("{}{last}", &"5ec2e7a1".repeat(8)[1..]))
 }
 
 fn is_root() -> bool {
@@ -104,8 +112,9 @@ impl Rig {
         give(&base);
         Self {
             base,
-            password: Secret::random(),
-            secrets: Secrets::random(),
+            password: secret('0'),
+            secrets: Secrets { agent: secret('1'), replication: secret('2'), rewind: secret('3') },
+            has_primary: AtomicBool::new(false),
             tls: None,
             settings: Vec::new(),
             logical: false,
@@ -139,9 +148,23 @@ impl Rig {
     /// A running primary with a database for an application, open for clients, unprotected.
     pub async fn primary(&self, name: &'static str) -> Node {
         let mut node = self.node(name);
-        node.pg.init(&self.secrets).await.unwrap();
-        node.pg.create_app("app", &self.password, "app").await.unwrap();
-        node.pg.create_admin("dba", &self.password).await.unwrap();
+        let init = async || {
+            node.pg.init(&self.secrets).await.unwrap();
+            node.pg.create_app("app", &self.password, "app").await.unwrap();
+            node.pg.create_admin("dba", &self.password).await.unwrap();
+        };
+        if self.has_primary.swap(true, Ordering::Relaxed) {
+            init().await;
+        } else {
+            let template = Template {
+                store: Path::new(env!("CARGO_TARGET_TMPDIR")),
+                name: "engine",
+                maker: &std::env::current_exe().unwrap(),
+                postgres: &node.pg.programs().bin,
+            };
+            let files = [node.options.data_dir.clone(), node.options.passfile.clone()];
+            template.copy_or(&files, init).await.unwrap();
+        }
         node.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
         node.pg.write_epoch(epoch(1), &node.handle(), LONG).await.unwrap();
         node.pg.open_clients(&[], &node.handle(), LONG).await.unwrap();

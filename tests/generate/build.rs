@@ -1,5 +1,4 @@
-//! Compiles `proto/` without a `protoc`: protox is pure Rust, so a fresh machine needs nothing but
-//! cargo. The descriptor set is kept for gRPC reflection.
+//! Compiles `proto/` with protox, so no `protoc` is needed. The descriptor set is for gRPC reflection.
 
 use std::path::PathBuf;
 
