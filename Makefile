@@ -1,15 +1,11 @@
 # The commands for people and for CI. `verify` never writes to the tree, `fix` may.
 
-.PHONY: demo deb hosts test labs soak campaign quick check verify fix setup long bench clean
+SHELL := bash
+.PHONY: basics demo deb release hosts test test-rest labs soak campaign quick check verify fix setup long bench clean
 
 # Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
-DEMO_BUILD ?= cargo build --locked --bin regent
-demo:
-	scripts/need-rust
-	scripts/need-postgres
-	scripts/need-haproxy
-	$(DEMO_BUILD)
-	target/debug/regent demo
+demo: basics
+	scripts/demo
 
 # Builds the Debian package, in target/deb.
 deb:
@@ -17,17 +13,25 @@ deb:
 	cargo build --release --locked --bin regent
 	deploy/debian/build target/release/regent target/deb
 
+# Builds the files of a release, in target/dist: see RELEASING.md.
+release:
+	scripts/release
+
 # Follows the pages on installation, upgrade and migration on hosts with systemd. It needs root.
 hosts:
 	scripts/hosts
 
-# The tests for each change: unit, property, crash-state, end-to-end, simulation, and three minutes of faults.
-test: setup
+# Unit, property and model tests, some seeds, and real PostgreSQL through its main faults. It needs no root.
+test: basics
 	scripts/test
 
-# All labs with databases, also the slow variants that `test` leaves out (tests/long-labs).
+# The other tests for each change: end-to-end, crash states, the simulator, and three minutes of faults.
+test-rest: setup
+	scripts/test-rest
+
+# All labs with databases, also the slow variants that `test-rest` leaves out.
 labs: setup
-	scripts/labs
+	scripts/nextest --profile labs
 
 # Faults against real processes for hours, and each named plan. It needs root. A second call goes on where the
 # first one ended, as long as the product's sources are the same. MINUTES limits one soak of one call.
@@ -41,35 +45,37 @@ soak:
 # 100,000 role changes in the simulator, and 10,000 for each kind of proof.
 campaign:
 	scripts/need-rust
-	cargo build --locked --workspace --exclude regent-tidy --bins
+	cargo build --locked --config .cargo/optimised.toml --workspace --bins --test tidy
 	target/debug/regent-sim --depth databases --campaign jepsen/results/simulation.json --code "$$(scripts/code-hash)"
 	jepsen/run evidence
 
-# A short check while you work: format and tidy, lints and unit tests of the crates that you changed, and a
-# few simulator seeds.
+# A verdict while you work: format, tidy, and the unit tests of the crates that you changed.
 quick:
 	scripts/need-rust
 	scripts/quick
 
 # The whole check, as CI runs it.
-verify: check test
+verify: check test test-rest
 
 # Formatting, lints, licences and docs. It never writes to the tree.
 check: setup
-	cargo fmt --all --check
-	cargo test --locked --quiet -p regent-tidy
-	cargo clippy --workspace --all-targets --locked -- -D warnings
-	scripts/deny
-	RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --quiet
+	scripts/check
 
-# Formats the code, and rewrites the files that tests compare against (core scripts, CLI reference).
+# Formats the code, and rewrites generated files: the code of the protos, core scripts, the CLI reference.
 fix:
 	scripts/need-rust
 	cargo fmt --all
-	UPDATE=1 cargo test --locked -p regent-core --lib -q state::tests::script
-	UPDATE=1 cargo test --locked --test it -q the_reference_of_verbs
+	UPDATE=1 cargo test --locked --workspace -q --test generated
+	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib state::tests::script
+	UPDATE=1 cargo test --locked --workspace -q --test it the_reference_of_verbs
 
-# Installs what the tests need beyond cargo. Without the right to do so, it prints the command that does.
+# Installs what `demo` and `test` need. Without the right to do so, it prints the command that does.
+basics:
+	@scripts/need-rust
+	@scripts/need-postgres
+	@scripts/need-haproxy
+
+# The same for all other tests.
 setup:
 	scripts/setup
 
