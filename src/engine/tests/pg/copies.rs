@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
-use nix::mount::{MsFlags, mount, umount};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use regent_engine::{DiskError, Engine, RebuildError, StartAs, SyncNames};
 
 use crate::rig::{LONG, Node, Rig, epoch, give};
@@ -179,7 +179,8 @@ impl<'a> Disk<'a> {
 
 impl Drop for Disk<'_> {
     fn drop(&mut self) {
-        let _ = umount(self.0);
+        // Children of a killed server may still have files open there.
+        let _ = umount2(self.0, MntFlags::MNT_DETACH);
     }
 }
 
