@@ -73,6 +73,11 @@ mod basic {
         let mut rig = strict("approve").await;
         let old = rig.redundant().await;
         let load = Load::start(&rig).await;
+        // Without root the fencer can be weak. Then the approval stands in for the lapse.
+        let proof = match rig.seen(old).await.armed {
+            true => "its armed lease lapsed",
+            false => "an approval named the unproven fence",
+        };
         let fault = Instant::now();
         rig.kill_host(old);
 
@@ -107,7 +112,7 @@ mod basic {
 
         let operation = rig.finished().await;
         assert_eq!(operation.complete, "an approval allows the loss", "{operation:?}");
-        assert_eq!(operation.out, "its armed lease lapsed", "{operation:?}");
+        assert_eq!(operation.out, proof, "{operation:?}");
         let said = operation.approval.unwrap().answer.unwrap();
         assert!(said.granted && said.reason == "a test", "{said:?}");
         // The approval allowed a loss whose bytes and time Regent could not bound. But only the
