@@ -6,7 +6,7 @@ use super::bench::*;
 use crate::agent::Halt;
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Expect};
-use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Way};
+use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Staged, Way};
 use crate::id::Nonce;
 use crate::reply::Reply;
 use crate::role::AgentStart;
@@ -54,8 +54,14 @@ impl Bench {
         sim.world.unrouted = unrouted;
         sim.world.halt = if order.halts { Halt::Server } else { Halt::No };
         if order.is_due && !sim.cut && (!order.halts || sim.world.run == Run::Down) {
+            // R1: the builder's copy ends where its server stopped, and each sealed copy has that end.
+            let staged = (order.stage == Stage::Stop)
+                .then(|| Staged { end: sim.wal.end, ..order.staged.clone() });
+            if order.stage == Stage::Swap && order.goal != Goal::Back {
+                sim.wal.end = order.staged.end;
+            }
             let (nonce, said) =
-                (Nonce(sim.notebook.disk), Said::Done { notes: Vec::new(), staged: None });
+                (Nonce(sim.notebook.disk), Said::Done { notes: Vec::new(), staged });
             let report = CutoverReport { id: order.id, stage: order.stage, nonce, said };
             self.change(&agent(who), CutoverChange::Report(report));
         }
@@ -240,6 +246,24 @@ fn a_failover_on_kept_data_waits_for_a_standby_that_has_not_swapped() {
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.go(9_000, |_| false);
     assert_eq!(bench.holder(), "a", "only the kept data of a and b may have the last commit");
+}
+
+#[test]
+fn a_standby_whose_old_data_lags_leads_with_its_complete_copy() {
+    let mut bench = Bench::at_stage(UPGRADE, Stage::Copy);
+    bench.take_part("b");
+    bench.agents.get_mut("b").unwrap().starves = true;
+    bench.run(1_000);
+    bench.go(5_000, |row| row.stage == Stage::Swap);
+    assert!(bench.agents["b"].wal < bench.agents["a"].wal);
+    bench.agents.get_mut("b").unwrap().starves = false;
+    for who in ["a", "c"] {
+        bench.agents.get_mut(who).unwrap().cut = true;
+    }
+    bench.go(9_000, |row| !row.is_open());
+    bench.agents.values_mut().for_each(|sim| sim.cut = false);
+    bench.go(9_000, |_| false);
+    assert!(bench.serves() && bench.holder() == "b", "{:#?}", bench.lines);
 }
 
 proptest! {
