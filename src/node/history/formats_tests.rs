@@ -1,15 +1,18 @@
 //! Records as the store keeps them, against the golden files (docs/internals/formats.md).
 #![allow(clippy::unwrap_used)]
 
+use std::time::Duration;
+
 use regent_core::id::Revision;
 use regent_core::state::audit::AuditRecord;
 use regent_core::time::WallMs;
 use regent_formats::Format;
 
-use super::store::{Found, Store};
+use super::store::{Found, Store, wait_for_lock};
 use crate::testing::TempDir;
 
 const NUMBER: u64 = 7;
+const CLOSED_WITHIN: Duration = Duration::from_secs(20);
 
 fn record() -> AuditRecord {
     let mut record = AuditRecord {
@@ -37,6 +40,7 @@ fn records_of_the_history_are_read_and_written_as_each_release_did() {
         let store = Store::open(dir.path()).unwrap();
         store.put([record]).unwrap();
         drop(store);
+        wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
         let db = sled::open(dir.path()).unwrap();
         let title = db.get("format").unwrap().unwrap().to_vec();
         let record = db.open_tree("records").unwrap().get(NUMBER.to_be_bytes()).unwrap().unwrap();
@@ -49,6 +53,7 @@ fn records_of_the_history_are_read_and_written_as_each_release_did() {
         db.insert("format", title).unwrap();
         db.open_tree("records").unwrap().insert(NUMBER.to_be_bytes(), record).unwrap();
         drop(db);
+        wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
         let store = Store::open(dir.path()).map_err(|why| why.to_string())?;
         match store.get(NUMBER).unwrap() {
             Found::Good(record) => Ok(*record),

@@ -3,10 +3,11 @@
 //! sled 0.34 is known to panic on some damaged files; callers must expect that (see [`guarded`]). Its
 //! `flush` hands bytes to the kernel and does not sync them, so [`Store::sync`] does.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use regent_core::state::audit::AuditRecord;
 use regent_raft::store::real_disk::RealDisk;
@@ -17,6 +18,8 @@ use regent_raft::store::vfs::{Vfs as _, is_exhausted};
 const CACHE_BYTES: u64 = 4 * 1024 * 1024;
 /// With less space than this a panic of sled's is taken for a full disk: it writes half a MiB at a time.
 const TIGHT_BYTES: u64 = 4 * 1024 * 1024;
+/// How long an open waits for the lock of a store that was just closed.
+const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// Written into the store; another one is set aside.
 const FORMAT: &[u8] = b"regent history 1";
 const FORMAT_KEY: &[u8] = b"format";
@@ -30,6 +33,8 @@ pub(super) enum StoreError {
     Panic(String),
     #[error("it is of another format")]
     Format,
+    #[error("its files are still locked")]
+    Locked,
     #[error("the disk refuses")]
     Io(#[from] io::Error),
 }
@@ -47,6 +52,7 @@ impl StoreError {
             }
             // sled panics in some of these cases, too.
             Self::Panic(_) => RealDisk.free_bytes(dir).is_ok_and(|free| free < TIGHT_BYTES),
+            Self::Locked => true,
             Self::Sled(_) | Self::Format => false,
         }
     }
@@ -80,12 +86,31 @@ fn key(number: u64) -> [u8; 8] {
     number.to_be_bytes()
 }
 
+/// sled's threads release the lock a moment after the store is dropped. Until then sled refuses to open the
+/// store, with an error that looks like damage.
+pub(super) fn wait_for_lock(dir: &Path, limit: Duration) -> Result<(), StoreError> {
+    // sled makes a missing file, and reports other problems itself.
+    let Ok(file) = File::open(dir.join("db")) else { return Ok(()) };
+    let began = Instant::now();
+    loop {
+        match file.try_lock() {
+            Ok(()) => return Ok(file.unlock()?),
+            Err(TryLockError::Error(error)) => return Err(error.into()),
+            Err(TryLockError::WouldBlock) if began.elapsed() > limit => {
+                return Err(StoreError::Locked);
+            }
+            Err(TryLockError::WouldBlock) => std::thread::sleep(Duration::from_millis(5)),
+        }
+    }
+}
+
 impl Store {
     /// Opens or creates the store in `dir`.
     pub(super) fn open(dir: &Path) -> Result<Self, StoreError> {
         // Before sled makes it, which would let all users read it: the chain is for auditors.
         RealDisk.create_dir_all(dir)?;
         RealDisk.keep_private(dir)?;
+        wait_for_lock(dir, LOCK_WAIT)?;
         guarded(|| {
             let db = sled::Config::new()
                 .path(dir)

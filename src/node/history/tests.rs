@@ -14,6 +14,7 @@ use regent_core::state::audit::{Anchor, AuditRecord, verify};
 use regent_core::time::WallMs;
 
 use super::gaps::Ranges;
+use super::store::wait_for_lock;
 use super::*;
 use crate::http::metrics::Metrics;
 use crate::testing::TempDir;
@@ -101,13 +102,8 @@ fn assert_whole(history: &History, chain: &[Arc<AuditRecord>]) {
 
 fn close(opened: Opened, dir: &TempDir) -> PathBuf {
     drop(opened);
-    // The thread lets go of sled's lock a moment later. Until then sled refuses to open the store.
     let path = dir.path().join("history");
-    let until = Instant::now() + Duration::from_secs(20);
-    while let Err(error) = sled::open(&path) {
-        assert!(Instant::now() < until, "{error}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+    wait_for_lock(&path, FLUSH).unwrap();
     path
 }
 
@@ -129,6 +125,24 @@ fn records_are_there_after_a_restart_and_the_chain_verifies() {
     assert_eq!(status.problem, "");
     let page = again.history.list(2_990, 5);
     assert_eq!(page.records, records[2_989..2_994]);
+}
+
+#[test]
+fn a_store_that_is_still_locked_is_not_set_aside_and_keeps_its_records() {
+    let dir = TempDir::new("history-locked");
+    let records = chain(30, "");
+    let opened = open(&dir, None);
+    opened.history.record(&records);
+    assert!(opened.history.flush(FLUSH));
+    let held = std::fs::File::open(close(opened, &dir).join("db")).unwrap();
+    held.lock().unwrap();
+    let again = open(&dir, None);
+    assert!(again.history.status().problem.contains("locked"), "{:?}", again.history.status());
+    assert_eq!(again.metrics.audit_rebuilt.get(), 0);
+    held.unlock().unwrap();
+    close(again, &dir);
+    let again = open(&dir, None);
+    assert_whole(&again.history, &records);
 }
 
 #[tokio::test]
@@ -200,10 +214,7 @@ async fn a_changed_record_is_noticed_and_fetched_again() {
         tree.insert(31_u64.to_be_bytes(), b"no record").unwrap();
         db.flush().unwrap();
     }
-    let until = Instant::now() + Duration::from_secs(20);
-    while let Err(error) = sled::open(&path) {
-        assert!(Instant::now() < until, "{error}");
-    }
+    wait_for_lock(&path, FLUSH).unwrap();
     let again = open(&dir, None);
     let missing = again.history.missing();
     assert!(missing.contains(&Missing { first: 21, last: 21 }), "{missing:?}");
