@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use openraft::ChangeMembers;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{InitializeError, RaftError};
+use openraft::{ChangeMembers, RaftMetrics};
 use regent_core::id::NodeId;
 
 use crate::api::{ConsensusError, Member};
@@ -279,12 +279,25 @@ impl Inner {
         change: ChangeMembers<u64, Member>,
         retain: bool,
     ) -> Result<(), ConsensusError> {
+        self.first_commit().await;
         let change = self.raft.change_membership(change, retain);
         match tokio::time::timeout(CHANGE_DEADLINE, change).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => Err(failed(self.config.id, error)),
             Err(_) => Err(ConsensusError::Unknown),
         }
+    }
+
+    /// For safety, openraft refuses a change until the leader has committed an entry of its own term. A new
+    /// leader waits for that commit here. Without a quorum the wait ends, and the change reports the reason.
+    async fn first_commit(&self) {
+        let limit = self.config.timing.election_max_ms * u64::from(HEARD_TIMEOUTS);
+        let is_settled = |now: &RaftMetrics<Types>| {
+            let applied = now.last_applied.as_ref().map(|id| id.leader_id.term);
+            !now.state.is_leader() || applied == Some(now.current_term)
+        };
+        let wait = self.raft.wait(Some(Duration::from_millis(limit)));
+        let _ = wait.metrics(is_settled, "the first commit of the term").await;
     }
 
     /// The most caught-up live voter beside this node.

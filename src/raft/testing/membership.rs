@@ -139,6 +139,27 @@ async fn a_learner_that_answers_and_is_behind_is_promoted_only_when_it_has_caugh
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_leader_that_was_just_elected_changes_the_membership() {
+    let mut cluster = Cluster::of(3, plain).await;
+    cluster.start(4).await;
+    let old = cluster.leader().await;
+    let new = (1..=3).find(|id| *id != old).unwrap();
+    cluster.slow_down(new, Duration::from_millis(20));
+    let transfer = async { cluster.node(old).transfer_leader(Some(NodeId(new))).await.unwrap() };
+    let change = async {
+        loop {
+            match cluster.node(new).add_learner(NodeId(4), member(4)).await {
+                Err(ConsensusError::NotLeader { .. }) => {}
+                outcome => return outcome,
+            }
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::join!(transfer, change).1.unwrap();
+    assert_eq!(cluster.status(new).members.len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_learner_that_is_silent_is_not_promoted() {
     let mut cluster = Cluster::of(3, |c| c.promote_lag_entries = 5).await;
     let leader = cluster.node(cluster.leader().await);
