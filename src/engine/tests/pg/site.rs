@@ -67,6 +67,10 @@ async fn no_default_that_a_site_sets_changes_what_regent_sees_or_does() {
     let later = LATER.into_iter().filter(|(since, ..)| version >= *since);
     let later = later.map(|(_, key, value)| (key, value));
     for (key, value) in UNUSUAL.into_iter().chain(FIXED).chain(later) {
+        // PostgreSQL 19 has only standard strings.
+        if version >= 19 && matches!(key, "standard_conforming_strings" | "escape_string_warning") {
+            continue;
+        }
         let value = if value.contains(',') { value.to_owned() } else { format!("'{value}'") };
         let whose = ["ROLE regent_agent", "ROLE regent_replication", "ROLE regent_rewind"];
         for whose in whose {
