@@ -173,7 +173,7 @@ impl Agent {
         let steady = self.steady.look(streams, heard, now);
         let position = self.local.position();
         let now = Published {
-            service: self.tools.me.to_string(),
+            instance: self.tools.me.to_string(),
             run: run.as_str(),
             open: naming.may_serve(),
             reads,

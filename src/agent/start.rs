@@ -31,6 +31,7 @@ use crate::peer_probe::Sights;
 use crate::prepare;
 use crate::probes;
 use crate::report::Report;
+use crate::roster::Roster;
 use crate::run::Agent;
 use crate::service_settings;
 use crate::settings;
@@ -172,7 +173,9 @@ async fn assemble(
     let (pauses, is_paused) = watch::channel(true);
     let look = Arc::new(Notify::new());
     let beat = Beat::new(Duration::from_millis(config.report_interval_ms));
-    let page = Arc::new(Mutex::new(Page::default()));
+    // The metrics name the service before a node has answered.
+    let roster = Roster { service: config.service.to_string(), ..Roster::default() };
+    let page = Arc::new(Mutex::new(Page { roster, ..Page::default() }));
     let speaker = Speaker {
         service: config.service.clone(),
         instance: config.instance.clone(),

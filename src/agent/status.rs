@@ -20,8 +20,7 @@ use crate::site::Partitions;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Published {
     /// The instance.
-    #[serde(rename = "instance")]
-    pub service: String,
+    pub instance: String,
     /// What runs.
     #[serde(rename = "role")]
     pub run: &'static str,

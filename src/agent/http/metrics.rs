@@ -11,11 +11,11 @@ use crate::status::Published;
 type Labelled = Family<Vec<(&'static str, String)>, Gauge>;
 
 /// In the text format that every scraper reads.
-pub fn text(now: &Published) -> String {
+pub fn text(service: &str, now: &Published) -> String {
     let mut registry = Registry::default();
     let help =
         "Always 1; the labels name the instance, its role and the last epoch that it has led";
-    registry.register("regent_agent_role_info", help, role(now));
+    registry.register("regent_agent_role_info", help, role(service, now));
     let build = Labelled::default();
     build.get_or_create(&vec![("version", regent_rpc::release::version().to_owned())]).set(1);
     registry.register("regent_agent_build_info", "Always 1; the label names the build", build);
@@ -61,13 +61,12 @@ pub fn text(now: &Published) -> String {
     text
 }
 
-fn role(now: &Published) -> Labelled {
-    // Prometheus renames the label `instance`, which is its own. So two other labels have the name too.
-    let (service, member) = now.service.rsplit_once('/').unwrap_or((&now.service, ""));
+fn role(service: &str, now: &Published) -> Labelled {
     let labels = [
-        ("instance", now.service.as_str()),
+        ("instance", now.instance.as_str()),
         ("service", service),
-        ("member", member),
+        // Prometheus renames the label `instance`, which is its own.
+        ("member", &now.instance),
         ("role", now.run),
         ("epoch", &now.epoch),
     ];
@@ -94,7 +93,7 @@ mod tests {
     #[test]
     fn the_page_of_metrics_names_the_role_and_every_flag_once() {
         let now = Published {
-            service: "orders/pg1".into(),
+            instance: "pg1".into(),
             run: "primary",
             epoch: "1.173".into(),
             open: true,
@@ -104,9 +103,9 @@ mod tests {
             conditions: [("commits_wait", "for pg2".to_owned())].into(),
             ..Published::default()
         };
-        let text = text(&now);
+        let text = text("orders", &now);
         for line in [
-            "regent_agent_role_info{instance=\"orders/pg1\",service=\"orders\",member=\"pg1\",\
+            "regent_agent_role_info{instance=\"pg1\",service=\"orders\",member=\"pg1\",\
              role=\"primary\",epoch=\"1.173\"} 1",
             "regent_agent_open_flag 1",
             "regent_agent_held_flag 1",

@@ -147,8 +147,11 @@ fn page_of(text: fn(&Published, &Roster) -> serde_json::Value) -> MethodRouter<S
 }
 
 async fn metrics_page(State(page): State<Shared>) -> impl IntoResponse {
-    let now = page.lock().at(regent_fencer::clock::now());
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4")], metrics::text(&now))
+    let (service, now) = {
+        let page = page.lock();
+        (page.roster.service.clone(), page.at(regent_fencer::clock::now()))
+    };
+    ([(CONTENT_TYPE, "text/plain; version=0.0.4")], metrics::text(&service, &now))
 }
 
 #[cfg(test)]

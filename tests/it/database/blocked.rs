@@ -32,6 +32,8 @@ async fn told(rig: &Rig, at: usize, condition: Option<(&str, &str)>) {
         assert_eq!(primary.code, 200, "a balancer would cut its sessions: {}", primary.body);
         let texts = [verb(&["explain", SERVICE]), verb(&["status"]), primary.body];
         let metrics = page("/metrics").await.body;
+        let labels = format!("service=\"{SERVICE}\",member=\"{}\"", rig.instances()[at].id);
+        assert!(metrics.contains(&labels), "{metrics}");
         match condition {
             Some((kind, words)) => {
                 let flag = format!("regent_agent_condition_flag{{condition=\"{kind}\"}} 1");
