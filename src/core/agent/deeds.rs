@@ -65,7 +65,7 @@ impl Local {
 
     /// A step is about to be done.
     pub fn begins(&mut self, step: &Step) {
-        self.doing = format!("{step:?}");
+        self.doing = step.to_string();
         self.restarting |= *step == Step::RestartPrimary;
         match step {
             _ if step.ends() => (self.stopping, self.open) = (true, false),

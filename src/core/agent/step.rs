@@ -1,5 +1,7 @@
 //! The next step of an instance (protocol.md D, E): one function, one `match` per order.
 
+use std::fmt;
+
 use super::notebook::{Notebook, Pledge};
 use super::world::{Data, Halt, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
@@ -83,6 +85,31 @@ pub enum Step {
     /// Standby: the same before a promotion; where readers do not go in time, end everything, and it
     /// comes up closed.
     ShutReaders,
+}
+
+/// The name of the step, as the runbooks have it, and its subject.
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let subject: Option<&dyn fmt::Display> = match self {
+            Self::StartStandby(Some(from))
+            | Self::Restart(from)
+            | Self::Follow(from)
+            | Self::AskUpstream(from)
+            | Self::Compare(from)
+            | Self::Rewind(from)
+            | Self::Clone(from) => Some(from),
+            Self::NoteLead(epoch)
+            | Self::WriteEpoch(epoch)
+            | Self::ReportPromoted(epoch)
+            | Self::SetGates(epoch) => Some(epoch),
+            Self::SetNames(set) => Some(set),
+            Self::Promote(timeline) => Some(timeline),
+            _ => None,
+        };
+        let whole = format!("{self:?}");
+        f.write_str(whole.split('(').next().unwrap_or_default())?;
+        subject.map_or(Ok(()), |subject| write!(f, "({subject})"))
+    }
 }
 
 /// What comes next in this world.
@@ -412,4 +439,24 @@ fn send_if_missing(world: &World, pledge: &Pledge, otherwise: Step) -> Step {
         fence == pledge.fence && (proof, position) >= (pledge.proof, pledge.position)
     });
     if has { otherwise } else { Step::SendReceipt }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_shows_its_name_and_its_subject_without_debug_text() {
+        let from: InstanceName = "pg1".parse().expect("a name");
+        let steps = [
+            Step::Clone(from),
+            Step::StartStandby(None),
+            Step::ConfirmSet(Revision(4)),
+            Step::Open,
+        ];
+        assert_eq!(
+            steps.map(|step| step.to_string()),
+            ["Clone(pg1)", "StartStandby", "ConfirmSet", "Open"]
+        );
+    }
 }
