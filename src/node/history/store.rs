@@ -33,7 +33,7 @@ pub(super) enum StoreError {
     Panic(String),
     #[error("it is of another format")]
     Format,
-    #[error("its files are still locked")]
+    #[error("the store's file `db` is locked; check that no other process has it open")]
     Locked,
     #[error("the disk refuses")]
     Io(#[from] io::Error),

@@ -496,7 +496,8 @@ impl Inner {
         let why = error.to_string();
         let source = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
         if error.may_pass(&self.config.dir) {
-            *self.problem.lock() = format!("{why}: {source}");
+            let problem = if source.is_empty() { why.clone() } else { format!("{why}: {source}") };
+            *self.problem.lock() = problem;
             tracing::warn!(%why, %source, "the audit history is closed, and opened again soon");
             return;
         }
