@@ -25,6 +25,7 @@ use regent_fencer::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::fences::{By, Fences};
+use crate::silence::Silence;
 
 /// How long the end of everything may take to be seen before it is reported as not seen.
 const END_WITHIN: Duration = Duration::from_secs(10);
@@ -92,6 +93,7 @@ pub struct Guard {
     pid: i32,
     fences: Fences,
     watchdog: Option<WatchdogOptions>,
+    silence: Silence,
 }
 
 /// How to find or launch one.
@@ -105,7 +107,7 @@ pub struct GuardOptions {
     pub user: Option<String>,
     /// Which start of the agent commands.
     pub agent: AgentId,
-    /// Its answers must come within this, and the end of everything.
+    /// The fence budget. An answer that a kill or a deadline depends on must come within it.
     pub answer_within: Duration,
     /// What resets the machine unless the fencer feeds it (A3).
     pub watchdog: Option<WatchdogOptions>,
@@ -120,10 +122,13 @@ impl Guard {
         options: &GuardOptions,
         news: mpsc::UnboundedSender<News>,
     ) -> Result<Self, GuardError> {
-        let mut fencer = find_or_launch(options)?;
+        let silence = Silence::default();
+        let mut fencer = find_or_launch(options, &silence)?;
+        fencer.set_patience(silence.patience());
         fencer.set_answer_within(options.answer_within);
         fencer.set_fence_budget(options.answer_within);
         let status = Arc::new(Mutex::new(fencer.status()?));
+        silence.confirmed(status.lock().lease.until);
         if is_without_keeper(&status.lock()) {
             tracing::warn!(
                 "the kernel holds no deadline behind that of the fencer that runs (A3): stop the \
@@ -141,18 +146,20 @@ impl Guard {
         }
         listen(&fencer, news, Lapse { fences: fences.clone(), status: Arc::clone(&status) })?;
         let (jobs, inbox) = channel::channel::<Job>();
+        let duties = silence.clone();
         std::thread::Builder::new()
             .name("fencer".to_owned())
             .spawn(move || {
                 while let Ok(job) = inbox.recv() {
                     job(&mut fencer);
+                    duties.confirmed(fencer.last_status().and_then(|it| it.lease.until));
                 }
             })
             .map_err(|source| ClientError::Step {
                 step: "thread of the fencer's client",
                 source,
             })?;
-        Ok(Self { jobs, status, postmaster: Arc::default(), pid, fences, watchdog })
+        Ok(Self { jobs, status, postmaster: Arc::default(), pid, fences, watchdog, silence })
     }
 
     async fn ask<T: Send + 'static>(
@@ -191,7 +198,11 @@ impl Guard {
     /// A later deadline, without waiting for the answer. What is posted is done in the order of the
     /// calls: a deadline never overtakes a disarming that came before it, nor the other way round.
     pub fn post_arm(&self, arm: Arm) {
-        self.post("take a later deadline", move |fencer| fencer.arm(&arm).map(drop));
+        let first = self.status.lock().lease.until.is_none().then(|| self.silence.urgent());
+        self.post("take a later deadline", move |fencer| {
+            let _urgent = first;
+            fencer.arm(&arm).map(drop)
+        });
     }
 
     /// No deadline: clients are shut out. Posted, as [`Self::post_arm`].
@@ -261,6 +272,7 @@ impl Guard {
     pub async fn stop(&self, mode: StopMode, kill_after: Duration) -> Result<bool, GuardError> {
         let ordered = Instant::now();
         let sequence = |status: &Status| status.receipt.as_ref().map_or(0, |it| it.sequence);
+        let urgent = (mode == StopMode::Kill).then(|| self.silence.urgent());
         let first = self.look().await?;
         let before = sequence(&first);
         match self.ask(move |fencer| fencer.request_stop(mode, kill_after)).await {
@@ -271,6 +283,8 @@ impl Guard {
             }
             other => drop(other?),
         }
+        // From here on the fencer may wait for the disk, which has to take its receipt.
+        drop(urgent);
         // In small questions: deadlines and signals must get through however long it takes.
         let within = kill_after + STOPPED_WITHIN;
         let until = Instant::now() + within;
@@ -391,15 +405,19 @@ fn fed_by(pid: i32) -> Option<WatchdogOptions> {
 }
 
 fn end(fencer: &mut Fencer) -> GuardError {
-    tracing::error!("the fencer does not answer: everything under it is ended");
+    tracing::error!("the fencer does not answer; killing its namespace with PostgreSQL");
     match fencer.kill_namespace(END_WITHIN) {
         Ok(_) => GuardError::Ended("nothing is left".to_owned()),
         Err(error) => GuardError::Ended(error.to_string()),
     }
 }
 
-fn find_or_launch(options: &GuardOptions) -> Result<Fencer, GuardError> {
-    match Fencer::attach(&options.state_dir, options.agent) {
+fn find_or_launch(options: &GuardOptions, silence: &Silence) -> Result<Fencer, GuardError> {
+    let mut attached = Fencer::attach(&options.state_dir, options.agent);
+    if let Ok(fencer) = &mut attached {
+        fencer.set_patience(silence.patience());
+    }
+    match attached {
         Ok(mut fencer) => match fencer.status() {
             Ok(status) => {
                 let is_other =

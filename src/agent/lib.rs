@@ -52,6 +52,7 @@ mod roster;
 mod run;
 mod service_settings;
 mod settings;
+mod silence;
 mod site;
 mod slots;
 mod start;

@@ -27,6 +27,7 @@ pub mod local;
 pub mod lowered;
 pub mod notebook;
 pub mod ownership;
+pub mod patience;
 pub mod pause;
 pub mod reports;
 pub mod rest;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 
-use super::ClientError;
+use super::{ClientError, Patience};
 use crate::wire::{self, Event, MAX_LINE_BYTES, Message, Refusal, Reply, Request};
 
 /// Events kept while an answer is awaited.
@@ -24,6 +24,8 @@ pub(super) struct Line {
     events: VecDeque<Event>,
     /// The answer to hello was not read yet.
     owed: bool,
+    /// Decides whether a late answer is still awaited.
+    pub(super) patience: Option<Patience>,
 }
 
 impl Line {
@@ -41,7 +43,8 @@ impl Line {
             Err(error) => return Err(absent(error.into())),
         }
         let stream = UnixStream::from(socket);
-        Ok(Self { stream, received: Vec::new(), events: VecDeque::new(), owed: false })
+        let (received, events) = (Vec::new(), VecDeque::new());
+        Ok(Self { stream, received, events, owed: false, patience: None })
     }
 
     pub(super) fn stream(&self) -> &UnixStream {
@@ -120,11 +123,15 @@ impl Line {
         Ok(())
     }
 
-    fn reply(&mut self, until: Instant, within: Duration) -> Result<Reply, ClientError> {
+    fn reply(&mut self, mut until: Instant, within: Duration) -> Result<Reply, ClientError> {
+        let begun = Instant::now();
         loop {
             match self.message(until)? {
                 Some(Message::Reply(reply)) => return Ok(reply),
                 Some(Message::Event(event)) => self.keep(event),
+                None if self.patience.as_ref().is_some_and(|it| it.lasts(begun.elapsed())) => {
+                    until = Instant::now() + Patience::STEP;
+                }
                 None => return Err(ClientError::Silent(within)),
             }
         }

@@ -12,6 +12,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
@@ -33,6 +34,30 @@ use crate::wire::{
 pub const ANSWER_WITHIN: Duration = Duration::from_millis(250);
 /// Pause between two looks at a fencer that is ending something.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
+
+/// Decides, after the bound on an answer has passed, whether the client waits for one more step.
+#[derive(Clone)]
+pub struct Patience(Arc<dyn Fn(Duration) -> bool + Send + Sync>);
+
+impl Patience {
+    /// The client asks again after this time.
+    pub const STEP: Duration = Duration::from_millis(20);
+
+    /// `lasts` gets the time for which the fencer has been silent.
+    pub fn new(lasts: impl Fn(Duration) -> bool + Send + Sync + 'static) -> Self {
+        Self(Arc::new(lasts))
+    }
+
+    fn lasts(&self, silent: Duration) -> bool {
+        (self.0)(silent)
+    }
+}
+
+impl std::fmt::Debug for Patience {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Patience")
+    }
+}
 
 /// How to launch a fencer.
 #[derive(Clone, Debug)]
@@ -95,6 +120,7 @@ pub struct Fencer {
     pidfd: OwnedFd,
     line: Option<Line>,
     answer_within: Duration,
+    patience: Option<Patience>,
     fence_budget: Option<Duration>,
     /// Last status heard, for the receipt the agent writes itself when the fencer is silent.
     seen: Option<Status>,
@@ -128,7 +154,10 @@ impl Fencer {
                 if fencer.pid() != pid {
                     return Err(ClientError::Strange(format!("pid {pid} was launched")));
                 }
+                // Nothing runs under it yet, so a slow first answer does no harm.
+                fencer.answer_within = READY_WITHIN;
                 fencer.status()?;
+                fencer.answer_within = ANSWER_WITHIN;
                 Ok(fencer)
             }
             Ok(Report::AlreadyRunning) => Err(ClientError::AlreadyRunning),
@@ -159,6 +188,7 @@ impl Fencer {
             pidfd,
             line: None,
             answer_within: ANSWER_WITHIN,
+            patience: None,
             fence_budget: None,
             seen: None,
         };
@@ -205,12 +235,21 @@ impl Fencer {
         let hello = Request::Hello { agent: self.agent, watch, fence_budget_ms };
         line.send(&hello, self.answer_within)?;
         line.owe();
+        line.patience.clone_from(&self.patience);
         Ok(line)
     }
 
     /// Changes the bound on one answer; the agent's is its fence budget.
     pub fn set_answer_within(&mut self, within: Duration) {
         self.answer_within = within;
+    }
+
+    /// Lets `patience` extend the bound on each answer.
+    pub fn set_patience(&mut self, patience: Patience) {
+        if let Some(line) = &mut self.line {
+            line.patience = Some(patience.clone());
+        }
+        self.patience = Some(patience);
     }
 
     /// Sets how long after a deadline everything must have ended. The kernel's deadline lies in the

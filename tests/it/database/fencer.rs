@@ -1,7 +1,7 @@
 //! The fencer ends or stops where it is: PostgreSQL goes with it, and no row that was promised is lost.
 
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use regent_core::spec::Mode;
 use regent_lab::databases::owned;
@@ -17,6 +17,13 @@ async fn without_its_fencer(what: &str, strike: impl FnOnce(&Process)) {
     let postmaster = rig.postmaster(old).await;
     let pid = rig.seen(old).await.fencer_pid.expect("the agent has told its pid");
     let fencer = owned::if_of(&rig.cluster.lab, &rig.instances()[old], pid).expect("it lives");
+
+    // A fencer that misses its budget, as on a busy host, costs nothing before its deadline.
+    assert!(fencer.signal(Fault::Freeze).unwrap());
+    tokio::time::sleep(Duration::from_millis(900)).await;
+    assert!(fencer.signal(Fault::Thaw).unwrap(), "the agent has killed the slow fencer");
+    load.progress(100).await;
+    assert!(postmaster.is_alive());
 
     let began = Instant::now();
     strike(&fencer);
