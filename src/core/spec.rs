@@ -6,6 +6,7 @@
 
 mod approvals;
 mod bypass;
+mod detection;
 mod pair;
 mod placement;
 mod safer;
@@ -18,6 +19,7 @@ mod words;
 
 pub use approvals::Approvals;
 pub use bypass::{BYPASSES, Bypass, Countermeasure};
+pub use detection::{Check, Detection};
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
 pub use settings::{InstanceSettings, Parameters, Settings};
@@ -120,6 +122,10 @@ pub struct Policy {
     pub read_weights: ReadWeights,
     /// Words by which windows select the service.
     pub tags: Vec<String>,
+    /// How long trouble may last before a failover.
+    pub detection: Detection,
+    /// The service's own check of each instance.
+    pub check: Option<Box<Check>>,
 }
 
 /// How long an operation waits for the routers that follow the service's routes. Before a planned
@@ -160,6 +166,8 @@ impl Policy {
             approvals: Approvals::default(),
             read_weights: ReadWeights::default(),
             tags: Vec::new(),
+            detection: Detection::default(),
+            check: None,
         };
         match mode {
             Mode::Quorum => common,

@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
-use regent_core::state::version::{DRILLS_LEVEL, REGIONS_LEVEL};
+use regent_core::state::version::{DETECTION_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL};
 use regent_rpc::convert::page::gets_on;
 use regent_rpc::convert::topology;
 use regent_rpc::convert::upkeep::settings_out;
@@ -158,7 +158,9 @@ async fn apply_service(context: &Context, args: Apply, declared: Declaration) ->
         context.out.note(&format!("warning: {warning}"));
     }
     let cluster = Cluster::open(&context.globals)?;
-    if !spec.policy.tags.is_empty() {
+    if spec.policy.level() >= DETECTION_LEVEL {
+        crate::level::needs_level(&cluster, "detection and check", DETECTION_LEVEL).await?;
+    } else if !spec.policy.tags.is_empty() {
         crate::level::needs_level(&cluster, "tags", DRILLS_LEVEL).await?;
     } else if spec.policy.level_to_obey() >= REGIONS_LEVEL {
         crate::level::needs_level(

@@ -2,9 +2,9 @@
 
 use regent_core::id::{InstanceName, Locality, NameError, PartitionName, ServiceName};
 use regent_core::spec::{
-    Approvals, AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode,
-    OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec, Settings, Survive,
-    SyncScope, TooFewSync, TopologyKind,
+    Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, Engine, InstanceSpec, LossBound,
+    LoweredSync, Mode, OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec,
+    Settings, Survive, SyncScope, TooFewSync, TopologyKind,
 };
 use regent_core::timing::Timing;
 use toml::de::{DeTable, DeValue};
@@ -29,7 +29,7 @@ const TOP: [&str; 8] = [
 const INSTANCE: [&str; 7] =
     ["name", "locality", "address", "priority", "never_sync", "clone_source", "parameters"];
 const LOCALITY: [&str; 3] = ["region", "zone", "host"];
-const POLICY: [&str; 23] = [
+const POLICY: [&str; 25] = [
     "mode",
     "ttl_ms",
     "sync_standbys",
@@ -53,7 +53,11 @@ const POLICY: [&str; 23] = [
     "approvals",
     "read_weights",
     "tags",
+    "detection",
+    "check",
 ];
+const DETECTION: [&str; 3] = ["silent_host_ms", "stalled_disk_ms", "no_login_ms"];
+const CHECK: [&str; 4] = ["user", "database", "query", "timeout_ms"];
 const APPROVALS: [&str; 4] = ["needed", "approvers", "two_person", "expire_ms"];
 const AWAIT_ROUTERS: [&str; 2] = ["percent", "within_ms"];
 const LOSS_BOUND: [&str; 3] = ["max_bytes", "max_ms", "on_violation"];
@@ -257,6 +261,8 @@ fn policy<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Option<Policy> {
         approvals: approvals(reader, &part, defaults.approvals),
         read_weights: read_weights(reader, &part),
         tags: reader.texts(&part, "tags", "a word in quotes").unwrap_or_default(),
+        detection: detection(reader, &part, defaults.detection),
+        check: check(reader, &part),
     };
     mode.map(|_| policy)
 }
@@ -285,6 +291,27 @@ fn approvals<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>, usual: Approval
         two_person: reader.flag(&part, "two_person").unwrap_or(usual.two_person),
         expire_ms: reader.number(&part, "expire_ms").unwrap_or(usual.expire_ms),
     }
+}
+
+fn detection<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>, usual: Detection) -> Detection {
+    let Some(table) = reader.table(policy, "detection") else { return usual };
+    let part = reader.enter("policy.detection", table, &DETECTION);
+    Detection {
+        silent_host_ms: reader.number(&part, "silent_host_ms").unwrap_or(usual.silent_host_ms),
+        stalled_disk_ms: reader.number(&part, "stalled_disk_ms").unwrap_or(usual.stalled_disk_ms),
+        no_login_ms: reader.number(&part, "no_login_ms").unwrap_or(usual.no_login_ms),
+    }
+}
+
+fn check<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> Option<Box<Check>> {
+    let table = reader.table(policy, "check")?;
+    let part = reader.enter("policy.check", table, &CHECK);
+    Some(Box::new(Check {
+        user: reader.text(&part, "user").unwrap_or_default(),
+        database: reader.text(&part, "database").unwrap_or_default(),
+        query: reader.text(&part, "query").unwrap_or_default(),
+        timeout_ms: reader.number(&part, "timeout_ms").unwrap_or(Check::USUAL_TIMEOUT_MS),
+    }))
 }
 
 fn read_weights<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> ReadWeights {
@@ -380,6 +407,24 @@ mod tests {
         let got = problems("[policy]\nmode = \"lease\"\nttl_ms = -1\n");
         assert!(got.contains("orders.toml:3: policy.ttl_ms: -1 cannot be"), "{got}");
         assert!(got.contains("name: it is missing; write name = \"orders\""), "{got}");
+    }
+
+    #[test]
+    fn a_check_and_times_of_detection_are_read_and_judged() {
+        let check = "[policy.check]\nuser = 'app'\ndatabase = 'shop'\nquery = 'SELECT true'\n";
+        let text = format!("{}{check}", TEMPLATE.replace("host_ms = 600", "host_ms = 3000"));
+        let policy = parse("orders.toml", &text).expect("good").spec.policy;
+        assert_eq!((policy.detection.silent_host_ms, policy.level()), (3_000, 17));
+        assert_eq!(policy.check.expect("declared").timeout_ms, 5_000);
+        for (from, to, want) in [
+            ("host_ms = 3000", "host_ms = 3001", "use 600 to 3000; for more, raise ttl_ms"),
+            ("no_login_ms = 10000", "no_login_ms = 0", "policy.detection.no_login_ms"),
+            ("'app'", "'regent_agent'", "reserved for Regent's own roles"),
+            ("query = 'SELECT true'", "", "policy.check.query: it is missing"),
+        ] {
+            let got = problems(&text.replace(from, to));
+            assert!(got.contains(want), "{got}");
+        }
     }
 
     #[test]

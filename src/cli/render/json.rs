@@ -1,6 +1,7 @@
 //! The JSON form of what nodes answer: stable names, numbers in the unit that the name says.
 
 use regent_core::spec::Placement;
+use regent_rpc::convert::topology::detection_in;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -212,6 +213,13 @@ pub fn service(service: &v1::Service) -> Value {
             "approvals": super::question::rules_json(policy.approvals.as_ref()),
             "read_weights": policy.read_weights,
             "tags": policy.tags,
+            "detection": detection_in(policy.detection.unwrap_or_default()),
+            "check": policy.check.as_ref().map(|it| json!({
+                "user": it.user,
+                "database": it.database,
+                "query": it.query,
+                "timeout_ms": it.timeout_ms,
+            })),
         },
         "postgresql": service.settings.as_ref().map(settings),
         "work": service.work.as_ref().map(work),

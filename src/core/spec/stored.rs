@@ -5,16 +5,17 @@
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Approvals, AwaitRouters, CoordinatorLoss, LossBound, LoweredSync, Mode, Placement, Policy,
-    ReadWeights, Scope, Survive, TooFewSync,
+    Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, LossBound, LoweredSync, Mode,
+    Placement, Policy, ReadWeights, Scope, Survive, TooFewSync,
 };
 use crate::state::version::{
-    DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL, REGIONS_LEVEL, STRICT_LEVEL,
+    DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL,
+    REGIONS_LEVEL, STRICT_LEVEL,
 };
 
 /// The mode, and with the third word a strict one: only commits that wait can wait for less. The fourth
 /// is one of the first three, with how far operations wait for routers. The fifth adds where copies are.
-/// The sixth adds approvers and weights, and the seventh tags.
+/// The sixth adds approvers and weights, the seventh tags, and the eighth detection and the check.
 #[derive(Clone, Serialize, Deserialize)]
 enum StoredMode {
     Lease,
@@ -44,6 +45,16 @@ enum StoredMode {
         read_weights: ReadWeights,
         tags: Vec<String>,
     },
+    Watched {
+        mode: Word,
+        routers: AwaitRouters,
+        placement: Placement,
+        approvals: Approvals,
+        read_weights: ReadWeights,
+        tags: Vec<String>,
+        detection: Detection,
+        check: Option<Box<Check>>,
+    },
 }
 
 /// The first three again: a word of its own, so that the fourth cannot hold itself.
@@ -59,6 +70,10 @@ impl Policy {
         self.approvals != Approvals::default() || !self.read_weights.0.is_empty()
     }
 
+    fn has_eighth_word(&self) -> bool {
+        self.detection != Detection::default() || self.check.is_some()
+    }
+
     /// The feature level at which a cluster does all that this policy says.
     pub fn level_to_obey(&self) -> u32 {
         if self.placement.hold_limit_ms > 0 {
@@ -70,7 +85,9 @@ impl Policy {
 
     /// The feature level that every member must have before this policy may be in the log.
     pub fn level(&self) -> u32 {
-        if !self.tags.is_empty() {
+        if self.has_eighth_word() {
+            DETECTION_LEVEL
+        } else if !self.tags.is_empty() {
             DRILLS_LEVEL
         } else if self.has_sixth_word() {
             REGIONS_LEVEL
@@ -111,6 +128,16 @@ impl From<Policy> for Stored {
         };
         Self {
             mode: match (mode, policy.await_routers) {
+                (mode, routers) if policy.has_eighth_word() => StoredMode::Watched {
+                    mode,
+                    routers,
+                    placement: policy.placement,
+                    approvals: policy.approvals,
+                    read_weights: policy.read_weights,
+                    tags: policy.tags,
+                    detection: policy.detection,
+                    check: policy.check,
+                },
                 (mode, routers) if !policy.tags.is_empty() => StoredMode::Tagged {
                     mode,
                     routers,
@@ -150,8 +177,21 @@ impl From<Policy> for Stored {
 
 impl From<Stored> for Policy {
     fn from(stored: Stored) -> Self {
-        let mut newer = Default::default();
+        let (mut newer, mut watched) = Default::default();
         let (mode, await_routers, placement) = match stored.mode {
+            StoredMode::Watched {
+                mode,
+                routers,
+                placement,
+                approvals,
+                read_weights,
+                tags,
+                detection,
+                check,
+            } => {
+                (newer, watched) = ((approvals, read_weights, tags), (detection, check));
+                (mode, routers, placement)
+            }
             StoredMode::Approved { mode, routers, placement, approvals, read_weights } => {
                 newer = (approvals, read_weights, Vec::new());
                 (mode, routers, placement)
@@ -168,7 +208,7 @@ impl From<Stored> for Policy {
             StoredMode::Awaits { mode, routers } => (mode, routers, Placement::default()),
             StoredMode::Placed { mode, routers, placement } => (mode, routers, placement),
         };
-        let (approvals, read_weights, tags) = newer;
+        let ((approvals, read_weights, tags), (detection, check)) = (newer, watched);
         let (mode, on_lowered_sync) = match mode {
             Word::Lease => (Mode::Lease, LoweredSync::Report),
             Word::Quorum => (Mode::Quorum, LoweredSync::Report),
@@ -192,6 +232,8 @@ impl From<Stored> for Policy {
             approvals,
             read_weights,
             tags,
+            detection,
+            check,
         }
     }
 }

@@ -76,6 +76,15 @@ fn policy() -> impl Strategy<Value = Policy> {
             expire_ms: n[5],
         },
         tags: vec!["shop".to_owned()],
+        detection: regent_core::spec::Detection {
+            silent_host_ms: n[1],
+            stalled_disk_ms: n[2],
+            no_login_ms: n[3],
+        },
+        check: (k[0] % 2 == 0).then(|| {
+            let [user, database, query] = ["app", "shop", "SELECT true"].map(str::to_owned);
+            Box::new(regent_core::spec::Check { user, database, query, timeout_ms: n[4] })
+        }),
         read_weights: ReadWeights([("pg1".parse().expect("a name"), k[0])].into()),
         placement,
         mode: c.0,

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::limits::{MAX_INSTANCES, MAX_PARTITIONS, MAX_TEXT_BYTES};
 use regent_core::spec::{
-    Approvals, AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode,
-    OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec, Survive, SyncScope,
-    TooFewSync, TopologyKind,
+    Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, Engine, InstanceSpec, LossBound,
+    LoweredSync, Mode, OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec,
+    Survive, SyncScope, TooFewSync, TopologyKind,
 };
 use regent_core::state::partition::Partition;
 use regent_core::state::service::{Life, Quarantine, Service};
@@ -172,7 +172,24 @@ pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
         approvals: policy.approvals.as_ref().map(approvals_in).unwrap_or_default(),
         read_weights: weights_in(&policy.read_weights)?,
         tags: policy.tags.clone(),
+        detection: detection_in(policy.detection.unwrap_or_default()),
+        check: policy.check.clone().map(check_in),
     })
+}
+
+/// The times of detection, with the default for each one that is not set.
+pub fn detection_in(times: v1::Detection) -> Detection {
+    let usual = Detection::default();
+    Detection {
+        silent_host_ms: times.silent_host_ms.unwrap_or(usual.silent_host_ms),
+        stalled_disk_ms: times.stalled_disk_ms.unwrap_or(usual.stalled_disk_ms),
+        no_login_ms: times.no_login_ms.unwrap_or(usual.no_login_ms),
+    }
+}
+
+fn check_in(v1::Check { user, database, query, timeout_ms }: v1::Check) -> Box<Check> {
+    let timeout_ms = timeout_ms.unwrap_or(Check::USUAL_TIMEOUT_MS);
+    Box::new(Check { user, database, query, timeout_ms })
 }
 
 fn weights_in(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, Invalid> {
@@ -315,6 +332,17 @@ pub fn policy_out(policy: &Policy) -> v1::Policy {
         }),
         placement: Some(placement_out(&policy.placement)),
         approvals: Some(approvals_out(&policy.approvals)),
+        detection: Some(v1::Detection {
+            silent_host_ms: Some(policy.detection.silent_host_ms),
+            stalled_disk_ms: Some(policy.detection.stalled_disk_ms),
+            no_login_ms: Some(policy.detection.no_login_ms),
+        }),
+        check: policy.check.as_deref().cloned().map(|it| v1::Check {
+            user: it.user,
+            database: it.database,
+            query: it.query,
+            timeout_ms: Some(it.timeout_ms),
+        }),
         tags: policy.tags.clone(),
         read_weights: policy
             .read_weights

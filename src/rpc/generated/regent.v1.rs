@@ -633,6 +633,12 @@ pub struct Policy {
     /// Words by which windows select the service. They need feature level 12.
     #[prost(string, repeated, tag = "19")]
     pub tags: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Not set: the defaults. Other values need feature level 17.
+    #[prost(message, optional, tag = "20")]
+    pub detection: ::core::option::Option<Detection>,
+    /// Not set: the service has no check of its own. A check needs feature level 17.
+    #[prost(message, optional, tag = "21")]
+    pub check: ::core::option::Option<Check>,
 }
 /// Nested message and enum types in `Policy`.
 pub mod policy {
@@ -929,6 +935,34 @@ pub mod policy {
             }
         }
     }
+}
+/// How long the leader waits before it replaces a primary that has not ended, in milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Detection {
+    /// For a host that answers neither the nodes nor the other instances. Not set: 600.
+    #[prost(uint64, optional, tag = "1")]
+    pub silent_host_ms: ::core::option::Option<u64>,
+    /// For a disk that finishes no write. Not set: 3000.
+    #[prost(uint64, optional, tag = "2")]
+    pub stalled_disk_ms: ::core::option::Option<u64>,
+    /// For a server that shows signs of life and completes no login. Not set: 10000.
+    #[prost(uint64, optional, tag = "3")]
+    pub no_login_ms: ::core::option::Option<u64>,
+}
+/// A query that each agent runs on its own instance, as a client.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Check {
+    /// Its password is in each agent's passfile.
+    #[prost(string, tag = "1")]
+    pub user: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub database: ::prost::alloc::string::String,
+    /// One statement. It fails by an error, or by `false` in its first column.
+    #[prost(string, tag = "3")]
+    pub query: ::prost::alloc::string::String,
+    /// Not set: 5000.
+    #[prost(uint64, optional, tag = "4")]
+    pub timeout_ms: ::core::option::Option<u64>,
 }
 /// Which people answer questions. A person is the name in a certificate, without its role.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

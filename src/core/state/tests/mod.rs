@@ -112,6 +112,8 @@ fn service(name: &str, instances: &[&str], partitions: &[&str]) -> ServiceSpec {
         policy: Policy {
             approvals: Default::default(),
             read_weights: Default::default(),
+            detection: Default::default(),
+            check: None,
             tags: Vec::new(),
             mode: Mode::Lease,
             ttl_ms: 10_000,

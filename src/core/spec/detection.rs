@@ -1,0 +1,102 @@
+//! How a service finds trouble: how long it waits before a failover, and the query that checks the
+//! application's database.
+
+use serde::{Deserialize, Serialize};
+
+use super::ServiceSpec;
+use super::validate::Problems;
+use crate::limits::MAX_TEXT_BYTES;
+use crate::time::Micros;
+
+/// The longest wait of each kind.
+const LONGEST_MS: u64 = 3_600_000;
+/// PostgreSQL's limit for the name of a role or a database.
+const MAX_NAME_BYTES: usize = 63;
+
+/// How long the leader waits before it replaces a primary that has not ended. No safety rule rests on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Detection {
+    /// A host that answers neither the nodes nor the other instances, in milliseconds.
+    pub silent_host_ms: u64,
+    /// A disk that finishes no write, in milliseconds.
+    pub stalled_disk_ms: u64,
+    /// A server that shows signs of life and completes no login, in milliseconds.
+    pub no_login_ms: u64,
+}
+
+impl Default for Detection {
+    /// A silent host has missed two reports. Snapshots, failing paths of a storage network and the flush of a
+    /// large cache hold a disk up for up to 3 s, and a role change costs more than those.
+    fn default() -> Self {
+        Self { silent_host_ms: 600, stalled_disk_ms: 3_000, no_login_ms: 10_000 }
+    }
+}
+
+impl Detection {
+    /// After this time the disk is dead. A stall of exactly the declared time is still waited for.
+    pub const fn disk_dead_after(&self) -> Micros {
+        Micros::from_ms(self.stalled_disk_ms.saturating_add(50))
+    }
+
+    /// After this time a server without any sign of life is frozen: as a silent host, and one probe more.
+    pub const fn frozen_after_ms(&self) -> u64 {
+        self.silent_host_ms.saturating_add(100)
+    }
+}
+
+/// A query that each agent runs on its own instance, as a client.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Check {
+    /// The role that logs in. Its password is in each agent's passfile.
+    pub user: String,
+    /// The database.
+    pub database: String,
+    /// One statement. It fails by an error, or by `false` in its first column.
+    pub query: String,
+    /// The longest time for the login and the query, in milliseconds.
+    pub timeout_ms: u64,
+}
+
+impl Check {
+    /// The timeout of a check that declares none.
+    pub const USUAL_TIMEOUT_MS: u64 = 5_000;
+}
+
+impl ServiceSpec {
+    pub(super) fn check_detection(&self, problems: &mut Problems) {
+        let (detection, least) = (self.policy.detection, Detection::default());
+        // The fencer kills a primary whose host has stood still for its whole lease.
+        let lease_ms = self.policy.ttl_ms.max(least.silent_host_ms);
+        let mut ranges = vec![
+            ("detection.silent_host_ms", detection.silent_host_ms, least.silent_host_ms, lease_ms),
+            ("detection.stalled_disk_ms", detection.stalled_disk_ms, 1_000, LONGEST_MS),
+            ("detection.no_login_ms", detection.no_login_ms, 1_000, LONGEST_MS),
+        ];
+        let check = self.policy.check.as_deref();
+        ranges.extend(check.map(|it| ("check.timeout_ms", it.timeout_ms, 100, 60_000)));
+        for (key, value, least, most) in ranges {
+            let more = if key.ends_with("host_ms") { "; for more, raise ttl_ms" } else { "" };
+            if !(least..=most).contains(&value) {
+                let fix = format!("use {least} to {most}{more}");
+                problems.add(format!("policy.{key}"), format!("{value} is out of range"), fix);
+            }
+        }
+        let Some(check) = check else { return };
+        for (key, text, most) in [
+            ("user", &check.user, MAX_NAME_BYTES),
+            ("database", &check.database, MAX_NAME_BYTES),
+            ("query", &check.query, MAX_TEXT_BYTES),
+        ] {
+            if text.trim().is_empty() || text.len() > most || text.contains('\0') {
+                let (field, fix) =
+                    (format!("policy.check.{key}"), format!("use 1 to {most} bytes"));
+                problems.add(field, "it is missing or too long", fix);
+            }
+        }
+        // These roles can promote a server, and read each file.
+        if check.user.starts_with("regent_") {
+            let fix = "name a role with the rights of the application";
+            problems.add("policy.check.user", "the name is reserved for Regent's own roles", fix);
+        }
+    }
+}
