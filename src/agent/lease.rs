@@ -32,11 +32,13 @@ impl Agent {
     /// In lease mode a primary whose disk stalls lets its lease grow old, so that another instance can
     /// write soon after the leader gives the disk up. The session of a standby idles.
     pub(crate) fn rest(&mut self) {
-        let is_leased = self.leads() && self.policy().is_some_and(|it| it.mode == Mode::Lease);
+        let leased = self.policy().filter(|it| it.mode == Mode::Lease && self.leads());
         let stalled = self.local.conditions.since(ConditionKind::DiskStalled);
-        let (stalled, now) = (stalled.filter(|_| is_leased), regent_fencer::clock::now());
+        let dead =
+            stalled.zip(leased).map(|(since, it)| since.plus(it.detection.disk_dead_after()));
+        let now = regent_fencer::clock::now();
         let Some(session) = &self.cluster.session else { return };
-        let pace = pace(stalled, self.lease.right.lease, session.if_renewed(now), now);
+        let pace = pace(dead, self.lease.right.lease, session.if_renewed(now), now);
         let directive = self.notes.book.directive.as_ref();
         let idles =
             directive.is_some_and(|it| calm::idles(&it.order)) && !self.cluster.view.expected;

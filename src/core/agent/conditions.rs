@@ -73,6 +73,8 @@ pub struct Conditions {
     commit: Commit,
     /// When the write to the disk was begun that is not over yet.
     write: Option<Reading>,
+    /// The primary has flushed WAL at this time or later.
+    flushed: Option<Reading>,
     /// What the server answered to the newest own commit, if it was an error.
     error: Option<String>,
     /// New sessions are read-only by default.
@@ -111,6 +113,16 @@ impl Conditions {
         self.has(ConditionKind::LoginRefused) || self.has(ConditionKind::ConnectionsFull)
     }
 
+    /// The primary has flushed WAL since `at`. So its disk finishes writes, however long one of them waits.
+    pub fn flushed_since(&mut self, at: Reading) {
+        self.flushed = Some(at);
+        if let Some((began, _)) = self.held.get_mut(&ConditionKind::DiskStalled)
+            && began.is_before(at)
+        {
+            *began = at;
+        }
+    }
+
     /// Ends all of them: what they were said of runs no more.
     pub fn clear(&mut self) {
         *self = Self::default();
@@ -126,6 +138,7 @@ impl Conditions {
             self.held.remove(&kind);
         }
         self.held.remove(&ConditionKind::ForeignStream);
+        self.held.remove(&ConditionKind::LoginsSlow);
     }
 
     /// All that hold, for an observation.
@@ -241,13 +254,14 @@ impl Conditions {
 
     /// Since when the disk has finished no write.
     fn stalled_since(&self) -> Option<Reading> {
-        match (&self.commit, self.write) {
+        let since = match (&self.commit, self.write) {
             (Commit::Waits(since, Cause::Disk(_)), _)
             | (Commit::Waits(since, Cause::Unknown), Some(_)) => Some(*since),
             // They need that disk, and are what matters.
             (Commit::Returned, _) => None,
             (_, write) => write,
-        }
+        }?;
+        Some(self.flushed.filter(|at| since.is_before(*at)).unwrap_or(since))
     }
 
     fn why_waiting(&self, cause: &Cause, names: &str) -> String {

@@ -104,3 +104,16 @@ fn a_disk_without_room_for_a_segment_is_full_until_there_is_room() {
     conditions.feel(Feeling::Written(16 << 20), "", at(30));
     assert_eq!(held(&conditions, 30), []);
 }
+
+#[test]
+fn a_disk_that_flushes_the_wal_of_other_commits_is_slow_and_not_stalled() {
+    let mut conditions = Conditions::default();
+    let waits = || Feeling::Waits(at(100), Cause::Disk("WALWrite".to_owned()));
+    conditions.feel(waits(), "", at(2_000));
+    conditions.flushed_since(at(2_800));
+    assert_eq!(held(&conditions, 3_000), [(CommitsWait, 2_900), (DiskStalled, 200)]);
+    conditions.feel(waits(), "", at(3_000));
+    assert_eq!(held(&conditions, 3_000), [(CommitsWait, 2_900)]);
+    conditions.feel(waits(), "", at(6_000));
+    assert_eq!(held(&conditions, 6_000), [(CommitsWait, 5_900), (DiskStalled, 3_200)]);
+}

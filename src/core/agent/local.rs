@@ -298,6 +298,10 @@ impl Local {
             // The server refused these logins while it started. That is no stall.
             self.probe = Probe::Unknown;
         }
+        let flushed_more = |(last, _): &(Seen, _)| last.position.end < seen.position.end;
+        if !seen.in_recovery && self.seen.as_ref().is_some_and(flushed_more) {
+            self.conditions.flushed_since(self.sampled);
+        }
         self.sampled = asked;
         self.written = self.written.max(seen.position.epoch);
         if !seen.in_recovery {

@@ -13,7 +13,6 @@
 
 use super::right::CLOSE_LEAD;
 use crate::lease::holder::Pace;
-use crate::role::condition::DISK_DEAD_AFTER;
 use crate::time::{Micros, Reading};
 
 /// How long the leader's decision may take to reach the log.
@@ -21,16 +20,11 @@ const DECIDED_WITHIN: Micros = Micros::from_ms(200);
 /// How long the first renewal after the rest may take to be acknowledged.
 const RENEWED_WITHIN: Micros = Micros::from_ms(50);
 
-/// How a primary renews whose disk has been stalled since `stalled`: `lease` is the end of the right that it
+/// How a primary renews whose stalled disk counts as dead at `dead`: `lease` is the end of the right that it
 /// has, `renewed` the end of the one that it would have by a renewal sent at `now`.
-pub fn pace(
-    stalled: Option<Reading>,
-    lease: Option<Reading>,
-    renewed: Reading,
-    now: Reading,
-) -> Pace {
-    let (Some(stalled), Some(lease)) = (stalled, lease) else { return Pace::Usual };
-    let decided = stalled.plus(DISK_DEAD_AFTER).plus(DECIDED_WITHIN);
+pub fn pace(dead: Option<Reading>, lease: Option<Reading>, renewed: Reading, now: Reading) -> Pace {
+    let (Some(dead), Some(lease)) = (dead, lease) else { return Pace::Usual };
+    let decided = dead.plus(DECIDED_WITHIN);
     let needed = decided.plus(RENEWED_WITHIN).plus(CLOSE_LEAD);
     if !now.is_before(decided) {
         Pace::Usual
@@ -61,7 +55,7 @@ mod tests {
             (Some(1_000), Some(4_701), 6_749, 4_249, rest),
             (Some(1_000), Some(4_701), 6_750, 4_250, Pace::Usual),
         ] {
-            let pace = pace(stalled.map(at), lease.map(at), at(renewed), at(now));
+            let pace = pace(stalled.map(|ms| at(ms + 3_050)), lease.map(at), at(renewed), at(now));
             assert_eq!(pace, want, "{stalled:?} {lease:?} {now}");
         }
     }

@@ -6,13 +6,6 @@
 
 use std::fmt;
 
-use crate::time::Micros;
-
-/// A disk that has finished no write for this long is taken for dead. Snapshots, failing paths of a
-/// storage network and the flush of a large cache hold one up for up to 3 s, and a role change costs
-/// more than those; clients are to write again within 5 s.
-pub const DISK_DEAD_AFTER: Micros = Micros::from_ms(3_050);
-
 /// The most conditions of one observation: few hold at once.
 pub const MAX_CONDITIONS: usize = 16;
 /// The longest sentence of a condition: with all of them an observation stays a small message.
@@ -67,13 +60,15 @@ pub enum ConditionKind {
     ForeignStream,
     /// The agent overrides a setting of the declaration or of the host, because it would bypass the log.
     SettingIgnored,
+    /// Logins take long, although the server lives; the detail names the cause.
+    LoginsSlow,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -96,6 +91,7 @@ impl ConditionKind {
         Self::StartsFail,
         Self::ForeignStream,
         Self::SettingIgnored,
+        Self::LoginsSlow,
         Self::Other,
     ];
 
@@ -124,6 +120,7 @@ impl ConditionKind {
             Self::StartsFail => "starts_fail",
             Self::ForeignStream => "foreign_stream",
             Self::SettingIgnored => "setting_ignored",
+            Self::LoginsSlow => "logins_slow",
             Self::Other => "other",
         }
     }

@@ -3,10 +3,12 @@
 //! An instance loses the role by itself once within the cooldown, so the role cannot go round among
 //! instances that all fail. A zone has so many incidents within an hour that take primaries from it, and no
 //! more. What begins within a minute is one incident, since a zone that dies takes many primaries at once.
+//! A load that has made one primary stall takes the role from no other one.
 //! Wall time, because it must outlive leaders: nothing of S1 to S7 rests on it.
 
 use super::Look;
 use super::candidates::home;
+use super::verdict::{Finding, Verdict, is_overloaded};
 use crate::id::Locality;
 use crate::role::FenceKind;
 use crate::time::WallMs;
@@ -45,6 +47,33 @@ impl Look<'_> {
         let wait = ready.checked_sub(self.view.wall.0).filter(|wait| *wait > 0)?;
         Some(format!(
             "no failover for {wait} ms: {holder} lost the role by itself a moment ago, too"
+        ))
+    }
+
+    /// The primary is only overloaded, and the last failover was for a stall too. The load follows the role,
+    /// and each further failover would cost another instance its rewind or its clone.
+    pub(super) fn load_follows(&self, finding: &Finding) -> Option<String> {
+        let (holder, view) = (self.role.holder.as_ref()?, self.view);
+        if finding.verdict != Verdict::PrimaryStalled
+            || self.has_lapsed()
+            || self.is_full()
+            || !is_overloaded(self.spec, self.name, holder, view.facts, view.now)
+        {
+            return None;
+        }
+        let stalled = Verdict::PrimaryStalled.as_str();
+        let same = view.state.operations_of(self.name).filter(|(id, row)| {
+            matches!(&row.kind, FenceKind::Failover { verdict, .. } if verdict == stalled)
+                && row.is_automatic()
+                && row.epoch.is_some()
+                && !view.state.is_of_drill(self.name, *id, row)
+        });
+        let last = same.filter_map(|(_, row)| row.history.first().map(|(_, _, at)| *at)).max()?;
+        let cooldown_ms = self.spec.policy.failover_cooldown_ms;
+        let ready = last.0.saturating_add(cooldown_ms);
+        let wait = ready.checked_sub(view.wall.0).filter(|wait| *wait > 0 && cooldown_ms > 0)?;
+        Some(format!(
+            "no failover for {wait} ms: the primary before stalled too, so the load follows the role"
         ))
     }
 

@@ -29,7 +29,8 @@ impl Look<'_> {
             return finding;
         };
         let since = *self.memory.isolated.get_or_insert(self.view.now);
-        if self.view.now.since(since) < ISOLATED_AFTER {
+        let silent = Micros::from_ms(self.spec.policy.detection.silent_host_ms);
+        if self.view.now.since(since) < ISOLATED_AFTER.max(silent) {
             return finding;
         }
         Finding::new(Verdict::PrimaryIsolated, why)

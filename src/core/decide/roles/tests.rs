@@ -21,6 +21,7 @@ mod promotions;
 mod regions;
 mod rounds;
 mod routers;
+mod slow;
 mod streams;
 mod verdicts;
 mod watching;

@@ -11,7 +11,7 @@ use std::fmt;
 
 use crate::decide::facts::{Fact, Facts};
 use crate::id::{InstanceName, ServiceName};
-use crate::role::condition::{ConditionKind, DISK_DEAD_AFTER};
+use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Probe, Run};
 use crate::spec::ServiceSpec;
 use crate::time::{Micros, Reading};
@@ -28,11 +28,9 @@ const RECEIVER_SILENT_MS: u64 = 900;
 /// neighbours and reports each 290 ms, so a living one looks up to 580 ms old. Where that is exceeded, its
 /// WAL still speaks for it.
 const SIGHT_SILENT_MS: u64 = 600;
-/// A primary that answers no fresh connection for this long is stalled: longer than any fast
-/// checkpoint's hiccup on a sound disk.
-const STALLED_AFTER_MS: u64 = 700;
-/// With commits that return meanwhile it may be a storm of logins, for so long.
-const CROWDED_FOR_MS: u64 = 4_000;
+/// An agent looks at its walreceiver this often at least, so a reported silence may be too short by this
+/// much.
+const LOOK_MS: u64 = 300;
 /// Own commits are begun each 300 ms.
 const COMMITTED_WITHIN_MS: u64 = 1_000;
 
@@ -189,28 +187,43 @@ pub fn of(
         return Finding::new(Verdict::NotEnoughObservers, "its agent's stream broke this moment");
     }
     let seen = &fact.observation;
-    match (seen.run, &seen.probe) {
-        (Run::Down, _) if seen.stopped_in_order => {
+    match seen.run {
+        Run::Down if seen.stopped_in_order => {
             Finding::new(Verdict::PrimaryStopped, "it was shut down in order")
         }
-        (Run::Down, _) => {
-            Finding::new(Verdict::PrimaryProcessDead, "its agent sees no process of it")
-        }
-        (Run::Primary, _) if stalled_ms(seen) >= Some(DISK_DEAD_AFTER.as_ms()) => {
-            let text = "its disk has finished no write for more than 3 s";
-            Finding::new(Verdict::PrimaryStalled, text)
-        }
-        // Logins may wait for the same disk, which has more time than a frozen server.
-        (Run::Primary, Probe::Failed { since_ms, why })
-            if *since_ms >= STALLED_AFTER_MS
-                && stalled_ms(seen).is_none()
-                && !is_crowded(seen, *since_ms) =>
-        {
-            let text = format!("no fresh connection was answered for {since_ms} ms ({why})");
-            Finding::new(Verdict::PrimaryStalled, text)
-        }
-        _ => Finding::new(Verdict::Healthy, "its agent reports, and it answers"),
+        Run::Down => Finding::new(Verdict::PrimaryProcessDead, "its agent sees no process of it"),
+        Run::Primary => match stall(spec, service, primary, facts, now) {
+            Some(why) => Finding::new(Verdict::PrimaryStalled, why),
+            None => Finding::new(Verdict::Healthy, ANSWERS),
+        },
+        _ => Finding::new(Verdict::Healthy, ANSWERS),
     }
+}
+
+const ANSWERS: &str = "its agent reports, and it answers";
+
+/// Why a primary that runs is to be replaced. A slow probe alone is no reason: the load would follow the role
+/// to the next host.
+fn stall(
+    spec: &ServiceSpec,
+    service: &ServiceName,
+    primary: &InstanceName,
+    facts: &Facts,
+    now: Reading,
+) -> Option<String> {
+    let (seen, times) = (&facts.of(service, primary)?.observation, spec.policy.detection);
+    // Logins may wait for the same disk, so only the disk's time counts then.
+    if let Some(stalled_ms) = stalled_ms(seen) {
+        let text =
+            format!("its disk has finished no write for more than {} ms", times.stalled_disk_ms);
+        return (stalled_ms >= times.disk_dead_after().as_ms()).then_some(text);
+    }
+    let Probe::Failed { since_ms, why } = &seen.probe else { return None };
+    let limit_ms = match shows_life(spec, service, primary, facts, now) {
+        true => times.no_login_ms,
+        false => times.no_login_ms.min(times.frozen_after_ms()),
+    };
+    (*since_ms >= limit_ms).then(|| format!("it has completed no login for {since_ms} ms ({why})"))
 }
 
 /// For how long its disk has finished no write.
@@ -247,19 +260,71 @@ pub fn others<'a>(
     others
 }
 
-/// Whether a storm of logins explains why logins are slow. A failover would not help then, because
-/// the storm would follow the role to the next host.
-///
-/// Two signs must hold. A session that was open before has committed since logins became slow: a
-/// frozen server commits nothing. The first process works: without it the server opens no sessions.
-///
-/// The explanation counts for a while only. Clients that can never log in are not served, whatever
-/// the cause.
-fn is_crowded(seen: &Observation, since_ms: u64) -> bool {
+/// Whether a primary whose logins fail has done anything since they began to fail: its postmaster ran, a
+/// commit returned, or a standby heard from it. A frozen server shows none of these.
+fn shows_life(
+    spec: &ServiceSpec,
+    service: &ServiceName,
+    primary: &InstanceName,
+    facts: &Facts,
+    now: Reading,
+) -> bool {
+    let Some(seen) = facts.of(service, primary).map(|fact| &fact.observation) else { return false };
+    let Probe::Failed { since_ms, .. } = seen.probe else { return true };
     let commits = seen.canary.as_ref().is_some_and(|canary| {
         canary.returned == Some(true) && canary.age_ms < since_ms.min(COMMITTED_WITHIN_MS)
     });
-    seen.works && commits && since_ms < CROWDED_FOR_MS
+    let within_ms = since_ms.saturating_sub(LOOK_MS).min(RECEIVER_SILENT_MS);
+    let mut heard = spec.instances.iter().filter_map(|one| facts.of(service, &one.name));
+    seen.works
+        || commits
+        || heard.any(|it| wal_age_ms(it, primary, now).is_some_and(|ms| ms < within_ms))
+}
+
+/// Whether the primary lives, and only its logins are slow or fail.
+pub(super) fn is_overloaded(
+    spec: &ServiceSpec,
+    service: &ServiceName,
+    primary: &InstanceName,
+    facts: &Facts,
+    now: Reading,
+) -> bool {
+    facts.of(service, primary).filter(|fact| is_fresh(fact, now)).is_some_and(|fact| {
+        let seen = &fact.observation;
+        let is_slow = matches!(seen.probe, Probe::Failed { .. })
+            || seen.condition(ConditionKind::LoginsSlow).is_some();
+        seen.run == Run::Primary
+            && is_slow
+            && stalled_ms(seen).is_none()
+            && shows_life(spec, service, primary, facts, now)
+    })
+}
+
+/// How long ago a standby that streams from `primary` heard from it.
+fn wal_age_ms(fact: &Fact, primary: &InstanceName, now: Reading) -> Option<u64> {
+    let receiver = fact.observation.receiver.as_ref()?;
+    let streams = receiver.streams && receiver.from.as_ref() == Some(primary);
+    streams.then(|| receiver.silent_ms.saturating_add(fact.age(now).as_ms()))
+}
+
+/// For how long nothing was heard of the primary's host. `None`: that is not known, or the host says that no
+/// database listens.
+fn host_silent_ms(
+    service: &ServiceName,
+    primary: &InstanceName,
+    facts: &Facts,
+    now: Reading,
+) -> Option<u64> {
+    let mut ages = Vec::from_iter(facts.of(service, primary).map(|fact| fact.age(now).as_ms()));
+    for fact in facts.all_of(service).filter(|fact| is_fresh(fact, now)) {
+        for sight in fact.observation.sights.iter().filter(|it| it.instance == *primary) {
+            if sight.refused {
+                return None;
+            }
+            ages.extend(sight.answered_ms.map(|ms| ms.saturating_add(fact.age(now).as_ms())));
+        }
+    }
+    ages.into_iter().min()
 }
 
 /// The verdict when the agent is silent: it follows from what the other instances see.
@@ -284,7 +349,16 @@ fn absent(
         misses.join(", ")
     );
     if !misses.is_empty() && votes * 2 > observers + 1 {
-        return Finding::new(Verdict::PrimaryHostSilent, text);
+        // The votes themselves take the default time.
+        let limit_ms = spec.policy.detection.silent_host_ms;
+        let waits = |ms: &u64| limit_ms > SILENT_AFTER.as_ms() && *ms < limit_ms;
+        return match host_silent_ms(service, primary, facts, now).filter(waits) {
+            None => Finding::new(Verdict::PrimaryHostSilent, text),
+            Some(ms) => {
+                let why = format!("its host is silent for {ms} ms; silent_host_ms is {limit_ms}");
+                Finding::new(Verdict::NotEnoughObservers, why)
+            }
+        };
     }
     // A host that is gone, or cut off, sends no end of a stream.
     let broke = facts.of(service, primary).is_some_and(|fact| fact.lost.is_some());
@@ -327,11 +401,15 @@ fn vote(fact: &Fact, primary: &InstanceName, now: Reading) -> Vote {
     if sight.refused {
         return Vote::Misses;
     }
+    let is_newer_than =
+        |ms: u64| receiver.is_some_and(|it| it.silent_ms.saturating_add(2 * LOOK_MS) < ms);
     match sight.answered_ms {
         // Never yet: WAL that arrives says more than an address that may be wrong.
         None if streams == Vote::Sees => Vote::Sees,
         None => Vote::Misses,
         Some(ms) if ms.saturating_add(age_ms) < SIGHT_SILENT_MS => Vote::Sees,
+        // WAL has come well after the last answer: the server lives, and is only slow to answer.
+        Some(ms) if streams == Vote::Sees && is_newer_than(ms) => Vote::Sees,
         // Tried and not answered weighs more than a walreceiver that has not noticed yet.
         Some(ms) if sight.tried_ms < ms => Vote::Misses,
         Some(_) => streams,

@@ -125,7 +125,8 @@ impl Look<'_> {
             return action;
         }
         // A primary that never promoted is no service that flaps: the failover before goes on.
-        if let Some(why) = self.flaps().filter(|_| self.role.promoted.is_some()) {
+        let flaps = self.flaps().filter(|_| self.role.promoted.is_some());
+        if let Some(why) = flaps.or_else(|| self.load_follows(&finding)) {
             return Action::Wait(format!("{what}; {why}"));
         }
         let since = *self.memory.stuck.get_or_insert(self.view.now);
