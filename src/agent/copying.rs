@@ -68,7 +68,8 @@ impl Tools {
     pub(crate) async fn compare(&self, name: &InstanceName) -> Result<Change, StepError> {
         let doing = "comparing histories";
         let source = self.source(name)?;
-        let line = self.engine.source_line(&source, SOON).await.map_err(failed(doing))?;
+        let line =
+            self.engine.source_line(&source, self.for_login()).await.map_err(failed(doing))?;
         let diverged = match self.engine.compare(&line).await.map_err(failed(doing))? {
             Relation::Follows => false,
             Relation::Diverged => true,
@@ -90,7 +91,8 @@ impl Tools {
     pub(crate) async fn rewind(&self, name: &InstanceName) -> Result<Change, StepError> {
         let doing = "rewinding";
         let source = self.source(name)?;
-        let line = self.engine.source_line(&source, SOON).await.map_err(failed(doing))?;
+        let line =
+            self.engine.source_line(&source, self.for_login()).await.map_err(failed(doing))?;
         if let Relation::OtherCluster { found, wanted } =
             self.engine.compare(&line).await.map_err(failed(doing))?
         {

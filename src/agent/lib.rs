@@ -37,6 +37,7 @@ mod init;
 mod lease;
 mod link;
 mod local;
+mod logins;
 mod news;
 mod notes;
 mod outbox;

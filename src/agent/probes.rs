@@ -1,21 +1,20 @@
-//! What the agent feels without being asked, each in a task of its own: facts of the server, fresh
-//! connections, own synchronous commits, sessions of clients. A hung server holds up these, never the loop.
+//! What the agent feels without being asked, each in a task of its own: facts of the server,
+//! own synchronous commits, sessions of clients. A hung server holds up these, never the loop.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::agent::{Cause, Feeling};
 use regent_core::id::Revision;
-use regent_core::role::condition::ConditionKind;
 use regent_core::time::Reading;
-use regent_engine::{Answer, CommitError, Engine, SqlError, could_not_ask};
+use regent_engine::{CommitError, Engine};
 use tokio::net::unix::pipe;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::beat::Beat;
 use crate::guard::Guard;
-use crate::report::{NoLogin, Report};
+use crate::report::Report;
 
 /// The engine's facts: at each beat, and whenever a look is asked for. `pauses` says whether replay may be
 /// paused.
@@ -69,116 +68,6 @@ pub async fn observe(
         pauses.send_if_modified(|said| std::mem::replace(said, may_pause) != may_pause);
         if reports.send(Report::Seen(asked, seen.map_err(|error| error.to_string()))).is_err() {
             return;
-        }
-    }
-}
-
-/// How often a process has been put to sleep or aside: one that is frozen, or that waits for a dead
-/// disk, adds nothing to that, however many knock.
-fn turns(pid: Option<i32>) -> Option<u64> {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", pid?)).ok()?;
-    let of = |line: &str| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok();
-    Some(status.lines().filter_map(of).sum())
-}
-
-/// What a refusal of a living server is told as.
-fn refusal(answer: Answer, error: &SqlError) -> Option<Feeling> {
-    let kind = match answer {
-        Answer::Refused => ConditionKind::LoginRefused,
-        Answer::Full => ConditionKind::ConnectionsFull,
-        Answer::Ended => return None,
-    };
-    Some(Feeling::Refused(kind, error.words()))
-}
-
-/// Opens a fresh connection at the agent's short interval on a primary, even when the agent is calm: only
-/// this sense notices a frozen server. A standby is tried less often, as each connection costs it a process.
-pub async fn probe(
-    engine: Arc<dyn Engine>,
-    guard: Guard,
-    beat: Beat,
-    mut leads: watch::Receiver<Option<Revision>>,
-    suspect: Arc<Notify>,
-    reports: mpsc::UnboundedSender<Report>,
-) {
-    const WITHIN: Duration = Duration::from_millis(300);
-    // In a storm of logins each takes its time; a server that stands never answers.
-    const PATIENTLY: Duration = Duration::from_millis(1_000);
-    const STANDBY: u32 = 5;
-    let every = beat.every();
-    let mut fails = false;
-    let mut is_scarce = false;
-    loop {
-        let (first, begun) = (guard.postmaster_pid().await, std::time::Instant::now());
-        let mut turned = turns(first);
-        let probing = engine.probe(if fails { PATIENTLY } else { WITHIN });
-        tokio::pin!(probing);
-        // Whether it works is looked at more often than a patient probe ends.
-        let outcome = loop {
-            let waited = tokio::time::timeout(every, &mut probing).await;
-            let now = if matches!(waited, Ok(Ok(_))) { None } else { turns(first) };
-            let works = turned.zip(now).is_some_and(|(before, now)| now > before);
-            turned = now;
-            let tried = begun.elapsed().min(WITHIN);
-            let failed = |why: String| NoLogin { why, works, tried };
-            match waited {
-                // The server was not asked at all: what was known of it stays.
-                Ok(Err(error)) if could_not_ask(&error) => {
-                    if !std::mem::replace(&mut is_scarce, true) {
-                        tracing::error!(
-                            %error,
-                            "no connection can be made from here: this host lacks files or memory"
-                        );
-                    }
-                    break None;
-                }
-                Ok(outcome) => {
-                    let feeling = match &outcome {
-                        Ok(login) => {
-                            let read_only = login.read_only && leads.borrow().is_some();
-                            Some(Feeling::LoggedIn { read_only })
-                        }
-                        Err(error) => error.answer().and_then(|answer| refusal(answer, error)),
-                    };
-                    if feeling.is_some_and(|it| reports.send(Report::Felt(it)).is_err()) {
-                        return;
-                    }
-                    is_scarce = false;
-                    break Some(match outcome {
-                        Ok(login) => Ok(login.took),
-                        // A server that refuses a login lives: another primary would refuse it as well.
-                        Err(error) if error.answer().is_some() => Ok(begun.elapsed()),
-                        Err(error) => Err(failed(error.words())),
-                    });
-                }
-                Err(_) if fails => {
-                    let report = Report::Probed(Err(failed("no login yet".to_owned())));
-                    if reports.send(report).is_err() {
-                        return;
-                    }
-                }
-                Err(_) => {}
-            }
-        };
-        let Some(outcome) = outcome else {
-            tokio::time::sleep(every).await;
-            continue;
-        };
-        fails = outcome.is_err();
-        if fails {
-            suspect.notify_one();
-        }
-        if reports.send(Report::Probed(outcome)).is_err() {
-            return;
-        }
-        let next = match leads.borrow_and_update().is_some() || fails {
-            true => Instant::now() + every,
-            false => beat.within(every * STANDBY),
-        };
-        // An instance that becomes primary is looked at soon, but not while its clients wait for the
-        // promotion.
-        if let Ok(Ok(())) = timeout_at(next, leads.changed()).await {
-            tokio::time::sleep(every).await;
         }
     }
 }

@@ -576,6 +576,7 @@ impl Agent {
         self.work.order = self.cluster.view.work;
         self.work.may_be_promoted = matches!(step, Step::Promote(_));
         self.tools.led = self.notes.book.may_carry();
+        self.tools.failures = self.work.failures;
         self.tools.checkpointed = self.local.prepared.map(|(_, at)| at);
         self.tools.lowered = self.local.wanted(&self.cluster.view);
         let (tools, reports, doing) =

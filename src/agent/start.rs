@@ -195,7 +195,7 @@ async fn assemble(
         pauses,
         reports.clone(),
     ));
-    tasks.spawn(probes::probe(
+    tasks.spawn(crate::logins::probe(
         Arc::clone(&engine),
         guard.clone(),
         beat.clone(),
@@ -275,6 +275,7 @@ async fn assemble(
             stream_names: notes.book.stream_names.clone(),
             has_died: false,
             failed_starts: 0,
+            failures: 0,
             discard: false,
             clone_sources: Vec::new(),
             reports: reports.clone(),

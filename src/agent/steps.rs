@@ -85,6 +85,8 @@ pub struct Tools {
     pub has_died: bool,
     /// So many runs in a row ended by themselves before they answered.
     pub failed_starts: u32,
+    /// So many steps in a row have failed.
+    pub failures: u32,
     /// An operator allowed the removal of the outdated copy before a new one is made.
     pub discard: bool,
     /// The standbys from which a new copy is made, if one of them streams.
@@ -293,7 +295,7 @@ impl Tools {
     }
 
     async fn detach(&self) -> Result<Change, StepError> {
-        if let Err(error) = self.engine.detach(&self.guard, SOON).await {
+        if let Err(error) = self.engine.detach(&self.guard, self.for_login()).await {
             return self.end_if_deaf(failed("detaching")(error)).await;
         }
         let replayed = self.engine.recruit(&self.guard, AT_ONCE).await.ok();
@@ -464,15 +466,20 @@ impl Tools {
         Ok(Box::new(move |local| local.gated = epoch))
     }
 
+    /// The bound on a step that needs a login. It grows with each failure, because logins may be slow.
+    pub(crate) fn for_login(&self) -> Duration {
+        SOON * (1 + self.failures.min(3))
+    }
+
     async fn open(&self) -> Result<Change, StepError> {
         let refused = self.lowered.refused.clone();
-        let opened = self.engine.open_clients(&refused, &self.guard, SOON).await;
+        let opened = self.engine.open_clients(&refused, &self.guard, self.for_login()).await;
         opened.map_err(failed("letting clients in"))?;
         Ok(Box::new(|local| local.opened(refused)))
     }
 
     async fn greet(&self) -> Result<Change, StepError> {
-        let greeted = self.engine.greet_clients(&self.guard, SOON).await;
+        let greeted = self.engine.greet_clients(&self.guard, self.for_login()).await;
         greeted.map_err(failed("letting clients log in"))?;
         tracing::info!("clients may log in, and are refused reads until this standby streams");
         Ok(Box::new(Local::greeted))

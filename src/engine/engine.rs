@@ -178,6 +178,12 @@ pub trait Engine: Send + Sync {
     /// No answer within `within`.
     async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError>;
 
+    /// What the server itself says of slow logins; `None`: nothing.
+    ///
+    /// # Errors
+    /// When it does not answer in time.
+    async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError>;
+
     /// Writes to the disk of the WAL, and returns when that is there, with the room that is left for the
     /// database, bytes. Takes as long as the disk does. Only while the server runs.
     ///

@@ -5,20 +5,32 @@
 //! primaries, and opened again as soon as it has ended.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 use super::Postgres;
-use super::link::{For, Link};
+use super::link::{self, For, Link};
 use super::options::Options;
 use crate::error::{CommitError, SqlError};
+
+/// A login goes on for so long, although its caller has given up: on a slow server no caller would see one
+/// end.
+const LOGIN: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct Held {
+    link: Option<Arc<Link>>,
+    login: Option<JoinHandle<Result<Link, SqlError>>>,
+}
 
 /// One session that is opened again when it ended.
 pub(super) struct Kept {
     role: &'static str,
     purpose: For,
-    held: Mutex<Option<Arc<Link>>>,
+    held: Mutex<Held>,
 }
 
 impl Kept {
@@ -31,20 +43,32 @@ impl Kept {
         let mut held = timeout_at(by, self.held.lock())
             .await
             .map_err(|_| SqlError::TimedOut("another session is being opened"))?;
-        if let Some(link) = held.as_ref().filter(|link| !link.is_closed()) {
+        // The failure of an earlier caller's login says nothing of the server as it is now.
+        if let Some(login) = held.login.take_if(|login| login.is_finished()) {
+            held.link = super::task::joined(login.await).await.ok().map(Arc::new);
+        }
+        if let Some(link) = held.link.as_ref().filter(|link| !link.is_closed()) {
             return Ok(Arc::clone(link));
         }
-        let link = Arc::new(Link::open(options, self.role, self.purpose, by).await?);
-        *held = Some(Arc::clone(&link));
+        let login = match &mut held.login {
+            Some(login) => login,
+            none => {
+                let config = link::config(options, self.role, self.purpose)?;
+                let by = by.max(Instant::now() + LOGIN);
+                none.insert(tokio::spawn(async move { Link::connect(&config, by).await }))
+            }
+        };
+        let ended =
+            timeout_at(by, login).await.map_err(|_| SqlError::TimedOut("opening a session"))?;
+        held.login = None;
+        let link = Arc::new(super::task::joined(ended).await?);
+        held.link = Some(Arc::clone(&link));
         Ok(link)
     }
 
     /// Drops a session that did not answer: its next answer would be to an old question.
     pub(super) async fn forget(&self, link: &Arc<Link>) {
-        let mut held = self.held.lock().await;
-        if held.as_ref().is_some_and(|now| Arc::ptr_eq(now, link)) {
-            *held = None;
-        }
+        self.held.lock().await.link.take_if(|now| Arc::ptr_eq(now, link));
     }
 }
 

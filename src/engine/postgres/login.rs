@@ -32,3 +32,16 @@ pub(super) async fn probe(options: &Options, by: Instant) -> Result<Login, SqlEr
     let read_only = get::<String>(&row, "read_only")? == "on";
     Ok(Login { took: began.elapsed(), read_only })
 }
+
+/// A setting that delays each login, or else the wait that holds most sessions up.
+pub(super) async fn why_slow(link: &Link, by: Instant) -> Result<Option<String>, SqlError> {
+    const ASK: &str = "SELECT coalesce(
+      (SELECT string_agg(name || ' is ' || current_setting(name), ', ') FROM pg_settings
+         WHERE name IN ('pre_auth_delay', 'post_auth_delay') AND setting <> '0'),
+      (SELECT format('%s of %s sessions wait in %s', count(*), min(total), wait_event)
+         FROM (SELECT *, count(*) OVER () AS total FROM pg_stat_activity
+                 WHERE backend_type = 'client backend') it
+         WHERE wait_event_type IN ('Lock', 'LWLock', 'IO')
+         GROUP BY wait_event ORDER BY count(*) DESC LIMIT 1)) AS why";
+    get(&link.row("ask why logins wait", ASK, by).await?, "why")
+}

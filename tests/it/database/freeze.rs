@@ -39,11 +39,13 @@ async fn a_primary_whose_first_process_is_frozen_is_replaced_though_its_sessions
     let mut rig = Rig::up("freeze-first", Mode::Quorum).await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
+    rig.declare(|policy| policy.detection.no_login_ms = 3_000).await;
     let first = rig.postmaster(old).await;
     let fault = Instant::now();
     first.signal(Fault::Freeze).unwrap();
     let next = load.resumed(fault, Some(old)).await;
-    assert!(next.done - fault < Duration::from_secs(4), "{:?}", next.done - fault);
+    let took = next.done - fault;
+    assert!(took > Duration::from_secs(3) && took < Duration::from_secs(7), "{took:?}");
     assert_eq!(rig.operations().await.pop().unwrap().verdict, "PrimaryStalled");
     assert_eq!(rig.heal().await, next.host);
     load.progress(100).await;

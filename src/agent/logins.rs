@@ -1,0 +1,202 @@
+//! Fresh logins: whether the server completes them, and why they are slow.
+//!
+//! A slow login is never given up for a new one, because the new one would be as slow. Further attempts
+//! begin beside it, so that one stuck process cannot pass for a stuck server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use regent_core::agent::Feeling;
+use regent_core::id::Revision;
+use regent_core::role::condition::ConditionKind;
+use regent_engine::{Answer, Engine, Login, SqlError, could_not_ask};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::beat::Beat;
+use crate::guard::Guard;
+use crate::report::{NoLogin, Report};
+
+/// A login that takes longer is reported as missing, and the second attempt begins.
+const WITHIN: Duration = Duration::from_millis(300);
+/// The time between two attempts doubles up to this.
+const NEXT_WITHIN: Duration = Duration::from_secs(10);
+/// PostgreSQL's own default limit for a login.
+const LONGEST: Duration = Duration::from_secs(60);
+/// A login that takes so long begins the condition `logins_slow`.
+const SLOW: Duration = Duration::from_millis(700);
+/// The condition ends after so long without a slow login.
+const WELL_AFTER: Duration = Duration::from_secs(3);
+/// A standby is tried so many times less often, as each login costs it a process.
+const STANDBY: u32 = 5;
+
+/// How often a process has been put to sleep or aside: one that is frozen, or that waits for a dead
+/// disk, adds nothing to that, however many knock.
+fn turns(pid: Option<i32>) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", pid?)).ok()?;
+    let of = |line: &str| line.split_once("ctxt_switches:")?.1.trim().parse::<u64>().ok();
+    Some(status.lines().filter_map(of).sum())
+}
+
+/// Whether the postmaster runs when a connection asks for it. Without one it may sleep for a minute.
+struct Pulse {
+    pid: Option<i32>,
+    turns: Option<u64>,
+    /// The oldest attempt since the postmaster last ran.
+    asked: Option<Instant>,
+}
+
+impl Pulse {
+    fn works(&mut self) -> bool {
+        let now = turns(self.pid);
+        if std::mem::replace(&mut self.turns, now).zip(now).is_some_and(|(was, now)| now > was) {
+            self.asked = None;
+        }
+        self.asked.is_none_or(|at| at.elapsed() < WITHIN)
+    }
+}
+
+/// What a refusal of a living server is told as.
+fn refusal(error: &SqlError) -> Option<Feeling> {
+    let kind = match error.answer()? {
+        Answer::Refused => ConditionKind::LoginRefused,
+        Answer::Full => ConditionKind::ConnectionsFull,
+        Answer::Ended => return None,
+    };
+    Some(Feeling::Refused(kind, error.words()))
+}
+
+/// The resource that this host's processes wait for most, if they wait for a fifth of their time.
+fn pressure() -> Option<String> {
+    let share = |(file, name): (&str, &'static str)| {
+        let text = std::fs::read_to_string(format!("/proc/pressure/{file}")).ok()?;
+        let percent = text.split_once("avg10=")?.1.split('.').next()?.parse::<u32>().ok()?;
+        Some((percent, name))
+    };
+    let all = [("cpu", "a processor"), ("io", "a disk"), ("memory", "memory")];
+    let Some((percent, name)) = all.into_iter().filter_map(share).max() else {
+        // The kernel does not record pressure.
+        let text = std::fs::read_to_string("/proc/loadavg").ok()?;
+        let load = text.split('.').next()?.parse::<usize>().ok()?;
+        let count = std::thread::available_parallelism().ok()?.get();
+        return (load > count)
+            .then(|| format!("the host has a load of {load} on {count} processors"));
+    };
+    (percent >= 20).then(|| format!("processes wait for {name} {percent} % of the time"))
+}
+
+struct Prober {
+    engine: Arc<dyn Engine>,
+    every: Duration,
+    suspect: Arc<Notify>,
+    reports: mpsc::UnboundedSender<Report>,
+    /// When the condition was last reported.
+    slow: Option<Instant>,
+}
+
+impl Prober {
+    /// The outcome of the first attempt that ends. Meanwhile it reports that no login has completed.
+    async fn log_in(&mut self, pulse: &mut Pulse) -> Result<Login, SqlError> {
+        let (begun, mut attempts) = (Instant::now(), JoinSet::new());
+        let (mut next, mut pause) = (begun, WITHIN);
+        loop {
+            if next <= Instant::now() {
+                let engine = Arc::clone(&self.engine);
+                attempts.spawn(async move { engine.probe(LONGEST).await });
+                pulse.asked.get_or_insert(Instant::now());
+                (next, pause) = (Instant::now() + pause, NEXT_WITHIN.min(2 * pause));
+            }
+            if let Ok(Some(Ok(outcome))) = timeout(self.every / 2, attempts.join_next()).await {
+                return outcome;
+            }
+            let works = pulse.works();
+            if begun.elapsed() >= WITHIN {
+                self.missing(NoLogin { why: "no login yet".to_owned(), works, tried: WITHIN });
+            }
+            if begun.elapsed() >= SLOW && self.slow.is_none_or(|at| at.elapsed() >= SLOW) {
+                self.explain(begun.elapsed());
+            }
+        }
+    }
+
+    fn missing(&self, login: NoLogin) {
+        self.suspect.notify_one();
+        let _ = self.reports.send(Report::Probed(Err(login)));
+    }
+
+    /// Reports the condition with its cause. The server may be slow to name one, so the probe does not wait.
+    fn explain(&mut self, waited: Duration) {
+        self.slow = Some(Instant::now());
+        let (engine, reports) = (Arc::clone(&self.engine), self.reports.clone());
+        tokio::spawn(async move {
+            let own = engine.why_logins_wait(SLOW).await.unwrap_or_default();
+            let causes: Vec<_> = own.into_iter().chain(pressure()).collect();
+            let cause = match causes.is_empty() {
+                true => "neither PostgreSQL nor the kernel names a cause".to_owned(),
+                false => causes.join("; "),
+            };
+            let detail = format!("a login takes more than {} ms: {cause}", waited.as_millis());
+            let _ = reports.send(Report::Condition(ConditionKind::LoginsSlow, Some(detail)));
+        });
+    }
+}
+
+/// Logs in at the agent's short interval on a primary, even when the agent is calm: only this sense notices a
+/// frozen server.
+pub async fn probe(
+    engine: Arc<dyn Engine>,
+    guard: Guard,
+    beat: Beat,
+    mut leads: watch::Receiver<Option<Revision>>,
+    suspect: Arc<Notify>,
+    reports: mpsc::UnboundedSender<Report>,
+) {
+    let (every, mut is_scarce) = (beat.every(), false);
+    let mut prober = Prober { engine, every, suspect, reports: reports.clone(), slow: None };
+    while !reports.is_closed() {
+        let tell = |report| drop(reports.send(report));
+        let (pid, begun) = (guard.postmaster_pid().await, Instant::now());
+        let mut pulse = Pulse { pid, turns: turns(pid), asked: None };
+        let outcome = prober.log_in(&mut pulse).await;
+        if prober.slow.take_if(|at| at.elapsed() >= WELL_AFTER).is_some() {
+            tell(Report::Condition(ConditionKind::LoginsSlow, None));
+        }
+        let was_scarce = std::mem::take(&mut is_scarce);
+        let mut hurries = leads.borrow_and_update().is_some();
+        match outcome {
+            Ok(login) => {
+                tell(Report::Felt(Feeling::LoggedIn { read_only: login.read_only && hurries }));
+                tell(Report::Probed(Ok(login.took)));
+            }
+            // The server was not asked at all: what was known of it stays.
+            Err(error) if could_not_ask(&error) => {
+                (is_scarce, hurries) = (true, true);
+                if !was_scarce {
+                    tracing::error!(
+                        %error,
+                        "no connection can be made from here: this host lacks files or memory"
+                    );
+                }
+            }
+            // A server that refuses a login lives: another primary would refuse it as well.
+            Err(error) if error.answer().is_some() => {
+                refusal(&error).map(Report::Felt).into_iter().for_each(tell);
+                tell(Report::Probed(Ok(begun.elapsed())));
+            }
+            Err(error) => {
+                hurries = true;
+                // Only a connection that has reached the postmaster makes it run.
+                let works = turns(pid) > pulse.turns || pulse.asked.is_none();
+                let tried = begun.elapsed().min(WITHIN);
+                prober.missing(NoLogin { why: error.words(), works, tried });
+            }
+        }
+        let next = if hurries { Instant::now() + every } else { beat.within(every * STANDBY) };
+        // An instance that becomes primary is looked at soon, but not while its clients wait for the
+        // promotion.
+        if let Ok(Ok(())) = timeout_at(next, leads.changed()).await {
+            tokio::time::sleep(every).await;
+        }
+    }
+}
