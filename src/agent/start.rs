@@ -246,6 +246,9 @@ async fn assemble(
     let log = config.postgres.data_dir.with_extension("log");
     let member = Arc::new(Member::new(site, config.service.clone(), log.clone(), reports.clone()));
     tasks.spawn(Arc::clone(&member).work());
+    let server = (Arc::clone(&postgres), guard.clone());
+    let state_dir = config.state_dir.clone();
+    tasks.spawn(crate::repair::serve(state_dir, server, Arc::clone(&page), reports.clone()));
     let cutovers = cutovers(&config, postgres, &guard, &reports, &mut tasks);
     if !config.hooks.role.is_empty() {
         tasks.spawn(crate::role_hook::run(config.clone(), Arc::clone(&page)));

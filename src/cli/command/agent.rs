@@ -86,6 +86,25 @@ Examples:
     Release(ReleaseArgs),
     /// Take a base backup with the program of the table `backup`, or list the backups
     Backup(super::agent_backup::Args),
+    /// Let a superuser log in on this host, to repair a primary that stays closed
+    #[command(after_help = "\
+Examples:
+  regent pause orders --reason repair              # the role stays here meanwhile
+  regent agent admit postgres --config agent.toml
+
+The admission ends when the primary opens or loses its role, and after an hour. Clients stay out.
+")]
+    Admit(AdmitArgs),
+}
+
+/// Options of `agent admit`.
+#[derive(Debug, clap::Args)]
+pub struct AdmitArgs {
+    /// The superuser
+    role: String,
+    /// Configuration of the agent
+    #[arg(long, value_name = "AGENT.TOML")]
+    config: PathBuf,
 }
 
 /// Options of `agent release`.
@@ -163,6 +182,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         Some(Verb::Adopt(args)) => return adopt(context, args).await,
         Some(Verb::Release(args)) => return release(context, args).await,
         Some(Verb::Backup(args)) => return super::agent_backup::run(context, args).await,
+        Some(Verb::Admit(args)) => return admit(context, args).await,
         None => {}
     }
     let path = args.config.expect("clap asks for it");
@@ -188,6 +208,27 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         return Err(CliError::internal("the agent cannot start again").caused_by(error));
     }
     ended.map_err(|error| CliError::refused("the agent cannot run").caused_by(error))
+}
+
+async fn admit(context: &Context, AdmitArgs { role, config }: AdmitArgs) -> Outcome {
+    let config = read(&config)?;
+    regent_agent::admit(&config, &role)
+        .await
+        .map_err(|why| CliError::refused(format!("{role} is not admitted")).because(why))?;
+    let (port, socket_dir) = (config.postgres.port, &config.postgres.socket_dir);
+    let text = || {
+        let psql = |host: &str| format!("psql -h {host} -p {port} -U {role} postgres");
+        let local = socket_dir.as_ref().map(|dir| psql(&dir.display().to_string()));
+        let local = local.map(|it| format!("\n  as root or as PostgreSQL's user: {it}"));
+        format!(
+            "{role} may log in on this host:{}\n  with its password: {}\n\
+             Commits wait for the standbys. To repair without them: SET synchronous_commit = local",
+            local.unwrap_or_default(),
+            psql("127.0.0.1")
+        )
+    };
+    context.out.value(|| json!({ "role": role, "port": port, "socket_dir": socket_dir }), text);
+    Ok(())
 }
 
 async fn check(context: &Context, path: &Path, config: &AgentConfig) -> Outcome {

@@ -62,13 +62,15 @@ pub enum ConditionKind {
     SettingIgnored,
     /// Logins take long, although the server lives; the detail names the cause.
     LoginsSlow,
+    /// An operator has let a superuser into this closed primary.
+    RepairAdmitted,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 25] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -92,6 +94,7 @@ impl ConditionKind {
         Self::ForeignStream,
         Self::SettingIgnored,
         Self::LoginsSlow,
+        Self::RepairAdmitted,
         Self::Other,
     ];
 
@@ -121,6 +124,7 @@ impl ConditionKind {
             Self::ForeignStream => "foreign_stream",
             Self::SettingIgnored => "setting_ignored",
             Self::LoginsSlow => "logins_slow",
+            Self::RepairAdmitted => "repair_admitted",
             Self::Other => "other",
         }
     }

@@ -47,14 +47,14 @@ async fn commit(options: Arc<Options>, link: Option<Link>, sql: String, by: Inst
             Err(e) => return (None, Err(e.into())),
         },
     };
-    link.take_warnings();
+    link.take_cancelled();
     let began = Instant::now();
     if let Err(e) = link.execute("commit", &sql).await {
         // The session is kept: perhaps the server lets Regent have no other one.
         let rolled_back = timeout_at(began + UNDONE, link.execute("roll back", "ROLLBACK")).await;
         return (matches!(rolled_back, Ok(Ok(()))).then_some(link), Err(e.into()));
     }
-    match link.take_warnings().pop() {
+    match link.take_cancelled().pop() {
         Some((code, message)) => (Some(link), Err(CommitError::Warned { code, message })),
         None => (Some(link), Ok(began.elapsed())),
     }

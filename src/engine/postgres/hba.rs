@@ -12,10 +12,25 @@ use crate::error::DiskError;
 use crate::facts::Override;
 
 pub(super) const IN_USE: &str = "regent.hba";
-/// The end of the lines that [`admit`] writes.
-const OWNER: &str = " # for an upgrade by Regent";
 /// A name that no role has.
 pub(super) const STRANGER: &str = "regent_somebody_else";
+
+/// Why a superuser is let in on this host, whichever list is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Purpose {
+    Upgrade,
+    Repair,
+}
+
+impl Purpose {
+    /// The end of the lines that [`admit`] writes.
+    const fn mark(self) -> &'static str {
+        match self {
+            Self::Upgrade => " # for an upgrade by Regent",
+            Self::Repair => " # for a repair by an operator",
+        }
+    }
+}
 
 fn closed_text(options: &Options, rules: &Rules) -> String {
     let (agent, stream, rewind) = (super::AGENT, super::REPLICATION, super::REWIND);
@@ -50,37 +65,44 @@ pub(super) fn closed_rules(options: &Options) -> String {
     closed_text(options, &Rules::of(options))
 }
 
-fn without_owner(text: &str) -> String {
-    text.lines().filter(|line| !line.ends_with(OWNER)).map(|line| format!("{line}\n")).collect()
+fn without(purpose: Purpose, text: &str) -> String {
+    let kept = text.lines().filter(|line| !line.ends_with(purpose.mark()));
+    kept.map(|line| format!("{line}\n")).collect()
 }
 
 /// Lets PostgreSQL's user of this host in as the superuser `user` over the socket, in the open and in the
-/// closed list; `None` ends that. Returns whether the list in use has changed.
+/// closed list; `None` ends that. For a repair `user` may also log in on loopback, with its password. Returns
+/// whether the list in use has changed.
 pub(super) fn admit(
     options: &Options,
+    purpose: Purpose,
     user: Option<&str>,
     owner: Owner,
 ) -> Result<bool, DiskError> {
+    let mark = purpose.mark();
     let uid = owner.map_or_else(nix::unistd::geteuid, |(uid, _)| uid.into());
     let local =
         nix::unistd::User::from_uid(uid).ok().flatten().map(|it| it.name).unwrap_or_default();
-    let (rule, map) = match user {
+    let (mut rule, map) = match user {
         None => Default::default(),
         // The rule hides the site's own ones for this role. Root can become PostgreSQL's user anyway.
         Some(user) => (
-            format!("local all {} peer map=regent{OWNER}\n", name(user)),
+            format!("local all {} peer map=regent{mark}\n", name(user)),
             [&local, "root"]
-                .map(|it| format!("regent {} {}{OWNER}\n", name(it), name(user)))
+                .map(|it| format!("regent {} {}{mark}\n", name(it), name(user)))
                 .concat(),
         ),
     };
-    options.shared.owner_rule.lock().clone_from(&rule);
+    if let Some(user) = user.filter(|_| purpose == Purpose::Repair) {
+        rule += &format!("host all {} 127.0.0.1/32 scram-sha-256{mark}\n", name(user));
+    }
+    options.shared.admitted.lock().insert(purpose, rule.clone());
     let mut has_changed = false;
     for (file, first) in [("pg_ident.conf", map), (IN_USE, rule)] {
         let path = options.data_dir.join(file);
         let Some(was) = durable::read(&path)? else { continue };
-        let text = format!("{first}{}", without_owner(&was));
-        if text != was && (!first.is_empty() || was.contains(OWNER)) {
+        let text = format!("{first}{}", without(purpose, &was));
+        if text != was && (!first.is_empty() || was.contains(mark)) {
             durable::write_unsynced(&path, &text, owner)?;
             has_changed = true;
         }
@@ -149,14 +171,15 @@ pub(super) fn put(
         Some(refused) => open_text(options, &rules, refused),
         None => closed_text(options, &rules),
     };
-    let text = options.shared.owner_rule.lock().clone() + &text;
+    let text = options.shared.admitted.lock().values().cloned().collect::<String>() + &text;
     durable::write_unsynced(&options.data_dir.join(IN_USE), &text, owner)
 }
 
 /// Whether the file in use is the closed list.
 pub(super) fn is_closed(options: &Options) -> Result<bool, DiskError> {
     let in_use = durable::read(&options.data_dir.join(IN_USE))?;
-    Ok(in_use.is_some_and(|text| without_owner(&text) == closed_rules(options)))
+    let plain = |text: &str| without(Purpose::Repair, &without(Purpose::Upgrade, text));
+    Ok(in_use.is_some_and(|text| plain(&text) == closed_rules(options)))
 }
 
 #[cfg(test)]

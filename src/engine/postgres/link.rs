@@ -1,6 +1,6 @@
 //! Sessions with the server: one that stays open for facts, new ones for proofs.
 //!
-//! A session is watched for warnings, because a commit whose wait was cancelled succeeds with one.
+//! A commit whose wait was cancelled succeeds with a warning, so a session is watched for that one.
 //! It depends on no default that a site may have changed for the server, the database or the role:
 //! what its answers rest on it sets itself, before its first statement ([`SETTINGS`]).
 
@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::config::SslMode;
-use tokio_postgres::error::{Severity, SqlState};
+use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket, Statement};
 
@@ -135,11 +135,15 @@ pub(super) fn config(options: &Options, role: &str, purpose: For) -> Result<Conf
     Ok(config)
 }
 
-/// Whether a message of the server means that something is wrong. The severity is read from the
-/// field that is never translated. A commit whose wait was cancelled tells of that in no other way.
-fn is_warning(severity: Option<Severity>) -> bool {
-    use Severity::{Debug, Info, Log, Notice};
-    !matches!(severity, Some(Debug | Info | Log | Notice))
+/// Whether a message says that a commit's wait for the standbys was cancelled. Other warnings have the same
+/// SQLSTATE, such as the one before a wraparound, and say nothing of the commit.
+///
+/// The place in the server's source is never translated. Each sign alone is enough, so that a version or a
+/// fork that changes one of them cannot pass a cancelled wait for an acknowledgement.
+fn is_cancelled_wait(notice: &DbError) -> bool {
+    notice.routine().is_none_or(|routine| routine.starts_with("SyncRep"))
+        || notice.file().is_none_or(|file| file.contains("syncrep"))
+        || notice.message().contains("wait for synchronous replication")
 }
 
 impl Link {
@@ -219,7 +223,7 @@ impl Link {
         let driver = tokio::spawn(async move {
             while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
                 match message {
-                    Ok(AsyncMessage::Notice(notice)) if is_warning(notice.parsed_severity()) => {
+                    Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {
                         let what = (notice.code().code().to_owned(), notice.message().to_owned());
                         heard.lock().push(what);
                     }
@@ -242,8 +246,8 @@ impl Link {
         self.client.is_closed()
     }
 
-    /// Warnings since the last call.
-    pub(super) fn take_warnings(&self) -> Vec<Warning> {
+    /// The warnings of cancelled waits since the last call.
+    pub(super) fn take_cancelled(&self) -> Vec<Warning> {
         std::mem::take(&mut *self.warnings.lock())
     }
 

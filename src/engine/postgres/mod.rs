@@ -9,6 +9,7 @@
 //! | `own_files` | the host's own settings, which a rewind and a clone keep |
 //! | `access`, `demands`, `review`, `scratch` | what of a configuration the server takes, and what else |
 //! | `declared` | the settings that the service declares |
+//! | `repair` | a superuser's way into a closed primary |
 //! | `setup` | what only an operator's verb does to a directory |
 //! | `adopt`, `foreign`, `release` | a cluster that was not, or will not be, Regent's |
 //! | `link`, `login`, `secure`, `observe`, `commit` | sessions, facts, commits that must be acknowledged |
@@ -64,6 +65,7 @@ pub mod probe_table;
 mod programs;
 mod release;
 mod reload;
+mod repair;
 mod replay;
 mod reserved;
 mod review;

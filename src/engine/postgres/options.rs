@@ -85,8 +85,8 @@ pub struct Options {
 /// What all copies of an instance's options see of each other.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// The access rule that lets the superuser in during an upgrade; empty: none.
-    pub(super) owner_rule: parking_lot::Mutex<String>,
+    /// The access rules that let a superuser in, although the instance is closed.
+    pub(super) admitted: parking_lot::Mutex<BTreeMap<super::hba::Purpose, String>>,
     /// A standby without an upstream keeps its declared delay.
     pub(super) keeps_delay: AtomicBool,
 }

@@ -44,7 +44,7 @@ async fn files(pg: &Postgres) -> Result<Files, ChangeError> {
 }
 
 /// Returns when the postmaster has dealt with each signal that was sent before this call.
-async fn signals_are_done(options: &Options, by: Instant) -> Result<(), SqlError> {
+pub(super) async fn signals_are_done(options: &Options, by: Instant) -> Result<(), SqlError> {
     let address = format!("127.0.0.1:{}", options.port);
     loop {
         match timeout_at(by, knock::knock(&address)).await {

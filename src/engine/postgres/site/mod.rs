@@ -201,13 +201,13 @@ impl Session {
 
     /// Runs a statement that commits. A commit whose wait was cancelled tells of that only by a warning.
     async fn acknowledged(&self, what: &'static str, sql: &str) -> Result<Vec<Row>, SiteError> {
-        self.link.take_warnings();
+        self.link.take_cancelled();
         let rows = self.rows(what, sql).await?;
         self.unwarned().map(|()| rows)
     }
 
     fn unwarned(&self) -> Result<(), SiteError> {
-        self.link.take_warnings().pop().map_or(Ok(()), |(_, text)| Err(SiteError::Warned(text)))
+        self.link.take_cancelled().pop().map_or(Ok(()), |(_, text)| Err(SiteError::Warned(text)))
     }
 
     /// Returns when the sync set has all that this session has seen.

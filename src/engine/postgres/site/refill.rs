@@ -144,7 +144,7 @@ impl Session {
         let loaded = values.map_or("NULL".to_owned(), |values| format!("'{{{}}}'", list(values)));
         let end = format!("SELECT regent.end_refill({arguments}, '{point}', {loaded})");
         self.link.execute("subscribe", &end).await?;
-        self.link.take_warnings();
+        self.link.take_cancelled();
         self.link.execute("commit the refill", "COMMIT").await?;
         self.unwarned().map(|()| row_count)
     }

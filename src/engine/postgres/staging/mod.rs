@@ -197,8 +197,9 @@ impl Staging {
     }
 
     async fn admit(&self, user: Option<String>) -> Result<(), StageError> {
-        let change =
-            move |options: &Options, it: &Programs| hba::admit(options, user.as_deref(), it.owner);
+        let change = move |options: &Options, it: &Programs| {
+            hba::admit(options, hba::Purpose::Upgrade, user.as_deref(), it.owner)
+        };
         if self.live.change(change).await? {
             // A server that does not run reads the rules when it starts.
             let _ = self.postmaster.reload().await;

@@ -18,3 +18,4 @@ mod settings;
 mod site;
 mod slots;
 mod timelines;
+mod warnings;

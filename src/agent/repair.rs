@@ -1,0 +1,101 @@
+//! `regent agent admit`: lets a superuser into a primary that stays closed.
+//!
+//! The command leaves a request in the state directory, and the running agent answers it there. Only the
+//! agent writes the access list: a second writer could put an open list back after the agent has closed it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use regent_core::role::condition::ConditionKind;
+use regent_engine::postgres::Postgres;
+use regent_files::{Atomic, Flush};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
+
+use crate::config::AgentConfig;
+use crate::guard::Guard;
+use crate::report::Report;
+use crate::status::Page;
+use crate::steps::failed;
+
+const REQUEST: &str = "admit";
+/// Empty: the role is admitted. Otherwise it says why not.
+const ANSWER: &str = "admit.answer";
+const LOOK: Duration = Duration::from_secs(1);
+const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
+/// A forgotten admission ends by itself. Sessions that are open go on.
+const LASTS: Duration = Duration::from_secs(3_600);
+/// Root may write a request for an agent that is not root. Only these two can enter the directory.
+const FILE: Atomic = Atomic { flush: Flush::Nothing, ..Atomic::PUBLIC };
+
+async fn take(path: PathBuf) -> Option<String> {
+    let take = move || {
+        let text = std::fs::read_to_string(&path).ok()?;
+        std::fs::remove_file(&path).ok().map(|()| text)
+    };
+    tokio::task::spawn_blocking(take).await.ok()?
+}
+
+/// Asks the running agent to admit the superuser `role`, and returns when that role can log in.
+///
+/// # Errors
+/// Why the role is not admitted.
+pub async fn admit(config: &AgentConfig, role: &str) -> Result<(), String> {
+    let (request, answer) = (config.state_dir.join(REQUEST), config.state_dir.join(ANSWER));
+    take(answer.clone()).await;
+    FILE.replace(&request, role.as_bytes())
+        .map_err(|error| format!("cannot write {}: {error}", request.display()))?;
+    let by = Instant::now() + ANSWERS_WITHIN;
+    while Instant::now() < by {
+        match take(answer.clone()).await {
+            Some(why) if why.is_empty() => return Ok(()),
+            Some(why) => return Err(why),
+            None => sleep(LOOK / 20).await,
+        }
+    }
+    take(request).await;
+    Err("the agent does not answer: it does not run, or is of an earlier release".to_owned())
+}
+
+/// Answers requests while the agent runs, and ends an admission when the primary opens or loses its role.
+pub(crate) async fn serve(
+    state_dir: PathBuf,
+    (postgres, guard): (Arc<Postgres>, Guard),
+    page: Arc<Mutex<Page>>,
+    reports: mpsc::UnboundedSender<Report>,
+) {
+    let tell =
+        |detail| drop(reports.send(Report::Condition(ConditionKind::RepairAdmitted, detail)));
+    // An earlier start of the agent may have left a rule.
+    let mut until = Some(Instant::now());
+    loop {
+        sleep(LOOK).await;
+        let (run, open) = {
+            let page = page.lock();
+            (page.published.run, page.published.open)
+        };
+        let is_closed = run == "primary" && !open;
+        if until.is_some_and(|at| !is_closed || at <= Instant::now())
+            && postgres.admit(None, &guard).await.is_ok()
+        {
+            until = None;
+            tell(None);
+        }
+        let Some(role) = take(state_dir.join(REQUEST)).await else { continue };
+        let outcome = match (is_closed, open) {
+            (true, _) => {
+                until = Some(Instant::now() + LASTS);
+                postgres.admit(Some(&role), &guard).await.map_err(|error| failed("")(error).why)
+            }
+            (false, true) => Err("this primary is open: log in as usual".to_owned()),
+            (false, false) => Err(format!("this instance is no primary: it is {run}")),
+        };
+        if outcome.is_ok() {
+            tell(Some(format!("{role} may log in on this host, although the primary is closed")));
+        }
+        let (path, text) = (state_dir.join(ANSWER), outcome.err().unwrap_or_default());
+        let _ = tokio::task::spawn_blocking(move || FILE.replace(&path, text.as_bytes())).await;
+    }
+}
