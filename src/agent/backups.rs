@@ -53,6 +53,24 @@ pub(crate) async fn keep(
     }
 }
 
+/// Reports a standby that reads the archive, and ends that when the standby streams.
+pub(crate) async fn watch_restores(
+    postgres: Arc<Postgres>,
+    situation: watch::Receiver<Situation>,
+    reports: mpsc::UnboundedSender<Report>,
+) {
+    const WHY: &str = "the primary has removed WAL that this standby needs, so the standby waits for \
+        restore_command; if the archive lacks that WAL too, use `regent reinit`";
+    loop {
+        tokio::time::sleep(SETTLE).await;
+        let streams = situation.borrow().serves_as.is_some();
+        if let Ok(reads) = postgres.reads_archive(streams).await {
+            let detail = reads.then(|| WHY.to_owned());
+            let _ = reports.send(Report::Condition(ConditionKind::ReadsArchive, detail));
+        }
+    }
+}
+
 /// What `regent agent backup` has done.
 #[derive(Clone, Debug)]
 pub enum Taken {

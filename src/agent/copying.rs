@@ -58,7 +58,14 @@ impl Tools {
     pub(crate) async fn ask_upstream(&self, name: &InstanceName) -> Change {
         let ask = async {
             let source = self.source(name)?;
-            self.engine.source_line(&source, SOON).await.map_err(failed("asking the upstream"))
+            let line = self.engine.source_line(&source, SOON).await;
+            let line = line.map_err(failed("asking the upstream"))?;
+            if let Err(error) =
+                self.engine.restream(&self.upstream(name)?, &line, &self.guard).await
+            {
+                tracing::warn!(%error, "cannot update how this standby gets its WAL");
+            }
+            Ok(())
         };
         let tell = |error: &StepError| tracing::info!(%error, "this standby waits for {name}");
         let is_primary = ask.await.inspect_err(tell).is_ok();

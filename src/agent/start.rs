@@ -331,6 +331,13 @@ fn cutovers(
     if config.backup.is_some() {
         tasks.spawn(crate::backups::keep(postgres.clone(), heard.clone(), reports.clone()));
     }
+    if config.postgres.restore_command.is_some() {
+        tasks.spawn(crate::backups::watch_restores(
+            postgres.clone(),
+            heard.clone(),
+            reports.clone(),
+        ));
+    }
     tasks.spawn(crate::delay::watch(postgres.clone(), reports.clone()));
     let outcome = Arc::default();
     let worker = Worker {

@@ -319,7 +319,7 @@ impl Tools {
         Err(StepError { doing, why })
     }
 
-    fn upstream(&self, name: &InstanceName) -> Result<Upstream, StepError> {
+    pub(crate) fn upstream(&self, name: &InstanceName) -> Result<Upstream, StepError> {
         let (host, port) = self.address(name)?;
         let me = self.member(&self.me)?;
         Ok(Upstream { host, port, me, slot: Some(self.me.to_string()) })

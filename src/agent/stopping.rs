@@ -1,11 +1,13 @@
 //! An orderly stop of a primary that waits only for what the next primary needs. Clients are refused
 //! meanwhile, and a stop that takes too long ends in a kill and a failover.
 //!
-//! PostgreSQL by itself waits for three more things:
+//! PostgreSQL by itself waits for five more things:
 //!
 //! - **Each standby** gets all WAL, however slow its line is. A standby whose stream is ended gets the rest
 //!   from the next primary.
 //! - **The other site of a pair** confirms each commit, an ocean away. The next primary sends the rest.
+//! - **Each other receiver of WAL** confirms everything. A logical consumer may do that once a minute.
+//! - **The archiver** saves the last segment, however long its command takes.
 //! - **Each connection that came during the stop** has a process, only to be told that the server stops. Up
 //!   to version 17 the server waits for these: for the round trips of a far client, and for a minute if a
 //!   client says nothing.
@@ -23,6 +25,8 @@ use crate::steps::Tools;
 
 /// A switchover begins when its candidate is less than a second behind, so that one has everything by then.
 const PATIENCE: Duration = Duration::from_millis(1_200);
+/// A receiver that is no instance has so long to confirm the last WAL.
+const OTHERS_WITHIN: Duration = Duration::from_millis(200);
 /// So much WAL is on its way to a sound standby at any time.
 const NEAR_BYTES: u64 = 1 << 20;
 /// Between two signals to a process that must end.
@@ -39,7 +43,9 @@ impl Tools {
             tokio::join!(
                 end_laggards(&self.laggards, &self.guard),
                 end_latecomers(postmaster, &before, &self.guard),
-                end_links(self.site.is_some(), &self.guard)
+                end_links(self.site.is_some(), &self.guard),
+                end_other_receivers(&self.guard),
+                self.end_archiver()
             );
             std::future::pending().await
         };
@@ -47,6 +53,20 @@ impl Tools {
             stopped = self.guard.stop(StopMode::Fast, within) => stopped,
             never = helps => never,
         }
+    }
+
+    /// Ends a server whose last checkpoint is written and sent, and which only waits for its archiver.
+    async fn end_archiver(&self) {
+        tokio::time::sleep(PATIENCE).await;
+        while !(waits_for_archiver(&self.guard.children().await.unwrap_or_default())
+            && matches!(self.engine.clean_stop().await, Ok(Some(_))))
+        {
+            tokio::time::sleep(SIGNAL_AGAIN).await;
+        }
+        tracing::warn!(
+            "archive_command holds up the stop; killing it, so the archive may lack the last segments"
+        );
+        let _ = self.guard.stop(StopMode::Immediate, OTHERS_WITHIN).await;
     }
 }
 
@@ -88,6 +108,30 @@ async fn end_links(is_site: bool, server: &dyn Postmaster) {
             if child.title.contains(&title) {
                 let _ = server.terminate(child.pid).await;
             }
+        }
+        tokio::time::sleep(SIGNAL_AGAIN).await;
+    }
+}
+
+fn waits_for_archiver(children: &[Child]) -> bool {
+    let has = |part: &str| children.iter().any(|child| child.title.contains(part));
+    has(": archiver") && !has(": walsender ")
+}
+
+/// Ends the streams of receivers that are no instances, if they have not confirmed the last WAL soon.
+async fn end_other_receivers(server: &dyn Postmaster) {
+    tokio::time::sleep(OTHERS_WITHIN).await;
+    let (own, mut told) = (format!(": walsender {REPLICATION} "), Vec::new());
+    loop {
+        let children = server.children().await.unwrap_or_default().into_iter();
+        for Child { pid, title } in
+            children.filter(|it| it.title.contains(": walsender ") && !it.title.contains(&own))
+        {
+            if !told.contains(&pid) {
+                tracing::warn!(title, "a receiver of WAL holds up the stop; ending its stream");
+                told.push(pid);
+            }
+            let _ = server.terminate(pid).await;
         }
         tokio::time::sleep(SIGNAL_AGAIN).await;
     }

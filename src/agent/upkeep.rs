@@ -16,6 +16,7 @@ use crate::slots::Wanted;
 impl Agent {
     /// Says what is to be looked after now.
     pub(crate) fn look_after(&mut self) {
+        self.tools.declared.iter().for_each(|one| regent_names::learn(&one.address));
         let run = self.local.run();
         let upstream = self.cluster.instruction.as_ref().and_then(|told| told.upstream());
         let upstream = upstream.filter(|_| run == Run::Standby).map(|one| one.name.clone());

@@ -270,6 +270,18 @@ pub trait Engine: Send + Sync {
         postmaster: &dyn Postmaster,
     ) -> Result<(), ChangeError>;
 
+    /// Helps a standby that follows `upstream` and gets no stream. It takes the upstream's present addresses,
+    /// and reads the archive if `line` says that the upstream has removed the WAL that it needs.
+    ///
+    /// # Errors
+    /// When the server does not answer, or a file cannot be written.
+    async fn restream(
+        &self,
+        upstream: &Upstream,
+        line: &SourceLine,
+        postmaster: &dyn Postmaster,
+    ) -> Result<(), ChangeError>;
+
     /// Opens the sessions that a change of roles needs and that are not open: clients may take all other
     /// connections. Costs nothing where all are.
     ///

@@ -81,6 +81,7 @@ pub(crate) fn connect_with(
         .initial_stream_window_size(options.window)
         .initial_connection_window_size(options.window)
         .tcp_nodelay(true);
+    regent_names::learn(address);
     let address: Arc<str> = Arc::from(address);
     let dial = move |_: http::Uri| {
         let (tls, expect, address) = (Arc::clone(&tls), expect.clone(), Arc::clone(&address));

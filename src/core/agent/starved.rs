@@ -60,7 +60,9 @@ impl Local {
 
     /// Whether the standby could have streamed for a while, and has not.
     pub(super) fn is_starved(&self) -> bool {
-        self.asked.answers >= ANSWERS && !self.is_delayed()
+        // A restart would only make a slow `restore_command` begin again.
+        let restores = self.conditions.has(ConditionKind::ReadsArchive);
+        self.asked.answers >= ANSWERS && !self.is_delayed() && !restores
     }
 
     fn is_delayed(&self) -> bool {

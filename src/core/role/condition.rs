@@ -64,13 +64,15 @@ pub enum ConditionKind {
     LoginsSlow,
     /// An operator has let a superuser into this closed primary.
     RepairAdmitted,
+    /// The upstream has removed WAL that this standby needs, so the standby runs its `restore_command`.
+    ReadsArchive,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 26] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -95,6 +97,7 @@ impl ConditionKind {
         Self::SettingIgnored,
         Self::LoginsSlow,
         Self::RepairAdmitted,
+        Self::ReadsArchive,
         Self::Other,
     ];
 
@@ -125,6 +128,7 @@ impl ConditionKind {
             Self::SettingIgnored => "setting_ignored",
             Self::LoginsSlow => "logins_slow",
             Self::RepairAdmitted => "repair_admitted",
+            Self::ReadsArchive => "reads_archive",
             Self::Other => "other",
         }
     }

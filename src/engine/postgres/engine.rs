@@ -215,6 +215,16 @@ impl Engine for Postgres {
         standby::follow(self, upstream, postmaster).await
     }
 
+    async fn restream(
+        &self,
+        upstream: &Upstream,
+        line: &SourceLine,
+        postmaster: &dyn Postmaster,
+    ) -> Result<(), ChangeError> {
+        standby::restream(self, upstream, postmaster).await?;
+        super::restore::allow_if_needed(self, line).await
+    }
+
     async fn stay_connected(&self, within: Duration) -> Result<(), SqlError> {
         kept::open_all(self, after(within)).await
     }

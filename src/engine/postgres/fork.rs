@@ -45,7 +45,7 @@ pub(super) async fn may_follow(
 }
 
 /// Whether these settings name `upstream`. Their other words may be those of an earlier release.
-fn is_to(conninfo: &str, upstream: &Upstream, pg: &Postgres) -> bool {
+pub(super) fn is_to(conninfo: &str, upstream: &Upstream, pg: &Postgres) -> bool {
     let place = |text: &str| text.split_once(" user=").map(|(place, _)| place.to_owned());
     place(conninfo) == place(&managed::conninfo(upstream, &pg.options))
 }

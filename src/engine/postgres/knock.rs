@@ -10,14 +10,13 @@
 use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// The message `GSSENCRequest`: its length, and the code 80877104.
 const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
 
 /// Returns at the server's first byte.
 pub(super) async fn knock(address: &str) -> io::Result<()> {
-    let mut stream = TcpStream::connect(address).await?;
+    let mut stream = regent_names::connect(address).await?;
     stream.write_all(&GSSENC_REQUEST).await?;
     stream.read_u8().await.map(drop)
 }

@@ -187,8 +187,6 @@ impl Link {
         let version = control::data_version(&options.data_dir)?.unwrap_or(0);
         let mut config = Config::new();
         config
-            .host(&source.host)
-            .port(source.port)
             .user(role)
             .password(password.reveal())
             .dbname(database)
@@ -197,6 +195,27 @@ impl Link {
             .application_name("regent")
             .options(format!("{}-c statement_timeout=0", settings(version)))
             .connect_timeout(patience);
+        Self::reach_with(options, source, config, by).await
+    }
+
+    /// The same with a login and settings of the caller's.
+    pub(super) async fn reach_with(
+        options: &Options,
+        source: &Source,
+        mut config: Config,
+        by: Instant,
+    ) -> Result<Self, SqlError> {
+        let found = timeout_at(by, regent_names::resolve(&source.host)).await;
+        let found = found.map_err(|_| SqlError::TimedOut("looking the host up"))?;
+        // For a name that does not resolve, the driver has the error.
+        let addresses = found.unwrap_or_default();
+        for address in &addresses {
+            config.host(&source.host).hostaddr(*address);
+        }
+        if addresses.is_empty() {
+            config.host(&source.host);
+        }
+        config.port(source.port);
         match &options.tls {
             None => Self::connect_with(&config, NoTls, by).await,
             Some(files) => {

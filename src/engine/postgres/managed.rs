@@ -13,9 +13,9 @@ use super::archive::MARK;
 use super::control;
 use super::durable::{self, Owner};
 use super::options::Options;
-use super::reserved;
 use super::secure::TlsFiles;
 use super::slots::slot_name;
+use super::{reserved, restore};
 use crate::error::DiskError;
 use crate::orders::{NOBODY, SyncNames, Upstream};
 use regent_core::mutant::{Mutant, leaves_out};
@@ -110,14 +110,26 @@ pub(super) fn conninfo(upstream: &Upstream, options: &Options) -> String {
     format!(
         "host={} port={} user={} dbname=postgres application_name={} passfile={} \
          connect_timeout=2 keepalives_idle=2 keepalives_interval=1 keepalives_count=2 \
-         tcp_user_timeout=2000 options='-c wal_sender_timeout=2000'{}",
+         tcp_user_timeout=2000 options='-c wal_sender_timeout=2000'{}{}",
         conn_value(&upstream.host),
         upstream.port,
         super::REPLICATION,
         conn_value(upstream.me.as_str()),
         conn_value(&options.passfile.to_string_lossy()),
         options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
+        addresses(&upstream.host),
     )
+}
+
+/// The words by which libpq connects to the last known addresses of `host`, and still verifies that name.
+/// They belong at the end of a connection string. A walreceiver that waits for DNS cannot even be ended.
+pub(super) fn addresses(host: &str) -> String {
+    let known: Vec<_> = regent_names::known(host).iter().map(ToString::to_string).collect();
+    if known.is_empty() {
+        return String::new();
+    }
+    let hosts = vec![host; known.len()].join(",");
+    format!(" host={} hostaddr={}", conn_value(&hosts), known.join(","))
 }
 
 impl Managed {
@@ -255,7 +267,10 @@ impl Managed {
     pub(super) fn upstream(&mut self, upstream: &Upstream, options: &Options) {
         self.set(CONNINFO, conninfo(upstream, options));
         self.set(SLOT, upstream.slot.as_deref().map(super::slots::slot_name).unwrap_or_default());
-        self.set(RESTORE, options.restore_command.as_deref().unwrap_or_default());
+        self.set(
+            RESTORE,
+            options.restore_command.as_deref().map(restore::setting).unwrap_or_default(),
+        );
         self.set(RECEIVER_TIMEOUT, "2s");
         if self.syncs_slots() {
             self.set("sync_replication_slots", "on");
@@ -348,6 +363,10 @@ impl Managed {
     }
 
     fn overrides_all(&self) -> Result<(), DiskError> {
+        match self.get(RESTORE) {
+            "" => restore::forbid(&self.data_dir)?,
+            _ => restore::lay_script(&self.data_dir, self.owner)?,
+        }
         self.include()?;
         self.strip_auto_conf()
     }

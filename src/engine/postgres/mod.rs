@@ -10,6 +10,7 @@
 //! | `access`, `demands`, `review`, `scratch` | what of a configuration the server takes, and what else |
 //! | `declared` | the settings that the service declares |
 //! | `repair` | a superuser's way into a closed primary |
+//! | `restore` | the site's `restore_command`, which runs only when the upstream lacks the WAL |
 //! | `setup` | what only an operator's verb does to a directory |
 //! | `adopt`, `foreign`, `release` | a cluster that was not, or will not be, Regent's |
 //! | `link`, `login`, `secure`, `observe`, `commit` | sessions, facts, commits that must be acknowledged |
@@ -68,6 +69,7 @@ mod reload;
 mod repair;
 mod replay;
 mod reserved;
+mod restore;
 mod review;
 mod rewind;
 mod scram;

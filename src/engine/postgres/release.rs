@@ -61,7 +61,14 @@ pub(super) fn release(options: &Options, programs: &Programs) -> Result<(), Rebu
         managed::setting("unix_socket_directories", &socket.display().to_string()),
     ];
     for key in KEPT {
-        let value = managed.get(key);
+        let value = match (key, managed.get(key)) {
+            // No agent keeps the addresses up to date any more.
+            (managed::CONNINFO, value) => value.split(" host=").next().unwrap_or_default(),
+            (managed::RESTORE, value) if !value.is_empty() => {
+                options.restore_command.as_deref().unwrap_or_default()
+            }
+            (_, value) => value,
+        };
         if !value.is_empty() {
             lines.push(managed::setting(key, value));
         }
@@ -74,5 +81,8 @@ pub(super) fn release(options: &Options, programs: &Programs) -> Result<(), Rebu
 }
 
 fn forget(dir: &Path) -> Result<(), DiskError> {
-    OURS.into_iter().try_for_each(|name| durable::remove(&dir.join(name)))
+    super::restore::FILES
+        .into_iter()
+        .chain(OURS)
+        .try_for_each(|name| durable::remove(&dir.join(name)))
 }

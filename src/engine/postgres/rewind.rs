@@ -158,11 +158,12 @@ async fn run(pg: &Postgres, source: &Source) -> Result<(), RebuildError> {
     let (options, programs) = (&pg.options, pg.programs());
     let server = format!(
         "host={} port={} user={REWIND} dbname=postgres application_name=regent connect_timeout=5 \
-         options={}{}",
+         options={}{}{}",
         managed::conn_value(&source.host),
         source.port,
         managed::conn_value(&link::settings(programs.version)),
         options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
+        managed::addresses(&source.host),
     );
     let server = format!("--source-server={server}");
     let args = ["--target-pgdata".as_ref(), options.data_dir.as_os_str(), OsStr::new(&server)];

@@ -148,6 +148,7 @@ pub(super) async fn end_of_stream(
         pg.change(|options, programs| {
             let mut managed = Managed::load(&options.data_dir, programs.owner)?;
             managed.set(managed::CONNINFO, "");
+            super::restore::forbid(&options.data_dir)?;
             managed.store_soon()
         })
         .await?;
@@ -340,4 +341,20 @@ pub(super) async fn promote(
     let line = pg.disk(move |o, _| history::line(&o.data_dir, timeline)).await?;
     let at = line.ancestors.last().map_or(Lsn(0), |a| a.end);
     Ok(Switch { timeline, at })
+}
+
+/// Helps a standby that follows `upstream` and gets no stream: the upstream may have another address by now.
+pub(super) async fn restream(
+    pg: &Postgres,
+    upstream: &Upstream,
+    postmaster: &dyn Postmaster,
+) -> Result<(), ChangeError> {
+    let managed = pg.disk(|options, programs| Managed::load(&options.data_dir, programs.owner));
+    let (was, now) = (managed.await?, managed::conninfo(upstream, &pg.options));
+    let was = was.get(managed::CONNINFO);
+    // D16: only a standby that was compared with this upstream has its name.
+    if was != now && super::fork::is_to(was, upstream, pg) {
+        follow(pg, upstream, postmaster).await?;
+    }
+    Ok(())
 }

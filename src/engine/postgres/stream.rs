@@ -82,7 +82,7 @@ impl Stream {
         (role, password): (&str, &Secret),
         words: &[&str],
     ) -> io::Result<Self> {
-        let mut tcp = TcpStream::connect((source.host.as_str(), source.port)).await?;
+        let mut tcp = regent_names::connect(&format!("{}:{}", source.host, source.port)).await?;
         tcp.set_nodelay(true)?;
         let mut stream = match &options.tls {
             None => Self(Box::new(tcp)),

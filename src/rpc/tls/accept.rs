@@ -187,7 +187,7 @@ impl Tls {
         expect: &ExpectPeer,
         patience: Option<Duration>,
     ) -> io::Result<Connection> {
-        let tcp = TcpStream::connect(address).await?;
+        let tcp = regent_names::connect(address).await?;
         tcp.set_nodelay(true)?;
         if let Some(patience) = patience {
             let ms = u32::try_from(patience.as_millis()).unwrap_or(u32::MAX);

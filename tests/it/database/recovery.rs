@@ -1,15 +1,14 @@
 //! A kill costs a crash recovery. Regent neither causes nor restarts one while waiting would do.
 
 use std::fs;
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use regent_core::spec::Mode;
-use regent_lab::databases::{SERVICE, start_agent};
+use regent_lab::databases::SERVICE;
 use regent_lab::network::Cut;
-use regent_lab::process::Fault;
 use tokio::time::sleep;
 
-use super::alone::end_agent;
 use super::cut::{can_cut, network};
 use super::load::Load;
 use super::rig::Rig;
@@ -60,22 +59,20 @@ async fn the_first_commit_waits_for_a_long_recovery_of_the_only_standby() {
     let (new, slow) = if is_promoted(one) { (one, other) } else { (other, one) };
     let operations = rig.operations().await.len();
 
-    // The standby stays down until the link is back. Its recovery then waits for as long as `hold` exists.
+    // The standby stays down until the link is back. Its recovery then waits for a file that is a pipe.
     rig.kill_postmaster(slow).await;
-    let data = rig.instances()[slow].data_dir();
-    fs::write(data.join("hold"), "").unwrap();
-    let config = rig.instances()[slow].config();
-    let wait = "[postgres]\nrestore_command = 'while [ -e hold ]; do sleep 0.1; done; false'\n";
-    fs::write(&config, fs::read_to_string(&config).unwrap().replace("[postgres]\n", wait)).unwrap();
-    end_agent(&rig, slow, Fault::Terminate).await;
-    start_agent(&mut rig.cluster.lab, slow).unwrap();
+    until("the end of its server", async || rig.postgres(slow).is_empty()).await;
+    let held = rig.instances()[slow].data_dir().join("pg_logical/replorigin_checkpoint");
+    let content = fs::read(&held).unwrap();
+    fs::remove_file(&held).unwrap();
+    assert!(Command::new("mkfifo").args(["-m", "666"]).arg(&held).status().unwrap().success());
     network(&rig).mend().unwrap();
     let mended = Instant::now();
     sleep(RECOVERY).await;
     assert!(load.writer.ledger().last_ack().unwrap().done < mended, "the recovery was not held");
     assert_eq!(rig.operations().await.len(), operations, "a second failover has begun");
 
-    fs::remove_file(data.join("hold")).unwrap();
+    fs::write(&held, content).unwrap();
     assert_eq!(load.resumed(mended, Some(old)).await.host, new);
     assert_eq!(rig.heal().await, new);
     load.all_kept(&rig).await;

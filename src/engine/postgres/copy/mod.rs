@@ -190,10 +190,11 @@ fn arguments(options: &Options, source: &Source, layout: &Layout) -> Vec<OsStrin
     // No password in it: that comes from the passfile. A connection that was cut ends within a minute.
     let server = format!(
         "host={} port={} user={REPLICATION} keepalives_idle=10 keepalives_interval=5 \
-         keepalives_count=6 tcp_user_timeout=60000{}",
+         keepalives_count=6 tcp_user_timeout=60000{}{}",
         managed::conn_value(&source.host),
         source.port,
         options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
+        managed::addresses(&source.host),
     );
     let mut args: Vec<OsString> =
         ["-X", "stream", "-c", "fast", "--no-password", "-d"].map(Into::into).into();

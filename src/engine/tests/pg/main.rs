@@ -12,6 +12,7 @@ mod interrupted;
 mod names;
 mod partitions;
 mod refused;
+mod restores;
 mod rig;
 mod secure;
 mod settings;

@@ -302,6 +302,11 @@ impl Node {
         client
     }
 
+    /// The one text that a question of the agent's role returns.
+    pub async fn value(&self, rig: &Rig, sql: &str) -> String {
+        self.agent(rig).await.query_one(sql, &[]).await.unwrap().get(0)
+    }
+
     /// Waits until the server's facts are as wanted.
     pub async fn until(&self, what: &str, wanted: impl Fn(&Observation) -> bool) -> Observation {
         let began = Instant::now();

@@ -1,0 +1,162 @@
+//! regent-names: host names that go on resolving while DNS is away.
+//!
+//! DNS can fail together with a primary, and a failover must not wait for it. So a process remembers the last
+//! addresses of each name, and uses them while a lookup fails or takes long. An address proves no identity:
+//! callers still verify certificates against the name.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
+use std::sync::{Arc, LazyLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+
+/// A name that is used is looked up again after this time.
+const FRESH: Duration = Duration::from_secs(1);
+/// The same for a name that may be needed later.
+const KEPT_FRESH: Duration = Duration::from_secs(30);
+/// The caller that begins a lookup waits so long for it, if it could go on with the last addresses.
+const PATIENCE: Duration = Duration::from_millis(50);
+
+type Lookup = dyn Fn(&str) -> io::Result<Vec<IpAddr>> + Send + Sync;
+/// `None` while the lookup runs.
+type Outcome = Option<io::Result<()>>;
+
+#[derive(Default)]
+struct Entry {
+    addresses: Vec<IpAddr>,
+    /// When the newest lookup began, and how it ends.
+    newest: Option<(Instant, watch::Receiver<Outcome>)>,
+}
+
+struct Names {
+    entries: Arc<Mutex<BTreeMap<String, Entry>>>,
+    lookup: Arc<Lookup>,
+}
+
+static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
+    entries: Arc::default(),
+    lookup: Arc::new(|host| Ok((host, 0).to_socket_addrs()?.map(|it| it.ip()).collect())),
+});
+
+impl Names {
+    fn known(&self, host: &str) -> Vec<IpAddr> {
+        self.entries.lock().get(host).map(|it| it.addresses.clone()).unwrap_or_default()
+    }
+
+    /// Begins a lookup, unless one runs or is younger than `age`. Returns the newest one, and whether it is
+    /// new.
+    fn refresh(&self, host: &str, age: Duration) -> io::Result<(watch::Receiver<Outcome>, bool)> {
+        let mut entries = self.entries.lock();
+        let entry = entries.entry(host.to_owned()).or_default();
+        if let Some((began, outcome)) = &entry.newest
+            && (outcome.borrow().is_none() || began.elapsed() < age)
+        {
+            return Ok((outcome.clone(), false));
+        }
+        let (tell, outcome) = watch::channel(None);
+        let (all, lookup, name) =
+            (Arc::clone(&self.entries), Arc::clone(&self.lookup), host.to_owned());
+        // The system's resolver blocks, and cannot be cancelled.
+        std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
+            let found = lookup(&name).map(|it| all.lock().entry(name).or_default().addresses = it);
+            tell.send_replace(Some(found));
+        })?;
+        entry.newest = Some((Instant::now(), outcome.clone()));
+        Ok((outcome, true))
+    }
+
+    async fn resolve(&self, host: &str) -> io::Result<Vec<IpAddr>> {
+        if let Ok(address) = host.parse() {
+            return Ok(vec![address]);
+        }
+        if self.known(host).is_empty() {
+            let (mut outcome, _) = self.refresh(host, Duration::ZERO)?;
+            let ended = outcome.wait_for(Option::is_some).await.map_err(io::Error::other)?;
+            if let Some(Err(error)) = &*ended {
+                let same = error.raw_os_error().map(io::Error::from_raw_os_error);
+                return Err(same.unwrap_or_else(|| io::Error::new(error.kind(), error.to_string())));
+            }
+        } else if let Ok((mut outcome, true)) = self.refresh(host, FRESH) {
+            let _ = tokio::time::timeout(PATIENCE, outcome.wait_for(Option::is_some)).await;
+        }
+        Ok(self.known(host))
+    }
+}
+
+/// The addresses of a host name, or the address that `host` is.
+///
+/// # Errors
+/// The resolver's, if this process has never resolved the name.
+pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
+    NAMES.resolve(host).await
+}
+
+/// The last addresses of a host name, without a lookup. Empty for an unknown name, and for an address.
+pub fn known(host: &str) -> Vec<IpAddr> {
+    NAMES.known(host)
+}
+
+fn split(address: &str) -> Option<(&str, u16)> {
+    let (host, port) = address.rsplit_once(':')?;
+    Some((host.trim_matches(['[', ']']), port.parse().ok()?))
+}
+
+/// Looks the host of `host:port` up in the background, for a later connection. It is cheap to call often.
+pub fn learn(address: &str) {
+    if let Some((host, _)) = split(address).filter(|(host, _)| host.parse::<IpAddr>().is_err()) {
+        // The connection itself tries again.
+        let _ = NAMES.refresh(host, KEPT_FRESH);
+    }
+}
+
+/// Connects to the first address of `host:port` that accepts.
+///
+/// # Errors
+/// As [`resolve`], or the last address's.
+pub async fn connect(address: &str) -> io::Result<TcpStream> {
+    // An address of IPv6 may have a zone, which only this form keeps.
+    if let Ok(address) = address.parse::<SocketAddr>() {
+        return TcpStream::connect(address).await;
+    }
+    let wrong = || io::Error::new(io::ErrorKind::InvalidInput, "the address is not host:port");
+    let (host, port) = split(address).ok_or_else(wrong)?;
+    let all: Vec<_> =
+        resolve(host).await?.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
+    TcpStream::connect(all.as_slice()).await
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_last_addresses_serve_while_dns_hangs_or_fails_and_new_ones_replace_them() {
+        let (answer, answers) = mpsc::channel();
+        let answers = Mutex::new(answers);
+        let lookup = Arc::new(move |_: &str| answers.lock().recv().unwrap_or(Ok(Vec::new())));
+        let names = Names { entries: Arc::default(), lookup };
+        let ip = |last: u8| vec![IpAddr::from([10, 0, 0, last])];
+        let away = || Err(io::Error::other("no answer"));
+        assert_eq!(names.resolve("10.0.0.9").await.unwrap(), ip(9));
+
+        answer.send(away()).unwrap();
+        assert_eq!(names.resolve("db").await.unwrap_err().to_string(), "no answer");
+        answer.send(Ok(ip(1))).unwrap();
+        assert_eq!(names.resolve("db").await.unwrap(), ip(1));
+        for (outcome, then) in [(away(), 1), (Ok(ip(2)), 2)] {
+            let (mut lookup, is_new) = names.refresh("db", Duration::ZERO).unwrap();
+            assert!(is_new && !names.refresh("db", Duration::ZERO).unwrap().1, "one at a time");
+            assert_eq!(names.resolve("db").await.unwrap(), ip(1), "the lookup hangs");
+            answer.send(outcome).unwrap();
+            drop(lookup.wait_for(Option::is_some).await.unwrap());
+            assert_eq!(names.known("db"), ip(then));
+        }
+    }
+}
