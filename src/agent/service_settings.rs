@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_engine::postgres::DeclaredSettings;
+use regent_engine::postgres::{DeclaredSettings, Postgres};
 use regent_engine::{Engine, Pending, Postmaster};
 use regent_rpc::client::AgentSender;
 use regent_rpc::convert::upkeep::{SettingsCheck, SettingsChecked};
@@ -23,7 +23,7 @@ const WITHIN: Duration = Duration::from_secs(2);
 
 /// Keeps the declared settings in force while the agent runs.
 pub async fn keep(
-    engine: Arc<dyn Engine>,
+    engine: Arc<Postgres>,
     guard: Guard,
     mut wanted: watch::Receiver<Option<DeclaredSettings>>,
     reports: mpsc::UnboundedSender<Report>,
@@ -52,6 +52,10 @@ pub async fn keep(
         {
             return;
         }
+        if let Ok(found) = engine.overridden().await {
+            let detail = overridden_text(&found);
+            let _ = reports.send(Report::Condition(ConditionKind::SettingOverridden, detail));
+        }
         again = again.saturating_sub(1);
         let rest = if again > 0 { Duration::ZERO } else { LOOK };
         tokio::select! {
@@ -74,6 +78,20 @@ async fn declare(engine: &dyn Engine, guard: &Guard, settings: DeclaredSettings)
             Some(format!("PostgreSQL refuses {}", all.collect::<Vec<_>>().join("; ")))
         }
         Err(error) => Some(format!("the declared settings cannot be put in force: {error}")),
+    }
+}
+
+/// The names come first, because the nodes show only the beginning of a long sentence.
+fn overridden_text(found: &[(String, String)]) -> Option<String> {
+    let (names, sentences): (Vec<_>, Vec<_>) = found.iter().cloned().unzip();
+    match sentences.as_slice() {
+        [] => None,
+        [one] => Some(one.clone()),
+        all => Some(format!(
+            "{} (`regent agent --check` has each reason): {}",
+            names.join(", "),
+            all.join("; ")
+        )),
     }
 }
 

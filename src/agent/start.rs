@@ -212,7 +212,7 @@ async fn assemble(
     );
     tasks.spawn(sessions);
     tasks.spawn(service_settings::keep(
-        Arc::clone(&engine),
+        Arc::clone(&postgres),
         guard.clone(),
         declared,
         reports.clone(),

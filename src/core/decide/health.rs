@@ -17,7 +17,8 @@ use crate::time::{Micros, Reading};
 /// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
 const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
 /// Conditions that stand in the way of no role change.
-const HARMLESS: [ConditionKind; 7] = [
+const HARMLESS: [ConditionKind; 8] = [
+    ConditionKind::SettingOverridden,
     ConditionKind::LoginsSlow,
     ConditionKind::ForeignStream,
     ConditionKind::SettingIgnored,

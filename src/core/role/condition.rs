@@ -66,13 +66,15 @@ pub enum ConditionKind {
     RepairAdmitted,
     /// The upstream has removed WAL that this standby needs, so the standby runs its `restore_command`.
     ReadsArchive,
+    /// A setting is in force otherwise than the site asks; the detail has the reason.
+    SettingOverridden,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -98,6 +100,7 @@ impl ConditionKind {
         Self::LoginsSlow,
         Self::RepairAdmitted,
         Self::ReadsArchive,
+        Self::SettingOverridden,
         Self::Other,
     ];
 
@@ -129,6 +132,7 @@ impl ConditionKind {
             Self::LoginsSlow => "logins_slow",
             Self::RepairAdmitted => "repair_admitted",
             Self::ReadsArchive => "reads_archive",
+            Self::SettingOverridden => "setting_overridden",
             Self::Other => "other",
         }
     }

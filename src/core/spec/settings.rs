@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Problem, ServiceSpec};
 use crate::id::InstanceName;
+use crate::state::version::{DETECTION_LEVEL, FEATURE_LEVEL};
 
 /// The most parameters or rules of one list.
 const MAX_LINES: usize = 500;
@@ -104,11 +105,16 @@ impl Settings {
 
     /// Everything that is wrong with it, for this service.
     pub fn validate(&self, spec: &ServiceSpec) -> Vec<Problem> {
+        self.validate_at(spec, FEATURE_LEVEL)
+    }
+
+    /// The same in a cluster of this feature level.
+    pub fn validate_at(&self, spec: &ServiceSpec, level: u32) -> Vec<Problem> {
         let mut problems = Vec::new();
         let mut add = |field: String, problem: &str, fix: &str| {
             problems.push(Problem { field, problem: problem.to_owned(), fix: fix.to_owned() });
         };
-        check("postgresql.parameters", &self.parameters, &mut add);
+        check("postgresql.parameters", &self.parameters, level, &mut add);
         let rules = self.access.iter().flatten();
         if rules.clone().count() > MAX_LINES {
             add("postgresql.access".to_owned(), "it has too many rules", "use at most 500");
@@ -124,7 +130,7 @@ impl Settings {
                 add(field, "there is no such instance", "declare it under [[instances]]");
                 continue;
             };
-            check(&format!("instances[{at}].parameters"), &own.parameters, &mut add);
+            check(&format!("instances[{at}].parameters"), &own.parameters, level, &mut add);
         }
         let can_be = |one: &&super::InstanceSpec| !self.never_sync().contains(&one.name);
         let others = spec.instances.iter().filter(can_be).count();
@@ -141,14 +147,20 @@ fn is_line(text: &str) -> bool {
     text.len() <= MAX_LINE_BYTES && !text.contains(['\n', '\r', '\0'])
 }
 
-fn check(place: &str, parameters: &Parameters, add: &mut impl FnMut(String, &str, &str)) {
+fn check(
+    place: &str,
+    parameters: &Parameters,
+    level: u32,
+    add: &mut impl FnMut(String, &str, &str),
+) {
     if parameters.len() > MAX_LINES {
         add(place.to_owned(), "it has too many parameters", "use at most 500");
     }
     for (name, value) in parameters {
         let field = format!("{place}.{name}");
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._".contains(c);
-        if let Some((_, fix)) = RESERVED.iter().find(|(reserved, _)| reserved == name) {
+        let is_free = name == "password_encryption" && level >= DETECTION_LEVEL;
+        if let Some((_, fix)) = RESERVED.iter().find(|(reserved, _)| reserved == name && !is_free) {
             add(field, "Regent manages this parameter", fix);
         } else if name.is_empty() || name.len() > 128 || !name.chars().all(is_plain) {
             add(field, "this is no parameter's name", "write it as PostgreSQL does, in lower case");
@@ -210,6 +222,14 @@ mod tests {
             assert_eq!(fields(Some(&with("x"))), Vec::<String>::new());
             assert_eq!(with("x").validate(&spec), []);
         }
+    }
+
+    #[test]
+    fn the_encryption_of_passwords_may_be_declared_when_every_node_allows_it() {
+        let parameters = of(&[("password_encryption", "md5")]);
+        let settings = Settings { parameters, ..Settings::default() };
+        let problems = |level| settings.validate_at(&spec(&["a", "b"]), level).len();
+        assert_eq!([problems(DETECTION_LEVEL - 1), problems(DETECTION_LEVEL)], [1, 0]);
     }
 
     #[test]

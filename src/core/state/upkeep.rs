@@ -91,7 +91,7 @@ pub(super) fn declare(
     expect: Expect,
 ) -> Result<Reply, Rejection> {
     let name = spec.name.clone();
-    service::first_problem(settings.validate(&spec), "")?;
+    service::first_problem(settings.validate_at(&spec, draft.level()), "")?;
     let reply = service::put(draft, spec, expect)?;
     let was = row(draft, &name);
     if was.settings == settings {

@@ -273,9 +273,11 @@ impl Survey {
         }
         let mut ours = Managed::afresh(&options.data_dir, programs.owner);
         ours.base(options);
-        ours.no_upstream();
+        ours.no_upstream(options);
         ours.names_of_standby();
-        for (key, value) in ours.all() {
+        // Regent overrides the others only during a role change, or not at all.
+        let is_replaced = |key: &str| !matches!(ours.need(key), super::needs::Need::ForNow(None));
+        for (key, value) in ours.all().filter(|(key, _)| is_replaced(key)) {
             if let Some(found) = theirs.get(key).filter(|found| *found != value) {
                 self.replaced.push(format!("{key} = '{}'", shown(key, found)));
             }

@@ -4,11 +4,9 @@ use std::path::Path;
 
 use regent_core::spec::{BYPASSES, Bypass, Countermeasure, Parameters};
 
-use super::managed::Managed;
 use super::options::Options;
-use super::{Postgres, control, durable, foreign};
-use crate::engine::Postmaster;
-use crate::error::{ChangeError, DiskError};
+use super::{control, durable, foreign};
+use crate::error::DiskError;
 
 /// The settings that a start gives as empty. A real target must follow these on the command line: PostgreSQL
 /// refuses even an empty target once another one is set.
@@ -38,25 +36,4 @@ pub(super) fn ignored(options: &Options) -> Result<Vec<String>, DiskError> {
         format!("the agent ignores {name}, because {effect}: remove it from {place}")
     };
     Ok(places.map(sentence).collect())
-}
-
-/// Reverts an `ALTER SYSTEM` of a setting that Regent manages.
-pub(super) async fn revert(pg: &Postgres, postmaster: &dyn Postmaster) -> Result<(), ChangeError> {
-    let found = |options: &Options, managed: &Managed| -> Result<Vec<&'static str>, DiskError> {
-        let altered = altered(options)?;
-        let is_ours = |name: &&str| managed.all().any(|(key, _)| key == *name);
-        let names = BYPASSES.iter().filter(|it| altered.contains_key(it.name));
-        Ok(names.map(|it| it.name).filter(is_ours).collect())
-    };
-    let look = move |options: &Options, programs: &super::Programs| {
-        found(options, &Managed::load(&options.data_dir, programs.owner)?)
-    };
-    let settings = pg.disk(look).await?;
-    if settings.is_empty() {
-        return Ok(());
-    }
-    tracing::warn!(?settings, "ALTER SYSTEM overrides settings that Regent manages; reverting it");
-    pg.change(|options, programs| Managed::load(&options.data_dir, programs.owner)?.store())
-        .await?;
-    postmaster.reload().await.map_err(ChangeError::Signal)
 }

@@ -2,9 +2,9 @@
 //!
 //! PostgreSQL judges them before they are written, and the last ones that it took are kept in
 //! `state_dir/declared`. So a start without a coordinator has them, too. They stand in Regent's own
-//! file: they override `postgresql.conf`, and what Regent needs overrides them.
+//! file: they override `postgresql.conf`, and what Regent needs overrides them. Of a declaration and an
+//! `ALTER SYSTEM`, the newer one counts.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::link::{Link, get};
 use super::managed::Managed;
 use super::options::Options;
 use super::programs::Programs;
-use super::{Postgres, access, bypass, demands, durable, scratch};
+use super::{Postgres, access, demands, durable, overridden, scratch};
 use crate::checks::Pending;
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, DiskError, SqlError};
@@ -129,7 +129,7 @@ pub(super) async fn apply(
 ) -> Result<Vec<(String, String)>, ChangeError> {
     let was = pg.options.declared.now();
     if let Some(postmaster) = postmaster {
-        bypass::revert(pg, postmaster).await?;
+        overridden::settle(pg, postmaster).await?;
     }
     if was == wanted {
         return Ok(Vec::new());
@@ -150,10 +150,8 @@ pub(super) async fn apply(
             if !options.data_dir.join(super::managed::FILE).is_file() {
                 return Ok(false);
             }
-            let gone: BTreeSet<String> = was.parameters.into_keys().collect();
             let mut managed = Managed::load(&options.data_dir, programs.owner)?;
-            managed.forget(&gone);
-            managed.base(options);
+            managed.redeclare(&was.parameters, options);
             managed.store()?;
             Ok(true)
         })

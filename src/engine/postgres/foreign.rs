@@ -21,7 +21,7 @@ pub(super) struct Files {
 }
 
 /// The key and the value of a line of `postgresql.conf`; comments and blank lines have none.
-fn setting(line: &str) -> Option<(String, String)> {
+pub(super) fn setting(line: &str) -> Option<(String, String)> {
     let line = line.trim_start();
     let end = line.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '.'))?;
     let (key, rest) = line.split_at(end);
@@ -120,7 +120,7 @@ pub(super) fn without_absent(text: &str, dir: &Path) -> (String, Vec<String>) {
     (kept, absent)
 }
 
-/// The settings of a file and of all that it includes, the last one of each key.
+/// The settings of a file and of all that it includes but Regent's own file, the last one of each key.
 pub(super) fn settings_below(file: &Path) -> Result<BTreeMap<String, String>, DiskError> {
     let mut found = BTreeMap::new();
     read_in(file, 0, &mut found)?;
@@ -135,7 +135,7 @@ fn read_in(file: &Path, depth: u32, found: &mut BTreeMap<String, String>) -> Res
     for (key, value) in text.lines().filter_map(setting) {
         let named = durable::parent(file).join(&value);
         match key.as_str() {
-            _ if depth == MAX_DEPTH => {}
+            _ if depth == MAX_DEPTH || value == super::managed::FILE => {}
             "include" | "include_if_exists" => read_in(&named, depth + 1, found)?,
             "include_dir" => {
                 let files = durable::names(&named)?.into_iter();

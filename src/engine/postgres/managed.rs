@@ -1,7 +1,7 @@
 //! The settings that Regent manages: its own file, included last from `postgresql.conf`.
 //!
-//! The server reads `postgresql.auto.conf` last, so that file would override this one. Regent
-//! therefore removes its managed settings from there whenever it writes this file. On disk the
+//! The server reads `postgresql.auto.conf` last, so that file would override this one. Whenever Regent
+//! writes this file, it puts the lines there out of force that it [needs](super::needs) to. On disk the
 //! server is closed: it listens nowhere, and a start by hand fails (protocol.md E3). Passwords
 //! never stand here: the agent's monitoring role, and every holder of `pg_monitor`, can read
 //! `primary_conninfo`.
@@ -9,9 +9,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use super::altered::{self, Fate};
 use super::archive::MARK;
 use super::control;
 use super::durable::{self, Owner};
+use super::needs::{self, Need};
 use super::options::Options;
 use super::secure::TlsFiles;
 use super::slots::slot_name;
@@ -19,7 +21,7 @@ use super::{reserved, restore};
 use crate::error::DiskError;
 use crate::orders::{NOBODY, SyncNames, Upstream};
 use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::spec::{Bypass, Countermeasure};
+use regent_core::spec::{Bypass, Countermeasure, Parameters};
 
 pub(super) const FILE: &str = "regent.conf";
 const HEADER: &str =
@@ -39,6 +41,12 @@ const COPIES_SLOTS: u32 = 16;
 const STREAMING_DELAY: &str = "max_standby_streaming_delay";
 const ARCHIVE_DELAY: &str = "max_standby_archive_delay";
 const APPLY_DELAY: &str = "recovery_min_apply_delay";
+const DELAYS: [&str; 3] = [STREAMING_DELAY, ARCHIVE_DELAY, APPLY_DELAY];
+const FEEDBACK: &str = "hot_standby_feedback";
+const COMMIT: &str = "synchronous_commit";
+const ENCRYPTION: &str = "password_encryption";
+/// The first version that stores new passwords for SCRAM by itself.
+const USES_SCRAM: u32 = 14;
 
 /// A hot standby refuses every query of a session with this default. The session can still log in
 /// and ask whether the server can be written: `SHOW` needs no snapshot.
@@ -58,7 +66,7 @@ pub(super) fn refuse_queries(
     if refuse {
         managed.set(ISOLATION, REFUSED_BY_STANDBYS);
     } else {
-        managed.isolation(options);
+        managed.as_declared(ISOLATION, options);
     }
     if managed.map.get(ISOLATION) == before.as_ref() { Ok(()) } else { managed.store_soon() }
 }
@@ -69,6 +77,8 @@ pub(super) struct Managed {
     version: u32,
     owner: Owner,
     map: BTreeMap<String, String>,
+    /// Settings whose declaration has just changed.
+    newer: BTreeSet<String>,
 }
 
 /// A value as `postgresql.conf` wants it.
@@ -148,7 +158,8 @@ impl Managed {
     /// Nothing of what is on disk: another instance's file was copied there.
     pub(super) fn afresh(data_dir: &Path, owner: Owner) -> Self {
         let version = control::data_version(data_dir).ok().flatten().unwrap_or(0);
-        Self { data_dir: data_dir.to_owned(), version, owner, map: BTreeMap::new() }
+        let (map, newer) = Default::default();
+        Self { data_dir: data_dir.to_owned(), version, owner, map, newer }
     }
 
     /// A value as it is on disk.
@@ -165,12 +176,41 @@ impl Managed {
         self.map.insert(key.to_owned(), value.to_string());
     }
 
-    /// The isolation that new transactions of clients have: what the options say, or the host's own file.
-    fn isolation(&mut self, options: &Options) {
+    /// Ends an override: the setting has the declared value, or else that of the host's own files.
+    fn as_declared(&mut self, key: &str, options: &Options) {
         let declared = options.declared.now().parameters;
-        match options.settings.get(ISOLATION).or_else(|| declared.get(ISOLATION)) {
-            Some(value) => self.set(ISOLATION, value),
-            None => drop(self.map.remove(ISOLATION)),
+        match options.settings.get(key).or_else(|| declared.get(key)) {
+            Some(value) => self.set(key, value),
+            None => drop(self.map.remove(key)),
+        }
+    }
+
+    /// Whether Regent needs the value that this file has for `key`.
+    pub(super) fn need(&self, key: &str) -> Need {
+        let value = self.map.get(key);
+        value.map_or(Need::None, |value| needs::of(key, value, self.get("archive_command")))
+    }
+
+    /// Gives way where the site asks for something that no promise forbids. Returns whether anything changed.
+    pub(super) fn yield_to_site(&mut self, options: &Options) -> bool {
+        let before = self.map.clone();
+        self.follow_site(options);
+        // A primary replays nothing, so it needs none of the values of its promotion.
+        if !self.data_dir.join("standby.signal").exists() {
+            DELAYS.into_iter().for_each(|key| self.as_declared(key, options));
+        }
+        self.map != before
+    }
+
+    fn follow_site(&mut self, options: &Options) {
+        // The review reports a file that cannot be read.
+        let asked = super::overridden::asked(options).unwrap_or_default();
+        let waits_longer =
+            asked.get(COMMIT).is_some_and(|it| it.eq_ignore_ascii_case("remote_apply"));
+        self.set(COMMIT, if waits_longer { "remote_apply" } else { "on" });
+        match self.version < USES_SCRAM && !asked.contains_key(ENCRYPTION) {
+            true => self.set(ENCRYPTION, "scram-sha-256"),
+            false => self.as_declared(ENCRYPTION, options),
         }
     }
 
@@ -196,14 +236,31 @@ impl Managed {
         }
     }
 
-    /// Takes out what is not declared any more.
-    pub(super) fn forget(&mut self, keys: &BTreeSet<String>) {
-        self.map.retain(|key, _| !keys.contains(key) || is_managed(key));
+    /// Replaces the declaration `was` by the present one. What a standby needs in its present state stays.
+    pub(super) fn redeclare(&mut self, was: &Parameters, options: &Options) {
+        let now = options.declared.now().parameters;
+        let is_override = |(key, value): &(&String, &String)| {
+            matches!(self.need(key), Need::ForNow(_)) && was.get(*key) != Some(value)
+        };
+        let needed: Parameters = self
+            .map
+            .iter()
+            .filter(is_override)
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        self.map.retain(|key, _| !was.contains_key(key) || is_managed(key));
+        self.base(options);
+        self.map.extend(needed);
+        if !self.get(CONNINFO).is_empty() {
+            self.stream_settings();
+        }
+        self.newer =
+            now.into_iter().filter(|(key, it)| was.get(key) != Some(it)).map(|it| it.0).collect();
     }
 
     /// What every start needs, whatever the role.
     pub(super) fn base(&mut self, options: &Options) {
-        self.isolation(options);
+        self.as_declared(ISOLATION, options);
         self.archive(options);
         // An earlier release wrote such settings of a declaration into this file.
         self.map.retain(|key, _| Bypass::overridden(key).is_none() || is_managed(key));
@@ -212,7 +269,7 @@ impl Managed {
         for (key, value) in all.filter(|(key, _)| Bypass::overridden(key).is_none()) {
             self.set(key, value);
         }
-        let fixed: [(&str, &str); 12] = [
+        let fixed: [(&str, &str); 10] = [
             ("hot_standby", "on"),
             ("wal_log_hints", "on"),
             ("fsync", "on"),
@@ -220,8 +277,6 @@ impl Managed {
             ("wal_retrieve_retry_interval", "100ms"),
             ("wal_receiver_status_interval", "1s"),
             ("restart_after_crash", "off"),
-            ("synchronous_commit", "on"),
-            ("password_encryption", "scram-sha-256"),
             ("recovery_target_timeline", "latest"),
             ("listen_addresses", ""),
             ("unix_socket_directories", ""),
@@ -229,6 +284,7 @@ impl Managed {
         for (key, value) in fixed {
             self.set(key, value);
         }
+        self.follow_site(options);
         if leaves_out(Mutant::ClosedOnDisk) {
             self.set("listen_addresses", "*");
             self.set("hba_file", options.data_dir.join(super::hba::IN_USE).display());
@@ -271,35 +327,35 @@ impl Managed {
             RESTORE,
             options.restore_command.as_deref().map(restore::setting).unwrap_or_default(),
         );
+        for key in DELAYS.into_iter().chain([FEEDBACK]) {
+            self.as_declared(key, options);
+        }
+        self.stream_settings();
+    }
+
+    /// What a standby needs while it streams.
+    fn stream_settings(&mut self) {
         self.set(RECEIVER_TIMEOUT, "2s");
         if self.syncs_slots() {
             self.set("sync_replication_slots", "on");
         }
         if self.version >= COPIES_SLOTS && self.get("wal_level") == "logical" {
             // Otherwise the primary removes rows of its catalogue that a copied slot decodes with.
-            self.set("hot_standby_feedback", "on");
-        }
-        let declared = options.declared.now().parameters;
-        for key in [STREAMING_DELAY, ARCHIVE_DELAY, APPLY_DELAY] {
-            match options.settings.get(key).or_else(|| declared.get(key)) {
-                Some(value) => self.set(key, value),
-                None => {
-                    self.map.remove(key);
-                }
-            }
+            self.set(FEEDBACK, "on");
         }
     }
 
     /// No means to receive WAL, and nothing that replay waits for.
-    pub(super) fn no_upstream(&mut self) {
+    pub(super) fn no_upstream(&mut self, options: &Options) {
         for key in [CONNINFO, SLOT, RESTORE] {
             self.set(key, "");
         }
+        self.map.remove("sync_replication_slots");
         // A primary may subscribe to other servers, and the timeout would count for these, too.
-        for key in [RECEIVER_TIMEOUT, "sync_replication_slots", "hot_standby_feedback"] {
-            self.map.remove(key);
+        for key in [RECEIVER_TIMEOUT, FEEDBACK] {
+            self.as_declared(key, options);
         }
-        for key in [STREAMING_DELAY, ARCHIVE_DELAY, APPLY_DELAY] {
+        for key in DELAYS {
             self.set(key, 0);
         }
     }
@@ -399,27 +455,50 @@ impl Managed {
         durable::write(&path, &format!("{}\n\n{INCLUDE}\n", kept.join("\n")), self.owner)
     }
 
+    /// What becomes of a line of `ALTER SYSTEM`.
+    fn fate(&self, key: &str, value: &str) -> Fate {
+        match self.need(key) {
+            Need::Always(_) if key == NAMES || needs::OF_THE_ROLE.contains(&key) => Fate::Dropped,
+            _ if self.map.get(key).is_none_or(|ours| ours == value) => Fate::Stays,
+            _ if self.newer.contains(key) => Fate::Removed,
+            Need::Always(_) => Fate::Removed,
+            Need::ForNow(_) => Fate::Suspended,
+            Need::None => Fate::Stays,
+        }
+    }
+
+    fn auto_conf(&self) -> Result<String, DiskError> {
+        Ok(durable::read(&self.data_dir.join(altered::FILE))?.unwrap_or_default())
+    }
+
+    /// Whether `ALTER SYSTEM` has overridden a value that Regent needs. What commits wait for is left out:
+    /// the agent reports such a change as tampering, and then corrects it.
+    pub(super) fn is_overridden(&self) -> Result<bool, DiskError> {
+        let all = super::foreign::settings([self.auto_conf()?.as_str()]);
+        let mut others = all.iter().filter(|(key, _)| ![NAMES, COMMIT].contains(&key.as_str()));
+        Ok(others.any(|(key, value)| self.fate(key, value) != Fate::Stays))
+    }
+
     fn strip_auto_conf(&self) -> Result<(), DiskError> {
-        let path = self.data_dir.join("postgresql.auto.conf");
-        let Some(text) = durable::read(&path)? else { return Ok(()) };
-        let ours = |line: &&str| self.map.contains_key(&key(line));
-        if !text.lines().any(|line| ours(&line)) {
+        let was = self.auto_conf()?;
+        let now = altered::rewritten(&was, |key, value| self.fate(key, value));
+        if now.lines().eq(was.lines()) {
             return Ok(());
         }
-        let kept: Vec<_> = text.lines().filter(|line| !ours(line)).collect();
-        durable::write(&path, &(kept.join("\n") + "\n"), self.owner)
+        let (before, after) = (altered::wanted(&was), altered::wanted(&now));
+        for setting in before.keys().filter(|key| !after.contains_key(*key)) {
+            tracing::warn!(
+                setting,
+                "ALTER SYSTEM overrides a setting of Regent; removing that value"
+            );
+        }
+        durable::write(&self.data_dir.join(altered::FILE), &now, self.owner)
     }
 }
 
 /// Whether a setting is in the file for the server's role, whatever a declaration says.
 fn is_managed(key: &str) -> bool {
     Bypass::overridden(key).is_some_and(|it| it.countermeasure == Countermeasure::Managed)
-}
-
-/// The key that a line of a configuration file sets; empty for a comment.
-fn key(line: &str) -> String {
-    let end = |c: char| c == '=' || c == '#' || c.is_ascii_whitespace();
-    line.trim_start().split(end).next().unwrap_or_default().to_ascii_lowercase()
 }
 
 /// What was stored soon is on disk from here on.
@@ -442,14 +521,6 @@ mod tests {
         assert!(MemberName::parse("Regent_Nobody").is_err());
         assert!(MemberName::parse(&"x".repeat(64)).is_err());
         assert!(MemberName::parse("a\"b").is_err());
-    }
-
-    #[test]
-    fn the_key_of_a_line_is_found_however_it_is_written() {
-        for line in ["fsync=off", "fsync off", "  FSYNC = off # why", "\tfsync\t'off'"] {
-            assert_eq!(key(line), "fsync", "{line:?}");
-        }
-        assert_eq!((key("# fsync = off"), key("")), (String::new(), String::new()));
     }
 
     #[test]

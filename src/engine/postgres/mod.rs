@@ -11,6 +11,7 @@
 //! | `declared` | the settings that the service declares |
 //! | `repair` | a superuser's way into a closed primary |
 //! | `restore` | the site's `restore_command`, which runs only when the upstream lacks the WAL |
+//! | `needs`, `altered`, `overridden` | what Regent overrides and why; `ALTER SYSTEM`; the differences |
 //! | `setup` | what only an operator's verb does to a directory |
 //! | `adopt`, `foreign`, `release` | a cluster that was not, or will not be, Regent's |
 //! | `link`, `login`, `secure`, `observe`, `commit` | sessions, facts, commits that must be acknowledged |
@@ -32,6 +33,7 @@
 
 mod access;
 mod adopt;
+mod altered;
 mod archive;
 mod bypass;
 mod checkpoint;
@@ -57,8 +59,10 @@ mod login;
 mod managed;
 mod marker;
 mod memory;
+mod needs;
 mod observe;
 mod options;
+mod overridden;
 mod own_files;
 pub mod partitions;
 mod passfile;

@@ -10,7 +10,7 @@ use std::path::Path;
 use super::managed::{self, Managed};
 use super::options::Options;
 use super::programs::Programs;
-use super::{control, demands, durable, hba};
+use super::{altered, control, demands, durable, hba};
 use crate::error::{DiskError, RebuildError};
 
 const BEGIN: &str = "# --- left by Regent, which does not manage this cluster any more ---";
@@ -72,6 +72,10 @@ pub(super) fn release(options: &Options, programs: &Programs) -> Result<(), Rebu
         if !value.is_empty() {
             lines.push(managed::setting(key, value));
         }
+    }
+    if let Some(text) = durable::read(&dir.join(altered::FILE))? {
+        let resumed = altered::rewritten(&text, |_, _| altered::Fate::Stays);
+        durable::write_if_other(&dir.join(altered::FILE), &resumed, programs.owner)?;
     }
     let rules = hba::plain_text(options);
     durable::write(&dir.join("pg_hba.conf"), &rules, programs.owner)?;

@@ -70,7 +70,11 @@ impl Postgres {
     /// # Errors
     /// When the server's programs cannot be asked.
     pub async fn check_configuration(&self) -> Result<Review, DiskError> {
-        review::look(self).await
+        let mut review = review::look(self).await?;
+        // Only a server that runs has values in force.
+        let overridden = self.overridden().await.unwrap_or_default();
+        review.ignored.extend(overridden.into_iter().map(|(_, sentence)| sentence));
+        Ok(review)
     }
 
     /// The server that runs on the directory, whether Regent or an operator started it.

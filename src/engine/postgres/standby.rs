@@ -78,7 +78,7 @@ async fn look(link: &Link, by: Instant) -> Result<Look, ChangeError> {
 pub(super) async fn erase(pg: &Postgres) -> Result<(), DiskError> {
     pg.change(|options, programs| {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
-        managed.no_upstream();
+        managed.no_upstream(options);
         managed.keep_delay(options);
         managed.names_of_standby();
         managed.store()
@@ -90,7 +90,7 @@ pub(super) async fn erase(pg: &Postgres) -> Result<(), DiskError> {
 async fn erase_soon(pg: &Postgres) -> Result<(), DiskError> {
     pg.change(|options, programs| {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
-        managed.no_upstream();
+        managed.no_upstream(options);
         managed.keep_delay(options);
         managed.names_of_standby();
         managed.store_soon()

@@ -65,7 +65,7 @@ pub(super) fn prepare(
             managed.store()?;
         }
         StartAs::Primary { names } => {
-            managed.no_upstream();
+            managed.no_upstream(options);
             managed.names(names);
             managed.store()?;
         }
@@ -126,7 +126,7 @@ async fn lay_histories(pg: &Postgres, cluster: Cluster, is_standby: bool) -> Res
 pub(super) fn lay_closed(options: &Options, programs: &Programs) -> Result<(), DiskError> {
     let mut managed = Managed::afresh(&options.data_dir, programs.owner);
     managed.base(options);
-    managed.no_upstream();
+    managed.no_upstream(options);
     managed.names_of_standby();
     managed.store()?;
     hba::put(options, None, programs.owner)

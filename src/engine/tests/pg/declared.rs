@@ -1,5 +1,7 @@
 //! Settings that a service declares.
 
+use std::time::Instant;
+
 use regent_engine::postgres::{DeclaredSettings, Postgres};
 use regent_engine::{Engine, StartAs};
 
@@ -89,4 +91,59 @@ async fn no_setting_promotes_a_standby_wherever_it_is_written() {
     let review = standby.pg.review(true).await.unwrap();
     assert!(names.iter().all(|it| review.ignored.concat().contains(it)), "{review:?}");
     assert_eq!(review.errors(), Vec::<&str>::new());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_settings_of_the_site_outlast_a_role_change_and_each_override_has_its_reason() {
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    let standby = rig.standby("b", &primary).await;
+    let (pg, handle) = (&standby.pg, standby.handle());
+    let declared =
+        |work_mem| declare(&[("hot_standby_feedback", "on"), ("work_mem", work_mem)], None);
+    pg.declare(declared("7MB"), Some(&handle)).await.unwrap();
+    pg.open_clients(&[], &handle, LONG).await.unwrap();
+    let admin = standby.admin(&rig).await;
+    let alter = async |what: &str| {
+        admin.batch_execute(&format!("ALTER SYSTEM {what}")).await.unwrap();
+        admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    };
+    let asked = [
+        ("max_standby_streaming_delay", "15min"),
+        ("password_encryption", "md5"),
+        ("synchronous_commit", "remote_apply"),
+        ("work_mem", "9MB"),
+    ];
+    for (key, value) in
+        asked.into_iter().chain([("fsync", "off"), ("wal_receiver_timeout", "1min")])
+    {
+        alter(&format!("SET {key} = '{value}'")).await;
+    }
+    let shows = async |key: &str, value: &str| {
+        let began = Instant::now();
+        while standby.value(&rig, &format!("SHOW {key}")).await != value {
+            assert!(began.elapsed() < LONG, "{key} is not {value}");
+        }
+    };
+    pg.declare(declared("7MB"), Some(&handle)).await.unwrap();
+    shows("fsync", "on").await;
+    let found = pg.overridden().await.unwrap();
+    let reasons =
+        [("fsync", "a crash"), ("wal_receiver_timeout", "a dead primary"), ("work_mem", "RESET")];
+    assert_eq!(found.len(), reasons.len(), "{found:?}");
+    assert!(
+        reasons.iter().all(|(key, why)| found.iter().any(|it| it.0 == *key && it.1.contains(why)))
+    );
+
+    pg.detach(&handle, LONG).await.unwrap();
+    shows("max_standby_streaming_delay", "0").await;
+    shows("wal_receiver_timeout", "1min").await;
+    // This rewrites the file while a value is suspended.
+    alter("RESET fsync").await;
+    pg.follow(&primary.upstream_of("b"), &handle).await.unwrap();
+    for (key, value) in asked.into_iter().chain([("hot_standby_feedback", "on")]) {
+        shows(key, value).await;
+    }
+    pg.declare(declared("8MB"), Some(&handle)).await.unwrap();
+    shows("work_mem", "8MB").await;
 }
