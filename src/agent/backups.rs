@@ -21,9 +21,11 @@ const LOOK: Duration = Duration::from_secs(10);
 /// A new primary first serves the clients that come back.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// Prepares the archive each time that this instance becomes primary, and reports when archiving fails.
+/// Reports when archiving fails on a primary, whoever has set it up. With a backup program, it first prepares
+/// the archive each time that this instance becomes primary.
 pub(crate) async fn keep(
     postgres: Arc<Postgres>,
+    has_program: bool,
     mut situation: watch::Receiver<Situation>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -32,12 +34,18 @@ pub(crate) async fn keep(
     while situation.wait_for(is_primary).await.is_ok() {
         let work = async {
             tokio::time::sleep(SETTLE).await;
-            loop {
+            let mut is_ready = !has_program;
+            while !is_ready {
                 match postgres.prepare_archive().await {
-                    Ok(count) => break tracing::info!(added = count, "the archive is ready"),
-                    Err(error) => tell(Some(failed("")(error).why)),
+                    Ok(count) => {
+                        tracing::info!(added = count, "the archive is ready");
+                        is_ready = true;
+                    }
+                    Err(error) => {
+                        tell(Some(failed("")(error).why));
+                        tokio::time::sleep(LOOK).await;
+                    }
                 }
-                tokio::time::sleep(LOOK).await;
             }
             loop {
                 if let Ok(trouble) = postgres.archive_trouble().await {

@@ -1,34 +1,54 @@
-//! The certificates of this host, looked at so that people hear of their end a month before it.
+//! The certificates of this host: the agent's own, and the one that PostgreSQL serves. Operators hear of
+//! their end a month before it, and PostgreSQL gets a renewed one.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_rpc::tls::{Tls, expiry_of_file};
+use regent_engine::postgres::{Postgres, Served};
+use regent_rpc::tls::{Tls, expiry_of_der, expiry_of_file};
 use tokio::sync::mpsc;
 
+use crate::guard::Guard;
 use crate::report::Report;
 
-/// Days matter here; the look costs two small files.
-const EVERY: Duration = Duration::from_secs(20);
+/// A look costs one small question and some small files.
+const EVERY: Duration = Duration::from_secs(5);
 
-/// Reports until the agent ends; `server` is the certificate of PostgreSQL, where it has one.
-pub async fn watch(tls: Arc<Tls>, server: Option<PathBuf>, reports: mpsc::UnboundedSender<Report>) {
-    loop {
-        let (tls, server) = (Arc::clone(&tls), server.clone());
+/// Reports until the agent ends. `configured` is the certificate that PostgreSQL will serve when it starts.
+pub async fn watch(
+    tls: Arc<Tls>,
+    (postgres, guard): (Arc<Postgres>, Guard),
+    configured: Option<PathBuf>,
+    reports: mpsc::UnboundedSender<Report>,
+) {
+    let mut served: Option<Served> = None;
+    while !reports.is_closed() {
+        if !guard.is_running() {
+            served = None;
+        } else if let Ok(now) = postgres.served(served.as_ref(), &guard).await {
+            served = now;
+        }
+        let stale = served.as_ref().filter(|it| it.is_stale).map(|it| {
+            format!(
+                "PostgreSQL serves another certificate than {} has, also after a reload: its log says why",
+                it.file.display()
+            )
+        });
+        let _ = reports.send(Report::Condition(ConditionKind::CertificateNotLoaded, stale));
+        let (tls, served, configured) = (Arc::clone(&tls), served.clone(), configured.clone());
         let looked = tokio::task::spawn_blocking(move || {
-            let server = server.and_then(|path| {
-                let what = format!("PostgreSQL's certificate {}", path.display());
-                expiry_of_file(&what, &path)
-            });
+            let what = |path: &PathBuf| format!("PostgreSQL's certificate {}", path.display());
+            let server = match served {
+                Some(served) => expiry_of_der(&what(&served.file), &served.certificate),
+                None => configured.and_then(|path| expiry_of_file(&what(&path), &path)),
+            };
             tls.expiry_warnings().into_iter().chain(server).collect::<Vec<_>>()
         });
         let found = looked.await.unwrap_or_default();
         let detail = (!found.is_empty()).then(|| format!("{}: renew it in time", found.join("; ")));
-        if reports.send(Report::Condition(ConditionKind::CertificateExpires, detail)).is_err() {
-            return;
-        }
+        let _ = reports.send(Report::Condition(ConditionKind::CertificateExpires, detail));
         tokio::time::sleep(EVERY).await;
     }
 }

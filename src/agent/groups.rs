@@ -149,5 +149,7 @@ pub(crate) struct Tasks {
     pub slots: watch::Sender<Option<crate::slots::Wanted>>,
     /// The settings that the service declares.
     pub settings: watch::Sender<Option<DeclaredSettings>>,
+    /// What the checks of the application need to know.
+    pub health: watch::Sender<Option<crate::health::Wanted>>,
     pub reports: mpsc::UnboundedSender<Report>,
 }

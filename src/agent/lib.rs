@@ -32,6 +32,7 @@ mod formats_tests;
 mod groups;
 mod guard;
 mod hang_up;
+mod health;
 mod http;
 mod init;
 mod lease;

@@ -179,9 +179,13 @@ impl Agent {
             reads,
             takes_reads: reads
                 && steady
-                && ![ConditionKind::ReplayPaused, ConditionKind::ReplayDelayed]
-                    .into_iter()
-                    .any(|it| self.local.conditions.has(it)),
+                && ![
+                    ConditionKind::ReplayPaused,
+                    ConditionKind::ReplayDelayed,
+                    ConditionKind::ApplicationRefused,
+                ]
+                .into_iter()
+                .any(|it| self.local.conditions.has(it)),
             held: naming.may_serve() && !self.cluster.view.holds_lease,
             answers: self.local.seen.is_some() && self.local.probe.is_answered(),
             epoch: self.notes.book.led.to_string(),

@@ -218,8 +218,11 @@ async fn assemble(
         reports.clone(),
     ));
     tasks.spawn(settings::watch(Arc::clone(&engine), beat.clone(), is_paused, reports.clone()));
-    let server = config.postgres.tls.as_ref().map(|files| files.cert.clone());
-    tasks.spawn(certificates::watch(tls, server, reports.clone()));
+    let server = (Arc::clone(&postgres), guard.clone());
+    let configured = config.postgres.tls.as_ref().map(|files| files.cert.clone());
+    tasks.spawn(certificates::watch(tls, server.clone(), configured, reports.clone()));
+    let (health, checked) = watch::channel(None);
+    tasks.spawn(crate::health::watch(Arc::clone(&postgres), checked, reports.clone()));
     let doubts = Arc::clone(&suspect);
     tasks.spawn(probes::certify(
         Arc::clone(&engine),
@@ -246,7 +249,6 @@ async fn assemble(
     let log = config.postgres.data_dir.with_extension("log");
     let member = Arc::new(Member::new(site, config.service.clone(), log.clone(), reports.clone()));
     tasks.spawn(Arc::clone(&member).work());
-    let server = (Arc::clone(&postgres), guard.clone());
     let state_dir = config.state_dir.clone();
     tasks.spawn(crate::repair::serve(state_dir, server, Arc::clone(&page), reports.clone()));
     let cutovers = cutovers(&config, postgres, &guard, &reports, &mut tasks);
@@ -303,7 +305,7 @@ async fn assemble(
         page,
         steady: Steady::default(),
         status: Status::new(config.state_dir.join("status.json")),
-        tasks: Tasks { look, canary, prepare, slots, settings, reports },
+        tasks: Tasks { look, canary, prepare, slots, settings, health, reports },
         cluster: Cluster::default(),
         work: Work::default(),
         outbox: Outbox::new(beat),
@@ -328,9 +330,13 @@ fn cutovers(
     tasks: &mut tokio::task::JoinSet<()>,
 ) -> Cutovers {
     let (situation, heard) = watch::channel(Situation::default());
-    if config.backup.is_some() {
-        tasks.spawn(crate::backups::keep(postgres.clone(), heard.clone(), reports.clone()));
-    }
+    let has_program = config.backup.is_some();
+    tasks.spawn(crate::backups::keep(
+        postgres.clone(),
+        has_program,
+        heard.clone(),
+        reports.clone(),
+    ));
     if config.postgres.restore_command.is_some() {
         tasks.spawn(crate::backups::watch_restores(
             postgres.clone(),

@@ -31,6 +31,12 @@ impl Agent {
             *now = wanted;
             differs
         });
+        let health = matches!(run, Run::Standby | Run::Primary).then(|| crate::health::Wanted {
+            is_primary: run == Run::Primary,
+            check: self.policy().and_then(|policy| policy.check.clone()),
+            open_at: self.local.open.then(|| self.tools.source(&self.tools.me).ok()).flatten(),
+        });
+        self.tasks.health.send_if_modified(|now| std::mem::replace(now, health.clone()) != health);
     }
 
     /// Takes what an instruction says of settings and work.

@@ -57,6 +57,7 @@ impl fmt::Display for Pending {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { name, now, then, unit, .. } = self;
         let unit = if unit.is_empty() { String::new() } else { format!(" x {unit}") };
+        let [now, then] = [now, then].map(|it| if it.is_empty() { "empty" } else { it });
         write!(f, "{name} is {now}{unit}, and {then}{unit} after a restart")
     }
 }
@@ -92,4 +93,15 @@ impl Review {
         }
         all
     }
+}
+
+/// What the application would meet on an instance, one sentence each.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// Why a login would fail.
+    pub refuses: Vec<String>,
+    /// Collations and extensions that this host has otherwise than the data expects.
+    pub differs: Vec<String>,
+    /// Databases that will refuse writes soon.
+    pub wraparound: Vec<String>,
 }

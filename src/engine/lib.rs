@@ -26,7 +26,7 @@ pub mod postgres;
 mod scarce;
 
 pub use answer::Answer;
-pub use checks::{Demand, Pending, Replay, Review, list as demands_text};
+pub use checks::{Demand, Health, Pending, Replay, Review, list as demands_text};
 pub use engine::{Child, Engine, Postmaster, Turn};
 pub use error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
 pub use facts::{

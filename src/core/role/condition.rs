@@ -68,13 +68,21 @@ pub enum ConditionKind {
     ReadsArchive,
     /// A setting is in force otherwise than the site asks; the detail has the reason.
     SettingOverridden,
+    /// A login of the application would fail here, or the service's own check does.
+    ApplicationRefused,
+    /// The host lacks an extension of the data, or has another version of a collation.
+    HostDiffers,
+    /// The server serves another certificate than its file has, also after a reload.
+    CertificateNotLoaded,
+    /// A database will run out of transaction ids soon.
+    WraparoundNear,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 31] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -101,6 +109,10 @@ impl ConditionKind {
         Self::RepairAdmitted,
         Self::ReadsArchive,
         Self::SettingOverridden,
+        Self::ApplicationRefused,
+        Self::HostDiffers,
+        Self::CertificateNotLoaded,
+        Self::WraparoundNear,
         Self::Other,
     ];
 
@@ -133,6 +145,10 @@ impl ConditionKind {
             Self::RepairAdmitted => "repair_admitted",
             Self::ReadsArchive => "reads_archive",
             Self::SettingOverridden => "setting_overridden",
+            Self::ApplicationRefused => "application_refused",
+            Self::HostDiffers => "host_differs",
+            Self::CertificateNotLoaded => "certificate_not_loaded",
+            Self::WraparoundNear => "wraparound_near",
             Self::Other => "other",
         }
     }
@@ -163,5 +179,6 @@ pub struct Condition {
 /// Whether an instance with these conditions gets the role only when no other instance can have it.
 /// It holds the data, but clients could not write to it.
 pub fn bars(conditions: &[Condition]) -> bool {
-    conditions.iter().any(|condition| condition.kind == ConditionKind::ClientsShutOut)
+    use ConditionKind::{ApplicationRefused, ClientsShutOut};
+    conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused))
 }

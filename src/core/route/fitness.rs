@@ -70,7 +70,7 @@ enum Look {
     Well,
     /// It may pass.
     Poor,
-    /// It is no standby, or replays nothing.
+    /// It is no standby, replays nothing, or would refuse the application.
     Not,
 }
 
@@ -152,6 +152,7 @@ fn look(seen: &Observation, lag: u64, counted: bool) -> Look {
     // this: it stops growing after the last write.
     if seen.run != Run::Standby
         || seen.condition(ConditionKind::ReplayPaused).is_some()
+        || seen.condition(ConditionKind::ApplicationRefused).is_some()
         || seen.is_delayed()
     {
         return Look::Not;

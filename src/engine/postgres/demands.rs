@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::link::{Link, get};
 use super::options::Options;
 use super::programs::Programs;
-use super::{control, durable, managed, scratch};
+use super::{control, durable, foreign, libraries, managed, scratch};
 use crate::checks::{Demand, list};
 use crate::error::{DiskError, SqlError};
 use crate::orders::{StartAs, StartCommand};
@@ -43,9 +43,10 @@ const RAISED: &str =
     "SELECT name, setting FROM pg_settings WHERE source = 'command line' AND name IN
   ('max_connections', 'max_worker_processes', 'max_wal_senders', 'max_prepared_transactions',
   'max_locks_per_transaction')";
-/// The managed file's settings are left out: the kept file includes that file as it is by then.
+/// The managed file's settings are left out: the kept file includes that file as it is by then. The
+/// libraries in force are kept wherever they were named.
 const CONFIGURED: &str = "SELECT name, setting FROM pg_settings WHERE source = 'configuration file'
-  AND sourcefile NOT LIKE '%/regent.conf' ORDER BY name";
+  AND sourcefile NOT LIKE '%/regent.conf' OR name = 'shared_preload_libraries' ORDER BY name";
 
 /// Whether a standby needs this setting at least as high as its primary.
 pub(super) fn is_demanded(setting: &str) -> bool {
@@ -114,8 +115,20 @@ pub(super) async fn fit(
             why,
             "postgresql.conf has a fault: the server starts with its last settings"
         );
-        option(command, "config_file", last);
+        option(command, "config_file", &last);
         has = Ok(values);
+    }
+    // On the command line, because `ALTER SYSTEM` overrides each file.
+    if let Ok(Some(why)) = libraries::fault_of_start(options, programs).await
+        && let Some(text) = durable::read(&last)?
+        && let Some(list) = foreign::settings([text.as_str()]).get(libraries::AT_START)
+    {
+        tracing::error!(
+            why,
+            list,
+            "a library is missing; starting with the libraries of the last run"
+        );
+        option(command, libraries::AT_START, list);
     }
     let (Ok(has), StartAs::Standby { .. }) = (has, start) else { return Ok(()) };
     let low = lower(has, demanded(dir, programs).await?);

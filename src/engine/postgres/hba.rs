@@ -35,9 +35,12 @@ impl Purpose {
 fn closed_text(options: &Options, rules: &Rules) -> String {
     let (agent, stream, rewind) = (super::AGENT, super::REPLICATION, super::REWIND);
     let mut text = String::from("# Written by Regent; changes are lost.\n");
+    // The agent checks each database as a client meets it.
     if options.socket_dir.is_some() {
-        text += &format!("local postgres {agent},{stream} scram-sha-256\n");
+        text +=
+            &format!("local postgres {stream} scram-sha-256\nlocal all {agent} scram-sha-256\n");
     }
+    text += &format!("host all {agent} 127.0.0.1/32 scram-sha-256\n");
     for loopback in ["127.0.0.1/32", "::1/128"] {
         text += &format!("host postgres {agent},{stream},{rewind} {loopback} scram-sha-256\n");
         text += &format!("host replication {stream} {loopback} scram-sha-256\n");

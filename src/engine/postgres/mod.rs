@@ -12,6 +12,7 @@
 //! | `repair` | a superuser's way into a closed primary |
 //! | `restore` | the site's `restore_command`, which runs only when the upstream lacks the WAL |
 //! | `needs`, `altered`, `overridden` | what Regent overrides and why; `ALTER SYSTEM`; the differences |
+//! | `health`, `libraries`, `served` | what the application would meet: databases, libraries, the certificate |
 //! | `setup` | what only an operator's verb does to a directory |
 //! | `adopt`, `foreign`, `release` | a cluster that was not, or will not be, Regent's |
 //! | `link`, `login`, `secure`, `observe`, `commit` | sessions, facts, commits that must be acknowledged |
@@ -49,10 +50,12 @@ mod engine;
 mod foreign;
 mod fork;
 mod hba;
+mod health;
 mod history;
 mod init;
 mod kept;
 mod knock;
+mod libraries;
 mod link;
 mod logical;
 mod login;
@@ -80,6 +83,7 @@ mod scram;
 mod scratch;
 mod secure;
 mod segment;
+mod served;
 mod sessions;
 mod setup;
 mod shutdown;
@@ -113,6 +117,7 @@ pub use declared::{Declared, DeclaredSettings};
 pub use options::Options;
 pub use programs::Programs;
 pub use secure::TlsFiles;
+pub use served::Served;
 pub use slots::slot_name;
 
 use crate::error::{DiskError, SqlError};

@@ -110,6 +110,9 @@ pub(super) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
             }
         }
     }
+    if has_data && let Ok(Some(why)) = super::libraries::fault_of_start(options, programs).await {
+        review.faults.push(format!("{why}; a start uses the libraries of the last run"));
+    }
     let verdict = access::judge(options, programs).await?;
     let is_on = |setting: Result<String, String>| setting.is_ok_and(|value| value == "on");
     let has_tls = options.tls.is_some()

@@ -19,7 +19,7 @@ use super::{REPLICATION, control, link, passfile};
 use crate::orders::{Secret, Source};
 
 const PROTOCOL: i32 = 3 << 16;
-const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+pub(super) const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// Longer than any answer here; WAL comes in messages of 128 KiB.
 const LONGEST: usize = 1 << 20;
 

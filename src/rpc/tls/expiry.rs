@@ -38,6 +38,11 @@ pub fn expiry_of_file(what: &str, path: &Path) -> Option<String> {
     of(what, &facts(chain.first()?).ok()?)
 }
 
+/// The same for a certificate in DER.
+pub fn expiry_of_der(what: &str, certificate: &[u8]) -> Option<String> {
+    of(what, &facts(certificate).ok()?)
+}
+
 impl Tls {
     /// Says that a certificate of this process, or an authority, ends soon. For people.
     pub fn expiry_warnings(&self) -> Vec<String> {

@@ -37,7 +37,7 @@ use tokio::task::JoinHandle;
 
 pub use accept::{AcceptLimits, TlsStats, seats_of};
 pub use connection::Connection;
-pub use expiry::expiry_of_file;
+pub use expiry::{expiry_of_der, expiry_of_file};
 pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
 pub use places::{NoPlace, Shares};

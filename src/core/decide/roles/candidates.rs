@@ -145,6 +145,15 @@ impl<'l> Look<'l> {
         fact.is_some_and(|fact| condition::bars(&fact.observation.conditions))
     }
 
+    /// Whether its host lacks an extension, or sorts otherwise. An operator may choose it all the same:
+    /// that is how the hosts of a service get a new operating system.
+    pub(super) fn differs(&self, name: &InstanceName) -> bool {
+        let fact = self.view.facts.of(self.name, name);
+        fact.is_some_and(|it| {
+            it.observation.condition(condition::ConditionKind::HostDiffers).is_some()
+        })
+    }
+
     /// How far an automatic failover may go from where the holder is.
     pub(super) fn in_scope(&self, candidate: &InstanceSpec) -> bool {
         is_in_scope(self.spec, home(self.spec, self.role), candidate)
@@ -164,8 +173,9 @@ impl<'l> Look<'l> {
     }
 
     /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one that
-    /// people asked for (at whatever distance), one outside of an evacuated area, one with the slot for the
-    /// other site of a pair, the one that holds most, then by the holder's zone, by priority and by name.
+    /// people asked for (at whatever distance), one whose host fits the data, one outside of an evacuated
+    /// area, one with the slot for the other site of a pair, the one that holds most, then by the holder's
+    /// zone, by priority and by name.
     pub(super) fn candidates(&self, asked: Option<&InstanceName>) -> Vec<Candidate<'l>> {
         let Some(fence) = &self.role.fence else { return Vec::new() };
         let home = home(self.spec, self.role);
@@ -181,6 +191,7 @@ impl<'l> Look<'l> {
             Reverse((
                 !self.is_barred(&it.spec.name),
                 asked_for,
+                !self.differs(&it.spec.name),
                 !self.view.state.is_closed(&it.spec.locality)
                     || leaves_out(Mutant::FailoverAvoidsClosed),
                 !self

@@ -141,14 +141,17 @@ impl Look<'_> {
         candidate: &Candidate<'_>,
     ) -> bool {
         let since = self.memory.cut.map_or(Micros(0), |(_, at)| self.view.now.since(at));
-        let is_asked = asked.is_none_or(|asked| *asked == candidate.spec.name);
+        let name = &candidate.spec.name;
+        let is_asked = asked.is_none_or(|asked| asked == name);
         let all_here = self.worth_waiting_for(fence, asked, candidate).iter().all(|one| {
             Some(&one.name) == self.role.holder.as_ref()
                 || fence.receipts.get(&one.name).is_some_and(|it| it.proof >= Proof::Recruited)
                 || !self.is_fresh(&one.name)
         });
         let patience = match (is_asked, fence.kind.is_planned()) {
-            (true, _) if self.lacks_standbys(fence, &candidate.spec.name) => NEEDED_STRAGGLERS,
+            (true, _) if self.lacks_standbys(fence, name) => NEEDED_STRAGGLERS,
+            // A sound instance is worth the same wait.
+            (true, _) if self.is_barred(name) || self.differs(name) => NEEDED_STRAGGLERS,
             (true, _) => STRAGGLERS,
             (false, true) => RESIGN_WITHIN,
             (false, false) => WISH,

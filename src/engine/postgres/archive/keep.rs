@@ -11,6 +11,8 @@ use crate::postgres::link::get;
 use crate::postgres::{Postgres, control, durable};
 
 const QUESTION: Duration = Duration::from_secs(5);
+/// A command that hangs counts no failure. An archiver that saves nothing for so long is stuck.
+const STUCK: &str = "2 min";
 
 impl Postgres {
     fn archive(&self) -> Result<&Archive, DiskError> {
@@ -52,20 +54,28 @@ impl Postgres {
     pub async fn archive_trouble(&self) -> Result<Option<String>, SqlError> {
         let by = Instant::now() + QUESTION;
         let sql = format!(
-            "SELECT current_setting('archive_mode') <> 'off'
-                 AND current_setting('archive_command') LIKE '%{}' AS is_on,
+            "SELECT current_setting('archive_mode') <> 'off' AS is_on,
+               current_setting('archive_command') LIKE '%{}' AS is_ours,
                CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
-                 THEN last_failed_wal END AS failed FROM pg_stat_archiver",
+                 THEN last_failed_wal END AS failed,
+               CASE WHEN coalesce(last_archived_time, '-infinity') < now() - '{STUCK}'::interval
+                 THEN (SELECT min(split_part(name, '.', 1)) FROM pg_ls_archive_statusdir()
+                   WHERE name LIKE '%.ready' AND modification < now() - '{STUCK}'::interval)
+               END AS waiting FROM pg_stat_archiver",
             super::MARK
         );
         let row = self.monitor(by).await?.row("look at the archiver", &sql, by).await?;
-        if !get::<bool>(&row, "is_on")? {
+        let is_on = get::<bool>(&row, "is_on")?;
+        if self.options.archive.is_some() && !(is_on && get(&row, "is_ours")?) {
             return Ok(Some("the server archives nothing until `regent restart`".to_owned()));
         }
-        let failed = get::<Option<String>>(&row, "failed")?;
-        Ok(failed.map(|name| {
+        let failed = get::<Option<String>>(&row, "failed")?.map(|name| {
             format!("{name} cannot be archived, so WAL fills the disk: PostgreSQL's log says why")
-        }))
+        });
+        let waiting = get::<Option<String>>(&row, "waiting")?.map(|name| {
+            format!("{name} has waited {STUCK} for the archive: archive_command hangs, or is empty")
+        });
+        Ok(failed.or(waiting).filter(|_| is_on))
     }
 
     /// The backups of the archive, oldest first, and whether each leads to the present data.

@@ -8,6 +8,7 @@ mod declared;
 mod disk;
 mod failover;
 mod full;
+mod health;
 mod interrupted;
 mod names;
 mod partitions;

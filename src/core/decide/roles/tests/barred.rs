@@ -42,3 +42,23 @@ fn an_instance_without_the_slot_for_the_other_site_is_the_last_choice() {
         assert_eq!(bench.holder(), holder);
     }
 }
+
+#[test]
+fn a_host_that_would_fail_the_application_is_passed_over_and_its_receipt_counts() {
+    for (kind, asked, holder) in [
+        (ConditionKind::ApplicationRefused, None, "c"),
+        (ConditionKind::ApplicationRefused, Some("b"), "c"),
+        (ConditionKind::HostDiffers, None, "c"),
+        (ConditionKind::HostDiffers, Some("b"), "b"),
+    ] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: asked.map(name) });
+        let detail = "no locale".to_owned();
+        bench.says("b", |seen| seen.conditions = vec![Condition { kind, since_ms: 1, detail }]);
+        for who in OTHERS {
+            bench.receipt(who, Proof::Recruited, Some(100_000), true);
+        }
+        bench.decide_for(&OTHERS, TICK);
+        assert_eq!(bench.holder(), holder, "{kind} {asked:?}");
+    }
+}
