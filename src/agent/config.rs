@@ -5,6 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use regent_core::id::{InstanceName, ServiceName};
+use regent_engine::postgres::Environment;
 use regent_rpc::path::normal;
 use serde::Deserialize;
 
@@ -200,6 +201,9 @@ pub struct PostgresConfig {
     /// The user that PostgreSQL runs as when the agent is root.
     #[serde(default)]
     pub run_as: Option<String>,
+    /// Variables for PostgreSQL and the backup program, beside those of the agent itself.
+    #[serde(default, deserialize_with = "variables")]
+    pub environment: Environment,
     /// Where the programs of other major versions are, for an upgrade and the way back.
     #[serde(default)]
     pub other_bin_dirs: Vec<PathBuf>,
@@ -235,6 +239,26 @@ pub enum WalLevel {
 const MAX_SENDERS: u32 = 262_143;
 /// And for what is kept, in MiB.
 const MAX_KEEP_MIB: u64 = 2_147_483_647;
+
+/// The start command of the fencer has room for so many bytes of named variables.
+const MAX_VARIABLES_BYTES: usize = 8 << 10;
+
+fn variables<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Environment, D::Error> {
+    let all = BTreeMap::<String, String>::deserialize(from)?;
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    let wrong = |why: String| Err(serde::de::Error::custom(why));
+    if let Some((name, _)) = all
+        .iter()
+        .find(|(name, it)| name.is_empty() || !name.chars().all(is_plain) || it.contains('\0'))
+    {
+        return wrong(format!("{name:?} cannot be a variable: use letters, digits and _"));
+    }
+    if all.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > MAX_VARIABLES_BYTES
+    {
+        return wrong(format!("the variables have more than {MAX_VARIABLES_BYTES} bytes"));
+    }
+    Ok(all.into_iter().collect())
+}
 
 fn wal_keep_mib() -> u64 {
     256
@@ -493,100 +517,5 @@ impl Watchdog {
 }
 
 #[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-
-    fn parse(change: impl Fn(&str) -> String) -> Result<AgentConfig, ConfigError> {
-        let text = r#"
-service = "orders"
-instance = "pg1"
-nodes = ["127.0.0.1:7400"]
-state_dir = "agent"
-[tls]
-cert = "a.crt"
-key = "a.key"
-ca = "ca.crt"
-trust_domain = "lab"
-[http]
-address = "127.0.0.1:8008"
-[postgres]
-data_dir = "data"
-listen_host = "127.0.0.1"
-port = 5432
-passfile = "regent.pgpass"
-"#;
-        let name = format!("regent-agent-config-{}-{}", std::process::id(), rand::random::<u64>());
-        let dir = std::env::temp_dir().join(name);
-        std::fs::create_dir_all(&dir).unwrap();
-        let path = dir.join("agent.toml");
-        std::fs::write(&path, change(text)).unwrap();
-        let config = AgentConfig::read(&path);
-        std::fs::remove_dir_all(&dir).unwrap();
-        config
-    }
-
-    #[test]
-    fn paths_are_relative_to_the_file_and_defaults_are_the_protocols() {
-        let config = parse(str::to_owned).unwrap();
-        assert!(config.postgres.data_dir.is_absolute() && config.tls.key.ends_with("a.key"));
-        assert_eq!((config.report_interval_ms, config.fence_budget_ms), (200, 250));
-    }
-
-    #[test]
-    fn routers_are_told_an_address_that_is_one_elsewhere_too() {
-        let told = |address: &str, advertise: Option<&str>| {
-            Http { address: address.into(), advertise: advertise.map(Into::into) }.told()
-        };
-        assert_eq!(told("10.0.0.1:8008", None), "10.0.0.1:8008");
-        assert_eq!(
-            (told("0.0.0.0:8008", None), told("[::]:81", None)),
-            (":8008".into(), ":81".into())
-        );
-        assert_eq!(told("0.0.0.0:8008", Some("db1.lan:80")), "db1.lan:80");
-        let any = |address: &str| Http { address: address.into(), advertise: None }.told_on(81);
-        assert_eq!((any("127.0.0.1:0"), any("0.0.0.0:0")), ("127.0.0.1:81".into(), ":81".into()));
-        assert_eq!(any("127.0.0.1:8008"), "127.0.0.1:8008");
-    }
-
-    #[test]
-    fn what_is_wrong_is_named() {
-        let of = |change: &dyn Fn(&str) -> String| parse(change).unwrap_err();
-        let typo = of(&|text| text.replace("port = 5432", "prot = 5432"));
-        assert!(std::error::Error::source(&typo).unwrap().to_string().contains("prot"), "{typo}");
-        let none = of(&|text| text.replace("[\"127.0.0.1:7400\"]", "[]"));
-        assert!(none.to_string().starts_with("nodes:"), "{none}");
-        let inside =
-            of(&|text| text.replace("state_dir = \"agent\"", "state_dir = \"data/agent\""));
-        assert!(inside.to_string().starts_with("state_dir:"), "{inside}");
-        for said in ["db1.lan", "db1.lan:0"] {
-            let key = format!("[http]\nadvertise = {said:?}");
-            let wrong = of(&|text: &str| text.replace("[http]", &key));
-            assert!(wrong.to_string().starts_with("http.advertise:"), "{said:?}: {wrong}");
-        }
-        let wrong = of(&|text| text.replace("127.0.0.1:8008", "127.0.0.1"));
-        assert!(wrong.to_string().starts_with("http.address:"), "{wrong}");
-        for (line, field) in [
-            ("wal_keep_mib = 2147483648", "postgres.wal_keep_mib:"),
-            ("max_senders = 262144", "postgres.max_senders:"),
-            ("restore_command = \"a\\nb\"", "postgres.restore_command:"),
-        ] {
-            let refused = of(&|text| format!("{text}{line}\n"));
-            assert!(refused.to_string().starts_with(field), "{refused}");
-        }
-        for (device, timeout_ms, field) in [
-            ("/dev/no-such-watchdog", 1_000, "watchdog.device:"),
-            ("/etc/hosts", 1_000, "watchdog.device:"),
-            ("/dev/null", 1_500, "watchdog.timeout_ms:"),
-            ("/dev/null", 90_000, "watchdog.timeout_ms:"),
-        ] {
-            let with = of(&|text| {
-                format!("{text}[watchdog]\ndevice = {device:?}\ntimeout_ms = {timeout_ms}\n")
-            });
-            assert!(with.to_string().starts_with(field), "{with}");
-        }
-        let fed =
-            |text: &str| format!("{text}[watchdog]\ndevice = \"/dev/null\"\ntimeout_ms = 1000\n");
-        assert!(parse(fed).unwrap().watchdog.is_some());
-    }
-}
+#[path = "config_tests.rs"]
+mod tests;

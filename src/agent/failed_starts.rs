@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use regent_core::role::condition::ConditionKind;
@@ -45,13 +45,43 @@ impl Tools {
         if self.failed_starts < TOO_MANY {
             return;
         }
-        let log = self.log.clone();
-        let text = tokio::task::spawn_blocking(move || tail(&log)).await;
-        let text = text.ok().and_then(Result::ok).unwrap_or_default();
-        let reason = reason(&text).map_or_else(String::new, |reason| format!(" ({reason})"));
-        let detail = format!("PostgreSQL ends at each start{reason}: read {}", self.log.display());
+        let (log, data_dir) = (self.log.clone(), self.data_dir.clone());
+        let found = tokio::task::spawn_blocking(move || cause(log, &data_dir)).await;
+        let (reason, log) = found.ok().flatten().map_or_else(
+            || (String::new(), self.log.clone()),
+            |(reason, log)| (format!(" ({reason})"), log),
+        );
+        let detail = format!("PostgreSQL ends at each start{reason}: read {}", log.display());
         drop(self.reports.send(Report::Condition(ConditionKind::StartsFail, Some(detail))));
     }
+}
+
+/// The reason of the last start, and the log that has it. With `logging_collector`, the server's own output
+/// has only what went wrong before the collector ran.
+fn cause(log: PathBuf, data_dir: &Path) -> Option<(String, PathBuf)> {
+    let own = tail(&log).unwrap_or_default();
+    // What stands before this hint is of earlier starts.
+    let own = own.rsplit("Future log output will appear").next().unwrap_or_default();
+    if let Some(reason) = reason(own) {
+        return Some((reason, log));
+    }
+    let current = std::fs::read_to_string(data_dir.join("current_logfiles")).ok()?;
+    current.lines().find_map(|line| {
+        let log = data_dir.join(line.split_once(' ')?.1);
+        Some((reason(&tail(&log).ok()?)?, log))
+    })
+}
+
+/// The text of an error that ends a process, in a line of a plain, a CSV or a JSON log.
+fn fatal(line: &str) -> Option<&str> {
+    ["PANIC", "FATAL"].into_iter().find_map(|level| {
+        let (_, rest) = line.split_once(level)?;
+        match rest.chars().next()? {
+            ':' => Some(rest[1..].trim()),
+            ',' => rest.split_once('"')?.1.split("\",").next(),
+            _ => rest.split_once("\"message\":\"")?.1.split("\",\"").next(),
+        }
+    })
 }
 
 fn tail(log: &Path) -> io::Result<String> {
@@ -65,9 +95,7 @@ fn tail(log: &Path) -> io::Result<String> {
 /// The last error of the last start, without the refusals of logins that came too early.
 fn reason(log: &str) -> Option<String> {
     let last_start = log.lines().rev().take_while(|line| !line.contains("starting PostgreSQL"));
-    let mut errors = last_start.filter_map(|line| {
-        ["PANIC:", "FATAL:"].into_iter().find_map(|level| Some(line.split_once(level)?.1.trim()))
-    });
+    let mut errors = last_start.filter_map(fatal);
     let reason = errors.find(|text| !text.starts_with("the database system is"))?;
     Some(reason.chars().take(REASON_CHARS).collect())
 }
@@ -84,5 +112,27 @@ mod tests {
         let log =
             format!("{earlier}[3] PANIC:  could not locate a valid checkpoint record\n{refused}");
         assert_eq!(reason(&log).as_deref(), Some("could not locate a valid checkpoint record"));
+    }
+
+    #[test]
+    fn the_reason_is_found_in_the_file_of_the_log_collector_in_each_format() {
+        let dir = std::env::temp_dir().join(format!("regent-starts-{}", rand::random::<u64>()));
+        std::fs::create_dir_all(&dir).expect("a directory");
+        let write = |name: &str, text: &str| std::fs::write(dir.join(name), text).expect("a file");
+        write(
+            "own",
+            "FATAL:  of an earlier start\nHINT:  Future log output will appear in directory\n",
+        );
+        write("current_logfiles", "stderr collected\n");
+        for line in [
+            "[3] FATAL:  no pg_twophase",
+            "2026-12-29,,3,FATAL,58P01,\"no pg_twophase\",,,",
+            r#"{"error_severity":"FATAL","state_code":"58P01","message":"no pg_twophase","query_id":0}"#,
+        ] {
+            write("collected", line);
+            let want = ("no pg_twophase".to_owned(), dir.join("collected"));
+            assert_eq!(cause(dir.join("own"), &dir), Some(want));
+        }
+        std::fs::remove_dir_all(&dir).expect("it is ours");
     }
 }

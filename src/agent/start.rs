@@ -60,6 +60,7 @@ pub(crate) fn engine_options(config: &AgentConfig) -> Options {
     options.allow_untested_version = postgres.allow_untested_version;
     options.run_as.clone_from(&postgres.run_as);
     options.starter_changes_user = true;
+    options.environment = postgres.environment.clone();
     options.listen = vec![postgres.listen_host.clone()];
     options.peers.clone_from(&postgres.peers);
     options.client_hba.clone_from(&postgres.client_hba);
@@ -285,6 +286,7 @@ async fn assemble(
             clone_sources: Vec::new(),
             reports: reports.clone(),
             log,
+            data_dir: postgres.data_dir.clone(),
             dir: postgres.data_dir.parent().map(Into::into).unwrap_or_else(|| "/".into()),
             turn: Arc::default(),
             checkpointed: None,

@@ -95,6 +95,8 @@ pub struct Tools {
     pub reports: mpsc::UnboundedSender<Report>,
     /// What PostgreSQL writes to its own log.
     pub log: std::path::PathBuf,
+    /// The data directory.
+    pub data_dir: std::path::PathBuf,
     /// The directory PostgreSQL starts in.
     pub dir: std::path::PathBuf,
     /// Held by the step that is being done. One that is aborted holds it until it has let go.

@@ -101,6 +101,12 @@ const THREADS_KEPT: Duration = Duration::from_secs(24 * 3_600);
 
 fn run(cli: Cli) -> ExitCode {
     let context = Context::new(cli.globals);
+    if matches!(cli.command, args::Command::Agent(_))
+        && let Err(error) = regent_fencer::capability::withhold()
+    {
+        let what = "cannot keep the agent's capability from its programs";
+        return context.fail(&error::CliError::internal(what).caused_by(error));
+    }
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.enable_all().thread_keep_alive(THREADS_KEPT).build() {
         Ok(runtime) => runtime,

@@ -126,7 +126,7 @@ pub enum StartAs {
     },
 }
 
-/// How the fencer starts the server. Carries no secret.
+/// How the fencer starts the server. Only its variables may be secrets of the site.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StartCommand {
     /// What to execute.

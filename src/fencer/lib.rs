@@ -37,6 +37,7 @@
 //! must run when all else is stuck), kills by a cgroup (the namespace already ends what forks away),
 //! and any knowledge of PostgreSQL beyond three signals.
 
+pub mod capability;
 pub mod client;
 pub mod clock;
 pub mod lease;

@@ -204,7 +204,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         regent_agent::run(config, program.clone(), tls, async move { stop.told().await }).await;
     if matches!(ended, Err(regent_agent::StartError::DataReplaced)) {
         // The process stays, so no service manager adds its delay to the time without writes.
-        let error = std::process::Command::new(program).args(std::env::args_os().skip(1)).exec();
+        let again =
+            || Err(std::process::Command::new(program).args(std::env::args_os().skip(1)).exec());
+        let Err(error) = regent_fencer::capability::lend::<std::convert::Infallible>(again);
         return Err(CliError::internal("the agent cannot start again").caused_by(error));
     }
     ended.map_err(|error| CliError::refused("the agent cannot run").caused_by(error))

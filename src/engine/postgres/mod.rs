@@ -12,7 +12,8 @@
 //! | `repair` | a superuser's way into a closed primary |
 //! | `restore` | the site's `restore_command`, which runs only when the upstream lacks the WAL |
 //! | `needs`, `altered`, `overridden` | what Regent overrides and why; `ALTER SYSTEM`; the differences |
-//! | `health`, `libraries`, `served` | what the application would meet: databases, libraries, the certificate |
+//! | `health`, `libraries`, `served` | what the application would meet |
+//! | `environment` | the variables of the server and of its programs |
 //! | `setup` | what only an operator's verb does to a directory |
 //! | `adopt`, `foreign`, `release` | a cluster that was not, or will not be, Regent's |
 //! | `link`, `login`, `secure`, `observe`, `commit` | sessions, facts, commits that must be acknowledged |
@@ -47,6 +48,7 @@ mod demands;
 pub mod dsn;
 mod durable;
 mod engine;
+mod environment;
 mod foreign;
 mod fork;
 mod hba;
@@ -114,6 +116,7 @@ pub use adopt::{Ask, Survey};
 pub use archive::{Archive, Backup};
 pub use control::Running;
 pub use declared::{Declared, DeclaredSettings};
+pub use environment::Environment;
 pub use options::Options;
 pub use programs::Programs;
 pub use secure::TlsFiles;

@@ -32,6 +32,8 @@ pub struct Options {
     /// Whether the process that starts the server changes to that user itself, as the fencer does.
     /// Otherwise the start command changes the user.
     pub starter_changes_user: bool,
+    /// Variables for the server and its programs, beside those that they inherit.
+    pub environment: super::Environment,
     /// Addresses to listen on; 127.0.0.1 is added, because the agent connects there.
     pub listen: Vec<String>,
     /// TCP port.
@@ -108,6 +110,7 @@ impl Options {
             allow_untested_version: None,
             run_as: None,
             starter_changes_user: false,
+            environment: super::Environment::default(),
             listen: Vec::new(),
             port,
             socket_dir: None,
@@ -141,7 +144,12 @@ impl Options {
     }
 
     fn find(&self, dir: Option<&Path>, version: Option<u32>) -> Result<Programs, DiskError> {
-        Programs::find_up_to(self.newest_version(), dir, version, self.run_as.as_deref())
+        Programs::find_up_to(
+            self.newest_version(),
+            dir,
+            version,
+            (self.run_as.as_deref(), &self.environment),
+        )
     }
 
     /// The programs for a directory without data.

@@ -16,6 +16,7 @@ use tokio::process::Command;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::task::JoinSet;
 
+use super::environment::Environment;
 use crate::error::DiskError;
 
 const NEEDED: [&str; 6] =
@@ -43,6 +44,8 @@ pub struct Programs {
     pub version: u32,
     /// User and group to become first, when this process is root.
     pub owner: Option<(u32, u32)>,
+    /// Their variables.
+    pub environment: Environment,
 }
 
 /// What a program said and how it ended.
@@ -94,7 +97,7 @@ impl Programs {
         wanted: Option<u32>,
         run_as: Option<&str>,
     ) -> Result<Self, DiskError> {
-        Self::find_up_to(NEWEST, bin_dir, wanted, run_as)
+        Self::find_up_to(NEWEST, bin_dir, wanted, (run_as, &Environment::default()))
     }
 
     /// Like [`Self::find`], for versions up to `newest`. Programs of other versions are passed over.
@@ -102,7 +105,7 @@ impl Programs {
         newest: u32,
         bin_dir: Option<&Path>,
         wanted: Option<u32>,
-        run_as: Option<&str>,
+        (run_as, named): (Option<&str>, &Environment),
     ) -> Result<Self, DiskError> {
         let places: Vec<PathBuf> = match bin_dir {
             Some(dir) => vec![dir.to_owned()],
@@ -147,7 +150,8 @@ impl Programs {
                     places: vec![bin.display().to_string()],
                 });
             }
-            return Ok(Self { bin: bin.clone(), version, owner: owner(run_as)? });
+            let owner = owner(run_as)?;
+            return Ok(Self { bin: bin.clone(), version, owner, environment: named.whole(owner) });
         }
         match (refused, other, wanted) {
             (Some(error), ..) => Err(error),
@@ -195,11 +199,17 @@ impl Programs {
     }
 
     fn command(&self, program: &str, args: &[&OsStr]) -> Command {
+        // The site's backup program is named by its whole path.
+        let is_tool = !program.starts_with('/');
         let (program, before) = self.line(program);
         let mut command = Command::new(program);
-        // A fixed language, because output is read; nothing of PG* from outside may change targets.
-        command.args(before).args(args).env_clear().env("LC_ALL", "C").env("TZ", "UTC");
-        command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
+        command.args(before).args(args).env_clear();
+        match is_tool {
+            true => command.envs(self.environment.of_tools()),
+            false => command.envs(self.environment.all()),
+        };
+        // The agent reads times in their output.
+        command.env("TZ", "UTC");
         command.current_dir("/").kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command

@@ -58,7 +58,7 @@ pub(super) fn prepare(
             durable::write_if_other(&signal, "", programs.owner)?;
             match upstream {
                 Some(upstream) => managed.upstream(upstream, options),
-                None => managed.no_upstream(),
+                None => managed.no_upstream(options),
             }
             managed.keep_delay(options);
             managed.names_of_standby();
@@ -159,7 +159,6 @@ fn command(options: &Options, programs: &Programs) -> StartCommand {
     for (key, value) in settings.into_iter().chain(emptied) {
         args.extend([OsString::from("-c"), format!("{key}={value}").into()]);
     }
-    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    let env = vec![("PATH".into(), path), ("LC_ALL".into(), "C".into())];
+    let env = programs.environment.all().map(|(name, it)| (name.clone(), it.clone())).collect();
     StartCommand { program, args, env }
 }

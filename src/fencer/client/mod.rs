@@ -134,12 +134,9 @@ impl Fencer {
     /// [`ClientError::NotLaunched`] with the reason.
     pub fn launch(launch: &LaunchOptions) -> Result<Self, ClientError> {
         let args: Vec<OsString> = launch.options.at(crate::Stage::Launch).args();
-        let mut child = Command::new(&launch.program)
-            .args(args)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::null())
-            .spawn()
+        let mut command = Command::new(&launch.program);
+        command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = crate::capability::lend(|| command.spawn())
             .map_err(|source| ClientError::Step { step: "start of the launcher", source })?;
         let stdout = child.stdout.take().expect("it was asked for");
         // Longer than the launcher's own bound, so that its reason is heard.

@@ -40,7 +40,11 @@ pub(super) struct Kernel {
     limits_files: bool,
     limits_ports: bool,
     has_namespaces: bool,
+    /// `setpriv` is of util-linux 2.33 or later.
+    has_death_signal: bool,
 }
+
+const DEATH_SIGNAL: &str = "--pdeathsig=QUIT";
 
 /// The limits of one program and its children.
 pub(super) struct Sandbox {
@@ -66,14 +70,17 @@ impl Kernel {
     pub fn here() -> Self {
         static FOUND: LazyLock<Kernel> = LazyLock::new(|| {
             let strict = || Ruleset::default().set_compatibility(CompatLevel::HardRequirement);
-            let words = unshare();
-            let mut probe = std::process::Command::new(&words[0]);
-            probe.args(&words[1..]).arg("true").stdin(Stdio::null()).stderr(Stdio::null());
+            let works = |words: Vec<OsString>| {
+                let mut probe = std::process::Command::new(&words[0]);
+                probe.args(&words[1..]).arg("true").stdin(Stdio::null()).stderr(Stdio::null());
+                probe.status().is_ok_and(|status| status.success())
+            };
             Kernel {
                 // The first version of Landlock forbids each rename between two directories.
                 limits_files: strict().handle_access(AccessFs::from_write(ABI::V2)).is_ok(),
                 limits_ports: strict().handle_access(AccessNet::from_all(ABI::V4)).is_ok(),
-                has_namespaces: probe.status().is_ok_and(|status| status.success()),
+                has_namespaces: works(unshare()),
+                has_death_signal: works(vec!["setpriv".into(), DEATH_SIGNAL.into()]),
             }
         });
         *FOUND
@@ -99,16 +106,18 @@ impl Sandbox {
     pub fn command(&self, programs: &Programs, program: &str) -> Command {
         let is_alone = self.reach == Reach::Nothing && self.kernel.has_namespaces;
         let mut words = if is_alone { unshare() } else { Vec::new() };
-        // The agent's unit gives it a capability for its fencer.
-        let setpriv = ["setpriv", "--pdeathsig=QUIT", "--inh-caps=-all", "--ambient-caps=-all"];
-        words.extend(setpriv.map(OsString::from));
+        // The agent's unit may give it capabilities for its hooks.
+        words.extend(["setpriv", "--inh-caps=-all", "--ambient-caps=-all"].map(OsString::from));
+        words.extend(self.kernel.has_death_signal.then(|| DEATH_SIGNAL.into()));
         if let Some((uid, gid)) = programs.owner {
             let ids = [format!("--reuid={uid}"), format!("--regid={gid}"), "--init-groups".into()];
             words.extend(ids.map(OsString::from));
         }
         let mut command = Command::new(&words[0]);
         command.args(&words[1..]).arg(programs.path(program)).env_clear().env("LC_ALL", "C");
-        command.env("PATH", std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into()));
+        // A copy gets no credentials of the site.
+        let is_needed = |name: &OsString| name == "PATH" || name == "LD_LIBRARY_PATH";
+        command.envs(programs.environment.all().filter(|(name, _)| is_needed(name)));
         command.current_dir("/").stdin(Stdio::null());
         command
     }
@@ -228,7 +237,8 @@ mod tests {
 
     async fn works(copy: &Path, reach: Reach, script: &str) -> bool {
         let sandbox = Sandbox { kernel: Kernel::here(), writable: vec![copy.to_owned()], reach };
-        let shell = Programs { bin: "/bin".into(), version: 15, owner: None };
+        let environment = crate::postgres::Environment::default().whole(None);
+        let shell = Programs { bin: "/bin".into(), version: 15, owner: None, environment };
         let mut command = sandbox.command(&shell, "bash");
         command.args(["-c", script]).current_dir(copy).stderr(Stdio::null());
         let (mut child, _parent) = sandbox.spawn(command).await.unwrap();

@@ -1,0 +1,120 @@
+//! The variables of the server and of the programs beside it.
+//!
+//! Archive commands and backup programs need what a unit or a login gives them: `HOME`, credentials, paths of
+//! libraries. So they get the agent's own variables, without those that would act for the agent or redirect
+//! a connection.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt;
+use std::sync::Arc;
+
+use nix::unistd::{Uid, User};
+
+use super::durable::Owner;
+
+/// Beginnings of names that are not inherited. Some are the agent's line to systemd. The language is fixed,
+/// because the agent reads what the programs say.
+const OWN: [&str; 10] = [
+    "REGENT_",
+    "NOTIFY_SOCKET",
+    "LISTEN_",
+    "WATCHDOG_",
+    "LC_",
+    "LANG",
+    "XDG_",
+    "SUDO_",
+    "PWD",
+    "OLDPWD",
+];
+/// The fencer's limit for a start command leaves room for so many inherited bytes.
+const MAX_BYTES: usize = 16 << 10;
+
+/// Variables by name. They may be secrets, so their debug text has no values.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Environment(Arc<BTreeMap<OsString, OsString>>);
+
+impl fmt::Debug for Environment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.0.keys()).finish()
+    }
+}
+
+impl<K: Into<OsString>, V: Into<OsString>> FromIterator<(K, V)> for Environment {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(all: I) -> Self {
+        Self(Arc::new(all.into_iter().map(|(name, value)| (name.into(), value.into())).collect()))
+    }
+}
+
+fn is_inherited(name: &str) -> bool {
+    // With PGPASSWORD or PGSSLMODE, libpq would change how a standby logs in.
+    let is_libpq =
+        name.starts_with("PG") && !name.starts_with("PG_") && !name.starts_with("PGBACKREST_");
+    !is_libpq && !OWN.iter().any(|own| name.starts_with(own))
+}
+
+impl Environment {
+    /// The variables of a program that runs as `owner`. These, the named ones, override the inherited ones.
+    pub(super) fn whole(&self, owner: Owner) -> Self {
+        self.beside(std::env::vars_os(), owner)
+    }
+
+    fn beside(&self, own: impl Iterator<Item = (OsString, OsString)>, owner: Owner) -> Self {
+        let mut all = BTreeMap::from([("PATH".into(), OsString::from("/usr/bin:/bin"))]);
+        let mut left = MAX_BYTES;
+        for (name, value) in own.filter(|(name, _)| name.to_str().is_some_and(is_inherited)) {
+            match left.checked_sub(name.len() + value.len()) {
+                Some(rest) => (left, _) = (rest, all.insert(name, value)),
+                None => {
+                    tracing::warn!(?name, "the environment is too large; leaving a variable out")
+                }
+            }
+        }
+        let uid = owner.map_or_else(Uid::effective, |(uid, _)| uid.into());
+        if let Ok(Some(user)) = User::from_uid(uid) {
+            let name = OsString::from(user.name);
+            for (key, value) in
+                [("HOME", user.dir.into()), ("USER", name.clone()), ("LOGNAME", name)]
+            {
+                // Root's own values are not those of PostgreSQL's user.
+                if owner.is_some() || !all.contains_key(&OsString::from(key)) {
+                    all.insert(key.into(), value);
+                }
+            }
+        }
+        all.extend(self.0.as_ref().clone());
+        all.insert("LC_ALL".into(), "C".into());
+        Self(Arc::new(all))
+    }
+
+    /// Each variable.
+    pub(super) fn all(&self) -> impl Iterator<Item = (&OsString, &OsString)> {
+        self.0.iter()
+    }
+
+    /// Those for PostgreSQL's own tools, which the agent gives their targets.
+    pub(super) fn of_tools(&self) -> impl Iterator<Item = (&OsString, &OsString)> {
+        self.all().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"PG"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_inherits_what_the_site_needs_and_nothing_that_acts_for_the_agent() {
+        let passed = ["AWS_PROFILE", "LD_LIBRARY_PATH", "PGBACKREST_STANZA", "PG_OOM_ADJUST_FILE"];
+        let kept = ["NOTIFY_SOCKET", "PGPASSWORD", "PGHOST", "REGENT_KEY", "LC_MESSAGES"];
+        let own = passed.iter().chain(&kept).chain(&["HOME"]).map(|it| (it.into(), "own".into()));
+        let large = [("LARGE".into(), "x".repeat(MAX_BYTES).into())];
+        let named = Environment::from_iter([("PGHOST", "named"), ("AWS_PROFILE", "named")]);
+        let whole = named.beside(own.chain(large), Some((0, 0)));
+        let value = |name: &str| whole.0.get(&OsString::from(name)).and_then(|it| it.to_str());
+        assert_eq!(passed.map(value), [Some("named"), Some("own"), Some("own"), Some("own")]);
+        assert_eq!(kept.map(value), [None, None, Some("named"), None, None]);
+        assert_eq!(["HOME", "LC_ALL", "LARGE"].map(value), [Some("/root"), Some("C"), None]);
+        assert!(whole.of_tools().all(|(name, _)| name != "PGHOST"));
+        assert!(!format!("{whole:?}").contains("named"));
+    }
+}
