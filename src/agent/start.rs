@@ -14,6 +14,7 @@ use regent_engine::postgres::{Archive, Options, Postgres};
 use regent_fencer::AgentId;
 use regent_fencer::options::WatchdogOptions;
 use regent_rpc::client::Client;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::beat::Beat;
@@ -144,6 +145,8 @@ async fn assemble(
     stop: impl Future<Output = ()>,
 ) -> Result<(), StartError> {
     regent_rpc::files::raise_limit(ENOUGH_FILES);
+    let shutdown = signal(SignalKind::user_defined1())
+        .map_err(|error| StartError::Client(format!("cannot listen for signals: {error}")))?;
     let mut notes = Notes::open(&config.state_dir).map_err(StartError::Notes)?;
     let fresh = Nonce(rand::random_range(1..=u64::MAX));
     let nonce = notes.change(|book| book.begin(fresh)).map_err(StartError::Notes)?;
@@ -318,7 +321,7 @@ async fn assemble(
     let (service, instance) = (&config.service, &config.instance);
     tracing::info!(%service, %instance, version = regent_rpc::release::version(), "the agent runs");
     regent_rpc::notify::ready();
-    let ended = agent.run(heard, news, done, stop).await;
+    let ended = agent.run(heard, news, done, stop, shutdown).await;
     tasks.abort_all();
     ended
 }

@@ -80,6 +80,9 @@ impl Agent {
     pub(crate) fn halt(&mut self) {
         let drained = self.cutovers.outcome.lock().drained;
         let halt = match &self.cutovers.order {
+            _ if self.leave() == Some(regent_core::agent::leave::Leave::StopPrimary) => {
+                Halt::Server
+            }
             _ if self.cluster.instruction.is_none() => Halt::Unknown,
             Some(order) if order.halts => {
                 let is_logical = matches!(order.goal, Goal::Upgrade { way: Way::Logical, .. });

@@ -42,6 +42,7 @@ A small configuration:
   passfile = \"/var/lib/regent-agent/pgpass\"
 
 Ending the agent leaves PostgreSQL running until its lease ends; a new start takes it over.
+SIGUSR1 is for a shutdown of the host: the agent hands its role over, stops PostgreSQL, and ends.
 "
 )]
 pub struct Args {

@@ -19,6 +19,8 @@ use crate::render::{json, role};
 
 /// The reason of a dry run that names none.
 const DRY_RUN: &str = "a dry run";
+/// Each verb that moves a primary says this before it acts.
+pub const UNLOGGED: &str = "note: unlogged tables are empty after a change of the primary";
 
 /// Options of `switchover`.
 #[derive(Debug, clap::Args)]
@@ -30,7 +32,8 @@ Examples:
   regent switchover orders --to-region us --reason storm --wait
   regent switchover orders --at '2027-03-06 03:00' --time-zone Europe/Berlin --reason kernel
 
-The old primary checkpoints and stops first; nothing that was acknowledged is lost.
+The old primary checkpoints and stops first; nothing that was acknowledged is lost. Unlogged tables are
+empty afterwards.
 ")]
 pub struct Switchover {
     /// The service
@@ -162,6 +165,7 @@ async fn knows_regions(cluster: &Cluster, region: &str) -> Outcome {
 
 /// Runs `switchover`.
 pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
+    context.out.note(UNLOGGED);
     if let Some(at) = &args.at {
         let once = Some(v1::TimeSpan {
             from_ms: instant::parse(at, args.time_zone.as_deref(), instant::now_ms())?,
@@ -211,6 +215,7 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
 
 /// Runs `failover`.
 pub async fn failover(context: &Context, args: Failover) -> Outcome {
+    context.out.note(UNLOGGED);
     if !args.yes && !args.follow.dry_run {
         return Err(CliError::usage(format!("no failover of {:?} was begun", args.service))
             .because("the primary is fenced, whether it is well or not")

@@ -27,7 +27,8 @@ Examples:
 
 Standbys restart one after the other. Then the primary hands its role to one of them and restarts as a
 standby, so clients are interrupted once, as by a switchover. The command shows the progress, and waits.
-It goes on without the command. To give it up: `regent operations abort orders --reason ...`
+Unlogged tables are empty after that switchover; --in-place keeps them.
+The restart goes on without the command. To give it up: `regent operations abort orders --reason ...`
 ")]
 pub struct Restart {
     /// The service
@@ -89,6 +90,9 @@ pub struct Common {
 
 /// Runs `restart`.
 pub async fn restart(context: &Context, args: Restart) -> Outcome {
+    if !args.in_place {
+        context.out.note(&format!("{}; --in-place keeps them", super::operations::UNLOGGED));
+    }
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Restart.into(),
         service: args.service,

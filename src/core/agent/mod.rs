@@ -23,6 +23,7 @@ pub mod calm;
 pub mod conditions;
 pub mod deeds;
 pub mod hold;
+pub mod leave;
 pub mod local;
 pub mod lowered;
 pub mod notebook;

@@ -76,13 +76,15 @@ pub enum ConditionKind {
     CertificateNotLoaded,
     /// A database will run out of transaction ids soon.
     WraparoundNear,
+    /// The host shuts down: a primary hands its role over, and the agent stops the server.
+    HostStops,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -113,6 +115,7 @@ impl ConditionKind {
         Self::HostDiffers,
         Self::CertificateNotLoaded,
         Self::WraparoundNear,
+        Self::HostStops,
         Self::Other,
     ];
 
@@ -149,6 +152,7 @@ impl ConditionKind {
             Self::HostDiffers => "host_differs",
             Self::CertificateNotLoaded => "certificate_not_loaded",
             Self::WraparoundNear => "wraparound_near",
+            Self::HostStops => "host_stops",
             Self::Other => "other",
         }
     }
@@ -179,6 +183,6 @@ pub struct Condition {
 /// Whether an instance with these conditions gets the role only when no other instance can have it.
 /// It holds the data, but clients could not write to it.
 pub fn bars(conditions: &[Condition]) -> bool {
-    use ConditionKind::{ApplicationRefused, ClientsShutOut};
-    conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused))
+    use ConditionKind::{ApplicationRefused, ClientsShutOut, HostStops};
+    conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused | HostStops))
 }

@@ -14,7 +14,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 
-use nix::sys::signal::SigSet;
+use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use regent_core::id::Nonce;
 use regent_core::time::Reading;
@@ -75,13 +75,15 @@ struct Init<'a> {
     receipt: Option<Receipt>,
     watchdog: Option<Watchdog>,
     quit: bool,
+    /// It got SIGTERM, and no agent has come since.
+    is_terminated: bool,
     signals: SignalFd,
     timer: OwnedFd,
     kernel: Kernel,
     _lock: File,
 }
 
-/// Runs the fencer until it is told to quit.
+/// Runs the fencer until it is told to quit, or has got SIGTERM and has neither a program nor an agent.
 pub(crate) fn run(options: &Options) -> Result<(), InitError> {
     let begun = Init::begin(options);
     match &begun {
@@ -155,6 +157,7 @@ impl<'a> Init<'a> {
             receipt,
             watchdog,
             quit: false,
+            is_terminated: false,
             signals,
             timer,
             kernel,
@@ -168,7 +171,9 @@ impl<'a> Init<'a> {
             // Twice, so that what the first round ended is proven and written without a sleep.
             self.advance(clock::now())?;
             self.advance(clock::now())?;
-            if self.quit && self.life.is_none() {
+            // At a shutdown of the host, systemd waits for each process that it has signalled.
+            let is_left = self.is_terminated && self.peers.all.is_empty();
+            if (self.quit || is_left) && self.life.is_none() {
                 for peer in &mut self.peers.all {
                     peer.flush();
                 }
@@ -179,7 +184,9 @@ impl<'a> Init<'a> {
                 return Ok(());
             }
             self.wait();
-            while let Ok(Some(_)) = self.signals.read_signal() {}
+            while let Ok(Some(signal)) = self.signals.read_signal() {
+                self.is_terminated |= signal.ssi_signo == Signal::SIGTERM as u32;
+            }
             // Before anything a peer asks: a renewal that was read late revives nothing.
             self.check_deadline(clock::now());
             self.peers.accept();

@@ -66,6 +66,7 @@ impl Init<'_> {
             self.peers.all[at].refuse_and_close(Refusal::Superseded { have });
             return false;
         }
+        self.is_terminated &= self.agent == Some(agent);
         self.agent = Some(agent);
         for peer in &mut self.peers.all {
             peer.watch &= peer.agent == Some(agent);

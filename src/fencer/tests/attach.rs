@@ -130,3 +130,17 @@ fn a_heartbeat_is_cheap() {
     eprintln!("a heartbeat takes {one:?}");
     assert!(one < Duration::from_millis(20), "{one:?}");
 }
+
+#[test]
+fn after_sigterm_a_fencer_guards_its_program_and_ends_when_that_and_the_agent_are_gone() {
+    let rig = Rig::new("terminated");
+    let mut fencer = rig.launch();
+    let (pid, bound) = (fencer.pid(), regent_fencer::wire::Bound::Unbound);
+    fencer.start(&rig.script("exec sleep 1000", bound)).unwrap();
+    crate::rig::signal("TERM", pid);
+    assert!(fencer.status().unwrap().running.is_some());
+    drop(fencer);
+    crate::rig::signal("TERM", rig.wait_left(|count| count == 1)[0]);
+    rig.wait_receipt(1);
+    crate::rig::wait(|| !crate::rig::exists(pid));
+}

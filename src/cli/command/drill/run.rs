@@ -86,6 +86,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             .open(file)
             .or_usage(|| unwritable(file))?;
     }
+    if plan.steps.iter().any(|step| step.action != "restore") {
+        context.out.note(crate::command::operations::UNLOGGED);
+    }
     let (cluster, service) = (with_drills(context, "drill").await?, plan.service.clone());
     if recipe.is_some() {
         needs_level(&cluster, "the step restore", CUTOVERS_LEVEL).await?;

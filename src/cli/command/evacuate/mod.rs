@@ -112,6 +112,7 @@ impl How {
 
 /// Runs `evacuate`.
 pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
+    context.out.note(super::operations::UNLOGGED);
     let kind = if args.forced { MoveKind::Forced } else { MoveKind::Planned };
     go(context, &args.how.wish(kind, args.area, args.to), args.how.dry_run, args.override_freeze)
         .await
@@ -119,6 +120,7 @@ pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
 
 /// Runs `failback`.
 pub async fn failback(context: &Context, args: Failback) -> Outcome {
+    context.out.note(super::operations::UNLOGGED);
     go(
         context,
         &args.how.wish(MoveKind::Failback, args.area, String::new()),

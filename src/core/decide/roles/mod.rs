@@ -18,6 +18,7 @@
 //! granted ── promoted, standbys back ──> AdvanceOperation
 //! a cutover is open ── an agent is lost ──> GiveUp, or Grant after the swap
 //! work is open ── instances report it done ──> AdvanceWork; the primary is left ──> PlanSwitchover
+//! the primary's host shuts down ──> PlanSwitchover
 //! ```
 
 mod abroad;
@@ -333,9 +334,10 @@ impl Look<'_> {
         if self.role.holder.is_none() || self.is_of_another_life() {
             return self.first();
         }
-        let steps: [fn(&mut Self) -> Action; 8] = [
+        let steps: [fn(&mut Self) -> Action; 9] = [
             |look| look.watch(),
             |look| look.sets(),
+            |look| look.hand_over(),
             |look| look.awaited_recovery(),
             |look| look.tampered(),
             |look| look.standbys(),

@@ -12,7 +12,8 @@ use super::verdict::is_fresh;
 use super::{Action, Look};
 use crate::command::Command;
 use crate::id::InstanceName;
-use crate::role::observe::Run;
+use crate::role::condition::ConditionKind;
+use crate::role::observe::{Observation, Run};
 use crate::role::{Turn, WorkKind};
 use crate::state::role::judge::electable;
 use crate::state::upkeep::Work;
@@ -37,6 +38,35 @@ impl Look<'_> {
             WorkKind::Restart { in_place } => self.restart(work, in_place),
             WorkKind::Reload | WorkKind::Reinit { .. } => Action::Wait(Self::waits(work, &[])),
         }
+    }
+
+    /// A primary whose host shuts down hands its role over. Where that is not possible, its agent stops it.
+    pub(super) fn hand_over(&mut self) -> Action {
+        let Some(holder) = &self.role.holder else { return Action::Fine };
+        let fact = self.view.facts.of(self.name, holder).filter(|it| is_fresh(it, self.view.now));
+        let stops = |seen: &&Observation| seen.condition(ConditionKind::HostStops).is_some();
+        let Some(seen) = fact.map(|fact| &fact.observation).filter(stops) else {
+            return Action::Fine;
+        };
+        let is_heir = |name: &InstanceName| {
+            self.spec.instance(name).is_some_and(|one| self.could_take_over(one))
+                && !self.is_barred(name)
+        };
+        let why_not = if self.role.paused.is_some() {
+            "the service is paused".to_owned()
+        } else if let Some(freeze) = self.freeze() {
+            format!("{freeze} holds")
+        } else if self.is_full() || seen.run != Run::Primary {
+            "it cannot checkpoint".to_owned()
+        } else if !seen.senders.iter().any(|it| it.streams && is_heir(&it.to)) {
+            "no standby could take the role".to_owned()
+        } else {
+            let (service, seen) = (self.name.clone(), self.role.epoch);
+            let reason = format!("the host of {holder} shuts down");
+            let text = format!("{reason}: the primary hands over");
+            return Action::Do(Command::PlanSwitchover { service, to: None, seen, reason }, text);
+        };
+        Action::Wait(format!("the host of {holder} shuts down; no switchover: {why_not}"))
     }
 
     /// Agents report within a second what new settings need.

@@ -62,3 +62,19 @@ fn a_host_that_would_fail_the_application_is_passed_over_and_its_receipt_counts(
         assert_eq!(bench.holder(), holder, "{kind} {asked:?}");
     }
 }
+
+#[test]
+fn a_primary_whose_host_shuts_down_hands_over_unless_all_hosts_do() {
+    for (stopping, hands_over) in [(&["a"][..], true), (&["a", "b", "c"], false), (&["b"], false)] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        for who in stopping {
+            let stops =
+                Condition { kind: ConditionKind::HostStops, since_ms: 1, detail: String::new() };
+            bench.says(who, |seen| seen.conditions = vec![stops]);
+        }
+        bench.proposals();
+        bench.decide_for(&["a", "b", "c"], 1_000);
+        let want: &[&str] = if hands_over { &["PlanSwitchover"] } else { &[] };
+        assert_eq!(bench.proposals(), want, "{stopping:?}");
+    }
+}

@@ -86,7 +86,7 @@ fn a_disk_that_finishes_no_write_for_3_s_is_dead_and_a_shorter_stall_changes_not
         (Kind::DiskFull, 90_000, well(), Verdict::Healthy),
         (Kind::LoginRefused, 90_000, well(), Verdict::Healthy),
         (Kind::ConnectionsFull, 90_000, well(), Verdict::Healthy),
-        (Kind::CommitsWait, 1_000, frozen(700), Verdict::PrimaryStalled),
+        (Kind::CommitsWait, 10_300, frozen(10_000), Verdict::PrimaryStalled),
     ];
     for (kind, since_ms, probe, want) in rows {
         let conditions = vec![Condition { kind, since_ms, detail: String::new() }];
