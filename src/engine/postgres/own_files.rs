@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use super::durable::{self, Owner};
 use super::options::Options;
 use super::programs::Programs;
-use super::{Postgres, foreign, scratch};
+use super::{Postgres, foreign, marker, scratch};
 use crate::error::DiskError;
 
 const DIR: &str = "own";
@@ -115,7 +115,8 @@ fn copy(from: &Path, to: &Path, owner: Owner) -> Result<(), DiskError> {
 /// Keeps the host's files as they are now. Call it only while the server takes them.
 pub(super) fn keep(options: &Options, owner: Owner) -> Result<(), DiskError> {
     let (dir, kept) = (&options.data_dir, options.state_dir.join(DIR));
-    if !dir.join(CONFIG).is_file() {
+    // From the first write of a rewind until its end, the directory may have the source's files.
+    if !dir.join(CONFIG).is_file() || marker::interrupted(options)?.as_deref() == Some("rewind") {
         return Ok(());
     }
     durable::make_dir(&options.state_dir, owner)?;

@@ -25,6 +25,8 @@ use crate::error::DiskError;
 
 /// How often to look again at what no file tells: the time, addresses, files that others name.
 const AGAIN: Duration = Duration::from_secs(300);
+/// Replay lowers what the WAL demands, and changes none of those files.
+const AGAIN_IF_LOW: Duration = Duration::from_secs(15);
 /// A server on this host answers at once.
 const ANSWER: Duration = Duration::from_secs(1);
 /// Questions to the server that runs.
@@ -67,7 +69,7 @@ pub(super) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskErro
     let runs = pg.monitor(Instant::now() + QUESTIONS).await.is_ok();
     let is_known = !anew && last.files == prints && (last.ran || !runs);
     if let Some((at, found)) = last.found.as_ref().filter(|_| is_known)
-        && at.elapsed() < AGAIN
+        && at.elapsed() < if found.low.is_empty() { AGAIN } else { AGAIN_IF_LOW }
     {
         return Ok(found.clone());
     }

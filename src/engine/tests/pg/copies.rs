@@ -68,7 +68,16 @@ async fn a_host_keeps_its_own_settings_through_a_rewind_and_a_clone() {
     append(&new, "postgresql.conf", "\nwork_mem = '22MB'\n");
     append(&old, "dump.sql", &"x".repeat(2 << 20));
     let history = part(&mut old, &new).await;
-    old.pg.rewind(&new.source(), 2, &history).await.unwrap();
+    let reviews = async {
+        loop {
+            let _ = old.pg.review(true).await;
+        }
+    };
+    let source = new.source();
+    tokio::select! {
+        rewound = old.pg.rewind(&source, 2, &history) => drop(rewound.unwrap()),
+        () = reviews => {}
+    }
     assert_eq!(fs::metadata(old.options.data_dir.join("dump.sql")).unwrap().len(), 2 << 20);
     assert!(!rig.base.join("a.old-1").exists());
     follows(&mut old, &new).await;
