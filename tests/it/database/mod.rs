@@ -2,7 +2,8 @@
 //! pid, and runs an application that writes all the while and knows what it was promised.
 //!
 //! - [`rig`]: the lab of one test. [`load`]: its application. [`hand`]: what people do by hand.
-//!   [`pulse`]: how long the machine stood still.
+//!   [`pulse`]: how long the machine stood still. [`dba`]: a superuser's login.
+//! - [`health`]: slow logins, a service's own check, and a host that shuts down.
 //! - [`death`]: processes end, also several at once. [`freeze`]: processes are frozen. [`handover`]: an
 //!   operator asks for a switchover. [`blind`]: the coordinators are gone. [`alone`]: the agent is gone.
 //! - [`blocked`]: the primary lives, and its commits or its agent wait. [`stalled`]: the disk of
@@ -31,6 +32,7 @@ mod blind;
 mod blocked;
 mod cut;
 mod cutover;
+mod dba;
 mod death;
 mod degraded;
 mod dns;
@@ -41,6 +43,7 @@ mod fetch;
 mod freeze;
 mod hand;
 mod handover;
+mod health;
 mod hold;
 mod holes;
 mod isolated;

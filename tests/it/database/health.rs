@@ -1,0 +1,171 @@
+//! A database that works is left alone, and one that would refuse the application is passed over.
+
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use regent_core::spec::{Check, Mode};
+use regent_lab::databases::SERVICE;
+use regent_lab::process::{Fault, Process};
+
+use super::dba::{self, explained, sql, verb};
+use super::load::Load;
+use super::rig::Rig;
+use crate::cluster::{PATIENCE, REGENT, until};
+
+const RELOAD: &str = "SELECT pg_reload_conf()";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_logins_are_a_condition_and_only_no_login_at_all_is_a_failover() {
+    let rig = dba::up("slow-logins").await;
+    let old = rig.redundant().await;
+    let load = Load::start(&rig).await;
+    rig.declare(|policy| policy.detection.no_login_ms = 4_000).await;
+    let operations = rig.operations().await.len();
+
+    let slow = Instant::now();
+    sql(&rig, old, &["ALTER SYSTEM SET post_auth_delay = 2", RELOAD]);
+    explained(&rig, &["logins_slow"]).await;
+    assert_eq!(load.resumed(slow + Duration::from_secs(7), None).await.host, old);
+    assert_eq!(rig.operations().await.len(), operations);
+
+    sql(&rig, old, &["ALTER SYSTEM SET pre_auth_delay = 60", RELOAD]);
+    let fault = Instant::now();
+    let took = load.resumed(fault, Some(old)).await.done - fault;
+    assert!(took > Duration::from_secs(2) && took < Duration::from_secs(12), "{took:?}");
+    assert_eq!(rig.operations().await.pop().unwrap().verdict, "PrimaryStalled");
+    load.all_kept(&rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_fails_the_services_check_takes_no_reads_and_is_passed_over() {
+    let rig = Rig::up("own-check", Mode::Quorum).await;
+    let old = rig.redundant().await;
+    let load = Load::start(&rig).await;
+    let (bad, good) = ((old + 1) % 3, (old + 2) % 3);
+    let (user, database) = (rig.access.user.clone(), rig.access.dbname.clone());
+    for instance in rig.instances() {
+        let mut file = std::fs::OpenOptions::new().append(true).open(instance.passfile()).unwrap();
+        writeln!(file, "*:*:*:{user}:{}", rig.access.password).unwrap();
+    }
+    let query = format!("SELECT inet_server_port() <> {}", rig.instances()[bad].port);
+    let check = Check { user, database, query, timeout_ms: Check::USUAL_TIMEOUT_MS };
+    rig.declare(|policy| policy.check = Some(check.into())).await;
+
+    explained(&rig, &["application_refused", "policy.check fails"]).await;
+    let is_read = |at| {
+        let reads = rig.cluster.json(&["routes", SERVICE])["routes"]["reads"].to_string();
+        reads.contains(&format!("\"{}\"", rig.name(at)))
+    };
+    until("reads on the sound standby alone", async || is_read(good) && !is_read(bad)).await;
+
+    let fault = Instant::now();
+    rig.kill_host(old);
+    assert_eq!(load.resumed(fault, Some(old)).await.host, good);
+    rig.declare(|policy| policy.check = None).await;
+    until("reads on the other standby again", async || is_read(bad)).await;
+    load.all_kept(&rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switchover_waits_neither_for_a_hanging_archiver_nor_for_a_frozen_receiver() {
+    let rig = dba::up("hanging").await;
+    let old = rig.redundant().await;
+    let hangs = "ALTER SYSTEM SET archive_command = 'sleep 600'";
+    sql(&rig, old, &["ALTER SYSTEM SET archive_mode = on", hangs]);
+    verb(&rig, "restart", &["--in-place"]);
+    assert_eq!(rig.redundant().await, old);
+    assert_eq!(sql(&rig, old, &["SHOW archive_mode"]), "on");
+    let load = Load::start(&rig).await;
+
+    // It asks for a stream, and never confirms any WAL.
+    let mut receiver = Command::new("psql")
+        .args(["-X", &format!("{} replication=true", dba::dsn(&rig, old)), "-c"])
+        .arg(format!(
+            "START_REPLICATION {}",
+            sql(&rig, old, &["SELECT pg_current_wal_flush_lsn()"])
+        ))
+        .args(["-f", "-"])
+        .stdin(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()
+        .unwrap();
+    let streams = "SELECT count(*) FROM pg_stat_replication WHERE usename = 'postgres'";
+    until("the receiver's stream", async || sql(&rig, old, &[streams]) == "1").await;
+    Process::identify(receiver.id()).unwrap().signal(Fault::Freeze).unwrap();
+
+    let (new, asked) = ((old + 1) % 3, Instant::now());
+    let said = verb(&rig, "switchover", &["--to", rig.name(new).as_str()]);
+    assert!(said.contains("unlogged tables are empty"), "{said}");
+    assert_eq!(load.resumed(asked, Some(old)).await.host, new);
+    receiver.kill().unwrap();
+    receiver.wait().unwrap();
+    assert_eq!(rig.redundant().await, new);
+    let log = rig.log(old);
+    assert!(log.contains("a receiver of WAL holds up the stop"), "{log}");
+    assert!(log.contains("archive_command holds up the stop"), "{log}");
+    let gap = load.all_kept(&rig).await.longest_gap(asked, Instant::now()).length();
+    assert!(gap < Duration::from_secs(5), "{gap:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_shuts_down_hands_its_role_over_and_leaves_no_process() {
+    let mut rig = Rig::up("shutdown", Mode::Quorum).await;
+    let old = rig.redundant().await;
+    let load = Load::start(&rig).await;
+    let shut_down = async |rig: &Rig, at: usize| {
+        let agent = rig.instances()[at].process.clone().unwrap().pid.to_string();
+        assert!(Command::new("kill").args(["-USR1", &agent]).status().unwrap().success());
+        rig.host_gone(at).await;
+        let log = rig.log(at);
+        assert!(log.contains("PostgreSQL and the fencer have stopped"), "{log}");
+    };
+
+    let asked = Instant::now();
+    shut_down(&rig, old).await;
+    let new = load.resumed(asked, Some(old)).await.host;
+    assert_eq!(rig.heal().await, new);
+    let operation = format!("{:?}", rig.finished().await);
+    assert!(operation.contains("shuts down"), "{operation}");
+
+    shut_down(&rig, old).await;
+    load.progress(100).await;
+    assert_eq!(rig.heal().await, new, "a standby's shutdown moves no role");
+    load.all_kept(&rig).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_superuser_is_admitted_to_a_closed_primary_and_only_until_it_opens() {
+    let mut rig = dba::up("admit").await;
+    let primary = rig.redundant().await;
+    let config = rig.instances()[primary].config();
+    let admit = |role: &str| {
+        let mut command = Command::new(REGENT);
+        let out = command.args(["agent", "admit", role, "--config"]).arg(&config).output().unwrap();
+        (out.status.success(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
+    };
+    let (is_admitted, said) = admit("postgres");
+    assert!(!is_admitted && said.contains("this primary is open"), "{said}");
+
+    // Without a standby, the first commit of a primary that starts again never returns.
+    verb(&rig, "pause", &[]);
+    (1..3).for_each(|more| rig.kill_host((primary + more) % 3));
+    rig.kill_postmaster(primary).await;
+    until("a refusal of the application's role", async || {
+        admit(&rig.access.user).1.contains("is no superuser")
+    })
+    .await;
+    let (is_admitted, said) = admit("postgres");
+    assert!(is_admitted, "{said}");
+    let line = said.lines().find(|line| line.contains("psql ")).expect(&said);
+    let login = format!("{} -XAtc 'SELECT current_user'", &line[line.find("psql ").unwrap()..]);
+    let logs_in =
+        || Command::new("sh").args(["-c", &login]).output().unwrap().stdout == b"postgres\n";
+    assert!(logs_in(), "{login}");
+    assert!(rig.access.host(primary, PATIENCE).await.is_err(), "the application is let in");
+    explained(&rig, &["repair_admitted"]).await;
+
+    verb(&rig, "resume", &[]);
+    assert_eq!(rig.heal().await, primary);
+    until("the end of the admission", async || !logs_in()).await;
+}
