@@ -64,6 +64,10 @@ pub(super) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskErro
     if !pg.disk(|options, _| Ok(has_data(options))).await? {
         return Ok(Review::default());
     }
+    // A start listens at the last addresses of these names.
+    for listen in pg.options.listen.iter().filter(|it| *it != "*") {
+        regent_names::learn(&format!("{listen}:0"));
+    }
     let mut last = pg.reviewed.lock().await;
     let prints = pg.disk(|o, _| Ok(files(o).iter().map(|it| print(it)).collect())).await?;
     let runs = pg.monitor(Instant::now() + QUESTIONS).await.is_ok();
@@ -197,8 +201,8 @@ fn passwords(review: &mut Review, options: &Options, programs: &Programs) {
 /// does not have, and no client can reach the server there.
 async fn addresses(review: &mut Review, options: &Options, link: Option<&Link>) {
     for listen in options.listen.iter().filter(|it| *it != "*") {
-        let found: Vec<SocketAddr> = match tokio::net::lookup_host((listen.as_str(), 0)).await {
-            Ok(found) => found.collect(),
+        let found: Vec<SocketAddr> = match regent_names::resolve(listen).await {
+            Ok(found) => found.into_iter().map(|address| (address, 0).into()).collect(),
             Err(error) => {
                 let why = format!("postgres.listen_host: {listen} is not known here: {error}");
                 review.shuts_out.push(why);

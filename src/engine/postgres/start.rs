@@ -143,7 +143,12 @@ fn command(options: &Options, programs: &Programs) -> StartCommand {
         false => programs.line("postgres"),
     };
     args.extend([OsString::from("-D"), options.data_dir.clone().into()]);
-    let mut listen = options.listen.clone();
+    // PostgreSQL would wait for DNS, and then start without the address.
+    let addresses = |name: &String| match regent_names::known(name) {
+        known if known.is_empty() || name == "localhost" => vec![name.clone()],
+        known => known.iter().map(ToString::to_string).collect(),
+    };
+    let mut listen: Vec<_> = options.listen.iter().flat_map(addresses).collect();
     if !listen.iter().any(|a| matches!(a.as_str(), "*" | "0.0.0.0" | "127.0.0.1" | "localhost")) {
         listen.push("127.0.0.1".to_owned());
     }
