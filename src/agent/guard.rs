@@ -198,9 +198,9 @@ impl Guard {
     /// A later deadline, without waiting for the answer. What is posted is done in the order of the
     /// calls: a deadline never overtakes a disarming that came before it, nor the other way round.
     pub fn post_arm(&self, arm: Arm) {
-        let first = self.status.lock().lease.until.is_none().then(|| self.silence.urgent());
+        let pending = self.silence.arm(arm.until);
         self.post("take a later deadline", move |fencer| {
-            let _urgent = first;
+            let _pending = pending;
             fencer.arm(&arm).map(drop)
         });
     }
@@ -272,7 +272,7 @@ impl Guard {
     pub async fn stop(&self, mode: StopMode, kill_after: Duration) -> Result<bool, GuardError> {
         let ordered = Instant::now();
         let sequence = |status: &Status| status.receipt.as_ref().map_or(0, |it| it.sequence);
-        let urgent = (mode == StopMode::Kill).then(|| self.silence.urgent());
+        let urgent = (mode == StopMode::Kill).then(|| self.silence.kill());
         let first = self.look().await?;
         let before = sequence(&first);
         match self.ask(move |fencer| fencer.request_stop(mode, kill_after)).await {
