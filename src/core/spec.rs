@@ -11,7 +11,6 @@ mod pair;
 mod placement;
 mod safer;
 mod settings;
-mod stored;
 mod survival;
 mod validate;
 mod weights;
@@ -29,6 +28,7 @@ pub use words::WordError;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Locality, PartitionName, ServiceName};
+use crate::state::legacy;
 use crate::timing::TtlAsk;
 
 /// A service as declared.
@@ -84,9 +84,9 @@ pub struct InstanceSpec {
     pub priority: u32,
 }
 
-/// How a service is to be run. Defaults are protocol.md's. How it is written is `spec/stored.rs`'s.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "stored::Stored", into = "stored::Stored")]
+/// How a service is to be run. Defaults are protocol.md's. [`legacy`] has its positional form.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[serde(from = "legacy::policy::Stored", into = "legacy::policy::Stored")]
 pub struct Policy {
     /// Lease mode or quorum mode (protocol.md A).
     pub mode: Mode,

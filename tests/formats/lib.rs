@@ -36,6 +36,11 @@ const NEW: &str = "REGENT_NEW_FORMATS";
 const RENAMED: &[(&str, &str)] =
     &[("a", "ack_sets"), ("c", "uncovered_sets"), ("mark", "lease_revision")];
 
+/// Structs of golden files whose fields stand in the struct around them today. postcard stores no struct's
+/// bounds, so that changes no byte.
+const INLINED: &[&str] =
+    &["sixth: Sixth", "seventh: Seventh", "eighth: Eighth", "ninth: Ninth", "tenth: Tenth"];
+
 /// One format, and how the product reads and writes it.
 pub struct Format<'a, T> {
     home: &'a str,
@@ -118,7 +123,11 @@ impl<'a, T: Debug> Format<'a, T> {
             panic!("{place}: this release cannot read what an older one wrote: {why}")
         });
         let (then, now) = (text::renamed(&case.text, RENAMED), format!("{value:?}"));
-        let then = text::leaves(&then, self.derived);
+        let inlined = |leaf| {
+            INLINED.iter().fold(leaf, |leaf: String, it| leaf.replace(&format!(" {it}"), ""))
+        };
+        let then: BTreeSet<_> =
+            text::leaves(&then, self.derived).into_iter().map(inlined).collect();
         let now = text::leaves(&now, self.derived);
         if !then.is_subset(&now) {
             let list = |found: &BTreeSet<String>, other: &BTreeSet<String>| {

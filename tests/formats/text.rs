@@ -17,7 +17,8 @@ impl Open {
             name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
         };
-        if text.split_once(": ").is_some_and(|(name, _)| is_name(name)) {
+        let field = text.split_once(": ").map(|(name, _)| name).or(text.strip_suffix(':'));
+        if field.is_some_and(is_name) {
             return format!("{} {text}", self.path);
         }
         self.unnamed += 1;

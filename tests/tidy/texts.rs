@@ -15,6 +15,9 @@ const HASHED: [&str; 5] = [
     "src/core/timing.rs",
 ];
 
+/// Literals of the recorded list that no state ever held: texts of a decoder and of a panic.
+const NEVER_STORED: [&str; 2] = ["a table", "{} is no command of a role"];
+
 /// The string literals of more than one word, with `{}` for each placeholder.
 fn sentences(code: &str) -> Vec<String> {
     let code = code.replace("'\"'", "").replace("\\\"", "'");
@@ -51,6 +54,10 @@ fn the_state_machine_keeps_the_sentences_of_the_previous_release() {
         fs::write(&path, lines.collect::<String>()).expect("a new file");
     }
     let (then, now) = (fs::read_to_string(path).expect("a list"), sentences_below(&["src/core/"]));
-    let gone: Vec<_> = then.lines().filter(|it| !now.contains(*it)).map(str::to_owned).collect();
+    let gone: Vec<_> = then
+        .lines()
+        .filter(|it| !now.contains(*it) && !NEVER_STORED.contains(it))
+        .map(str::to_owned)
+        .collect();
     super::report("sentences of the state that changed without a feature level", &gone);
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::position::Position;
 use super::start::Armed;
 use crate::id::Revision;
+use crate::state::legacy::report::StoredReport;
 use crate::time::Micros;
 
 /// An instant on a holder's CLOCK_BOOTTIME, in microseconds. It means something only beside another
@@ -72,51 +73,6 @@ pub struct HolderReport {
     /// The fencer ends the primary at most so many milliseconds after `sent`, unless a later renewal is
     /// committed (K5). 0: no such promise. It counts only if the holder is armed.
     pub hold_limit_ms: u64,
-}
-
-/// A report as the log keeps it: one without a limit has the bytes of the first format.
-#[derive(Serialize, Deserialize)]
-#[serde(rename = "HolderReport")]
-struct StoredReport {
-    armed: StoredArmed,
-    boot: MachineBoot,
-    sent: HolderInstant,
-    watermark: Option<Watermark>,
-    pause: Option<Revision>,
-    policy: Revision,
-    set: Option<Revision>,
-}
-
-#[derive(Serialize, Deserialize)]
-enum StoredArmed {
-    Armed,
-    Weak,
-    Limited { hold_limit_ms: u64 },
-}
-
-impl From<HolderReport> for StoredReport {
-    fn from(report: HolderReport) -> Self {
-        let HolderReport { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms } =
-            report;
-        let armed = match (armed, hold_limit_ms) {
-            (Armed::Weak, _) => StoredArmed::Weak,
-            (Armed::Armed, 0) => StoredArmed::Armed,
-            (Armed::Armed, _) => StoredArmed::Limited { hold_limit_ms },
-        };
-        Self { armed, boot, sent, watermark, pause, policy, set }
-    }
-}
-
-impl From<StoredReport> for HolderReport {
-    fn from(stored: StoredReport) -> Self {
-        let StoredReport { armed, boot, sent, watermark, pause, policy, set } = stored;
-        let (armed, hold_limit_ms) = match armed {
-            StoredArmed::Armed => (Armed::Armed, 0),
-            StoredArmed::Weak => (Armed::Weak, 0),
-            StoredArmed::Limited { hold_limit_ms } => (Armed::Armed, hold_limit_ms),
-        };
-        Self { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms }
-    }
 }
 
 /// When the last process of a holder had ended: beside a receipt that says that it did.

@@ -57,60 +57,7 @@ impl Mixer {
         if journal.cluster.is_some() {
             self.put(tables.cluster());
         }
-        for name in journal.services.keys() {
-            self.put(&(1u8, name, tables.services().get(name).map(|row| &**row)));
-        }
-        for key in journal.partitions.keys() {
-            self.put(&(2u8, key, tables.partitions().get(key).map(|row| &**row)));
-        }
-        for name in journal.roles.keys() {
-            self.put(&(7u8, name, tables.roles().get(name).map(|row| &**row)));
-        }
-        for key in journal.operations.keys() {
-            self.put(&(8u8, key, tables.operations().get(key).map(|row| &**row)));
-        }
-        for name in journal.holders.keys() {
-            self.put(&(9u8, name, tables.holders().get(name).map(|row| &**row)));
-        }
-        for name in journal.owed.keys() {
-            self.put(&(10u8, name, tables.owed().get(name).map(|row| &**row)));
-        }
-        for name in journal.upkeep.keys() {
-            self.put(&(11u8, name, tables.upkeep().get(name).map(|row| &**row)));
-        }
-        for key in journal.outs.keys() {
-            self.put(&(12u8, key, tables.outs().get(key).map(|row| &**row)));
-        }
-        for key in journal.allowances.keys() {
-            self.put(&(13u8, key, tables.allowances().get(key).map(|row| &**row)));
-        }
-        for key in journal.moves.keys() {
-            self.put(&(14u8, key, tables.moves().get(key).map(|row| &**row)));
-        }
-        for key in journal.windows.keys() {
-            self.put(&(15u8, key, tables.windows().get(key).map(|row| &**row)));
-        }
-        for key in journal.drills.keys() {
-            self.put(&(16u8, key, tables.drills().get(key).map(|row| &**row)));
-        }
-        for key in journal.tiers.keys() {
-            self.put(&(17u8, key, tables.tiers().get(key).map(|row| &**row)));
-        }
-        for key in journal.records.keys() {
-            self.put(&(18u8, key, tables.records().get(key).map(|row| &**row)));
-        }
-        for key in journal.pairs.keys() {
-            self.put(&(19u8, key, tables.pairs().get(key).map(|row| &**row)));
-        }
-        for key in journal.cutovers.keys() {
-            self.put(&(20u8, key, tables.cutovers().get(key).map(|row| &**row)));
-        }
-        for key in journal.annexes.keys() {
-            self.put(&(21u8, key, tables.annexes().get(key).map(|row| &**row)));
-        }
-        for name in journal.elections.keys() {
-            self.put(&(3u8, name, tables.elections().get(name).map(|row| &**row)));
-        }
+        journal.rows.hash(tables, self);
         for was in &journal.sessions {
             // A renewal's entry holds everything but what it made of the marks, and these are
             // small.
@@ -126,6 +73,11 @@ impl Mixer {
         if journal.voided.is_some() {
             self.put(&(6u8, tables.sessions().len() as u64));
         }
+    }
+
+    /// Takes in one row of the table with this number, or its absence.
+    pub fn row<K: Serialize, V: Serialize>(&mut self, table: u8, key: &K, row: Option<&V>) {
+        self.put(&(table, key, row));
     }
 
     pub fn audit(&mut self, head: &AuditHash) {

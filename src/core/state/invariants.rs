@@ -45,7 +45,7 @@ pub(super) fn check_touched(
 ) -> Result<(), Broken> {
     let now = Epoch { incarnation: tables.cluster().incarnation.counter, revision };
     cluster(tables, journal)?;
-    for (name, old) in &journal.elections {
+    for (name, old) in &journal.rows.elections {
         let new = tables.elections().get(name).map(|row| &**row);
         election_change(name, old.as_deref(), new, now)?;
         if let Some(new) = new {
@@ -64,10 +64,10 @@ pub(super) fn check_touched(
         let leased = tables.roles().iter().find(|(_, row)| row.lease.is_some());
         must(leased.is_none(), "a lease outlived its incarnation", String::new)?;
     }
-    for name in journal.services.keys() {
+    for name in journal.rows.services.keys() {
         service(tables, name)?;
     }
-    for (key, old) in &journal.partitions {
+    for (key, old) in &journal.rows.partitions {
         let (old, new) = (old.as_deref(), tables.partitions().get(key));
         if let (Some(old), Some(new)) = (old, new) {
             let (name, part) = key;
@@ -84,7 +84,7 @@ pub(super) fn check_touched(
         }
         partition(tables, key)?;
     }
-    for (name, old) in &journal.pairs {
+    for (name, old) in &journal.rows.pairs {
         if let Some(new) = tables.pairs().get(name) {
             pair::invariants::check(tables, old.as_deref(), new)?;
         }
@@ -95,16 +95,16 @@ pub(super) fn check_touched(
 /// The roles whose own row was touched, or one that they rest on: their service, an operation, or the
 /// session that is their lease.
 fn roles(tables: &Tables, journal: &Journal, now: Epoch) -> Result<(), Broken> {
-    let mut touched: BTreeSet<&ServiceName> = journal.roles.keys().collect();
-    touched.extend(journal.services.keys());
-    touched.extend(journal.operations.keys().map(|(name, _)| name));
+    let mut touched: BTreeSet<&ServiceName> = journal.rows.roles.keys().collect();
+    touched.extend(journal.rows.services.keys());
+    touched.extend(journal.rows.operations.keys().map(|(name, _)| name));
     for was in &journal.sessions {
         // What renewals change of a session can only rise, and no role rests on it.
         if let SessionWas::Row(id, _) = was {
             touched.extend(tables.lease_of(*id));
         }
     }
-    for (name, old) in &journal.roles {
+    for (name, old) in &journal.rows.roles {
         role::invariants::change(tables, name, old.as_deref(), now)?;
     }
     touched.into_iter().try_for_each(|name| role::invariants::role(tables, name))

@@ -6,29 +6,14 @@
 //! changed, and hashing what came out. Nothing of an entry is visible elsewhere before it stands.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use super::allowance::Allowance;
-use super::annex::Annex;
 use super::audit::Note;
 use super::cluster::ClusterRow;
-use super::cutover::row::Cutover;
-use super::drills::Drill;
 use super::election::Election;
-use super::moves::Move;
-use super::pair::row::Pair;
-use super::partition::Partition;
-use super::recovery::{Record, TierTargets};
-use super::role::holder::HolderRow;
-use super::role::out::OutRow;
-use super::role::owed::Owed;
-use super::role::row::{Operation, ServiceRole};
-use super::service::Service;
+use super::role::row::ServiceRole;
 use super::session::{Marks, Session};
-use super::tables::Tables;
-use super::upkeep::Upkeep;
-use super::windows::Window;
-use super::{OperationKey, PartitionKey};
+use super::table::{Before, Slot, Table};
+use super::tables::{Tables, Touched};
 use crate::authz::Principal;
 use crate::effect::{Change, ClockEffect};
 use crate::id::{ElectionName, Epoch, Revision, ServiceName, SessionId};
@@ -39,24 +24,7 @@ use crate::time::WallMs;
 #[derive(Debug, Default)]
 pub(super) struct Journal {
     pub cluster: Option<ClusterRow>,
-    pub services: BTreeMap<ServiceName, Option<Arc<Service>>>,
-    pub elections: BTreeMap<ElectionName, Option<Arc<Election>>>,
-    pub partitions: BTreeMap<PartitionKey, Option<Arc<Partition>>>,
-    pub roles: BTreeMap<ServiceName, Option<Arc<ServiceRole>>>,
-    pub operations: BTreeMap<OperationKey, Option<Arc<Operation>>>,
-    pub holders: BTreeMap<ServiceName, Option<Arc<HolderRow>>>,
-    pub owed: BTreeMap<ServiceName, Option<Arc<Owed>>>,
-    pub upkeep: BTreeMap<ServiceName, Option<Arc<Upkeep>>>,
-    pub outs: BTreeMap<ServiceName, Option<Arc<OutRow>>>,
-    pub allowances: BTreeMap<ServiceName, Option<Arc<Allowance>>>,
-    pub moves: BTreeMap<Revision, Option<Arc<Move>>>,
-    pub windows: BTreeMap<Revision, Option<Arc<Window>>>,
-    pub drills: BTreeMap<Revision, Option<Arc<Drill>>>,
-    pub tiers: BTreeMap<u32, Option<Arc<TierTargets>>>,
-    pub records: BTreeMap<ServiceName, Option<Arc<Record>>>,
-    pub pairs: BTreeMap<ServiceName, Option<Arc<Pair>>>,
-    pub cutovers: BTreeMap<ServiceName, Option<Arc<Cutover>>>,
-    pub annexes: BTreeMap<ServiceName, Option<Arc<Annex>>>,
+    pub rows: Touched,
     /// In the order of the writes; a session may stand here several times.
     pub sessions: Vec<SessionWas>,
     /// All sessions of before, when they were made void together.
@@ -88,24 +56,7 @@ impl Journal {
     /// Whether any row was written.
     pub fn is_clean(&self) -> bool {
         self.cluster.is_none()
-            && self.services.is_empty()
-            && self.elections.is_empty()
-            && self.partitions.is_empty()
-            && self.roles.is_empty()
-            && self.operations.is_empty()
-            && self.holders.is_empty()
-            && self.owed.is_empty()
-            && self.upkeep.is_empty()
-            && self.outs.is_empty()
-            && self.allowances.is_empty()
-            && self.moves.is_empty()
-            && self.windows.is_empty()
-            && self.drills.is_empty()
-            && self.tiers.is_empty()
-            && self.records.is_empty()
-            && self.pairs.is_empty()
-            && self.cutovers.is_empty()
-            && self.annexes.is_empty()
+            && self.rows.is_empty()
             && self.sessions.is_empty()
             && self.voided.is_none()
     }
@@ -113,62 +64,9 @@ impl Journal {
     /// Puts every row back as it was before the entry.
     pub fn roll_back(self, tables: &mut Tables) {
         if let Some(row) = self.cluster {
-            tables.set_cluster(row);
+            tables.cluster = row;
         }
-        for (name, row) in self.services {
-            tables.set_service(&name, row);
-        }
-        for (key, row) in self.partitions {
-            tables.set_partition(&key, row);
-        }
-        for (name, row) in self.roles {
-            tables.set_role(&name, row);
-        }
-        for (key, row) in self.operations {
-            tables.set_operation(&key, row);
-        }
-        for (name, row) in self.holders {
-            tables.set_holder(&name, row);
-        }
-        for (name, row) in self.owed {
-            tables.set_owed(&name, row);
-        }
-        for (name, row) in self.upkeep {
-            tables.set_upkeep(&name, row);
-        }
-        for (key, row) in self.outs {
-            tables.set_out(&key, row);
-        }
-        for (key, row) in self.allowances {
-            tables.set_allowance(&key, row);
-        }
-        for (key, row) in self.windows {
-            tables.set_window(&key, row);
-        }
-        for (key, row) in self.drills {
-            tables.set_drill(&key, row);
-        }
-        for (key, row) in self.tiers {
-            tables.set_tier(&key, row);
-        }
-        for (key, row) in self.records {
-            tables.set_record(&key, row);
-        }
-        for (key, row) in self.pairs {
-            tables.set_pair(&key, row);
-        }
-        for (key, row) in self.cutovers {
-            tables.set_cutover(&key, row);
-        }
-        for (key, row) in self.annexes {
-            tables.set_annex(&key, row);
-        }
-        for (key, row) in self.moves {
-            tables.set_move(&key, row);
-        }
-        for (name, row) in self.elections {
-            tables.set_election(&name, row);
-        }
+        self.rows.roll_back(tables);
         // Voiding is the last write to sessions in an entry, so it is the first to be undone.
         if let Some(rows) = self.voided {
             tables.swap_sessions(rows);
@@ -179,9 +77,10 @@ impl Journal {
                 SessionWas::Marks(id, marks) => drop(tables.set_marks(id, marks)),
             }
         }
+        tables.rebuild();
     }
 
-    /// What watchers are told.
+    /// What watchers are told. They hear nothing of a table that is not named here.
     pub fn changes(&self, tables: &Tables) -> Vec<Change> {
         let mut changes = Vec::new();
         if self.voided.is_some() {
@@ -190,46 +89,50 @@ impl Journal {
         if self.cluster.is_some() {
             changes.push(Change::Cluster);
         }
-        for name in self.services.keys() {
+        for name in self.rows.services.keys() {
             changes.push(Change::Service(name.clone(), tables.services().get(name).cloned()));
         }
-        for key in self.partitions.keys() {
+        for key in self.rows.partitions.keys() {
             let row = tables.partitions().get(key).cloned();
             changes.push(Change::Partition(key.0.clone(), key.1.clone(), row));
         }
         // Before cutover and role, whose instructions are made with it.
-        for name in self.annexes.keys() {
+        for name in self.rows.annexes.keys() {
             changes.push(Change::Annex(name.clone(), tables.annexes().get(name).cloned()));
         }
         // Before the role: an agent that saw closed routes and no halt would open them again.
-        for name in self.cutovers.keys() {
+        for name in self.rows.cutovers.keys() {
             changes.push(Change::Cutover(name.clone(), tables.cutovers().get(name).cloned()));
         }
-        for name in self.roles.keys() {
+        for name in self.rows.roles.keys() {
             changes.push(Change::Role(name.clone(), tables.roles().get(name).cloned()));
         }
-        for key in self.operations.keys() {
+        for key in self.rows.operations.keys() {
             let row = tables.operations().get(key).cloned();
             changes.push(Change::Operation(key.0.clone(), key.1, row));
         }
-        for name in self.upkeep.keys() {
+        for name in self.rows.upkeep.keys() {
             changes.push(Change::Upkeep(name.clone(), tables.upkeep().get(name).cloned()));
         }
-        for (id, was) in &self.drills {
+        for (id, was) in &self.rows.drills {
             let (Some(was), Some(row)) = (was, tables.drills().get(id)) else { continue };
             if was.running() != row.running() {
                 changes.push(Change::Drill(row.plan.service.clone(), row.clone()));
             }
         }
-        for (name, was) in &self.pairs {
+        for (name, was) in &self.rows.pairs {
             changes.extend(tables.pairs().get(name).or(was.as_ref()).cloned().map(Change::Pair));
         }
-        for name in self.elections.keys() {
+        for name in self.rows.elections.keys() {
             changes.push(Change::Election(name.clone(), tables.elections().get(name).cloned()));
         }
         changes
     }
 }
+
+/// Names one table, and its part of the journal.
+type Pick<K, V> =
+    for<'t> fn(&'t mut Tables, &'t mut Touched) -> (&'t mut Table<K, V>, &'t mut Before<K, V>);
 
 /// One entry at work: the rows as they are now, and the only functions that write them.
 pub(super) struct Draft<'a> {
@@ -280,119 +183,30 @@ impl<'a> Draft<'a> {
     }
 
     pub fn set_cluster(&mut self, row: ClusterRow) {
-        let old = self.tables.set_cluster(row);
+        let old = std::mem::replace(&mut self.tables.cluster, row);
         self.journal.cluster.get_or_insert(old);
     }
 
-    pub fn set_service(&mut self, name: &ServiceName, row: Option<Service>) {
-        let old = self.tables.set_service(name, row.map(Arc::new));
-        if !self.journal.services.contains_key(name) {
-            self.journal.services.insert(name.clone(), old);
-        }
-    }
-
-    pub fn set_partition(&mut self, key: &PartitionKey, row: Option<Partition>) {
-        let old = self.tables.set_partition(key, row.map(Arc::new));
-        if !self.journal.partitions.contains_key(key) {
-            self.journal.partitions.insert(key.clone(), old);
-        }
+    /// Writes a row of the table that `pick` names. `tables.rs` makes one caller for each table.
+    pub fn write<K: Ord + Clone, V>(
+        &mut self,
+        pick: Pick<K, V>,
+        key: &K,
+        row: Option<V>,
+    ) -> Slot<V> {
+        let (table, before) = pick(self.tables, &mut self.journal.rows);
+        table.write(before, key, row)
     }
 
     pub fn set_role(&mut self, name: &ServiceName, row: Option<ServiceRole>) {
-        let old = self.tables.set_role(name, row.map(Arc::new));
-        if !self.journal.roles.contains_key(name) {
-            self.journal.roles.insert(name.clone(), old);
-        }
-    }
-
-    pub fn set_operation(&mut self, key: &OperationKey, row: Option<Operation>) {
-        let old = self.tables.set_operation(key, row.map(Arc::new));
-        if !self.journal.operations.contains_key(key) {
-            self.journal.operations.insert(key.clone(), old);
-        }
-    }
-
-    /// Watchers are not told of these: a row changes with each renewal, and holds nothing for them.
-    pub fn set_holder(&mut self, name: &ServiceName, row: Option<HolderRow>) {
-        let old = self.tables.set_holder(name, row.map(Arc::new));
-        if !self.journal.holders.contains_key(name) {
-            self.journal.holders.insert(name.clone(), old);
-        }
-    }
-
-    /// Watchers are not told of these either: what is open is judged when the next primary is
-    /// chosen.
-    pub fn set_owed(&mut self, name: &ServiceName, row: Option<Owed>) {
-        let old = self.tables.set_owed(name, row.map(Arc::new));
-        if !self.journal.owed.contains_key(name) {
-            self.journal.owed.insert(name.clone(), old);
-        }
-    }
-
-    pub fn set_upkeep(&mut self, name: &ServiceName, row: Option<Upkeep>) {
-        let old = self.tables.set_upkeep(name, row.map(Arc::new));
-        if !self.journal.upkeep.contains_key(name) {
-            self.journal.upkeep.insert(name.clone(), old);
-        }
-    }
-
-    pub fn set_out(&mut self, key: &ServiceName, row: Option<OutRow>) {
-        let old = self.tables.set_out(key, row.map(Arc::new));
-        self.journal.outs.entry(key.clone()).or_insert(old);
-    }
-
-    pub fn set_allowance(&mut self, key: &ServiceName, row: Option<Allowance>) {
-        let old = self.tables.set_allowance(key, row.map(Arc::new));
-        self.journal.allowances.entry(key.clone()).or_insert(old);
-    }
-
-    pub fn set_move(&mut self, key: &Revision, row: Option<Move>) {
-        let old = self.tables.set_move(key, row.map(Arc::new));
-        self.journal.moves.entry(*key).or_insert(old);
-    }
-
-    pub fn set_window(&mut self, key: &Revision, row: Option<Window>) {
-        let old = self.tables.set_window(key, row.map(Arc::new));
-        self.journal.windows.entry(*key).or_insert(old);
-    }
-
-    pub fn set_drill(&mut self, key: &Revision, row: Option<Drill>) {
-        let old = self.tables.set_drill(key, row.map(Arc::new));
-        self.journal.drills.entry(*key).or_insert(old);
-    }
-
-    pub fn set_tier(&mut self, key: &u32, row: Option<TierTargets>) {
-        let old = self.tables.set_tier(key, row.map(Arc::new));
-        self.journal.tiers.entry(*key).or_insert(old);
-    }
-
-    pub fn set_record(&mut self, key: &ServiceName, row: Option<Record>) {
-        let old = self.tables.set_record(key, row.map(Arc::new));
-        self.journal.records.entry(key.clone()).or_insert(old);
-    }
-
-    pub fn set_pair(&mut self, key: &ServiceName, row: Option<Pair>) {
-        let old = self.tables.set_pair(key, row.map(Arc::new));
-        self.journal.pairs.entry(key.clone()).or_insert(old);
-    }
-
-    pub fn set_cutover(&mut self, key: &ServiceName, row: Option<Cutover>) {
-        let old = self.tables.set_cutover(key, row.map(Arc::new));
-        self.journal.cutovers.entry(key.clone()).or_insert(old);
-    }
-
-    pub fn set_annex(&mut self, key: &ServiceName, row: Option<Annex>) {
-        let old = self.tables.set_annex(key, row.map(Arc::new));
-        self.journal.annexes.entry(key.clone()).or_insert(old);
+        let old = self.set_role_without_index(name, row);
+        self.tables.index_role(name, old.as_deref());
     }
 
     /// Writes an election and counts the places of the sessions that joined or left it.
     pub fn set_election(&mut self, name: &ElectionName, row: Option<Election>) {
-        let (old, moved) = self.tables.set_election(name, row.map(Arc::new));
-        if !self.journal.elections.contains_key(name) {
-            self.journal.elections.insert(name.clone(), old);
-        }
-        for session in moved {
+        let old = self.set_election_without_index(name, row);
+        for session in self.tables.index_election(name, old.as_deref()) {
             let places = u32::try_from(self.tables.places_of(session).len()).unwrap_or(u32::MAX);
             if let Some(row) = self.tables.sessions().get(&session) {
                 self.mark_session(session, Marks { places, ..row.marks() });

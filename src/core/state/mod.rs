@@ -14,13 +14,15 @@
 //!
 //! # Map
 //!
-//! - `tables` the rows and their indexes; `journal` the only way to write them, and to undo.
+//! - `tables` lists the tables, `table` is one of them, and `index` has their indexes. `journal` is the only
+//!   way to write rows, and to undo a write.
 //! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`], [`election`]: a row each, and its
 //!   handlers.
 //! - `apply` the way of one entry; [`invariants`] what must be true after it; `hash` the rolling
 //!   hash.
 //! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.
 //! - [`snapshot`] the state as bytes; [`version`] which entries and snapshots may be read.
+//! - [`legacy`] the positional formats of older feature levels.
 
 pub mod allowance;
 pub mod annex;
@@ -36,6 +38,7 @@ mod hash;
 mod index;
 pub mod invariants;
 mod journal;
+pub mod legacy;
 pub mod moves;
 pub mod pair;
 pub mod partition;
@@ -45,6 +48,7 @@ pub mod role;
 pub mod service;
 pub mod session;
 pub mod snapshot;
+mod table;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -66,16 +70,11 @@ use self::dedup::Lanes;
 use self::election::Election;
 use self::hash::Mixer;
 use self::invariants::Broken;
-use self::pair::row::Pair;
 use self::partition::Partition;
 use self::refusals::Refusals;
-use self::role::holder::HolderRow;
-use self::role::owed::Owed;
-use self::role::row::{Operation, ServiceRole};
-use self::service::Service;
+use self::role::row::Operation;
 use self::session::Session;
 use self::tables::Tables;
-use self::upkeep::Upkeep;
 use self::version::{Barrier, FEATURE_LEVEL};
 
 /// Key of the partitions table.
@@ -114,61 +113,6 @@ impl State {
         self.tables.cluster()
     }
 
-    /// Declared services.
-    pub fn services(&self) -> &BTreeMap<ServiceName, Arc<Service>> {
-        self.tables.services()
-    }
-
-    /// Settings and work of services.
-    pub fn upkeep(&self) -> &BTreeMap<ServiceName, Arc<Upkeep>> {
-        self.tables.upkeep()
-    }
-
-    /// What can prove the end of each primary, beside receipts.
-    pub fn outs(&self) -> &BTreeMap<ServiceName, Arc<role::out::OutRow>> {
-        self.tables.outs()
-    }
-
-    /// Evacuations and failbacks, by the revision that began them.
-    pub fn moves(&self) -> &BTreeMap<Revision, Arc<moves::Move>> {
-        self.tables.moves()
-    }
-
-    /// Freezes, times of maintenance and scheduled switchovers, by the revision that added them.
-    pub fn windows(&self) -> &BTreeMap<Revision, Arc<windows::Window>> {
-        self.tables.windows()
-    }
-
-    /// Drills, by the revision that asked for them.
-    pub fn drills(&self) -> &BTreeMap<Revision, Arc<drills::Drill>> {
-        self.tables.drills()
-    }
-
-    /// The recovery targets of tiers.
-    pub fn tiers(&self) -> &BTreeMap<u32, Arc<recovery::TierTargets>> {
-        self.tables.tiers()
-    }
-
-    /// The outages and the last drill of each service.
-    pub fn records(&self) -> &BTreeMap<ServiceName, Arc<recovery::Record>> {
-        self.tables.records()
-    }
-
-    /// Active-active databases of two sites.
-    pub fn pairs(&self) -> &BTreeMap<ServiceName, Arc<Pair>> {
-        self.tables.pairs()
-    }
-
-    /// The newest cutover of each service.
-    pub fn cutovers(&self) -> &BTreeMap<ServiceName, Arc<cutover::row::Cutover>> {
-        self.tables.cutovers()
-    }
-
-    /// The levels of agents, and the goals of operations.
-    pub fn annexes(&self) -> &BTreeMap<ServiceName, Arc<annex::Annex>> {
-        self.tables.annexes()
-    }
-
     /// Open sessions.
     pub fn sessions(&self) -> &BTreeMap<SessionId, Session> {
         self.tables.sessions()
@@ -197,11 +141,6 @@ impl State {
         session.0 <= self.revision.0
     }
 
-    /// Elections.
-    pub fn elections(&self) -> &BTreeMap<ElectionName, Arc<Election>> {
-        self.tables.elections()
-    }
-
     /// Elections whose names begin with `prefix` and are above `after`, in order of their names.
     pub fn elections_named<'a>(
         &'a self,
@@ -215,32 +154,12 @@ impl State {
             .map(|(name, row)| (name, row.as_ref()))
     }
 
-    /// Partitions of active-active services.
-    pub fn partitions(&self) -> &BTreeMap<PartitionKey, Arc<Partition>> {
-        self.tables.partitions()
-    }
-
     /// The partitions of one service, in order of their names.
     pub fn partitions_of<'a>(
         &'a self,
         service: &'a ServiceName,
     ) -> impl Iterator<Item = (&'a PartitionName, &'a Arc<Partition>)> {
         self.tables.partitions_of(service)
-    }
-
-    /// The roles of services that have ever had an agent.
-    pub fn roles(&self) -> &BTreeMap<ServiceName, Arc<ServiceRole>> {
-        self.tables.roles()
-    }
-
-    /// What the holders of roles said last, and the policies they have not taken up yet.
-    pub fn holders(&self) -> &BTreeMap<ServiceName, Arc<HolderRow>> {
-        self.tables.holders()
-    }
-
-    /// What grants of roles have left open, until the new primary has covered its set.
-    pub fn owed(&self) -> &BTreeMap<ServiceName, Arc<Owed>> {
-        self.tables.owed()
     }
 
     /// The longest ttl that renewals of the role whose lease is `session` have named in its epoch, in
@@ -256,11 +175,6 @@ impl State {
         let declared = &self.services().get(service)?.spec.policy;
         let said = self.holders().get(service);
         Some(said.map_or_else(|| declared.clone(), |said| said.policy_in_force(declared)))
-    }
-
-    /// Operations, the newest of each service.
-    pub fn operations(&self) -> &BTreeMap<OperationKey, Arc<Operation>> {
-        self.tables.operations()
     }
 
     /// The operations of one service, oldest first.

@@ -8,7 +8,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::judge::{Case, electable};
-use super::row::{Answer, Approval, Operation, ServiceRole};
+use super::row::{Approval, Operation, ServiceRole};
 use super::{by_cluster, load, not_found, operation_in, plan, rule, save};
 use crate::authz::Principal;
 use crate::calendar::Span;
@@ -267,49 +267,5 @@ pub(super) fn withdraw_for_renewal(draft: &mut Draft<'_>, name: &ServiceName) {
         let role = ServiceRole::clone(role);
         plan::give_up(draft, name, role, "the primary has renewed its lease")
             .expect("the operation was just read");
-    }
-}
-
-/// An approval as the log keeps it: one without terms has the bytes of the first format.
-#[derive(Serialize, Deserialize)]
-#[serde(rename = "Approval")]
-pub(super) struct StoredApproval {
-    id: Revision,
-    candidate: InstanceName,
-    loss: Loss,
-    without_out: StoredOut,
-    question: String,
-    answer: Option<Answer>,
-}
-
-/// The first two variants have the bytes of `false` and `true`.
-#[derive(Serialize, Deserialize)]
-enum StoredOut {
-    Proven,
-    Unproven,
-    WithTerms { without_out: bool, terms: Box<Terms> },
-}
-
-impl From<Approval> for StoredApproval {
-    fn from(approval: Approval) -> Self {
-        let Approval { id, candidate, loss, without_out, question, answer, terms } = approval;
-        let without_out = match terms {
-            Some(terms) => StoredOut::WithTerms { without_out, terms },
-            None if without_out => StoredOut::Unproven,
-            None => StoredOut::Proven,
-        };
-        Self { id, candidate, loss, without_out, question, answer }
-    }
-}
-
-impl From<StoredApproval> for Approval {
-    fn from(stored: StoredApproval) -> Self {
-        let StoredApproval { id, candidate, loss, without_out, question, answer } = stored;
-        let (without_out, terms) = match without_out {
-            StoredOut::Proven => (false, None),
-            StoredOut::Unproven => (true, None),
-            StoredOut::WithTerms { without_out, terms } => (without_out, Some(terms)),
-        };
-        Self { id, candidate, loss, without_out, question, answer, terms }
     }
 }

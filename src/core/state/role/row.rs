@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::question::{StoredApproval, Terms};
+use super::question::Terms;
 use crate::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{
@@ -13,6 +13,7 @@ use crate::role::{
     OutProof, Phase, Receipt, SyncSet,
 };
 use crate::spec::Mode;
+use crate::state::legacy::approval::StoredApproval;
 use crate::state::version::REPORTS_LEVEL;
 use crate::time::WallMs;
 

@@ -2,18 +2,15 @@
 
 use std::fmt;
 
+use serde::de::DeserializeSeed;
 use serde::{Deserialize, Deserializer};
 
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Entry};
 use crate::cutover::{CutoverOrder, CutoverReport};
-use crate::id::Revision;
 use crate::site::{SiteOrder, SiteReport};
 use crate::state::State;
-use crate::state::audit::AuditLog;
-use crate::state::dedup::Lanes;
-use crate::state::refusals::Refusals;
-use crate::state::tables::{AllOwed, AllUpkeep, Holders, Roles, Tables};
+use crate::state::legacy::snapshot::{FIRST_LEVELS, Layout};
 use crate::time::WallMs;
 use regent_formats::Format;
 
@@ -39,177 +36,44 @@ fn commands_are_read_and_written_as_each_release_did() {
     Format::new(HOME, "command", &encode, &decode).check();
 }
 
-/// What every layout of snapshots holds.
-#[derive(Deserialize)]
-struct Base {
-    revision: Revision,
-    hash: [u8; 16],
-    at: WallMs,
-    tables: Tables,
-    lanes: Lanes,
-    audit: AuditLog,
-    refusals: Refusals,
-}
-
-impl Base {
-    fn state(
-        self,
-        level: u32,
-        roles: Option<Roles>,
-        holders: Option<Holders>,
-        owed: Option<AllOwed>,
-    ) -> State {
-        let Self { revision, hash, at, mut tables, lanes, audit, refusals } = self;
-        let mut cluster = tables.cluster().clone();
-        cluster.feature_level = level;
-        tables.set_cluster(cluster);
-        if let Some(roles) = roles {
-            tables.set_roles(roles);
-        }
-        if let Some(holders) = holders {
-            tables.set_holders(holders);
-        }
-        if let Some(owed) = owed {
-            tables.set_all_owed(owed);
-        }
-        State { revision, hash, at, tables, lanes, audit, refusals, ..State::default() }
-    }
-}
-
 /// A state as the layout `VERSION` keeps it.
-struct Kept<const VERSION: u16>(State);
+struct InLayout<const VERSION: u16>(State);
 
-impl<const VERSION: u16> fmt::Debug for Kept<VERSION> {
+impl<const VERSION: u16> fmt::Debug for InLayout<VERSION> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl<'de, const VERSION: u16> Deserialize<'de> for Kept<VERSION> {
+impl<'de, const VERSION: u16> Deserialize<'de> for InLayout<VERSION> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let state = match VERSION {
-            1 => Base::deserialize(from)?.state(1, None, None, None),
-            2 => {
-                let (base, roles) = <(Base, Roles)>::deserialize(from)?;
-                base.state(2, Some(roles), None, None)
-            }
-            3 => {
-                let (base, roles, holders) = <(Base, Roles, Holders)>::deserialize(from)?;
-                base.state(7, Some(roles), Some(holders), None)
-            }
-            4 => {
-                let (base, roles, holders, owed) = Deserialize::deserialize(from)?;
-                Base::state(base, 8, Some(roles), Some(holders), Some(owed))
-            }
-            10 => {
-                let (Kept::<9>(mut state), tenth) = Deserialize::deserialize(from)?;
-                let mut cluster = state.cluster().clone();
-                cluster.feature_level = 17;
-                state.tables.set_cluster(cluster);
-                state.tables.set_tenth(tenth);
-                state
-            }
-            9 => {
-                let (Kept::<8>(mut state), ninth) = Deserialize::deserialize(from)?;
-                let mut cluster = state.cluster().clone();
-                cluster.feature_level = 14;
-                state.tables.set_cluster(cluster);
-                state.tables.set_ninth(ninth);
-                state
-            }
-            8 => {
-                let (Kept::<7>(mut state), eighth) = Deserialize::deserialize(from)?;
-                let mut cluster = state.cluster().clone();
-                cluster.feature_level = 13;
-                state.tables.set_cluster(cluster);
-                state.tables.set_eighth(eighth);
-                state
-            }
-            7 => {
-                let (Kept::<6>(mut state), seventh) = Deserialize::deserialize(from)?;
-                let mut cluster = state.cluster().clone();
-                cluster.feature_level = 12;
-                state.tables.set_cluster(cluster);
-                state.tables.set_seventh(seventh);
-                state
-            }
-            6 => {
-                let (Kept::<5>(mut state), sixth) = Deserialize::deserialize(from)?;
-                let mut cluster = state.cluster().clone();
-                cluster.feature_level = 11;
-                state.tables.set_cluster(cluster);
-                state.tables.set_sixth(sixth);
-                state
-            }
-            _ => {
-                let (base, roles, holders, owed, upkeep) = Deserialize::deserialize(from)?;
-                let upkeep: AllUpkeep = upkeep;
-                let mut state = Base::state(base, 9, Some(roles), Some(holders), Some(owed));
-                state.tables.set_all_upkeep(upkeep);
-                state
-            }
-        };
+        let mut state = Layout(VERSION).deserialize(from)?;
+        state.tables.cluster.feature_level = FIRST_LEVELS[usize::from(VERSION) - 1];
         Ok(Self(state))
     }
 }
 
 /// Each layout is written still, by clusters at the feature levels that it belongs to.
 fn check<const VERSION: u16>() {
-    let encode = |state: &Kept<VERSION>| state.0.encode_snapshot();
+    let encode = |state: &InLayout<VERSION>| state.0.encode_snapshot();
     let decode = |bytes: &[u8]| {
-        State::decode_snapshot(bytes).map(Kept::<VERSION>).map_err(|why| why.to_string())
+        State::decode_snapshot(bytes).map(InLayout::<VERSION>).map_err(|why| why.to_string())
     };
     let name = format!("snapshot-{VERSION}");
     Format::new(HOME, &name, &encode, &decode).without(DERIVED).check();
 }
 
 #[test]
-fn snapshots_of_layout_1_are_read_and_written_as_each_release_did() {
+fn snapshots_of_positional_layouts_are_read_and_written_as_each_release_did() {
     check::<1>();
-}
-
-#[test]
-fn snapshots_of_layout_2_are_read_and_written_as_each_release_did() {
     check::<2>();
-}
-
-#[test]
-fn snapshots_of_layout_3_are_read_and_written_as_each_release_did() {
     check::<3>();
-}
-
-#[test]
-fn snapshots_of_layout_4_are_read_and_written_as_each_release_did() {
     check::<4>();
-}
-
-#[test]
-fn snapshots_of_layout_5_are_read_and_written_as_each_release_did() {
     check::<5>();
-}
-
-#[test]
-fn snapshots_of_layout_6_are_read_and_written_as_each_release_did() {
     check::<6>();
-}
-
-#[test]
-fn snapshots_of_layout_7_are_read_and_written_as_each_release_did() {
     check::<7>();
-}
-
-#[test]
-fn snapshots_of_layout_8_are_read_and_written_as_each_release_did() {
     check::<8>();
-}
-
-#[test]
-fn snapshots_of_layout_9_are_read_and_written_as_each_release_did() {
     check::<9>();
-}
-
-#[test]
-fn snapshots_of_layout_10_are_read_and_written_as_each_release_did() {
     check::<10>();
 }
 

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::spec::{
     Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, LossBound, LoweredSync, Mode,
     Placement, Policy, ReadWeights, Scope, Survive, TooFewSync,
 };
@@ -105,7 +105,7 @@ impl Policy {
 
 /// The fields and their order are the log's.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Stored {
+pub(crate) struct Stored {
     mode: StoredMode,
     ttl_ms: u64,
     sync_standbys: u32,

@@ -1,0 +1,50 @@
+//! The report of a renewal: one without a hold limit has the bytes of the first format.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::Revision;
+use crate::role::{Armed, HolderInstant, HolderReport, MachineBoot, Watermark};
+
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "HolderReport")]
+pub(crate) struct StoredReport {
+    armed: StoredArmed,
+    boot: MachineBoot,
+    sent: HolderInstant,
+    watermark: Option<Watermark>,
+    pause: Option<Revision>,
+    policy: Revision,
+    set: Option<Revision>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum StoredArmed {
+    Armed,
+    Weak,
+    Limited { hold_limit_ms: u64 },
+}
+
+impl From<HolderReport> for StoredReport {
+    fn from(report: HolderReport) -> Self {
+        let HolderReport { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms } =
+            report;
+        let armed = match (armed, hold_limit_ms) {
+            (Armed::Weak, _) => StoredArmed::Weak,
+            (Armed::Armed, 0) => StoredArmed::Armed,
+            (Armed::Armed, _) => StoredArmed::Limited { hold_limit_ms },
+        };
+        Self { armed, boot, sent, watermark, pause, policy, set }
+    }
+}
+
+impl From<StoredReport> for HolderReport {
+    fn from(stored: StoredReport) -> Self {
+        let StoredReport { armed, boot, sent, watermark, pause, policy, set } = stored;
+        let (armed, hold_limit_ms) = match armed {
+            StoredArmed::Armed => (Armed::Armed, 0),
+            StoredArmed::Weak => (Armed::Weak, 0),
+            StoredArmed::Limited { hold_limit_ms } => (Armed::Armed, hold_limit_ms),
+        };
+        Self { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms }
+    }
+}

@@ -1,0 +1,99 @@
+//! The bodies of snapshots in layouts 1 to 10. Each layout appends tables to the one before it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde::de::{DeserializeSeed, Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::state::State;
+use crate::state::table::Table;
+
+/// The lowest feature level of each layout, from layout 1 on.
+pub(in crate::state) const FIRST_LEVELS: [u32; 10] = [1, 2, 3, 8, 9, 11, 12, 13, 14, 17];
+
+/// The layout in which a cluster at this level writes its snapshots.
+pub(in crate::state) fn layout_of(level: u32) -> u16 {
+    1 + FIRST_LEVELS[1..].iter().map(|first| u16::from(*first <= level)).sum::<u16>()
+}
+
+/// Names each part of a body once, for both directions.
+macro_rules! parts {
+    ($($layout:literal: $($($field:ident).+),+;)*) => {
+        pub(in crate::state) fn encode(state: &State, layout: u16) -> Vec<u8> {
+            let mut body = Vec::new();
+            $(if layout >= $layout {
+                $(body = postcard::to_extend(&state$(.$field)+, body)
+                    .expect("a row has no type postcard refuses");)+
+            })*
+            body
+        }
+
+        fn read_parts<'de, A: SeqAccess<'de>>(layout: u16, mut body: A) -> Result<State, A::Error> {
+            let mut state = State::default();
+            $(if layout >= $layout {
+                $(state$(.$field)+ = body.next_element()?.ok_or_else(|| A::Error::custom("too short"))?;)+
+            })*
+            Ok(state)
+        }
+    };
+}
+
+parts! {
+    1: revision, hash, at, tables.cluster, tables.services, tables.sessions, tables.elections,
+       tables.partitions, lanes, audit, refusals;
+    2: tables.roles, tables.operations;
+    3: tables.holders;
+    4: tables.owed;
+    5: tables.upkeep;
+    6: tables.outs, tables.allowances, tables.moves;
+    7: tables.windows, tables.drills, tables.tiers, tables.records;
+    8: tables.pairs;
+    9: tables.cutovers;
+    10: tables.annexes;
+}
+
+/// No layout has more parts. postcard writes no length for a tuple.
+const MAX_PARTS: usize = 32;
+
+/// Reads a body of this layout.
+pub(in crate::state) struct Layout(pub u16);
+
+impl<'de> DeserializeSeed<'de> for Layout {
+    type Value = State;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<State, D::Error> {
+        from.deserialize_tuple(MAX_PARTS, self)
+    }
+}
+
+impl<'de> Visitor<'de> for Layout {
+    type Value = State;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a snapshot of layout {}", self.0)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, body: A) -> Result<State, A::Error> {
+        read_parts(self.0, body)
+    }
+}
+
+/// The state without its indexes, and the number of bytes that are left over.
+pub(in crate::state) fn decode(body: &[u8], layout: u16) -> postcard::Result<(State, usize)> {
+    let mut from = postcard::Deserializer::from_bytes(body);
+    let state = Layout(layout).deserialize(&mut from)?;
+    Ok((state, from.finalize()?.len()))
+}
+
+impl<K: Serialize, V: Serialize> Serialize for Table<K, V> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_map(self.iter().map(|(key, row)| (key, &**row)))
+    }
+}
+
+impl<'de, K: Deserialize<'de> + Ord, V: Deserialize<'de>> Deserialize<'de> for Table<K, V> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Ok(BTreeMap::deserialize(from)?.into_iter().collect())
+    }
+}

@@ -1,0 +1,135 @@
+//! One table of the replicated state, and the macro that declares all of them.
+//!
+//! Journal, rollback, hash and snapshot know no single table. They all come from the list in `tables.rs`.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+
+/// Rows by their keys. Watchers and snapshots share the rows, so a write replaces a row as a whole.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct Table<K, V>(BTreeMap<K, Arc<V>>);
+
+/// A row, or its absence.
+pub(super) type Slot<V> = Option<Arc<V>>;
+
+/// The rows that one entry has written, as they were before the entry.
+pub(super) type Before<K, V> = BTreeMap<K, Slot<V>>;
+
+impl<K: Ord + Clone, V> Table<K, V> {
+    /// Writes a row, and keeps its first former value in `before`. Returns the row that it replaces.
+    pub fn write(&mut self, before: &mut Before<K, V>, key: &K, row: Option<V>) -> Slot<V> {
+        let old = self.put(key, row.map(Arc::new));
+        if !before.contains_key(key) {
+            before.insert(key.clone(), old.clone());
+        }
+        old
+    }
+
+    pub fn roll_back(&mut self, before: Before<K, V>) {
+        for (key, row) in before {
+            self.put(&key, row);
+        }
+    }
+
+    /// The rows that an entry has written, as they are now.
+    pub fn written<'a>(
+        &'a self,
+        before: &'a Before<K, V>,
+    ) -> impl Iterator<Item = (&'a K, Option<&'a V>)> {
+        before.keys().map(|key| (key, self.0.get(key).map(Arc::as_ref)))
+    }
+
+    fn put(&mut self, key: &K, row: Slot<V>) -> Slot<V> {
+        match (row, self.0.get_mut(key)) {
+            (None, _) => self.0.remove(key),
+            (Some(row), Some(slot)) => Some(std::mem::replace(slot, row)),
+            (Some(row), None) => self.0.insert(key.clone(), row),
+        }
+    }
+}
+
+impl<K, V> Default for Table<K, V> {
+    fn default() -> Self {
+        Self(BTreeMap::new())
+    }
+}
+
+impl<K, V> Deref for Table<K, V> {
+    type Target = BTreeMap<K, Arc<V>>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<K: Ord, V> FromIterator<(K, V)> for Table<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(rows: I) -> Self {
+        Self(rows.into_iter().map(|(key, row)| (key, Arc::new(row))).collect())
+    }
+}
+
+impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for Table<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Each line has a table's number, its reader on `State` and `Tables`, its writer on `Draft`, and its types.
+macro_rules! tables {
+    ($($(#[$doc:meta])* $number:literal $name:ident, $write:ident: $key:ty => $row:ty;)*) => {
+        /// All rows. Handlers get them only for reading, and write through a [`Draft`].
+        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        pub(super) struct Tables {
+            pub cluster: ClusterRow,
+            /// No [`Table`]: renewals change thousands of these rows in place with each entry.
+            pub sessions: BTreeMap<SessionId, Session>,
+            $(pub $name: Table<$key, $row>,)*
+            pub index: Index,
+        }
+
+        /// The rows that one entry has written, as they were before the entry.
+        #[derive(Debug, Default)]
+        pub(super) struct Touched {
+            $(pub $name: Before<$key, $row>,)*
+        }
+
+        impl Touched {
+            pub fn is_empty(&self) -> bool {
+                $(self.$name.is_empty())&&*
+            }
+
+            pub fn roll_back(self, tables: &mut Tables) {
+                $(tables.$name.roll_back(self.$name);)*
+            }
+
+            pub fn hash(&self, tables: &Tables, mixer: &mut Mixer) {
+                $(for (key, row) in tables.$name.written(&self.$name) {
+                    mixer.row($number, key, row);
+                })*
+            }
+        }
+
+        impl Tables {
+            $(pub fn $name(&self) -> &BTreeMap<$key, Arc<$row>> {
+                &self.$name
+            })*
+        }
+
+        impl State {
+            $($(#[$doc])*
+            pub fn $name(&self) -> &BTreeMap<$key, Arc<$row>> {
+                self.tables.$name()
+            })*
+        }
+
+        impl Draft<'_> {
+            $(pub fn $write(&mut self, key: &$key, row: Option<$row>) -> Slot<$row> {
+                self.write(|tables, touched| (&mut tables.$name, &mut touched.$name), key, row)
+            })*
+        }
+    };
+}
+
+pub(super) use tables;
