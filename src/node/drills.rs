@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use regent_core::command::Command;
+use regent_core::command::{Command, DrillCommand, WindowCommand};
 use regent_core::decide::Decision;
 use regent_core::decide::drills::Drills;
 use regent_core::decide::outages::Outages;
@@ -60,12 +60,12 @@ impl NodeContext {
     async fn carry_out(&self, decision: Decision) {
         for (command, line) in decision.commands.iter().zip(&decision.report) {
             match command {
-                Command::AdvanceDrill { turn: Turn::Arrive(Some(_)), .. } => {
+                Command::Drill(DrillCommand::Advance { turn: Turn::Arrive(Some(_)), .. }) => {
                     tracing::error!("{line}")
                 }
-                Command::AdvanceDrill { turn: Turn::Stop(..), .. }
-                | Command::EndWindow { .. }
-                | Command::ChangePair { .. } => {
+                Command::Drill(DrillCommand::Advance { turn: Turn::Stop(..), .. })
+                | Command::Window(WindowCommand::End { .. })
+                | Command::Pair(..) => {
                     tracing::warn!("{line}")
                 }
                 _ => tracing::info!("{line}"),

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::role::Phase;
 use regent_core::state::role::row::Approval;
@@ -110,7 +110,7 @@ impl NodeContext {
             Err(why) => (false, why),
         };
         tracing::warn!(%service, is_off, detail, "the fence hook has ended");
-        let command = Command::EndHook { service, call, is_off, detail };
+        let command = Command::Role(service, RoleCommand::EndHook { call, is_off, detail });
         for _ in 0..RECORD_TRIES {
             if self.propose_as_cluster(&command).await.is_some() {
                 return;

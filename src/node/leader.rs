@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::authz::Principal;
-use regent_core::command::Command;
+use regent_core::command::{ClusterCommand, Command, SessionCommand};
 use regent_core::decide::expiry::View;
 use regent_core::id::{Incarnation, NodeId};
 use regent_core::reply::{Rejection, Reply};
@@ -114,7 +114,7 @@ impl NodeContext {
         }
         let incarnation = Incarnation { counter: 1, id: random() };
         let (cluster, timing) = (self.config.cluster.clone(), self.config.timing());
-        let command = Command::Bootstrap { incarnation, cluster, timing };
+        let command = Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing });
         match self.propose_as_cluster(&command).await {
             Some(Reply::Rejected(why)) => {
                 tracing::warn!(%why, "the cluster has begun already");
@@ -143,7 +143,7 @@ impl NodeContext {
         }
         for command in decision.commands {
             let kind = match command {
-                Command::ExpireSessions { .. } => "session",
+                Command::Session(SessionCommand::Expire { .. }) => "session",
                 _ => "grant",
             };
             if let Some(Reply::Expired { count, .. }) = self.propose_as_cluster(&command).await {
@@ -221,7 +221,10 @@ impl NodeContext {
         if to <= have {
             return;
         }
-        match self.propose_as_cluster(&Command::RaiseFeatureLevel { to }).await {
+        match self
+            .propose_as_cluster(&Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }))
+            .await
+        {
             Some(Reply::Rejected(why)) => tracing::warn!(%why, to, "raising the feature level"),
             Some(_) => tracing::info!(to, "raised the feature level"),
             None => {}
@@ -231,12 +234,12 @@ impl NodeContext {
     /// Puts this start into the log; returns once it is there, or once the log refuses it.
     pub async fn record_boot(&self) {
         let start = self.peers.start();
-        let command = Command::RecordBoot {
+        let command = Command::Cluster(ClusterCommand::RecordBoot {
             node: self.node,
             disk: start.disk,
             boot: start.boot,
             nonce: start.nonce,
-        };
+        });
         let by = Principal::new(regent_core::authz::Role::Node, self.node.to_string());
         loop {
             let until = Instant::now() + PROPOSE_TIMEOUT;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use regent_core::authz::{Principal, Verb};
-use regent_core::command::{Command, Request as RequestId};
+use regent_core::command::{ClusterCommand, Command, Request as RequestId};
 use regent_core::id::{NodeId, Revision};
 use regent_core::reply::Reply;
 use regent_raft::api::{ConsensusError, ConsensusStatus, Member};
@@ -154,7 +154,8 @@ impl NodeContext {
                 "give the new node its own address, or remove the old one first",
             ));
         }
-        let command = Command::AllocateNode { label: member.label.clone() };
+        let command =
+            Command::Cluster(ClusterCommand::AllocateNode { label: member.label.clone() });
         let reply = self.propose_accepted(by.clone(), request, &command, until).await?;
         let Reply::NodeAllocated { node, .. } = reply else {
             return Err(Status::internal(format!("an odd reply to AllocateNode: {reply:?}")));
@@ -325,12 +326,12 @@ impl NodeContext {
         reason: &str,
         outcome: String,
     ) {
-        let command = Command::RecordAct {
+        let command = Command::Cluster(ClusterCommand::RecordAct {
             verb,
             resource: resource.to_owned(),
             outcome,
             reason: reason.to_owned(),
-        };
+        });
         let until = Instant::now() + Duration::from_secs(3);
         if let Err(error) = self.propose(by.clone(), None, &command, until).await {
             tracing::warn!(%error, %verb, resource, "an act could not be recorded");

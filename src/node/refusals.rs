@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::authz::{Principal, Verb};
-use regent_core::command::{Command, Refusal};
+use regent_core::command::{ClusterCommand, Command, Refusal};
 use regent_core::limits::MAX_REFUSALS_PER_ENTRY;
 use tokio::time::Instant;
 
@@ -94,7 +94,8 @@ impl Refusals {
             return;
         }
         let until = Instant::now() + PROPOSE_TIMEOUT;
-        let command = Command::RecordRefusals { refusals: refusals.clone() };
+        let command =
+            Command::Cluster(ClusterCommand::RecordRefusals { refusals: refusals.clone() });
         if let Err(error) = context.propose(by.clone(), None, &command, until).await {
             tracing::debug!(%error, "refused attempts could not be recorded yet");
             self.put_back(refusals);

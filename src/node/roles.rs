@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use regent_core::command::{Command, Scope};
+use regent_core::command::{Command, RoleCommand, Scope};
 use regent_core::decide::Roles;
 use regent_core::decide::roles::View;
 use regent_core::id::ServiceName;
@@ -155,7 +155,9 @@ impl NodeContext {
                     tracing::info!(%service, %why, "a proposal of the leader was rejected");
                     return false;
                 }
-                Some(Reply::Done { revision }) if matches!(command, Command::BeginHook { .. }) => {
+                Some(Reply::Done { revision })
+                    if matches!(command, Command::Role(_, RoleCommand::BeginHook { .. })) =>
+                {
                     tokio::spawn(self.clone().switch_off(service.clone(), revision));
                 }
                 Some(_) => {}

@@ -8,7 +8,7 @@
 
 use futures::future::join_all;
 use regent_core::authz::Verb;
-use regent_core::command::Command;
+use regent_core::command::{ClusterCommand, Command};
 use regent_core::reply::Reply;
 use regent_core::timing::Timing;
 use regent_rpc::convert::cluster::timing_in;
@@ -56,7 +56,7 @@ impl NodeContext {
                 "restart every member with the faster profile first, then change the timing",
             ));
         }
-        self.write(caller, id, &Command::SetTiming { timing }).await
+        self.write(caller, id, &Command::Cluster(ClusterCommand::SetTiming { timing })).await
     }
 
     /// Which member is slower than `timing`, or did not say. No member is asked when no figure gets

@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use regent_core::authz::Principal;
-use regent_core::command::{Command, Entry};
+use regent_core::command::{ClusterCommand, Command, Entry};
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::reply::Reply;
 use regent_core::state::State;
@@ -184,11 +184,11 @@ impl Holding {
                 return Err(StartError::Storage(format!("{} is not empty", path.display())));
             }
         }
-        let command = Command::BeginIncarnation {
+        let command = Command::Cluster(ClusterCommand::BeginIncarnation {
             incarnation: life.incarnation,
             reason: life.reason.clone(),
             hold_ms: life.hold_ms,
-        };
+        });
         let entry = Entry::new(life.at, life.by.clone(), None, &command).encode();
         let begun = self.state.revision().next();
         if let Reply::Rejected(why) = self.state.apply(begun, &entry).reply {

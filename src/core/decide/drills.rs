@@ -10,7 +10,7 @@ use super::forecast::{Event, Fate, Forecaster};
 use super::health::{Health, Tenure};
 use super::roles::{View, flap_control};
 use crate::calendar::Span;
-use crate::command::Command;
+use crate::command::{Command, DrillCommand, RoleCommand};
 use crate::drill::{Fault, Step};
 use crate::id::{InstanceName, Revision};
 use crate::role::{Loss, Phase};
@@ -68,7 +68,10 @@ impl Drills {
                     .propose(command, format!("drill {id}: its announced switchover is given up"));
             } else if let Some(turn) = (Look { view, row, memory }).turn() {
                 let text = format!("drill {id} of {}: {}", row.plan.service, describe(&turn));
-                decision.propose(Command::AdvanceDrill { id, seen: row.changed, turn }, text);
+                decision.propose(
+                    Command::Drill(DrillCommand::Advance { id, seen: row.changed, turn }),
+                    text,
+                );
             }
         }
         decision
@@ -93,10 +96,11 @@ fn unfinished_switchover(view: &View<'_>, row: &Drill) -> Option<Command> {
     let (fence, _) = plan::of(view.state, service, Health::of(view, service).ok()?.role)?;
     let is_wanted =
         row.stage == Stage::Steps || row.stage == Stage::Homing && last.step == Step::Home;
-    (fence == last.begun.revision && !is_wanted).then(|| Command::CloseFence {
-        service: service.clone(),
-        fence,
-        reason: "its drill has stopped".to_owned(),
+    (fence == last.begun.revision && !is_wanted).then(|| {
+        Command::Role(
+            service.clone(),
+            RoleCommand::CloseFence { fence, reason: "its drill has stopped".to_owned() },
+        )
     })
 }
 

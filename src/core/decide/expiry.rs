@@ -13,12 +13,12 @@
 //! A candidate that does not confirm its grant (C8) never acted, so no clock is needed to take it
 //! back; the time it gets here is only manners. One that leads other elections on confirmed grants
 //! is left to its ttl: `apply` would refuse, because it ends the whole session
-//! ([`expire_grants`](crate::command::Command::ExpireGrants) says why).
+//! ([`expire_grants`](crate::command::SessionCommand::ExpireGrants) says why).
 
 use std::collections::BTreeMap;
 
 use super::Decision;
-use crate::command::{Command, Lapsed, UnusedGrant};
+use crate::command::{ClusterCommand, Command, Lapsed, SessionCommand, UnusedGrant};
 use crate::effect::{Applied, Change};
 use crate::id::{ElectionName, Epoch, SessionId};
 use crate::lease::NodeClock;
@@ -193,7 +193,7 @@ impl Expiry {
         if !unused.is_empty() {
             let names = list(unused.iter().map(|one| format!("{} {}", one.election, one.epoch)));
             decision.say(true, format!("grants not confirmed, taken back (C8): {names}"));
-            decision.commands.push(Command::ExpireGrants { unused });
+            decision.commands.push(Command::Session(SessionCommand::ExpireGrants { unused }));
         }
     }
 }
@@ -215,7 +215,7 @@ fn open_grants(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decision) 
     }
     if clock.outlasts(held_ms, view.now) {
         decision.say(true, format!("grants open again in incarnation {incarnation}"));
-        decision.commands.push(Command::OpenGrants { incarnation });
+        decision.commands.push(Command::Cluster(ClusterCommand::OpenGrants { incarnation }));
     }
 }
 
@@ -235,7 +235,7 @@ fn lapsed_sessions(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decisi
         let names =
             list(lapsed.iter().map(|one| format!("{} after renewal {}", one.session, one.seen)));
         decision.say(true, format!("sessions lapsed, expiry proposed (C4): {names}"));
-        decision.commands.push(Command::ExpireSessions { lapsed });
+        decision.commands.push(Command::Session(SessionCommand::Expire { lapsed }));
     }
 }
 

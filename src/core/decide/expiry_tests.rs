@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::authz::{Principal, Role};
-use crate::command::{Entry, Renewal};
+use crate::command::{
+    ClusterCommand, ElectionCommand, Entry, Renewal, RoleCommand, SessionCommand, SpecCommand,
+};
 use crate::id::{Incarnation, Locality, Nonce, RenewalNumber, Revision};
 use crate::lease::Rules;
 use crate::limits::MAX_GRANTS_PER_ENTRY;
@@ -38,11 +40,11 @@ impl Leader {
         };
         leader.run(
             0,
-            &Command::Bootstrap {
+            &Command::Cluster(ClusterCommand::Bootstrap {
                 incarnation: Incarnation { counter: 1, id: 9 },
                 cluster: "lab".into(),
                 timing: Timing::LAN,
-            },
+            }),
         );
         assert!(!leader.decide(0).report.is_empty());
         leader
@@ -79,13 +81,13 @@ impl Leader {
     fn open(&mut self, now_ms: u64, renew_interval_ms: u64) -> SessionId {
         let reply = self.run(
             now_ms,
-            &Command::OpenSession {
+            &Command::Session(SessionCommand::Open {
                 ttl_ms: TTL_MS,
                 renew_interval_ms,
                 fence_budget_ms: 250,
                 nonce: Nonce(1),
                 label: String::new(),
-            },
+            }),
         );
         let Reply::SessionOpened { session, .. } = reply else { panic!("{reply:?}") };
         session
@@ -94,14 +96,16 @@ impl Leader {
     fn campaign(&mut self, now_ms: u64, election: &str, session: SessionId) -> Reply {
         self.run(
             now_ms,
-            &Command::Campaign {
-                election: election.parse().expect("a name"),
-                session,
-                nonce: Nonce(1),
-                priority: 0,
-                locality: Locality::default(),
-                value: Vec::new(),
-            },
+            &Command::Election(
+                election.parse().expect("a name"),
+                ElectionCommand::Campaign {
+                    session,
+                    nonce: Nonce(1),
+                    priority: 0,
+                    locality: Locality::default(),
+                    value: Vec::new(),
+                },
+            ),
         )
     }
 
@@ -113,7 +117,13 @@ impl Leader {
             acked: RenewalNumber(0),
             known_grant,
         };
-        self.run(now_ms, &Command::RenewSessions { renewals: vec![renewal] });
+        self.run(
+            now_ms,
+            &Command::Session(SessionCommand::Renew {
+                renewals: vec![renewal],
+                reports: Vec::new(),
+            }),
+        );
     }
 
     fn holder(&self, election: &str) -> Option<SessionId> {
@@ -135,7 +145,7 @@ fn a_session_that_lapsed_is_expired_by_the_renewal_that_was_seen() {
     assert_eq!(leader.decide(1_000 + LONG_MS - 1).commands, []);
     let decision = leader.decide(1_000 + LONG_MS);
     let lapsed = vec![Lapsed { session, seen: RenewalNumber(4) }];
-    assert_eq!(decision.commands, [Command::ExpireSessions { lapsed }]);
+    assert_eq!(decision.commands, [Command::Session(SessionCommand::Expire { lapsed })]);
     assert!(decision.report[0].acted, "{:?}", decision.report);
 }
 
@@ -182,7 +192,7 @@ fn a_node_that_a_majority_contradicts_abstains_and_then_starts_its_timers_anew()
     assert_eq!(leader.decide(2 * LONG_MS).commands, []);
     let decision = leader.decide(2 * LONG_MS + 40);
     let lapsed = vec![Lapsed { session, seen: RenewalNumber(0) }];
-    assert_eq!(decision.commands, [Command::ExpireSessions { lapsed }]);
+    assert_eq!(decision.commands, [Command::Session(SessionCommand::Expire { lapsed })]);
 }
 
 #[test]
@@ -197,7 +207,9 @@ fn a_grant_that_nobody_confirms_goes_to_the_next_after_the_timeout() {
     let election: ElectionName = "e".parse().expect("a name");
     assert_eq!(
         decision.commands,
-        [Command::ExpireGrants { unused: vec![UnusedGrant { election, epoch }] }]
+        [Command::Session(SessionCommand::ExpireGrants {
+            unused: vec![UnusedGrant { election, epoch }]
+        })]
     );
     leader.run(2_110, &decision.commands[0]);
     assert_eq!(leader.holder("e"), Some(second));
@@ -229,7 +241,10 @@ fn one_that_leads_on_a_confirmed_grant_is_left_to_its_ttl_until_it_resigns() {
     assert!(decision.report[0].text.contains("left to its ttl"), "{:?}", decision.report);
     leader.run(
         2_500,
-        &Command::Resign { election: "a".parse().expect("a name"), session, nonce: Nonce(1) },
+        &Command::Election(
+            "a".parse().expect("a name"),
+            ElectionCommand::Resign { session, nonce: Nonce(1) },
+        ),
     );
     assert_eq!(leader.tick(4_500).len(), 1);
     assert_eq!(leader.state.sessions().len(), 0);
@@ -276,7 +291,9 @@ fn the_death_of_all_clients_is_worked_off_in_bounded_entries() {
     let mut sizes = Vec::new();
     for tick in 0..4 {
         for command in leader.decide(LONG_MS + 20 * tick).commands {
-            let Command::ExpireSessions { lapsed } = &command else { panic!("{command:?}") };
+            let Command::Session(SessionCommand::Expire { lapsed }) = &command else {
+                panic!("{command:?}")
+            };
             sizes.push(lapsed.len());
             leader.run(LONG_MS + 20 * tick, &command);
         }
@@ -291,7 +308,14 @@ fn reborn() -> (Leader, Incarnation) {
     leader.open(0, 500);
     let incarnation = Incarnation { counter: 2, id: 4 };
     let reason = "restored".to_owned();
-    leader.run(0, &Command::BeginIncarnation { incarnation, reason, hold_ms: Some(TTL_MS) });
+    leader.run(
+        0,
+        &Command::Cluster(ClusterCommand::BeginIncarnation {
+            incarnation,
+            reason,
+            hold_ms: Some(TTL_MS),
+        }),
+    );
     (leader, incarnation)
 }
 
@@ -306,7 +330,7 @@ fn a_new_life_grants_once_nobody_can_believe_in_a_lease_of_the_life_before() {
     leader.renew(5_000, session, 1, Revision(0));
     assert_eq!(leader.decide(5_000 + LONG_MS - 1).commands, []);
     let due = leader.decide(5_000 + LONG_MS).commands;
-    assert_eq!(due[0], Command::OpenGrants { incarnation });
+    assert_eq!(due[0], Command::Cluster(ClusterCommand::OpenGrants { incarnation }));
     assert_eq!(leader.holder("db"), None);
     leader.run(5_000 + LONG_MS, &due[0]);
     assert_eq!(leader.holder("db"), Some(session));
@@ -317,7 +341,7 @@ fn a_new_life_grants_once_nobody_can_believe_in_a_lease_of_the_life_before() {
 #[test]
 fn a_clock_that_was_doubted_and_one_that_runs_away_open_nothing_early() {
     let (mut leader, incarnation) = reborn();
-    let open = Command::OpenGrants { incarnation };
+    let open = Command::Cluster(ClusterCommand::OpenGrants { incarnation });
     leader.decide(0);
     leader.skew = SkewVerdict::Differs { against: 2, peers: 2 };
     assert_eq!(leader.decide(LONG_MS).commands, []);
@@ -358,13 +382,13 @@ fn many_who_wait_are_granted_in_several_entries() {
 /// The agent of the only instance starts over a new session with this ttl, or says so again.
 fn agent_starts(leader: &mut Leader, now_ms: u64, ttl_ms: u64, boot: u64) -> SessionId {
     let by = Principal::new(Role::Agent, "s/a");
-    let open = Command::OpenSession {
+    let open = Command::Session(SessionCommand::Open {
         ttl_ms,
         renew_interval_ms: 300,
         fence_budget_ms: 250,
         nonce: Nonce(1),
         label: String::new(),
-    };
+    });
     let Reply::SessionOpened { session, .. } = leader.run_as(&by, now_ms, &open) else { panic!() };
     let start = Box::new(crate::role::AgentStart {
         session,
@@ -383,7 +407,11 @@ fn agent_starts(leader: &mut Leader, now_ms: u64, ttl_ms: u64, boot: u64) -> Ses
         run: Nonce(1),
     });
     let (service, instance) = (name("s"), name("a"));
-    let reply = leader.run_as(&by, now_ms, &Command::AcceptStart { service, instance, start });
+    let reply = leader.run_as(
+        &by,
+        now_ms,
+        &Command::Role(service, RoleCommand::AcceptStart { instance, start, level: None }),
+    );
     assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
     session
 }
@@ -412,7 +440,8 @@ fn role_renews(leader: &mut Leader, now_ms: u64, session: SessionId) {
         hold_limit_ms: 0,
     };
     let reports = vec![(0, report)];
-    let reply = leader.run(now_ms, &Command::RenewHolders { renewals: vec![renewal], reports });
+    let reply = leader
+        .run(now_ms, &Command::Session(SessionCommand::Renew { renewals: vec![renewal], reports }));
     let Reply::Renewed { outcomes, .. } = reply else { panic!("{reply:?}") };
     assert!(matches!(outcomes[0], crate::reply::RenewalOutcome::Extended { .. }));
 }
@@ -421,7 +450,7 @@ fn role_renews(leader: &mut Leader, now_ms: u64, session: SessionId) {
 fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised() {
     use crate::spec::{Engine, InstanceSpec, Mode, Policy, ServiceSpec, TopologyKind};
     let mut leader = Leader::new();
-    leader.run(0, &Command::RaiseFeatureLevel { to: 3 });
+    leader.run(0, &Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 3 }));
     let instance = InstanceSpec {
         name: name("a"),
         locality: Locality::default(),
@@ -437,11 +466,17 @@ fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised(
         partitions: Vec::new(),
         policy: Policy { ttl_ms: TTL_MS, ..Policy::default_for(Mode::Lease) },
     });
-    let declared =
-        leader.run(0, &Command::PutService { spec, expect: crate::command::Expect::Any });
+    let declared = leader.run(
+        0,
+        &Command::Spec(SpecCommand::Put {
+            spec,
+            expect: crate::command::Expect::Any,
+            settings: None,
+        }),
+    );
     assert!(matches!(declared, Reply::Done { .. }), "{declared:?}");
     let first = agent_starts(&mut leader, 0, TTL_MS, 0);
-    let first_grant = Command::GrantFirst { service: name("s"), candidate: name("a") };
+    let first_grant = Command::Role(name("s"), RoleCommand::GrantFirst { candidate: name("a") });
     granted(&leader.run(0, &first_grant));
     role_renews(&mut leader, 0, first);
     // The policy was shortened: the same start renews under 3 s, and its fencer still has 10 s.
@@ -455,5 +490,5 @@ fn a_role_is_waited_for_as_long_as_the_longest_ttl_that_its_holder_was_promised(
     let seen = RenewalNumber(1);
     let lapsed = vec![Lapsed { session: second, seen }];
     let late = 1_000 + LONG_MS + 600;
-    assert_eq!(leader.decide(late).commands, [Command::ExpireSessions { lapsed }]);
+    assert_eq!(leader.decide(late).commands, [Command::Session(SessionCommand::Expire { lapsed })]);
 }

@@ -10,7 +10,7 @@ use super::health::{Health, Tenure};
 use super::roles::View;
 use super::roles::verdict::{self, Verdict};
 use crate::calendar::Span;
-use crate::command::Command;
+use crate::command::{Command, ServiceCommand};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::Run;
@@ -61,7 +61,10 @@ impl Outages {
                     outage.cause
                 );
                 decision.propose(
-                    Command::RecordOutage { service: name.clone(), outage: Box::new(outage) },
+                    Command::Service(
+                        name.clone(),
+                        ServiceCommand::RecordOutage { outage: Box::new(outage) },
+                    ),
                     text,
                 );
             }

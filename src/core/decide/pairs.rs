@@ -47,7 +47,7 @@ impl Pairs {
             self.waits.extend(wait.map(|wait| (name.clone(), wait)));
             let waited = wait.map(|(wait, since)| (wait, view.now.since(since).as_ms()));
             if let Some((change, text)) = next(view, pair, waited) {
-                let command = Command::ChangePair { pair: name.clone(), change: Box::new(change) };
+                let command = Command::Pair(name.clone(), Box::new(change));
                 decision.propose(command, format!("{name}: {text}"));
             }
         }

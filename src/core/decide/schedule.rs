@@ -4,7 +4,7 @@ use super::Decision;
 use super::health::{Health, Tenure};
 use super::roles::View;
 use crate::calendar::When;
-use crate::command::Command;
+use crate::command::{Command, WindowCommand};
 use crate::state::windows::WindowKind;
 
 /// The leader's memory between looks.
@@ -43,7 +43,7 @@ impl Schedule {
                 (Some(other), ..) => format!("the primary is {other} now, and was {from}"),
                 (None, Ok((to, seen)), true) => {
                     let text = format!("{name}: the scheduled switchover {id} to {to} begins");
-                    decision.propose(Command::RunWindow { id, to, seen }, text);
+                    decision.propose(Command::Window(WindowCommand::Run { id, to, seen }), text);
                     continue;
                 }
                 (None, Err(_), true) => continue,
@@ -51,8 +51,13 @@ impl Schedule {
                 (None, Ok(_), false) => "its time has passed".to_owned(),
             };
             let text = format!("{name}: the scheduled switchover {id} is dropped: {why}");
-            decision
-                .propose(Command::EndWindow { id, reason: format!("it was dropped: {why}") }, text);
+            decision.propose(
+                Command::Window(WindowCommand::End {
+                    id,
+                    reason: format!("it was dropped: {why}"),
+                }),
+                text,
+            );
         }
         decision
     }

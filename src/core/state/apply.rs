@@ -14,26 +14,17 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::audit::Note;
-use super::cluster::{self, NodeBoot};
 use super::dedup::{self, Verdict};
-use super::election::{self, Bid};
 use super::hash::Kind;
-use super::invariants;
 use super::journal::{Draft, Journal};
-use super::version;
-use super::{
-    State, allowance, cutover, describe, drills, moves, pair, partition, recovery, refusals, role,
-    service, session, upkeep, windows,
-};
+use super::{State, cluster, describe, dispatch, invariants, refusals, service, version};
 use crate::authz::Principal;
-use crate::command::{Command, Entry, Refusal, Scope};
+use crate::command::{Entry, Scope};
 use crate::effect::Applied;
 use crate::id::{NodeId, Revision};
-use crate::limits::{MAX_ENTRY_BYTES, MAX_REFUSALS_PER_ENTRY, MAX_TEXT_BYTES};
+use crate::limits::MAX_ENTRY_BYTES;
 use crate::reply::{Rejection, RejectionKind, Reply};
 use crate::time::WallMs;
-use crate::timing::TtlAsk;
 
 /// What an entry came to, before it stands.
 struct Outcome {
@@ -148,15 +139,15 @@ impl State {
 
     fn judge_body(&mut self, revision: Revision, entry: &Entry) -> (Outcome, bool) {
         let (at, by, scope) = (entry.at, &entry.by, Some(&entry.scope));
-        let Some(command) = read::<Command>(&entry.body) else {
+        let Ok(command) = entry.command() else {
             return (self.poisoned(revision, at, by, scope, UNREADABLE_BODY), true);
         };
         if command.scope() != entry.scope {
             return (self.poisoned(revision, at, by, scope, WRONG_SCOPE), true);
         }
         let keep = dedup::is_kept(&command);
-        let (attempt, resource) = (describe::attempt(&command), describe::resource(&command));
-        let outcome = match self.attempt(revision, by, |draft| run(draft, command)) {
+        let (attempt, resource) = (command.attempt(), describe::resource(&command));
+        let outcome = match self.attempt(revision, by, |draft| dispatch::run(draft, command)) {
             Ok((Ok(reply), journal)) => Outcome { at, reply, journal },
             Ok((Err(refused), journal)) => refuse(entry, attempt, &resource, refused, journal),
             Err(why) => self.poisoned(revision, at, by, scope, &why),
@@ -290,143 +281,6 @@ fn refuse(
 
 fn outcome_of(refused: &Rejection) -> String {
     format!("refused: {refused}")
-}
-
-fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
-    match command {
-        Command::Bootstrap { incarnation, cluster, timing } => {
-            cluster::bootstrap(draft, incarnation, cluster, timing)
-        }
-        Command::BeginIncarnation { incarnation, reason, hold_ms } => {
-            cluster::begin_incarnation(draft, incarnation, &reason, hold_ms)
-        }
-        Command::OpenGrants { incarnation } => cluster::open_grants(draft, incarnation),
-        Command::SetTiming { timing } => cluster::set_timing(draft, timing),
-        Command::RaiseFeatureLevel { to } => cluster::raise_feature_level(draft, to),
-        Command::RecordBoot { node, disk, boot, nonce } => {
-            let recorded = draft.revision;
-            cluster::record_boot(draft, node, NodeBoot { disk, boot, nonce, recorded })
-        }
-        Command::AllocateNode { label } => cluster::allocate_node(draft, &label),
-        Command::RecordAct { verb, resource, outcome, reason } => {
-            for (field, text) in
-                [("resource", &resource), ("outcome", &outcome), ("reason", &reason)]
-            {
-                describe::check_text(field, text, MAX_TEXT_BYTES)?;
-            }
-            draft.note(verb.as_str(), &resource, &reason, &outcome);
-            Ok(Reply::Done { revision: draft.revision })
-        }
-        Command::RecordRefusals { refusals } => record_refusals(draft, &refusals),
-        Command::PutService { spec, expect } => service::put(draft, *spec, expect),
-        Command::DeclareService { spec, settings, expect } => {
-            upkeep::declare(draft, *spec, *settings, expect)
-        }
-        Command::BeginWork { service, kind, instances, reason } => {
-            upkeep::begin(draft, &service, kind, instances, reason)
-        }
-        Command::AdvanceWork { service, work, done, turn } => {
-            upkeep::advance(draft, &service, work, done, turn)
-        }
-        Command::EndWork { service, work, reason } => upkeep::end(draft, &service, work, &reason),
-        Command::DeleteService { service, expect } => service::delete(draft, &service, expect),
-        Command::ReleaseQuarantine { service, reason } => {
-            service::release(draft, &service, &reason)
-        }
-        Command::AssignPartition { service, partition, to, seen } => {
-            partition::assign(draft, &service, &partition, to, seen)
-        }
-        Command::OpenSession { ttl_ms, renew_interval_ms, fence_budget_ms, nonce, label } => {
-            let ask = TtlAsk { ttl_ms, renew_interval_ms, fence_budget_ms };
-            session::open(draft, ask, nonce, label)
-        }
-        Command::RenewSessions { renewals } => session::renew(draft, &renewals, &[]),
-        Command::RenewHolders { renewals, reports } => session::renew(draft, &renewals, &reports),
-        Command::CloseSession { session, nonce } => session::close(draft, session, nonce),
-        Command::ExpireSessions { lapsed } => session::expire(draft, &lapsed),
-        Command::ExpireGrants { unused } => election::expire_grants(draft, &unused),
-        Command::Campaign { election, session, nonce, priority, locality, value } => {
-            let bid = Bid { session, nonce, priority, locality, value };
-            election::campaign(draft, &election, bid)
-        }
-        Command::Resign { election, session, nonce } => {
-            election::resign(draft, &election, session, nonce)
-        }
-        Command::ResignEpoch { election, session, nonce, epoch } => {
-            election::resign_epoch(draft, &election, session, nonce, epoch)
-        }
-        Command::Proclaim { election, session, epoch, value } => {
-            election::proclaim(draft, &election, session, epoch, value)
-        }
-        Command::PutElection { election, preferred, expect } => {
-            election::put(draft, &election, preferred, expect)
-        }
-        Command::DeleteElection { election, expect } => election::delete(draft, &election, expect),
-        Command::AllowPolicy { spec, reason } => allowance::allow(draft, *spec, &reason),
-        Command::BeginMove { wish } => moves::begin(draft, *wish),
-        Command::StepMove { service, round, to, seen, forced } => {
-            moves::step(draft, &service, round, (to, seen), forced)
-        }
-        Command::SteerMove { id, steer, reason } => moves::steer(draft, id, steer, reason),
-        Command::AddWindow { spec } => windows::add(draft, *spec),
-        Command::EndWindow { id, reason } => windows::end(draft, id, reason),
-        Command::RunWindow { id, to, seen } => windows::run(draft, id, to, seen),
-        Command::HoldBack { service, freeze, to, verdict, seen, reason } => {
-            role::frozen::hold_back(draft, &service, (freeze, to), (verdict, reason), seen)
-        }
-        Command::BeginDrill { plan, probe, waits } => drills::begin(draft, *plan, probe, waits),
-        Command::AdvanceDrill { id, seen, turn } => drills::advance(draft, id, seen, turn),
-        Command::MeasureDrill { id, probe, measured } => {
-            drills::measure(draft, id, probe, *measured)
-        }
-        Command::AbortDrill { id, stays, reason } => drills::abort(draft, id, stays, &reason),
-        Command::SetTargets { tier, targets } => recovery::set_targets(draft, tier, targets),
-        Command::RecordOutage { service, outage } => recovery::record(draft, &service, *outage),
-        Command::ChangePair { pair, change } => pair::run(draft, &pair, *change),
-        Command::ChangeCutover { service, change } => cutover::run(draft, &service, *change),
-        Command::AcceptStart { .. }
-        | Command::AcceptAgent { .. }
-        | Command::PlanToRegion { .. }
-        | Command::PlanFailover { .. }
-        | Command::AskPeople { .. }
-        | Command::CastVote { .. }
-        | Command::LapseHold { .. }
-        | Command::BeginHook { .. }
-        | Command::EndHook { .. }
-        | Command::GrantFirst { .. }
-        | Command::OpenFence { .. }
-        | Command::CutStandbys { .. }
-        | Command::TakeOverFence { .. }
-        | Command::RecordReceipt { .. }
-        | Command::OrderFetch { .. }
-        | Command::GrantRole { .. }
-        | Command::CloseFence { .. }
-        | Command::ChangeSet { .. }
-        | Command::ConfirmCovered { .. }
-        | Command::RecordPromotion { .. }
-        | Command::AdvanceOperation { .. }
-        | Command::OpenApproval { .. }
-        | Command::AnswerApproval { .. }
-        | Command::SetPause { .. }
-        | Command::RecordStop { .. }
-        | Command::PlanSwitchover { .. }
-        | Command::CloseRoutes { .. }
-        | Command::ReplaceInstance { .. } => role::run(draft, command),
-    }
-}
-
-fn record_refusals(draft: &mut Draft<'_>, refusals: &[Refusal]) -> Result<Reply, Rejection> {
-    if refusals.len() > MAX_REFUSALS_PER_ENTRY {
-        let what = "refusals in one entry".to_owned();
-        return Err(Rejection::Quota { what, limit: MAX_REFUSALS_PER_ENTRY as u64 });
-    }
-    for Refusal { by, verb, resource, reason, count } in refusals {
-        let outcome = format!("refused {count} times");
-        let note: Note = refusals::note(by, verb.as_str(), resource, reason, &outcome);
-        let rule = note.why.clone();
-        draft.refuse(note, rule, u64::from(*count));
-    }
-    Ok(Reply::Done { revision: draft.revision })
 }
 
 /// Only tests record entries, for the golden log.

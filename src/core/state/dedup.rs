@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::authz::Principal;
-use crate::command::{Command, Request};
+use crate::command::{ClusterCommand, Command, Request, SessionCommand};
 use crate::id::{ClientId, Revision, Serial};
 use crate::limits::MAX_CLIENT_LANES;
 use crate::reply::{Rejection, Reply};
@@ -157,11 +157,11 @@ impl Lanes {
 pub(super) fn is_kept(command: &Command) -> bool {
     !matches!(
         command,
-        Command::RenewSessions { .. }
-            | Command::RenewHolders { .. }
-            | Command::ExpireSessions { .. }
-            | Command::ExpireGrants { .. }
-            | Command::RecordRefusals { .. }
+        Command::Session(
+            SessionCommand::Renew { .. }
+                | SessionCommand::Expire { .. }
+                | SessionCommand::ExpireGrants { .. }
+        ) | Command::Cluster(ClusterCommand::RecordRefusals { .. })
     )
 }
 

@@ -1,6 +1,6 @@
 //! What commands are called in the audit chain, and the checks of plain fields they share.
 
-use crate::command::{Command, Expect, Scope};
+use crate::command::{ClusterCommand, Command, Expect, Scope, ServiceCommand, SessionCommand};
 use crate::id::{Locality, Revision};
 use crate::limits::MAX_NAME_BYTES;
 use crate::reply::Rejection;
@@ -12,87 +12,17 @@ pub(super) fn worded(level: u32, new: &'static str, old: &'static str) -> &'stat
     if level >= UPKEEP_LEVEL { new } else { old }
 }
 
-/// The name of an attempt, as in the audit record of a refused one.
-pub(super) fn attempt(command: &Command) -> &'static str {
-    match command {
-        Command::Bootstrap { .. } => "cluster.bootstrap",
-        Command::BeginIncarnation { .. } => "cluster.incarnation",
-        Command::OpenGrants { .. } => "cluster.grants",
-        Command::SetTiming { .. } => "cluster.timing",
-        Command::RaiseFeatureLevel { .. } => "cluster.feature_level",
-        Command::RecordBoot { .. } => "node.boot",
-        Command::AllocateNode { .. } => "node.allocate",
-        Command::RecordAct { .. } => "act.record",
-        Command::RecordRefusals { .. } => "refusals.record",
-        Command::PutService { .. } => "service.put",
-        Command::DeleteService { .. } => "service.delete",
-        Command::ReleaseQuarantine { .. } => "service.release",
-        Command::AssignPartition { .. } => "partition.assign",
-        Command::OpenSession { .. } => "session.open",
-        Command::RenewSessions { .. } | Command::RenewHolders { .. } => "session.renew",
-        Command::CloseSession { .. } => "session.close",
-        Command::ExpireSessions { .. } => "session.expire",
-        Command::ExpireGrants { .. } => "grant.expire",
-        Command::Campaign { .. } => "election.campaign",
-        Command::Resign { .. } | Command::ResignEpoch { .. } => "election.resign",
-        Command::Proclaim { .. } => "election.proclaim",
-        Command::PutElection { .. } => "election.put",
-        Command::DeleteElection { .. } => "election.delete",
-        Command::AcceptStart { .. } | Command::AcceptAgent { .. } => "agent.start",
-        Command::GrantFirst { .. } => "role.first",
-        Command::OpenFence { .. } => "role.fence",
-        Command::PlanSwitchover { .. } => "role.plan",
-        Command::CloseRoutes { .. } => "role.drain",
-        Command::CutStandbys { .. } => "role.cut",
-        Command::TakeOverFence { .. } => "role.take_over",
-        Command::RecordReceipt { .. } | Command::RecordStop { .. } => "role.receipt",
-        Command::OrderFetch { .. } => "role.fetch",
-        Command::GrantRole { .. } => "role.grant",
-        Command::CloseFence { .. } => "role.close",
-        Command::ChangeSet { .. } => "role.set",
-        Command::ConfirmCovered { .. } => "role.covered",
-        Command::RecordPromotion { .. } => "role.promoted",
-        Command::AdvanceOperation { .. } => "operation.advance",
-        Command::OpenApproval { .. } => "approval.open",
-        Command::AnswerApproval { .. } => "approval.answer",
-        Command::SetPause { .. } => "service.pause",
-        Command::DeclareService { .. } => "service.put",
-        Command::BeginWork { .. } => "work.begin",
-        Command::AdvanceWork { .. } => "work.advance",
-        Command::EndWork { .. } => "work.end",
-        Command::ReplaceInstance { .. } => "instance.replace",
-        Command::PlanFailover { .. } | Command::PlanToRegion { .. } => "role.plan",
-        Command::AskPeople { .. } => "approval.open",
-        Command::CastVote { .. } => "approval.answer",
-        Command::AllowPolicy { .. } => "policy.allow",
-        Command::LapseHold { .. } => "role.hold",
-        Command::BeginHook { .. } => "hook.begin",
-        Command::EndHook { .. } => "hook.end",
-        Command::BeginMove { .. } => "move.begin",
-        Command::StepMove { .. } => "move.step",
-        Command::SteerMove { .. } => "move.steer",
-        Command::AddWindow { .. } => "window.add",
-        Command::EndWindow { .. } => "window.end",
-        Command::RunWindow { .. } => "window.run",
-        Command::HoldBack { .. } => "failover.hold_back",
-        Command::BeginDrill { .. } => "drill.begin",
-        Command::AdvanceDrill { .. } => "drill.advance",
-        Command::MeasureDrill { .. } => "drill.measure",
-        Command::AbortDrill { .. } => "drill.abort",
-        Command::SetTargets { .. } => "targets.set",
-        Command::RecordOutage { .. } => "outage.record",
-        Command::ChangePair { change, .. } => change.attempt(),
-        Command::ChangeCutover { change, .. } => change.attempt(),
-    }
-}
-
 /// What an attempt was about.
 pub(super) fn resource(command: &Command) -> String {
     match command {
-        Command::AssignPartition { service, partition, .. } => format!("{service}/{partition}"),
-        Command::RecordBoot { node, .. } => format!("node {node}"),
-        Command::RecordAct { resource, .. } => clip(resource, MAX_NAME_BYTES).to_owned(),
-        Command::CloseSession { session, .. } => format!("session {session}"),
+        Command::Service(service, ServiceCommand::AssignPartition { partition, .. }) => {
+            format!("{service}/{partition}")
+        }
+        Command::Cluster(ClusterCommand::RecordBoot { node, .. }) => format!("node {node}"),
+        Command::Cluster(ClusterCommand::RecordAct { resource, .. }) => {
+            clip(resource, MAX_NAME_BYTES).to_owned()
+        }
+        Command::Session(SessionCommand::Close { session, .. }) => format!("session {session}"),
         other => scope(&other.scope()),
     }
 }

@@ -18,8 +18,8 @@
 //!   way to write rows, and to undo a write.
 //! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`], [`election`]: a row each, and its
 //!   handlers.
-//! - `apply` the way of one entry; [`invariants`] what must be true after it; `hash` the rolling
-//!   hash.
+//! - `apply` the way of one entry, and `dispatch` the handler of each command; [`invariants`] what must be
+//!   true after it; `hash` the rolling hash.
 //! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.
 //! - [`snapshot`] the state as bytes; [`version`] which entries and snapshots may be read.
 //! - [`legacy`] the positional formats of older feature levels.
@@ -32,6 +32,7 @@ pub mod cluster;
 pub mod cutover;
 mod dedup;
 mod describe;
+mod dispatch;
 pub mod drills;
 pub mod election;
 mod hash;

@@ -315,7 +315,7 @@ pub(super) fn check_batch(what: &str, len: usize) -> Result<(), Rejection> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, Entry};
+    use crate::command::{ClusterCommand, Command, Entry, SessionCommand};
     use crate::id::Incarnation;
     use crate::state::State;
     use crate::time::WallMs;
@@ -330,14 +330,17 @@ mod tests {
         let (ann, bob) = (Principal::new(Role::Client, "ann"), Principal::new(Role::Client, "bob"));
         let incarnation = Incarnation { counter: 1, id: 7 };
         let (cluster, timing) = ("t".to_owned(), Timing::LAN);
-        run(&Principal::cluster(), &Command::Bootstrap { incarnation, cluster, timing });
-        let open = Command::OpenSession {
+        run(
+            &Principal::cluster(),
+            &Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing }),
+        );
+        let open = Command::Session(SessionCommand::Open {
             ttl_ms: 10_000,
             renew_interval_ms: 500,
             fence_budget_ms: 250,
             nonce: Nonce(1),
             label: String::new(),
-        };
+        });
         let mut last = SessionId(0);
         for _ in 0..MAX_SESSIONS_PER_OWNER {
             let Reply::SessionOpened { session, .. } = run(&ann, &open) else {
@@ -350,7 +353,7 @@ mod tests {
         assert_eq!(run(&ann, &open), Reply::Rejected(Rejection::Quota { what, limit }));
         assert!(matches!(run(&bob, &open), Reply::SessionOpened { .. }));
         // One that ends gives its place back.
-        run(&ann, &Command::CloseSession { session: last, nonce: Nonce(1) });
+        run(&ann, &Command::Session(SessionCommand::Close { session: last, nonce: Nonce(1) }));
         assert!(matches!(run(&ann, &open), Reply::SessionOpened { .. }));
     }
 

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::RwLock;
 use regent_core::authz::Principal;
-use regent_core::command::{Command, Request};
+use regent_core::command::{Command, Request, RoleCommand};
 use regent_core::id::{InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::role::AgentStart;
@@ -290,8 +290,14 @@ impl Serving {
                 let (instance, start) = (self.agent.instance.clone(), start.clone());
                 let level = self.agent_level;
                 match level.min(self.parts.state.read().cluster().feature_level) >= ANNEX_LEVEL {
-                    true => Command::AcceptAgent { service, instance, start, level },
-                    false => Command::AcceptStart { service, instance, start },
+                    true => Command::Role(
+                        service,
+                        RoleCommand::AcceptStart { instance, start, level: Some(level) },
+                    ),
+                    false => Command::Role(
+                        service,
+                        RoleCommand::AcceptStart { instance, start, level: None },
+                    ),
                 }
             }
             _ if self.accepted.is_none() => {
@@ -304,28 +310,36 @@ impl Serving {
                 let receipt = receipt.clone();
                 let level = self.parts.state.read().cluster().feature_level;
                 match stopped.filter(|_| level >= REPORTS_LEVEL) {
-                    Some(stopped) => Command::RecordStop { service, receipt, stopped },
-                    None => Command::RecordReceipt { service, receipt },
+                    Some(stopped) => Command::Role(
+                        service,
+                        RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
+                    ),
+                    None => Command::Role(
+                        service,
+                        RoleCommand::RecordReceipt { receipt, stopped: None },
+                    ),
                 }
             }
             Ask::Site(report) => {
                 let pair = self.rows.borrow().site.as_ref().map(|order| order.pair.clone());
                 let change = Box::new(PairChange::Report(SiteReport::clone(report)));
-                Command::ChangePair { pair: pair.unwrap_or(service), change }
+                Command::Pair(pair.unwrap_or(service), change)
             }
             Ask::Cutover(report) => {
                 let change = Box::new(CutoverChange::Report(*report.clone()));
-                Command::ChangeCutover { service, change }
+                Command::Cutover(service, change)
             }
             Ask::Covered { epoch, set } => {
-                Command::ConfirmCovered { service, epoch: *epoch, set: *set }
+                Command::Role(service, RoleCommand::ConfirmCovered { epoch: *epoch, set: *set })
             }
-            Ask::Promoted { epoch, timeline, switch } => Command::RecordPromotion {
+            Ask::Promoted { epoch, timeline, switch } => Command::Role(
                 service,
-                epoch: *epoch,
-                timeline: *timeline,
-                switch: *switch,
-            },
+                RoleCommand::RecordPromotion {
+                    epoch: *epoch,
+                    timeline: *timeline,
+                    switch: *switch,
+                },
+            ),
         };
         let by = self.agent.principal.clone();
         let until = Instant::now() + ASK_TIMEOUT;

@@ -9,7 +9,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Request};
+use regent_core::command::{ClusterCommand, Command, Request, SpecCommand};
 use regent_core::decide::Line;
 use regent_core::effect::{Applied, Change};
 use regent_core::id::{Epoch, InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
@@ -416,8 +416,16 @@ pub(crate) fn state() -> State {
     let mut state = State::default();
     let incarnation = Incarnation { counter: 1, id: 2 };
     let commands = [
-        Command::Bootstrap { incarnation, cluster: "test".into(), timing: Timing::LAN },
-        Command::PutService { spec: Box::new(declared()), expect: Expect::Any },
+        Command::Cluster(ClusterCommand::Bootstrap {
+            incarnation,
+            cluster: "test".into(),
+            timing: Timing::LAN,
+        }),
+        Command::Spec(SpecCommand::Put {
+            spec: Box::new(declared()),
+            expect: Expect::Any,
+            settings: None,
+        }),
     ];
     for (command, revision) in commands.iter().zip(1..) {
         let entry = Entry::new(WallMs(1), Principal::cluster(), None, command).encode();

@@ -1,7 +1,7 @@
 //! The calls of `regent.v1.OperationService` that approvers make.
 
 use regent_core::authz::Verb;
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand, SpecCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::state::pair::PairChange;
@@ -46,10 +46,13 @@ impl OperationHandler {
                 let say = if granted { yes } else { Say::No };
                 pairs::command(&name, PairChange::Vote { question: approval, say, reason })
             }
-            true if request.unproven_fence && self.0.knows_regions().is_ok() => {
-                Command::CastVote { service, approval, say: Say::YesUnproven, reason }
+            true if request.unproven_fence && self.0.knows_regions().is_ok() => Command::Role(
+                service,
+                RoleCommand::CastVote { approval, say: Say::YesUnproven, reason },
+            ),
+            granted => {
+                Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason })
             }
-            granted => Command::AnswerApproval { service, approval, granted, reason },
         };
         let reply = self.0.write(caller, request.request, &command).await?;
         self.answered(&name, approval, &reply, until).await
@@ -67,7 +70,7 @@ impl OperationHandler {
         let say = Say::Withdraw;
         let command = match self.is_pair(&name) {
             true => pairs::command(&name, PairChange::Vote { question: approval, say, reason }),
-            false => Command::CastVote { service, approval, say, reason },
+            false => Command::Role(service, RoleCommand::CastVote { approval, say, reason }),
         };
         let reply = self.0.write(caller, request.request, &command).await?;
         self.answered(&name, approval, &reply, until).await
@@ -105,8 +108,14 @@ impl OperationHandler {
         self.0.reads.linearizable(caller.until).await?;
         let old = self.0.state.read().services().get(&spec.name).cloned();
         let weaker = old.map(|old| old.spec.policy.weakened_by(&spec.policy)).unwrap_or_default();
-        let reply =
-            self.0.write(caller, request.request, &Command::AllowPolicy { spec, reason }).await?;
+        let reply = self
+            .0
+            .write(
+                caller,
+                request.request,
+                &Command::Spec(SpecCommand::AllowPolicy { spec, reason }),
+            )
+            .await?;
         let weaker = weaker.into_iter().map(str::to_owned).collect();
         Ok(v1::AllowPolicyResponse { stamp: Some(self.0.stamp_at(reply.revision())), weaker })
     }

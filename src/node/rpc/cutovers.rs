@@ -65,7 +65,7 @@ impl CutoverHandler {
         change: CutoverChange,
     ) -> Answer {
         let until = caller.until;
-        let command = Command::ChangeCutover { service: service.clone(), change: Box::new(change) };
+        let command = Command::Cutover(service.clone(), Box::new(change));
         let reply = self.0.write(caller, id, &command).await?;
         self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
         self.answer(&service)

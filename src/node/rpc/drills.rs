@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use regent_core::authz::{Principal, Verb};
 use regent_core::calendar::{DAY_MS, Span};
-use regent_core::command::Command;
+use regent_core::command::{ClusterCommand, Command, DrillCommand};
 use regent_core::decide::forecast::{Event, Fate, Forecaster};
 use regent_core::decide::roles::View;
 use regent_core::id::{Nonce, Revision, ServiceName};
@@ -195,11 +195,11 @@ impl DrillService for DrillHandler {
         let caller = self.context.admit(&request, Verb::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let plan = Box::new(plan_in(&request.plan.unwrap_or_default(), self.context.clock.wall())?);
-        let command = Command::BeginDrill {
+        let command = Command::Drill(DrillCommand::Begin {
             plan,
             probe: Nonce(positive("probe", request.probe)?),
             waits: request.waits,
-        };
+        });
         let reply = self.context.write(caller, request.request, &command).await?;
         self.show(reply.revision().unwrap_or_default(), until).await
     }
@@ -216,7 +216,11 @@ impl DrillService for DrillHandler {
             .write(
                 caller,
                 None,
-                &Command::MeasureDrill { id, probe: Nonce(request.probe), measured },
+                &Command::Drill(DrillCommand::Measure {
+                    id,
+                    probe: Nonce(request.probe),
+                    measured,
+                }),
             )
             .await?;
         self.show(id, until).await
@@ -233,7 +237,7 @@ impl DrillService for DrillHandler {
             .write(
                 caller,
                 request.request,
-                &Command::AbortDrill { id, stays: request.stays, reason },
+                &Command::Drill(DrillCommand::Abort { id, stays: request.stays, reason }),
             )
             .await?;
         self.show(id, until).await
@@ -280,7 +284,11 @@ impl DrillService for DrillHandler {
         );
         let reply = self
             .context
-            .write(caller, request.request, &Command::SetTargets { tier, targets })
+            .write(
+                caller,
+                request.request,
+                &Command::Cluster(ClusterCommand::SetTargets { tier, targets }),
+            )
             .await?;
         Ok(Response::new(v1::SetTargetsResponse {
             stamp: Some(self.context.stamp_at(reply.revision())),

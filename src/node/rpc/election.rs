@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_core::authz::Verb;
-use regent_core::command::Command;
+use regent_core::command::{Command, SessionCommand};
 use regent_core::limits::RHO_PPM;
 use regent_core::reply::Reply;
 use regent_core::state::election::Election;
@@ -42,7 +42,12 @@ impl ElectionService for ElectionHandler {
         let caller = self.0.admit(&request, Verb::Sessions, "session")?;
         let request = request.into_inner();
         let command = convert::open_session(&request)?;
-        let Command::OpenSession { ttl_ms, renew_interval_ms, fence_budget_ms, .. } = command
+        let Command::Session(SessionCommand::Open {
+            ttl_ms,
+            renew_interval_ms,
+            fence_budget_ms,
+            ..
+        }) = command
         else {
             return Err(Status::internal("open_session made another command"));
         };

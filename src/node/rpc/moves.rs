@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use regent_core::authz::Verb;
-use regent_core::command::Command;
+use regent_core::command::{Command, MoveCommand, RoleCommand};
 use regent_core::decide::moves::plan::{self, Known};
 use regent_core::decide::moves::{Progress, begun, is_covered, is_fence_named};
 use regent_core::id::{Revision, ServiceName};
@@ -139,7 +139,10 @@ impl MoveService for MoveHandler {
         reason(&wish.reason)?;
         self.0.reads.linearizable(until).await?;
         wish.reason = self.past_freezes(&wish, request.override_freeze)?;
-        let reply = self.0.write(caller, request.request, &Command::BeginMove { wish }).await?;
+        let reply = self
+            .0
+            .write(caller, request.request, &Command::Move(MoveCommand::Begin { wish }))
+            .await?;
         self.show(reply.revision().unwrap_or_default().0, until).await
     }
 
@@ -164,7 +167,11 @@ impl MoveService for MoveHandler {
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), reason(&request.reason)?);
         self.0
-            .write(caller, request.request, &Command::SteerMove { id, steer: Steer::Abort, reason })
+            .write(
+                caller,
+                request.request,
+                &Command::Move(MoveCommand::Steer { id, steer: Steer::Abort, reason }),
+            )
             .await?;
         self.show(id.0, until).await
     }
@@ -177,7 +184,13 @@ impl MoveService for MoveHandler {
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), reason(&request.reason)?);
         let steer = Steer::Skip(service_name("service", &request.service)?);
-        self.0.write(caller, request.request, &Command::SteerMove { id, steer, reason }).await?;
+        self.0
+            .write(
+                caller,
+                request.request,
+                &Command::Move(MoveCommand::Steer { id, steer, reason }),
+            )
+            .await?;
         self.show(id.0, until).await
     }
 
@@ -193,9 +206,10 @@ impl MoveService for MoveHandler {
         let votes = self.questions(&request)?.into_iter().map(|(service, covered)| async move {
             let name = service.to_string();
             let command = match covered {
-                Ok(approval) => {
-                    Command::CastVote { service, approval, say, reason: reason.clone() }
-                }
+                Ok(approval) => Command::Role(
+                    service,
+                    RoleCommand::CastVote { approval, say, reason: reason.clone() },
+                ),
                 Err(why) => return (name, Some(why)),
             };
             let cast = self.0.propose_accepted(by.clone(), None, &command, until).await;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_core::authz::Verb;
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand, WorkCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::State;
 use regent_core::state::role::plan;
@@ -117,7 +117,7 @@ impl OperationHandler {
     ) -> Result<v1::Stamp, Status> {
         let caller = self.0.admit(request, Verb::OperationsRun, service)?;
         let (service, reason) = (service_name("service", service)?, reason(why)?);
-        let command = Command::SetPause { service, paused, reason };
+        let command = Command::Role(service, RoleCommand::SetPause { paused, reason });
         let reply = self.0.write(caller, id, &command).await?;
         Ok(self.0.stamp_at(reply.revision()))
     }
@@ -185,14 +185,16 @@ impl OperationService for OperationHandler {
         let (service, reason) =
             (service_name("service", &request.service)?, reason(&request.reason)?);
         let instances = request.instances.iter();
-        let command = Command::BeginWork {
+        let command = Command::Work(
             service,
-            kind: kind_in(request.kind, request.in_place, request.discard)?,
-            instances: instances
-                .map(|name| instance_name("instances", name))
-                .collect::<Result<_, _>>()?,
-            reason,
-        };
+            WorkCommand::Begin {
+                kind: kind_in(request.kind, request.in_place, request.discard)?,
+                instances: instances
+                    .map(|name| instance_name("instances", name))
+                    .collect::<Result<_, _>>()?,
+                reason,
+            },
+        );
         let reply = self.0.write(caller, request.request, &command).await?;
         let work = reply.revision().map_or(0, |revision| revision.0);
         let stamp = Some(self.0.stamp_at(reply.revision()));
@@ -207,7 +209,8 @@ impl OperationService for OperationHandler {
         let request = request.into_inner();
         let (service, reason) =
             (service_name("service", &request.service)?, reason(&request.reason)?);
-        let command = Command::EndWork { service, work: Revision(request.work), reason };
+        let command =
+            Command::Work(service, WorkCommand::End { work: Revision(request.work), reason });
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(v1::EndWorkResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
@@ -233,7 +236,7 @@ impl OperationService for OperationHandler {
             let hint = "see `regent operations list`; after the grant only a new one leads back";
             return Err(status::refused("fence_not_open", why, hint));
         };
-        let command = Command::CloseFence { service, fence, reason };
+        let command = Command::Role(service, RoleCommand::CloseFence { fence, reason });
         let reply = self.0.write(caller, request.request, &command).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(v1::AbortOperationResponse { stamp }))

@@ -26,7 +26,7 @@ pub struct PairHandler(pub Arc<NodeContext>);
 
 /// The entry for a change of a pair.
 pub fn command(pair: &ServiceName, change: PairChange) -> Command {
-    Command::ChangePair { pair: pair.clone(), change: Box::new(change) }
+    Command::Pair(pair.clone(), Box::new(change))
 }
 
 impl PairHandler {

@@ -1,6 +1,6 @@
 //! From a person's request for a switchover or a failover to its command. A dry run uses the same command.
 
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand};
 use regent_core::decide::roles::in_region;
 use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
 use regent_core::role::FenceKind;
@@ -31,9 +31,12 @@ impl OperationHandler {
         let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
         let seen = Self::seen(&role, request.seen);
         let command = if self.0.state.read().cluster().feature_level < PREPARE_LEVEL {
-            Command::OpenFence { service, kind: FenceKind::Switchover { to }, seen, reason }
+            Command::Role(
+                service,
+                RoleCommand::OpenFence { kind: FenceKind::Switchover { to }, seen, reason },
+            )
         } else {
-            Command::PlanSwitchover { service, to, seen, reason }
+            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason })
         };
         Ok(self.with_region(command, &request.to, &request.to_region))
     }
@@ -54,7 +57,10 @@ impl OperationHandler {
         }
         let verdict = OPERATOR.to_owned();
         if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_planned()) {
-            let command = Command::TakeOverFence { service, fence: open.fence, verdict, reason };
+            let command = Command::Role(
+                service,
+                RoleCommand::TakeOverFence { fence: open.fence, verdict, reason },
+            );
             return Ok((command, Some(open.operation)));
         }
         let seen = Self::seen(&role, request.seen);
@@ -77,16 +83,20 @@ impl OperationHandler {
         let (is_for_region, region) = (to.is_empty() && !region.is_empty(), region.to_owned());
         match command {
             _ if !is_for_region || level < ANNEX_LEVEL => command,
-            Command::PlanSwitchover { service, to, seen, reason } => Command::PlanToRegion {
-                service,
-                kind: FenceKind::Switchover { to },
-                region,
-                seen,
-                reason,
-            },
-            Command::PlanFailover { service, to, verdict, seen, reason } => {
+            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }) => {
+                Command::Role(
+                    service,
+                    RoleCommand::PlanToRegion {
+                        kind: FenceKind::Switchover { to },
+                        region,
+                        seen,
+                        reason,
+                    },
+                )
+            }
+            Command::Role(service, RoleCommand::PlanFailover { to, verdict, seen, reason }) => {
                 let kind = FenceKind::Failover { verdict, to: Some(to) };
-                Command::PlanToRegion { service, kind, region, seen, reason }
+                Command::Role(service, RoleCommand::PlanToRegion { kind, region, seen, reason })
             }
             other => other,
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_core::authz::Verb;
-use regent_core::command::{Command, Expect};
+use regent_core::command::{Command, Expect, RoleCommand, ServiceCommand, SpecCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::spec::{Problem, ServiceSpec, Settings};
@@ -211,9 +211,15 @@ impl TopologyService for TopologyHandler {
             Some(settings) => {
                 let checked_by = self.check(&name, &settings).await?;
                 let (spec, settings) = (Box::new(spec), Box::new(settings));
-                (checked_by, Command::DeclareService { spec, settings, expect })
+                (
+                    checked_by,
+                    Command::Spec(SpecCommand::Put { spec, expect, settings: Some(settings) }),
+                )
             }
-            None => (Vec::new(), Command::PutService { spec: Box::new(spec), expect }),
+            None => (
+                Vec::new(),
+                Command::Spec(SpecCommand::Put { spec: Box::new(spec), expect, settings: None }),
+            ),
         };
         let reply = self.0.write(caller, request.request, &command).await?;
         let Some(revision) = reply.revision() else { return Err(odd(&reply)) };
@@ -269,10 +275,10 @@ impl TopologyService for TopologyHandler {
         let resource = &request.get_ref().name;
         let caller = self.0.admit(&request, Verb::ServicesWrite, resource)?;
         let request = request.into_inner();
-        let command = Command::DeleteService {
-            service: service_name("name", &request.name)?,
-            expect: expect("expect", request.expect)?,
-        };
+        let command = Command::Service(
+            service_name("name", &request.name)?,
+            ServiceCommand::Delete { expect: expect("expect", request.expect)? },
+        );
         let reply = self.0.write(caller, request.request, &command).await?;
         Ok(Response::new(DeleteServiceResponse { stamp: Some(self.0.stamp_at(reply.revision())) }))
     }
@@ -299,7 +305,7 @@ impl TopologyService for TopologyHandler {
             return Err(Invalid::new("reason", "it is empty", fix).into());
         }
         let service = service_name("service", &request.service)?;
-        let command = Command::ReleaseQuarantine { service, reason };
+        let command = Command::Service(service, ServiceCommand::ReleaseQuarantine { reason });
         let reply = self.0.write(caller, request.request, &command).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(ReleaseQuarantineResponse { stamp }))
@@ -318,7 +324,7 @@ impl TopologyService for TopologyHandler {
         }
         let service = service_name("service", &request.service)?;
         let instance = instance_name("instance", &request.instance)?;
-        let command = Command::ReplaceInstance { service, instance, reason };
+        let command = Command::Role(service, RoleCommand::ReplaceInstance { instance, reason });
         let reply = self.0.write(caller, request.request, &command).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(v1::ReplaceInstanceResponse { stamp }))
@@ -335,12 +341,14 @@ impl TopologyService for TopologyHandler {
             "" => None,
             to => Some(instance_name("to", to)?),
         };
-        let command = Command::AssignPartition {
-            service: service_name("service", &request.service)?,
-            partition: partition_name("partition", &request.partition)?,
-            to,
-            seen: epoch("seen", request.seen)?,
-        };
+        let command = Command::Service(
+            service_name("service", &request.service)?,
+            ServiceCommand::AssignPartition {
+                partition: partition_name("partition", &request.partition)?,
+                to,
+                seen: epoch("seen", request.seen)?,
+            },
+        );
         let reply = self.0.write(caller, request.request, &command).await?;
         let Reply::Granted { epoch, revision } = reply else { return Err(odd(&reply)) };
         Ok(Response::new(AssignPartitionResponse {

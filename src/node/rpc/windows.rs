@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use regent_core::authz::Verb;
 use regent_core::calendar::{Span, When};
-use regent_core::command::Command;
+use regent_core::command::{Command, WindowCommand};
 use regent_core::id::Revision;
 use regent_core::state::windows::WindowKind;
 use regent_rpc::convert::common::{Freshness, freshness};
@@ -58,7 +58,11 @@ impl WindowService for WindowHandler {
         }
         let reply = self
             .0
-            .write(caller, request.request, &Command::AddWindow { spec: Box::new(spec) })
+            .write(
+                caller,
+                request.request,
+                &Command::Window(WindowCommand::Add { spec: Box::new(spec) }),
+            )
             .await?;
         self.show(reply.revision(), Freshness::Linearizable, until).await
     }
@@ -67,7 +71,9 @@ impl WindowService for WindowHandler {
         let caller = self.0.admit(&request, Verb::OperationsRun, "windows")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), reason(&request.reason)?);
-        self.0.write(caller, request.request, &Command::EndWindow { id, reason }).await?;
+        self.0
+            .write(caller, request.request, &Command::Window(WindowCommand::End { id, reason }))
+            .await?;
         self.show(Some(id), Freshness::Linearizable, until).await
     }
 

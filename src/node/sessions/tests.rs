@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use parking_lot::{Mutex, RwLock};
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry, FullRenewal, Renewal};
+use regent_core::command::{ClusterCommand, Command, Entry, FullRenewal, Renewal, SessionCommand};
 use regent_core::id::{Incarnation, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::reply::{RenewalOutcome, Reply};
 use regent_core::state::State;
@@ -112,7 +112,11 @@ impl World {
         let state = Arc::new(RwLock::new(State::default()));
         let incarnation = Incarnation { counter: 1, id: 1 };
         let timing = Timing::LAN;
-        let boot = Command::Bootstrap { incarnation, cluster: "t".into(), timing };
+        let boot = Command::Cluster(ClusterCommand::Bootstrap {
+            incarnation,
+            cluster: "t".into(),
+            timing,
+        });
         commit(&state, &Principal::cluster(), &boot);
         let leader = Arc::new(Leader {
             state: state.clone(),
@@ -141,13 +145,13 @@ impl World {
     }
 
     fn open(&self) -> SessionId {
-        let command = Command::OpenSession {
+        let command = Command::Session(SessionCommand::Open {
             ttl_ms: 10_000,
             renew_interval_ms: 500,
             fence_budget_ms: 250,
             nonce: Nonce(5),
             label: String::new(),
-        };
+        });
         match commit(&self.state, &alice(), &command) {
             Reply::SessionOpened { session, .. } => session,
             other => panic!("{other:?}"),
@@ -382,7 +386,11 @@ async fn a_batch_whose_renewal_another_node_superseded_fails_with_the_entry_of_t
 async fn invented_sessions_do_not_get_into_the_log() {
     let world = World::new();
     let closed = world.open();
-    commit(&world.state, &alice(), &Command::CloseSession { session: closed, nonce: Nonce(5) });
+    commit(
+        &world.state,
+        &alice(),
+        &Command::Session(SessionCommand::Close { session: closed, nonce: Nonce(5) }),
+    );
     let mut client = world.connect(alice());
     // An id this node has passed without seeing a session: it is gone, no leader need be asked.
     client.send(vec![renewal(closed, 1, 0)]);

@@ -5,7 +5,7 @@ use std::fs;
 use futures::TryStreamExt as _;
 use futures::future::join_all;
 use regent_core::authz::{Principal, Role, Verb};
-use regent_core::command::Command;
+use regent_core::command::{ClusterCommand, Command};
 use regent_core::limits::AUDIT_WINDOW;
 use regent_rpc::pb::v1::ListAuditRequest;
 use tokio::time::Instant;
@@ -15,11 +15,13 @@ use super::rig::{PATIENCE, Rig, eventually};
 /// Makes so many records that the first one is only in the histories.
 pub async fn overfill_the_window(rig: &Rig) {
     let context = rig.node(rig.leader().await).context().clone();
-    let act = |nth: usize| Command::RecordAct {
-        verb: Verb::MembersWrite,
-        resource: nth.to_string(),
-        outcome: "done".into(),
-        reason: "a test".into(),
+    let act = |nth: usize| {
+        Command::Cluster(ClusterCommand::RecordAct {
+            verb: Verb::MembersWrite,
+            resource: nth.to_string(),
+            outcome: "done".into(),
+            reason: "a test".into(),
+        })
     };
     let acts: Vec<Command> = (0..=AUDIT_WINDOW).map(act).collect();
     for together in acts.chunks(500) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use regent_core::authz::{Principal, Role};
-use regent_core::command::Command;
+use regent_core::command::{ClusterCommand, Command};
 use regent_core::id::{ElectionName, NodeId, Nonce, Revision};
 use regent_rpc::client::{CallErrorKind, CampaignOptions, Session, SessionOptions};
 use regent_rpc::convert::common::Freshness;
@@ -316,7 +316,12 @@ async fn a_node_of_which_a_later_start_is_recorded_stops() {
     // As if a copy of its disk had been started elsewhere.
     let start = rig.node(victim).context().peers.start();
     let (node, nonce) = (NodeId(victim), Nonce(start.nonce.0 ^ 1));
-    let later = Command::RecordBoot { node, disk: start.disk, boot: start.boot + 1, nonce };
+    let later = Command::Cluster(ClusterCommand::RecordBoot {
+        node,
+        disk: start.disk,
+        boot: start.boot + 1,
+        nonce,
+    });
     let by = Principal::new(Role::Node, victim.to_string());
     let until = tokio::time::Instant::now() + PATIENCE;
     rig.node(leader).context().propose(by, None, &later, until).await.unwrap();

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry, Expect};
+use regent_core::command::{Command, Entry, Expect, SpecCommand};
 use regent_core::id::ElectionName;
 use regent_core::reply::{Rejection, Reply};
 use regent_core::time::WallMs;
@@ -56,7 +56,11 @@ async fn a_corrupted_entry_in_the_log_stops_one_service_on_all_nodes_until_it_is
 
     // Half a command in a readable envelope: what a defect of a future version would look like.
     let by = Principal::new(Role::Operator, "eve");
-    let put = Command::PutService { spec: Box::new(service()), expect: Expect::Any };
+    let put = Command::Spec(SpecCommand::Put {
+        spec: Box::new(service()),
+        expect: Expect::Any,
+        settings: None,
+    });
     let mut entry = Entry::new(WallMs(5), by, None, &put);
     entry.body.truncate(entry.body.len() / 2);
     let leader = rig.node(rig.leader().await).context().clone();

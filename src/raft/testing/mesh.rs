@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use regent_core::authz::{Principal, Verb};
-use regent_core::command::{Command, Entry};
+use regent_core::command::{ClusterCommand, Command, Entry};
 use regent_core::effect::Applied;
 use regent_core::id::{NodeId, Revision};
 use regent_core::reply::Reply;
@@ -171,12 +171,12 @@ pub fn member(id: u64) -> Member {
 
 /// An encoded entry that leaves a record with this text.
 pub fn note(text: &str) -> Bytes {
-    let command = Command::RecordAct {
+    let command = Command::Cluster(ClusterCommand::RecordAct {
         verb: Verb::MembersWrite,
         resource: text.into(),
         outcome: "done".into(),
         reason: String::new(),
-    };
+    });
     Bytes::from(Entry::new(WallMs(1), principal(), None, &command).encode())
 }
 

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use regent_core::command::{Command, Entry};
+use regent_core::command::{ClusterCommand, Command, Entry};
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::state::State;
 use regent_core::time::WallMs;
@@ -63,7 +63,11 @@ const SECOND_LIFE: Incarnation = Incarnation { counter: 2, id: 22 };
 fn backup() -> State {
     let mut state = State::default();
     let incarnation = Incarnation { counter: 1, id: 11 };
-    let command = Command::Bootstrap { incarnation, cluster: "prod".into(), timing: Timing::LAN };
+    let command = Command::Cluster(ClusterCommand::Bootstrap {
+        incarnation,
+        cluster: "prod".into(),
+        timing: Timing::LAN,
+    });
     let entry = Entry::new(WallMs(1), principal(), None, &command).encode();
     state.apply(Revision(1), &entry);
     assert!(state.cluster().is_bootstrapped());

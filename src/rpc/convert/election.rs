@@ -1,6 +1,6 @@
 //! Sessions, renewals and elections.
 
-use regent_core::command::{Command, FullRenewal, Renewal};
+use regent_core::command::{Command, ElectionCommand, FullRenewal, Renewal, SessionCommand};
 use regent_core::id::{ElectionName, Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::holder::Answer;
 use regent_core::limits::MAX_TTL_MS;
@@ -47,13 +47,13 @@ pub fn open_session(request: &v1::OpenSessionRequest) -> Result<Command, Invalid
             return Err(Invalid::new(field, problem, "lower it or raise the ttl"));
         }
     }
-    Ok(Command::OpenSession {
+    Ok(Command::Session(SessionCommand::Open {
         ttl_ms,
         renew_interval_ms,
         fence_budget_ms,
         nonce: nonce("nonce", request.nonce)?,
         label: text("label", &request.label)?,
-    })
+    }))
 }
 
 /// `CloseSession`.
@@ -61,10 +61,10 @@ pub fn open_session(request: &v1::OpenSessionRequest) -> Result<Command, Invalid
 /// # Errors
 /// [`Invalid`] names the field.
 pub fn close_session(request: &v1::CloseSessionRequest) -> Result<Command, Invalid> {
-    Ok(Command::CloseSession {
+    Ok(Command::Session(SessionCommand::Close {
         session: session("session", request.session)?,
         nonce: nonce("nonce", request.nonce)?,
-    })
+    }))
 }
 
 /// `Campaign`.
@@ -72,14 +72,16 @@ pub fn close_session(request: &v1::CloseSessionRequest) -> Result<Command, Inval
 /// # Errors
 /// [`Invalid`] names the field.
 pub fn campaign(request: &v1::CampaignRequest) -> Result<Command, Invalid> {
-    Ok(Command::Campaign {
-        election: election_name("election", &request.election)?,
-        session: session("session", request.session)?,
-        nonce: nonce("nonce", request.nonce)?,
-        priority: request.priority,
-        locality: locality("locality", request.locality.clone())?,
-        value: value("value", &request.value)?,
-    })
+    Ok(Command::Election(
+        election_name("election", &request.election)?,
+        ElectionCommand::Campaign {
+            session: session("session", request.session)?,
+            nonce: nonce("nonce", request.nonce)?,
+            priority: request.priority,
+            locality: locality("locality", request.locality.clone())?,
+            value: value("value", &request.value)?,
+        },
+    ))
 }
 
 /// `Resign`.
@@ -91,8 +93,10 @@ pub fn resign(request: &v1::ResignRequest) -> Result<Command, Invalid> {
     let session = session("session", request.session)?;
     let nonce = nonce("nonce", request.nonce)?;
     Ok(match request.epoch.map(epoch_in) {
-        Some(epoch) => Command::ResignEpoch { election, session, nonce, epoch },
-        None => Command::Resign { election, session, nonce },
+        Some(epoch) => {
+            Command::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch })
+        }
+        None => Command::Election(election, ElectionCommand::Resign { session, nonce }),
     })
 }
 
@@ -101,12 +105,14 @@ pub fn resign(request: &v1::ResignRequest) -> Result<Command, Invalid> {
 /// # Errors
 /// [`Invalid`] names the field.
 pub fn proclaim(request: &v1::ProclaimRequest) -> Result<Command, Invalid> {
-    Ok(Command::Proclaim {
-        election: election_name("election", &request.election)?,
-        session: session("session", request.session)?,
-        epoch: epoch("epoch", request.epoch)?,
-        value: value("value", &request.value)?,
-    })
+    Ok(Command::Election(
+        election_name("election", &request.election)?,
+        ElectionCommand::Proclaim {
+            session: session("session", request.session)?,
+            epoch: epoch("epoch", request.epoch)?,
+            value: value("value", &request.value)?,
+        },
+    ))
 }
 
 /// `PutElection`.
@@ -114,11 +120,13 @@ pub fn proclaim(request: &v1::ProclaimRequest) -> Result<Command, Invalid> {
 /// # Errors
 /// [`Invalid`] names the field.
 pub fn put_election(request: &v1::PutElectionRequest) -> Result<Command, Invalid> {
-    Ok(Command::PutElection {
-        election: election_name("election", &request.election)?,
-        preferred: locality("preferred", request.preferred.clone())?,
-        expect: expect("expect", request.expect)?,
-    })
+    Ok(Command::Election(
+        election_name("election", &request.election)?,
+        ElectionCommand::Put {
+            preferred: locality("preferred", request.preferred.clone())?,
+            expect: expect("expect", request.expect)?,
+        },
+    ))
 }
 
 /// `DeleteElection`.
@@ -126,10 +134,10 @@ pub fn put_election(request: &v1::PutElectionRequest) -> Result<Command, Invalid
 /// # Errors
 /// [`Invalid`] names the field.
 pub fn delete_election(request: &v1::DeleteElectionRequest) -> Result<Command, Invalid> {
-    Ok(Command::DeleteElection {
-        election: election_name("election", &request.election)?,
-        expect: expect("expect", request.expect)?,
-    })
+    Ok(Command::Election(
+        election_name("election", &request.election)?,
+        ElectionCommand::Delete { expect: expect("expect", request.expect)? },
+    ))
 }
 
 /// What an observer wants to see.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use prost::Message;
-use regent_core::command::{Command, Expect, FullRenewal, Renewal, Request};
+use regent_core::command::{Command, ElectionCommand, Expect, FullRenewal, Renewal, Request};
 use regent_core::id::*;
 use regent_core::lease::holder::Answer;
 use regent_core::reply::{Rejection, RenewalOutcome};
@@ -374,12 +374,12 @@ fn a_resignation_that_names_an_epoch_is_of_that_epoch_only() {
         ..v1::ResignRequest::default()
     };
     let (name, session, nonce) = ("orders".parse().unwrap(), SessionId(3), Nonce(4));
-    let plain = Command::Resign { election: name, session, nonce };
+    let plain = Command::Election(name, ElectionCommand::Resign { session, nonce });
     assert_eq!(election::resign(&request).unwrap(), plain);
     let epoch = Epoch { incarnation: 2, revision: Revision(9) };
     request.epoch = Some(common::epoch_out(epoch));
     let election = "orders".parse().unwrap();
-    let under = Command::ResignEpoch { election, session, nonce, epoch };
+    let under = Command::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch });
     assert_eq!(self::election::resign(&request).unwrap(), under);
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use regent_core::command::{Command, Entry as Encoded};
+use regent_core::command::{Command, ElectionCommand, Entry as Encoded, SessionCommand};
 use regent_core::effect::{Applied, Change, ClockEffect};
 use regent_core::id::{ElectionName, Epoch, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
@@ -124,7 +124,7 @@ impl Check {
                 continue;
             }
             self.values.insert(name.clone(), value.to_vec());
-            let Ok(Command::Proclaim { epoch, .. }) =
+            let Ok(Command::Election(_, ElectionCommand::Proclaim { epoch, .. })) =
                 Encoded::decode(bytes).and_then(|entry| entry.command())
             else {
                 continue;
@@ -177,8 +177,8 @@ impl Check {
             return Vec::new();
         }
         let why = match Encoded::decode(bytes).and_then(|entry| entry.command()) {
-            Ok(Command::ExpireSessions { .. }) => End::Lapse,
-            Ok(Command::ExpireGrants { .. }) => End::Unused,
+            Ok(Command::Session(SessionCommand::Expire { .. })) => End::Lapse,
+            Ok(Command::Session(SessionCommand::ExpireGrants { .. })) => End::Unused,
             _ => End::Closed,
         };
         match why {

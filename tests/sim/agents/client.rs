@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_core::command::Command;
+use regent_core::command::{Command, ElectionCommand, SessionCommand};
 use regent_core::id::{ElectionName, Epoch, Locality, Nonce, Revision, SessionId};
 use regent_core::lease::HolderClock;
 use regent_core::lease::holder::{Answer, HolderSession, Standing};
@@ -188,13 +188,13 @@ impl World {
         let ttl_ms = [4_000, 20_000, 60_000][self.random.index(3)];
         let much = usize::from(ttl_ms > 4_000 && self.random.chance(500));
         let nonce = Nonce(self.clients[c].nonce);
-        let command = Command::OpenSession {
+        let command = Command::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms: ttl_ms / 10,
             fence_budget_ms: FENCE_BUDGETS_MS[much],
             nonce,
             label: String::new(),
-        };
+        });
         self.call(c, command);
     }
 
@@ -287,9 +287,9 @@ impl World {
         let command = match open.places.remove(&election) {
             Some(Place::Leads { epoch, .. }) => {
                 open.holder.give_up(epoch);
-                Command::ResignEpoch { election, session, nonce, epoch }
+                Command::Election(election, ElectionCommand::ResignEpoch { session, nonce, epoch })
             }
-            _ => Command::Resign { election, session, nonce },
+            _ => Command::Election(election, ElectionCommand::Resign { session, nonce }),
         };
         self.call(c, command);
     }
@@ -298,14 +298,16 @@ impl World {
         let priority = self.random.below(2) as i32;
         let client = &self.clients[c];
         let Some(open) = &client.open else { return };
-        let command = Command::Campaign {
+        let command = Command::Election(
             election,
-            session: open.session,
-            nonce: Nonce(client.nonce),
-            priority,
-            locality: Locality::default(),
-            value: vec![c as u8],
-        };
+            ElectionCommand::Campaign {
+                session: open.session,
+                nonce: Nonce(client.nonce),
+                priority,
+                locality: Locality::default(),
+                value: vec![c as u8],
+            },
+        );
         self.call(c, command);
     }
 
@@ -330,12 +332,15 @@ impl World {
             (Some(Place::Queued), 0..5) => self.campaign(c, name),
             (Some(Place::Leads { epoch, acting: true, .. }), 0..8) => {
                 let value = vec![self.random.below(200) as u8];
-                self.call(c, Command::Proclaim { election: name, session, epoch, value });
+                self.call(
+                    c,
+                    Command::Election(name, ElectionCommand::Proclaim { session, epoch, value }),
+                );
             }
             (Some(_), 8..10) => self.resign(c, name),
             (_, 99) if self.random.chance(100) => {
                 self.clients[c].open = None;
-                self.call(c, Command::CloseSession { session, nonce });
+                self.call(c, Command::Session(SessionCommand::Close { session, nonce }));
             }
             _ => {}
         }
@@ -387,7 +392,13 @@ impl World {
         let Some(Call { command, .. }) = client.call.take() else { return };
         match (command, reply, &mut client.open) {
             (
-                Command::OpenSession { ttl_ms, renew_interval_ms, fence_budget_ms, nonce, .. },
+                Command::Session(SessionCommand::Open {
+                    ttl_ms,
+                    renew_interval_ms,
+                    fence_budget_ms,
+                    nonce,
+                    ..
+                }),
                 Reply::SessionOpened { session, .. },
                 None,
             ) => {
@@ -412,7 +423,11 @@ impl World {
                     waiting_since: None,
                 });
             }
-            (Command::Campaign { election, .. }, Reply::Granted { epoch, .. }, Some(open)) => {
+            (
+                Command::Election(election, ElectionCommand::Campaign { .. }),
+                Reply::Granted { epoch, .. },
+                Some(open),
+            ) => {
                 open.holder.granted(epoch);
                 let fresh = !matches!(
                     open.places.get(&election),
@@ -424,7 +439,11 @@ impl World {
                     open.places.insert(election, place);
                 }
             }
-            (Command::Campaign { election, .. }, Reply::Queued { .. }, Some(open)) => {
+            (
+                Command::Election(election, ElectionCommand::Campaign { .. }),
+                Reply::Queued { .. },
+                Some(open),
+            ) => {
                 open.places.insert(election, Place::Queued);
             }
             _ => {}

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry as Encoded, Request};
+use regent_core::command::{Command, Entry as Encoded, Request, SessionCommand};
 use regent_core::decide::Expiry;
 use regent_core::decide::expiry::View;
 use regent_core::id::{ClientId, NodeId, Nonce, Revision, Serial};
@@ -230,7 +230,11 @@ impl World {
             return;
         }
         let renewals = kept.iter().map(|(_, flight)| flight.renewal).collect();
-        self.propose_own(n, &Command::RenewSessions { renewals }, Tag::Renewals(kept));
+        self.propose_own(
+            n,
+            &Command::Session(SessionCommand::Renew { renewals, reports: Vec::new() }),
+            Tag::Renewals(kept),
+        );
     }
 
     fn propose_own(&mut self, n: usize, command: &Command, tag: Tag) {

@@ -1,7 +1,7 @@
 //! One run: the queue of events, the log, and the way of each message.
 
 use regent_core::authz::Principal;
-use regent_core::command::{Command, Entry as Encoded, Lapsed};
+use regent_core::command::{ClusterCommand, Command, Entry as Encoded, Lapsed, SessionCommand};
 use regent_core::id::Incarnation;
 use regent_core::lease::Rules;
 use regent_core::time::WallMs;
@@ -77,11 +77,11 @@ impl World {
 
     fn begin_cluster(&mut self) {
         self.append(Entry { bytes: Vec::new(), tag: Tag::None, by: (0, 0) });
-        let command = Command::Bootstrap {
+        let command = Command::Cluster(ClusterCommand::Bootstrap {
             incarnation: Incarnation { counter: 1, id: 1 },
             cluster: "sim".into(),
             timing: Timing::LAN,
-        };
+        });
         let bytes = Encoded::new(WallMs(0), Principal::cluster(), None, &command).encode();
         self.append(Entry { bytes, tag: Tag::None, by: (0, 0) });
         let message = ToNode::Leads { term: 1, leader: 0, opened: 1 };
@@ -263,7 +263,9 @@ impl World {
 
     fn force_expiry(&self, entry: &mut Entry) {
         let Ok(encoded) = Encoded::decode(&entry.bytes) else { return };
-        let Ok(Command::ExpireSessions { lapsed }) = encoded.command() else { return };
+        let Ok(Command::Session(SessionCommand::Expire { lapsed })) = encoded.command() else {
+            return;
+        };
         let sessions = self.check.state.sessions();
         let lapsed = lapsed
             .iter()
@@ -272,7 +274,7 @@ impl World {
                 Some(Lapsed { session: one.session, seen })
             })
             .collect();
-        let command = Command::ExpireSessions { lapsed };
+        let command = Command::Session(SessionCommand::Expire { lapsed });
         entry.bytes = Encoded::new(encoded.at, encoded.by, None, &command).encode();
     }
 

@@ -7,7 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry as Encoded, Expect, FullRenewal};
+use regent_core::command::{
+    ClusterCommand, Command, Entry as Encoded, Expect, FullRenewal, SpecCommand,
+};
 use regent_core::decide::expiry::View as ExpiryView;
 use regent_core::decide::moves::Moves;
 use regent_core::decide::roles::View;
@@ -140,15 +142,23 @@ impl World {
     pub fn begin_coordinators(&mut self) {
         let incarnation = Incarnation { counter: 1, id: 1 };
         let (cluster, timing) = ("sim".into(), Timing::LAN);
-        self.commit_now(&Command::Bootstrap { incarnation, cluster, timing });
+        self.commit_now(&Command::Cluster(ClusterCommand::Bootstrap {
+            incarnation,
+            cluster,
+            timing,
+        }));
         let (to, raised) = (self.plan.level, self.plan.raised);
-        self.commit_now(&Command::RaiseFeatureLevel { to });
+        self.commit_now(&Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }));
         if let Some(at) = raised {
-            let raise = Command::RaiseFeatureLevel { to: FEATURE_LEVEL };
+            let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL });
             self.later(at, Place::World, move |world| world.commit_now(&raise));
         }
         let spec = Box::new(self.plan.spec());
-        self.commit_now(&Command::PutService { spec, expect: Expect::Any });
+        self.commit_now(&Command::Spec(SpecCommand::Put {
+            spec,
+            expect: Expect::Any,
+            settings: None,
+        }));
         self.later(MS, Place::World, Self::lead);
         self.later(20 * MS, Place::World, Self::supervise);
     }

@@ -1,6 +1,6 @@
 //! Faults of several parts, each aimed at one rule: chance alone would bring them together too seldom.
 
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand};
 use regent_core::role::Loss;
 
 use super::Profile;
@@ -239,7 +239,10 @@ impl World {
                 return;
             }
             let (seen, members) = (set.revision, [name].into());
-            return self.propose_at_leader(&Command::ChangeSet { service, seen, members, k: 1 });
+            return self.propose_at_leader(&Command::Role(
+                service,
+                RoleCommand::ChangeSet { seen, members, k: 1 },
+            ));
         };
         let operation = role
             .operation
@@ -253,14 +256,20 @@ impl World {
             5 => {
                 let (candidate, question) = (name, "well?".into());
                 let (loss, without_out) = (Loss::default(), true);
-                Command::OpenApproval { service, fence, candidate, loss, without_out, question }
+                Command::Role(
+                    service,
+                    RoleCommand::OpenApproval { fence, candidate, loss, without_out, question },
+                )
             }
-            0 => Command::CutStandbys { service, fence },
+            0 => Command::Role(service, RoleCommand::CutStandbys { fence }),
             1 => {
                 let (verdict, reason) = ("PrimaryProcessDead".into(), "because".into());
-                Command::TakeOverFence { service, fence, verdict, reason }
+                Command::Role(service, RoleCommand::TakeOverFence { fence, verdict, reason })
             }
-            _ => Command::GrantRole { service, fence, candidate: name, loss, approval },
+            _ => Command::Role(
+                service,
+                RoleCommand::GrantRole { fence, candidate: name, loss, approval },
+            ),
         };
         self.propose_at_leader(&command);
         let again = self.random.between(2 * MS, 40 * MS);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{Sender, channel};
 
 use regent_core::calendar::{Span, When};
-use regent_core::command::{Command, Expect};
+use regent_core::command::{Command, Expect, SpecCommand, WindowCommand};
 use regent_core::decide::forecast::{Event, Fate, Forecast, Forecaster};
 use regent_core::decide::roles::View;
 use regent_core::id::{Epoch, InstanceName};
@@ -49,7 +49,7 @@ impl World {
             when,
             reason: "sale".into(),
         };
-        self.commit_now(&Command::AddWindow { spec: Box::new(spec) });
+        self.commit_now(&Command::Window(WindowCommand::Add { spec: Box::new(spec) }));
     }
 
     /// Some services have another policy, a freeze, a pause, or a standby that is gone already.
@@ -63,7 +63,7 @@ impl World {
             4 | 5 if self.holder() != Some(1) => self.power_off(1),
             _ => {}
         }
-        self.person(&Command::PutService { spec, expect: Expect::Any });
+        self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));
     }
 
     fn draw_events(&mut self, primary: usize) -> Vec<Event> {

@@ -4,7 +4,7 @@
 //! the protocol takes its word.
 
 use regent_core::authz::Principal;
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand};
 use regent_core::id::Revision;
 use regent_core::reply::Reply;
 
@@ -21,7 +21,9 @@ impl World {
     pub(super) fn after_proposal(&self, command: &Command) -> OnReply {
         let node = self.coord.leader;
         let place = Place::Node(node, self.coord.nodes[node].boot);
-        let Command::BeginHook { timeout_ms, .. } = *command else { return Box::new(|_, _| {}) };
+        let Command::Role(_, RoleCommand::BeginHook { timeout_ms, .. }) = *command else {
+            return Box::new(|_, _| {});
+        };
         Box::new(move |world, reply| {
             let Reply::Done { revision: call } = *reply else { return };
             let most = if world.random.chance(200) { timeout_ms } else { 200 };
@@ -47,7 +49,11 @@ impl World {
             self.later(off, Place::World, move |world| world.power_on(i, 0));
         }
         let (service, detail) = (service_name(), String::new());
-        self.record_end(node, Command::EndHook { service, call: id, is_off, detail }, RECORD_TRIES);
+        self.record_end(
+            node,
+            Command::Role(service, RoleCommand::EndHook { call: id, is_off, detail }),
+            RECORD_TRIES,
+        );
     }
 
     /// The log takes the first of these proposals that it gets, and the others change nothing.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use regent_core::agent::notebook::Taken;
 use regent_core::agent::{Reports, Step};
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, FullRenewal};
+use regent_core::command::{Command, FullRenewal, SessionCommand};
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::holder::{Answer, HolderSession};
 use regent_core::lease::{HolderClock, Rules};
@@ -71,13 +71,13 @@ impl World {
         let opening = self.fresh();
         self.agent(i).opening = opening;
         let ask = regent_core::timing::TtlAsk::with_default_interval(ttl_ms, FENCE_BUDGET_MS);
-        let command = Command::OpenSession {
+        let command = Command::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms: ask.renew_interval_ms,
             fence_budget_ms: FENCE_BUDGET_MS,
             nonce,
             label: String::new(),
-        };
+        });
         let opened = move |world: &mut World, session: SessionId| {
             let of = HolderSession {
                 session,
@@ -121,7 +121,8 @@ impl World {
 
     pub(super) fn close_session(&mut self, i: usize, open: &Open) {
         let of = open.clock.session();
-        let command = Command::CloseSession { session: of.session, nonce: of.nonce };
+        let command =
+            Command::Session(SessionCommand::Close { session: of.session, nonce: of.nonce });
         let node = self.agent(i).node;
         self.carry_to_node(i, node, move |world| {
             let by = Principal::new(Role::Agent, format!("s/{}", world.name_of(i)));

@@ -1,7 +1,7 @@
 //! What people do: role changes that they ask for, as the node's handlers put them into the log
 //! (`src/node/rpc/operation.rs`), pauses, answers, and the care for what is quarantined.
 
-use regent_core::command::{Command, Expect};
+use regent_core::command::{Command, Expect, RoleCommand, SpecCommand};
 use regent_core::id::InstanceName;
 use regent_core::role::{FenceKind, Order};
 use regent_core::spec::Mode;
@@ -19,10 +19,10 @@ impl World {
         let Some(role) = self.coord.role() else { return };
         let (seen, reason, service) = (role.epoch, "because".into(), service_name());
         let command = match self.coord.state.cluster().feature_level < PREPARE_LEVEL {
-            false => Command::PlanSwitchover { service, to, seen, reason },
+            false => Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }),
             true => {
                 let kind = FenceKind::Switchover { to };
-                Command::OpenFence { service, kind, seen, reason }
+                Command::Role(service, RoleCommand::OpenFence { kind, seen, reason })
             }
         };
         self.person(&command);
@@ -40,7 +40,10 @@ impl World {
                 if to.is_some() && open.kind.wanted() != to.as_ref() {
                     return;
                 }
-                Command::TakeOverFence { service, fence: open.fence, verdict, reason }
+                Command::Role(
+                    service,
+                    RoleCommand::TakeOverFence { fence: open.fence, verdict, reason },
+                )
             }
             None => plan::failover(&self.coord.state, service, (verdict, to), role.epoch, reason),
         };
@@ -55,7 +58,7 @@ impl World {
         let announced = || plan::unfenced(&self.coord.state, &service, role);
         let Some(fence) = open.or_else(announced) else { return };
         let reason = "because".into();
-        self.person(&Command::CloseFence { service, fence, reason });
+        self.person(&Command::Role(service, RoleCommand::CloseFence { fence, reason }));
     }
 
     /// D: at most one role change is open. A request for another one in the middle of it is
@@ -91,7 +94,7 @@ impl World {
             self.plan.hold_limit_ms = [0, 5_000, 9_000, 14_000][self.random.index(4)];
         }
         let spec = Box::new(self.plan.spec());
-        self.person(&Command::PutService { spec, expect: Expect::Any });
+        self.person(&Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }));
     }
 
     /// People keep Regent's hands off for a while; some do so because something is about to break.
@@ -108,7 +111,7 @@ impl World {
 
     pub(super) fn set_pause(&mut self, paused: bool) {
         let (service, reason) = (service_name(), "because".into());
-        self.person(&Command::SetPause { service, paused, reason });
+        self.person(&Command::Role(service, RoleCommand::SetPause { paused, reason }));
     }
 
     /// People look after what is quarantined, and answer what they are asked.
@@ -137,7 +140,10 @@ impl World {
         }
         if let Some(approval) = asked.filter(|_| self.random.chance(self.plan.answers)) {
             let (service, reason) = (service_name(), "because".into());
-            self.person(&Command::AnswerApproval { service, approval, granted: true, reason });
+            self.person(&Command::Role(
+                service,
+                RoleCommand::AnswerApproval { approval, granted: true, reason },
+            ));
         }
     }
 

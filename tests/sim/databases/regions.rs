@@ -1,6 +1,6 @@
 //! What happens to a whole region: it is cut off, evacuated, or returned to.
 
-use regent_core::command::Command;
+use regent_core::command::{Command, MoveCommand};
 use regent_core::state::moves::{Area, MoveKind, Wish};
 
 use super::net::End;
@@ -42,6 +42,6 @@ impl World {
         let area = Area { region: self.plan.region(0).to_owned(), zone: String::new() };
         let wish =
             Wish { kind, area, to_region: String::new(), parallel: 1, reason: "because".into() };
-        self.person(&Command::BeginMove { wish: Box::new(wish) });
+        self.person(&Command::Move(MoveCommand::Begin { wish: Box::new(wish) }));
     }
 }

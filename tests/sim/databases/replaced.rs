@@ -4,7 +4,7 @@
 //! host acknowledged.
 
 use regent_core::authz::{Principal, Role};
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand};
 use regent_core::reply::Reply;
 
 use super::plan::{instance_name, service_name};
@@ -47,7 +47,10 @@ impl World {
             return self.power_on(i, 0);
         }
         let (service, instance) = (service_name(), instance_name(i));
-        let command = Command::ReplaceInstance { service, instance, reason: "because".into() };
+        let command = Command::Role(
+            service,
+            RoleCommand::ReplaceInstance { instance, reason: "because".into() },
+        );
         let (leader, by) = (self.coord.leader, Principal::new(Role::Operator, "ann"));
         let brought = backup.clone();
         let told = move |world: &mut Self, reply: &Reply| {

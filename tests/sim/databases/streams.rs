@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use regent_core::authz::{Principal, Role};
-use regent_core::command::Command;
+use regent_core::command::{Command, RoleCommand};
 use regent_core::cutover::{CutoverOrder, CutoverReport};
 use regent_core::decide::roles::expected;
 use regent_core::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
@@ -215,7 +215,9 @@ impl World {
         let (service, instance) = (service_name(), instance_name(self.hosts[i].name));
         let by = Principal::new(Role::Agent, format!("s/{instance}"));
         let command = match ask.clone() {
-            Ask::Start(start) => Command::AcceptStart { service, instance, start },
+            Ask::Start(start) => {
+                Command::Role(service, RoleCommand::AcceptStart { instance, start, level: None })
+            }
             _ if stream.accepted.is_none() => {
                 let refused = Outcome::Refused { quarantined: false, transient: false };
                 return self.down(id, FromNode::Answer(number, refused));
@@ -223,16 +225,24 @@ impl World {
             Ask::Receipt(receipt, stopped) => {
                 let level = self.coord.state.cluster().feature_level;
                 match stopped.filter(|_| level >= REPORTS_LEVEL) {
-                    Some(stopped) => Command::RecordStop { service, receipt, stopped },
-                    None => Command::RecordReceipt { service, receipt },
+                    Some(stopped) => Command::Role(
+                        service,
+                        RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
+                    ),
+                    None => Command::Role(
+                        service,
+                        RoleCommand::RecordReceipt { receipt, stopped: None },
+                    ),
                 }
             }
             Ask::Cutover(report) => {
-                Command::ChangeCutover { service, change: Box::new(CutoverChange::Report(*report)) }
+                Command::Cutover(service, Box::new(CutoverChange::Report(*report)))
             }
-            Ask::Covered { epoch, set } => Command::ConfirmCovered { service, epoch, set },
+            Ask::Covered { epoch, set } => {
+                Command::Role(service, RoleCommand::ConfirmCovered { epoch, set })
+            }
             Ask::Promoted { epoch, timeline, switch } => {
-                Command::RecordPromotion { service, epoch, timeline, switch }
+                Command::Role(service, RoleCommand::RecordPromotion { epoch, timeline, switch })
             }
         };
         stream.under_way = true;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::command::Command;
+use regent_core::command::{ClusterCommand, Command};
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_raft::api::Member;
 use regent_raft::store::sim_disk::SimDisk;
@@ -74,11 +74,11 @@ impl Site {
             let begun = first.consensus.initialize(members).await;
             site.world.note(format!("initialized: {begun:?}"));
         }
-        let bootstrap = Command::Bootstrap {
+        let bootstrap = Command::Cluster(ClusterCommand::Bootstrap {
             incarnation: Incarnation { counter: 1, id: 7 },
             cluster: "sim".into(),
             timing: TIMING,
-        };
+        });
         site.write(&bootstrap, RECOVERY).await;
         for addr in 1001..=1000 + CLIENTS {
             site.new_clock(addr);
@@ -392,12 +392,12 @@ impl Site {
             self.disks[id].fail_syncs(0);
         }
         self.recover_due().await;
-        let act = Command::RecordAct {
+        let act = Command::Cluster(ClusterCommand::RecordAct {
             verb: regent_core::authz::Verb::MembersWrite,
             resource: "the end".into(),
             outcome: "done".into(),
             reason: String::new(),
-        };
+        });
         let Some(revision) = self.write(&act, RECOVERY).await else {
             let all: Vec<_> =
                 self.world.nodes().iter().map(|n| n.consensus.status().borrow().clone()).collect();

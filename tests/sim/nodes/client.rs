@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Request};
+use regent_core::command::{Command, ElectionCommand, Request, SessionCommand};
 use regent_core::id::{ClientId, ElectionName, Epoch, Locality, Nonce, Serial, SessionId};
 use regent_core::lease::holder::{Answer as RenewalAnswer, HolderSession, Standing};
 use regent_core::lease::{HolderClock, Rules};
@@ -112,7 +112,10 @@ impl Client {
         };
         let client = self.clone();
         let send = async move {
-            let command = Command::RenewSessions { renewals: vec![renewal] };
+            let command = Command::Session(SessionCommand::Renew {
+                renewals: vec![renewal],
+                reports: Vec::new(),
+            });
             let Some(Reply::Renewed { outcomes, .. }) = client.propose(&command, None, 2).await
             else {
                 return;
@@ -188,13 +191,13 @@ impl Client {
         let ttl_ms = least + self.world.below(2) * 1_500;
         let renew_interval_ms = (ttl_ms / 10).clamp(1, 500);
         let nonce = self.core.lock().nonce;
-        let command = Command::OpenSession {
+        let command = Command::Session(SessionCommand::Open {
             ttl_ms,
             renew_interval_ms,
             fence_budget_ms: 250,
             nonce,
             label: format!("client {}", self.addr),
-        };
+        });
         let Some(Reply::SessionOpened { session, .. }) = self.command(&command).await else {
             return;
         };
@@ -213,14 +216,16 @@ impl Client {
     }
 
     async fn campaign(&self, session: &HolderSession, name: &ElectionName) {
-        let command = Command::Campaign {
-            election: name.clone(),
-            session: session.session,
-            nonce: session.nonce,
-            priority: 0,
-            locality: Locality::default(),
-            value: Vec::new(),
-        };
+        let command = Command::Election(
+            name.clone(),
+            ElectionCommand::Campaign {
+                session: session.session,
+                nonce: session.nonce,
+                priority: 0,
+                locality: Locality::default(),
+                value: Vec::new(),
+            },
+        );
         match self.command(&command).await {
             Some(Reply::Granted { epoch, .. }) => self.granted(session, name, epoch),
             Some(Reply::Rejected(Rejection::SessionGone { .. })) => self.gone(session),
@@ -260,30 +265,29 @@ impl Client {
                 clock.give_up(epoch);
             }
         }
-        let command = Command::ResignEpoch {
-            election: name.clone(),
-            session: session.session,
-            nonce: session.nonce,
-            epoch,
-        };
+        let command = Command::Election(
+            name.clone(),
+            ElectionCommand::ResignEpoch { session: session.session, nonce: session.nonce, epoch },
+        );
         self.command(&command).await;
     }
 
     async fn close(&self, session: &HolderSession) {
         self.core.lock().holder = None;
         self.core.lock().grants.clear();
-        let command = Command::CloseSession { session: session.session, nonce: session.nonce };
+        let command = Command::Session(SessionCommand::Close {
+            session: session.session,
+            nonce: session.nonce,
+        });
         self.command(&command).await;
     }
 
     async fn proclaim(&self, session: &HolderSession, name: &ElectionName, epoch: Epoch) {
         let value = self.world.seed().to_be_bytes().to_vec();
-        let command = Command::Proclaim {
-            election: name.clone(),
-            session: session.session,
-            epoch,
-            value: value.clone(),
-        };
+        let command = Command::Election(
+            name.clone(),
+            ElectionCommand::Proclaim { session: session.session, epoch, value: value.clone() },
+        );
         let reply = self.command(&command).await;
         let Some(Reply::Rejected(why)) = reply else { return };
         let now = self.world.reading(self.addr);

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry, Lapsed, Request};
+use regent_core::command::{Command, Entry, Lapsed, Request, SessionCommand};
 use regent_core::decide::Expiry;
 use regent_core::decide::expiry::View;
 use regent_core::effect::Applied;
@@ -170,7 +170,9 @@ fn decide(node: &Handle, term: Option<u64>) -> Vec<Command> {
         let session = state.sessions().iter().next_back();
         let lapsed = session.map(|(id, row)| Lapsed { session: *id, seen: row.renewed });
         if node.world.chance(20) {
-            return vec![Command::ExpireSessions { lapsed: lapsed.into_iter().collect() }];
+            return vec![Command::Session(SessionCommand::Expire {
+                lapsed: lapsed.into_iter().collect(),
+            })];
         }
     }
     let now = node.world.reading(node.id);

@@ -3,7 +3,10 @@
 use std::sync::Arc;
 
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry, Expect, FullRenewal, Lapsed, Renewal};
+use regent_core::command::{
+    ClusterCommand, Command, Entry, Expect, FullRenewal, Lapsed, Renewal, RoleCommand,
+    SessionCommand, SpecCommand,
+};
 use regent_core::id::{
     Epoch, Incarnation, InstanceName, Locality, Nonce, RenewalNumber, ServiceName,
 };
@@ -107,12 +110,22 @@ impl Log {
         let incarnation = Incarnation { counter: 1, id: 7 };
         log.must(
             &person(),
-            Command::Bootstrap { incarnation, cluster: "lab".into(), timing: Timing::LAN },
+            Command::Cluster(ClusterCommand::Bootstrap {
+                incarnation,
+                cluster: "lab".into(),
+                timing: Timing::LAN,
+            }),
         );
-        log.must(&person(), Command::RaiseFeatureLevel { to: FEATURE_LEVEL });
+        log.must(
+            &person(),
+            Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }),
+        );
         for side in Side::BOTH {
             let spec = Box::new(service(side));
-            log.must(&person(), Command::PutService { spec, expect: Expect::Any });
+            log.must(
+                &person(),
+                Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None }),
+            );
         }
         log.change(&person(), PairChange::Declare { spec: pair(), expect: Expect::Any });
         log
@@ -148,7 +161,7 @@ impl Log {
     }
 
     pub fn change(&mut self, by: &Principal, change: PairChange) -> Reply {
-        self.apply(by, &Command::ChangePair { pair: name("shop"), change: Box::new(change) })
+        self.apply(by, &Command::Pair(name("shop"), Box::new(change)))
     }
 
     pub fn pair(&self) -> Arc<Pair> {
@@ -163,13 +176,13 @@ impl Log {
     /// A new session of an instance's agent. For the holder it becomes the lease.
     pub fn start(&mut self, side: Side, instance: &InstanceName, is_primary: bool) {
         let (by, nonce, service) = (agent(side, instance), Nonce(1), site(side));
-        let open = Command::OpenSession {
+        let open = Command::Session(SessionCommand::Open {
             ttl_ms: TTL_MS,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
             nonce: Nonce(1),
             label: String::new(),
-        };
+        });
         let Reply::SessionOpened { session, .. } = self.must(&by, open) else {
             unreachable!("a session is opened or refused")
         };
@@ -184,7 +197,13 @@ impl Log {
         });
         let (fencer, run) = (Armed::Armed, Nonce(0));
         let start = Box::new(AgentStart { session, nonce, boot, disk: 1, seen, data, fencer, run });
-        self.must(&by, Command::AcceptStart { service, instance: instance.clone(), start });
+        self.must(
+            &by,
+            Command::Role(
+                service,
+                RoleCommand::AcceptStart { instance: instance.clone(), start, level: None },
+            ),
+        );
     }
 
     /// The first grant in this life of the cluster.
@@ -192,14 +211,17 @@ impl Log {
         for it in INSTANCES {
             self.start(side, &name(it), it == primary.as_str());
         }
-        let grant = Command::GrantFirst { service: site(side), candidate: primary.clone() };
+        let grant =
+            Command::Role(site(side), RoleCommand::GrantFirst { candidate: primary.clone() });
         self.must(&Principal::cluster(), grant);
     }
 
     pub fn open_fence(&mut self, side: Side, seen: Epoch) {
         let kind = FenceKind::Failover { verdict: "dead".into(), to: None };
-        let fence =
-            Command::OpenFence { service: site(side), kind, seen, reason: "it failed".into() };
+        let fence = Command::Role(
+            site(side),
+            RoleCommand::OpenFence { kind, seen, reason: "it failed".into() },
+        );
         self.must(&Principal::cluster(), fence);
     }
 
@@ -216,7 +238,10 @@ impl Log {
             generation: 1,
             is_proven: true,
         });
-        self.must(&agent(side, instance), Command::RecordReceipt { service: site(side), receipt });
+        self.must(
+            &agent(side, instance),
+            Command::Role(site(side), RoleCommand::RecordReceipt { receipt, stopped: None }),
+        );
     }
 
     /// Grants the role to a standby. If it `loses` commits, the sync set is not met, and people approve.
@@ -230,26 +255,26 @@ impl Log {
             self.receipt(side, role, holder, Proof::Stopped);
             let (service, candidate, question) =
                 (site(side), candidate.clone(), "lose commits?".into());
-            let ask = Command::OpenApproval {
+            let ask = Command::Role(
                 service,
-                fence,
-                candidate,
-                loss,
-                without_out: false,
-                question,
-            };
+                RoleCommand::OpenApproval { fence, candidate, loss, without_out: false, question },
+            );
             self.must(&Principal::cluster(), ask);
             let (service, id, reason) =
                 (site(side), self.state.revision(), "no other is left".into());
             self.must(
                 &person(),
-                Command::AnswerApproval { service, approval: id, granted: true, reason },
+                Command::Role(
+                    service,
+                    RoleCommand::AnswerApproval { approval: id, granted: true, reason },
+                ),
             );
             approval = Some(id);
         } else {
             self.receipt(side, role, &standbys[1], Proof::Recruited);
         }
-        let grant = Command::GrantRole { service: site(side), fence, candidate, loss, approval };
+        let grant =
+            Command::Role(site(side), RoleCommand::GrantRole { fence, candidate, loss, approval });
         self.must(&Principal::cluster(), grant);
     }
 
@@ -257,13 +282,17 @@ impl Log {
         let (by, epoch, timeline) = (Principal::cluster(), role.epoch, role.timeline);
         self.must(
             &by,
-            Command::RecordPromotion { service: site(side), epoch, timeline, switch: Lsn(1) },
+            Command::Role(
+                site(side),
+                RoleCommand::RecordPromotion { epoch, timeline, switch: Lsn(1) },
+            ),
         );
     }
 
     pub fn confirm_covered(&mut self, side: Side, role: &ServiceRole) {
         if let Some(set) = role.set.as_ref().map(|it| it.revision) {
-            let covered = Command::ConfirmCovered { service: site(side), epoch: role.epoch, set };
+            let covered =
+                Command::Role(site(side), RoleCommand::ConfirmCovered { epoch: role.epoch, set });
             self.must(&Principal::cluster(), covered);
         }
     }
@@ -294,7 +323,7 @@ impl Log {
     pub fn expire(&mut self, role: &ServiceRole) {
         let Some(session) = role.lease.as_ref().map(|it| it.session) else { return };
         let lapsed = vec![Lapsed { session, seen: self.state.sessions()[&session].renewed }];
-        self.must(&Principal::cluster(), Command::ExpireSessions { lapsed });
+        self.must(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
     }
 
     /// Records that the hold has ended, unless the log has that already.
@@ -309,7 +338,7 @@ impl Log {
             let last = Lapsed { session: last.session, seen: last.number };
             self.apply(
                 &Principal::cluster(),
-                &Command::LapseHold { service, fence, last, limit_ms: HOLD_MS },
+                &Command::Role(service, RoleCommand::LapseHold { fence, last, limit_ms: HOLD_MS }),
             );
         }
     }
@@ -319,6 +348,13 @@ impl Log {
         let incarnation = Incarnation { counter: self.state.incarnation().counter + 1, id: 7 };
         self.state = State::decode_snapshot(backup).expect("the state wrote it");
         let reason = "the nodes are lost".to_owned();
-        self.must(&person(), Command::BeginIncarnation { incarnation, reason, hold_ms: None });
+        self.must(
+            &person(),
+            Command::Cluster(ClusterCommand::BeginIncarnation {
+                incarnation,
+                reason,
+                hold_ms: None,
+            }),
+        );
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Event;
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Lapsed};
+use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
 use crate::decide::Facts;
 use crate::decide::health::Health;
 use crate::decide::roles::{is_in_scope, verdict};
@@ -177,12 +177,14 @@ impl<'p> Played<'p> {
         for event in self.events {
             match (event, self.heard.get_mut(primary)) {
                 (Event::Switchover(to), _) if ms == 0 => {
-                    own.push(Command::PlanSwitchover {
-                        service: service.clone(),
-                        to: Some(to.clone()),
-                        seen: role.epoch,
-                        reason: String::new(),
-                    });
+                    own.push(Command::Role(
+                        service.clone(),
+                        RoleCommand::PlanSwitchover {
+                            to: Some(to.clone()),
+                            seen: role.epoch,
+                            reason: String::new(),
+                        },
+                    ));
                 }
                 (Event::Crash(at), Some(seen))
                     if at == primary && ms >= RESTARTS_AFTER_MS && role.fence.is_none() =>
@@ -200,9 +202,9 @@ impl<'p> Played<'p> {
             lease.and_then(|lease| state.sessions().get_key_value(&lease.session))
             && Micros::from_ms(ms) >= Rules::LAW.long(row.ttl_ms)
         {
-            own.push(Command::ExpireSessions {
+            own.push(Command::Session(SessionCommand::Expire {
                 lapsed: vec![Lapsed { session: *session, seen: row.renewed }],
-            });
+            }));
         }
         if let Some(call) = state
             .outs()
@@ -210,12 +212,10 @@ impl<'p> Played<'p> {
             .and_then(|row| row.call.as_ref())
             .filter(|call| call.end.is_none())
         {
-            own.push(Command::EndHook {
-                service: service.clone(),
-                call: call.id,
-                is_off: true,
-                detail: String::new(),
-            });
+            own.push(Command::Role(
+                service.clone(),
+                RoleCommand::EndHook { call: call.id, is_off: true, detail: String::new() },
+            ));
         }
         let receipts = role.instances.keys().filter_map(|name| {
             Some((
@@ -271,13 +271,15 @@ impl<'p> Played<'p> {
                     .report
                     .sent
                     .plus(Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms)));
-                return Some(Command::RecordStop {
+                return Some(Command::Role(
                     service,
-                    receipt,
-                    stopped: StopInstant { boot: last.report.boot, at },
-                });
+                    RoleCommand::RecordReceipt {
+                        receipt,
+                        stopped: Some(StopInstant { boot: last.report.boot, at }),
+                    },
+                ));
             }
         }
-        Some(Command::RecordReceipt { service, receipt })
+        Some(Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None }))
     }
 }

@@ -13,7 +13,7 @@ use super::Decision;
 use super::health::Tenure;
 use super::roles::View;
 use super::roles::verdict::is_fresh;
-use crate::command::Command;
+use crate::command::{Command, MoveCommand};
 use crate::id::{Revision, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{Loss, Phase};
@@ -126,11 +126,11 @@ impl Moves {
             self.idle.insert(row.round, since);
             if is_final || view.now.since(since) >= OBSTACLES_PASS {
                 decision.say(true, format!("move {id}: {reason}"));
-                decision.commands.push(Command::SteerMove {
+                decision.commands.push(Command::Move(MoveCommand::Steer {
                     id: *id,
                     steer: Steer::EndRound(row.round),
                     reason,
-                });
+                }));
             }
         }
         decision
@@ -179,13 +179,13 @@ fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, 
             hosts.extend((!forced).then_some(host));
             decision
                 .say(true, format!("{service}: it moves to {to} ({})", row.wish.marked_reason()));
-            decision.commands.push(Command::StepMove {
+            decision.commands.push(Command::Move(MoveCommand::Step {
                 service,
                 round: row.round,
                 to,
                 seen: role.epoch,
                 forced,
-            });
+            }));
         }
     }
     (!runs).then(|| match failed {

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
 use crate::role::{Lsn, Position};
 use crate::spec::{InstanceSpec, OnViolation};
@@ -32,7 +32,10 @@ impl<'l> Look<'l> {
         let text = format!("{}: {}; only a failover to {to} is left", finding.verdict, finding.why);
         let (verdict, reason) = (finding.verdict.as_str().to_owned(), finding.why.clone());
         let (service, seen) = (self.name.clone(), self.role.epoch);
-        Some(Action::Do(Command::PlanFailover { service, to, verdict, seen, reason }, text))
+        Some(Action::Do(
+            Command::Role(service, RoleCommand::PlanFailover { to, verdict, seen, reason }),
+            text,
+        ))
     }
 
     /// The next step of a failover that has no fence yet. `None`: there is none, or an ordinary failover is
@@ -158,14 +161,20 @@ impl<'l> Look<'l> {
     fn open(&self, row: &Operation, text: String) -> Action {
         let (kind, reason) = (row.kind.clone(), row.reason.clone());
         Action::Do(
-            Command::OpenFence { service: self.name.clone(), kind, seen: self.role.epoch, reason },
+            Command::Role(
+                self.name.clone(),
+                RoleCommand::OpenFence { kind, seen: self.role.epoch, reason },
+            ),
             text,
         )
     }
 
     pub(super) fn close(&self, fence: Revision, reason: String) -> Action {
         Action::Do(
-            Command::CloseFence { service: self.name.clone(), fence, reason: reason.clone() },
+            Command::Role(
+                self.name.clone(),
+                RoleCommand::CloseFence { fence, reason: reason.clone() },
+            ),
             reason,
         )
     }

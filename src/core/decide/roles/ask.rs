@@ -2,7 +2,7 @@
 
 use super::fence::{BACK_AFTER, OUT_OF_SCOPE, proofs};
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{Loss, OutProof, Position};
@@ -110,7 +110,10 @@ impl Look<'_> {
         if let Some(fence) = self.role.fence.as_ref().filter(|_| !self.asks_with_terms()) {
             let (fence, question) = (fence.fence, text);
             return Action::Do(
-                Command::OpenApproval { service, fence, candidate, loss, without_out, question },
+                Command::Role(
+                    service,
+                    RoleCommand::OpenApproval { fence, candidate, loss, without_out, question },
+                ),
                 said,
             );
         }
@@ -129,7 +132,7 @@ impl Look<'_> {
             )
         });
         let question = Box::new(Question { candidate, holds, overrides, text, replaces });
-        Action::Do(Command::AskPeople { service, operation, question }, said)
+        Action::Do(Command::Role(service, RoleCommand::AskPeople { operation, question }), said)
     }
 
     fn newest(&self) -> Option<&Operation> {

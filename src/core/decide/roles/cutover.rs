@@ -70,6 +70,6 @@ impl Look<'_> {
 
     fn change(&self, change: CutoverChange, text: String) -> Action {
         let (service, change) = (self.name.clone(), Box::new(change));
-        Action::Do(Command::ChangeCutover { service, change }, text)
+        Action::Do(Command::Cutover(service, change), text)
     }
 }

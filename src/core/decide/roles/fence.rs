@@ -3,7 +3,7 @@
 use super::candidates::Candidate;
 use super::verdict::{self, Verdict};
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::{CompleteProof, Loss, OutProof, Proof};
@@ -54,20 +54,29 @@ impl Look<'_> {
             holder.and_then(|holder| fence.receipts.get(holder)).map(|receipt| receipt.proof);
         if proof == Some(Proof::Resigned) || leaves_out(Mutant::CutAfterResign) {
             let text = "the old primary has resigned: its standbys are detached".to_owned();
-            return Action::Do(Command::CutStandbys { service, fence: fence.fence }, text);
+            return Action::Do(
+                Command::Role(service, RoleCommand::CutStandbys { fence: fence.fence }),
+                text,
+            );
         }
         if let Some((verdict, reason)) = self.cannot_resign(proof)
             && self.role.paused.is_none()
         {
             let text = format!("the switchover becomes a failover: {reason}");
             let verdict = verdict.as_str().to_owned();
-            let command = Command::TakeOverFence { service, fence: fence.fence, verdict, reason };
+            let command = Command::Role(
+                service,
+                RoleCommand::TakeOverFence { fence: fence.fence, verdict, reason },
+            );
             return Action::Do(command, text);
         }
         if since >= RESIGN_WITHIN {
             let reason = format!("the primary did not resign within {} ms", since.as_ms());
             let text = format!("given up: {reason}");
-            return Action::Do(Command::CloseFence { service, fence: fence.fence, reason }, text);
+            return Action::Do(
+                Command::Role(service, RoleCommand::CloseFence { fence: fence.fence, reason }),
+                text,
+            );
         }
         Action::Wait("the primary is to checkpoint, stop and resign".to_owned())
     }
@@ -244,13 +253,15 @@ impl Look<'_> {
         approval: Option<Revision>,
         text: String,
     ) -> Action {
-        let command = Command::GrantRole {
-            service: self.name.clone(),
-            fence: fence.fence,
-            candidate: candidate.clone(),
-            loss,
-            approval,
-        };
+        let command = Command::Role(
+            self.name.clone(),
+            RoleCommand::GrantRole {
+                fence: fence.fence,
+                candidate: candidate.clone(),
+                loss,
+                approval,
+            },
+        );
         Action::Do(command, text)
     }
 

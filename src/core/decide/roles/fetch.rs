@@ -4,7 +4,7 @@
 use super::candidates::Candidate;
 use super::verdict;
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::Revision;
 use crate::role::{Order, Position, Proof, Receipt};
 use crate::state::role::row::Fence;
@@ -62,7 +62,10 @@ impl Look<'_> {
             }
             _ => {
                 let (service, to, from) = (self.name.clone(), to.clone(), from.clone());
-                let command = Command::OrderFetch { service, fence: fence.fence, to, from };
+                let command = Command::Role(
+                    service,
+                    RoleCommand::OrderFetch { fence: fence.fence, to, from },
+                );
                 Some(Action::Do(command, text))
             }
         }

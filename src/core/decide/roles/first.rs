@@ -1,7 +1,7 @@
 //! The first grant of a service, and of each life of the cluster (protocol.md G).
 
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::InstanceName;
 use crate::role::DataIdentity;
 
@@ -49,7 +49,7 @@ impl Look<'_> {
         }
         let text = format!("first primary: {}", describe(&declared.name, data.as_ref()));
         let candidate = declared.name.clone();
-        Action::Do(Command::GrantFirst { service: self.name.clone(), candidate }, text)
+        Action::Do(Command::Role(self.name.clone(), RoleCommand::GrantFirst { candidate }), text)
     }
 }
 

@@ -6,7 +6,7 @@ use super::abroad::CANDIDATE_AWAY;
 use super::fence::BACK_AFTER;
 use super::verdict::{Finding, Verdict};
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::Revision;
 use crate::role::FenceKind;
 use crate::state::role::plan;
@@ -53,7 +53,10 @@ impl<'l> Look<'l> {
         let (verdict, reason) = (finding.verdict.as_str().to_owned(), finding.why.clone());
         let (service, seen) = (self.name.clone(), self.role.epoch);
         Some(Action::Do(
-            Command::HoldBack { service, freeze: freeze.0, to, verdict, seen, reason },
+            Command::Role(
+                service,
+                RoleCommand::HoldBack { freeze: freeze.0, to, verdict, seen, reason },
+            ),
             text,
         ))
     }
@@ -74,7 +77,10 @@ impl<'l> Look<'l> {
             finding.verdict
         );
         Action::Do(
-            Command::OpenFence { service: self.name.clone(), kind, seen: self.role.epoch, reason },
+            Command::Role(
+                self.name.clone(),
+                RoleCommand::OpenFence { kind, seen: self.role.epoch, reason },
+            ),
             text,
         )
     }

@@ -17,7 +17,7 @@
 //! fence open ── receipts ──> Cut, Fetch, AskPeople, LapseHold, BeginHook, GrantRole; or CloseFence, TakeOver
 //! granted ── promoted, standbys back ──> AdvanceOperation
 //! a cutover is open ── an agent is lost ──> GiveUp, or Grant after the swap
-//! work is open ── instances report it done ──> AdvanceWork; the primary is left ──> PlanSwitchover
+//! work is open ── instances report it done ──> Advance; the primary is left ──> PlanSwitchover
 //! the primary's host shuts down ──> PlanSwitchover
 //! ```
 

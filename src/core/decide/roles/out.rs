@@ -5,7 +5,7 @@
 
 use super::candidates::Candidate;
 use super::{Action, Look};
-use crate::command::{Command, Lapsed};
+use crate::command::{Command, Lapsed, RoleCommand};
 use crate::lease::{Rules, since_shorter};
 use crate::limits::HOLD_PAUSES_MS;
 use crate::mutant::{Mutant, leaves_out};
@@ -73,7 +73,10 @@ impl Look<'_> {
             let text = format!(
                 "{holder} has not renewed for its hold limit of {limit_ms} ms: it has ended"
             );
-            return Some(Action::Do(Command::LapseHold { service, fence, last, limit_ms }, text));
+            return Some(Action::Do(
+                Command::Role(service, RoleCommand::LapseHold { fence, last, limit_ms }),
+                text,
+            ));
         }
         let timeout_ms = self.hook_ms.filter(|_| self.asks_with_terms() && self.has_facts)?;
         // A host is switched off only if that is all that the grant lacks (S13).
@@ -91,8 +94,10 @@ impl Look<'_> {
         };
         let text =
             format!("nothing proves the end of {holder}: the fence hook is to switch its host off");
-        (is_needed && is_due)
-            .then_some(Action::Do(Command::BeginHook { service, fence, timeout_ms }, text))
+        (is_needed && is_due).then_some(Action::Do(
+            Command::Role(service, RoleCommand::BeginHook { fence, timeout_ms }),
+            text,
+        ))
     }
 
     /// Whether the lease still runs, and its lapse will be a proof.
@@ -116,7 +121,10 @@ impl Look<'_> {
         let detail = "the node that ran it has recorded no result".to_owned();
         let text = format!("the time of the fence hook is over: {detail}");
         Some(Action::Do(
-            Command::EndHook { service: self.name.clone(), call: call.id, is_off: false, detail },
+            Command::Role(
+                self.name.clone(),
+                RoleCommand::EndHook { call: call.id, is_off: false, detail },
+            ),
             text,
         ))
     }

@@ -1,7 +1,7 @@
 //! A switchover that is announced: when its fence is opened, and when it is given up.
 
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::Phase;
@@ -56,7 +56,8 @@ impl Look<'_> {
             electable(self.spec, self.role, to).err()?
         };
         let text = format!("the switchover is given up: {reason}");
-        let command = Command::CloseFence { service: self.name.clone(), fence: id, reason };
+        let command =
+            Command::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
         Some(Action::Do(command, text))
     }
 
@@ -77,7 +78,8 @@ impl Look<'_> {
         };
         if let Some(reason) = self.waits_in_vain(&far) {
             let text = format!("the switchover is given up: {reason}");
-            let command = Command::CloseFence { service: self.name.clone(), fence: id, reason };
+            let command =
+                Command::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
             return Some(Action::Do(command, text));
         }
         if !far.is_empty() {
@@ -93,19 +95,24 @@ impl Look<'_> {
         if row.phase == Phase::Prepare && awaits {
             let (service, operation) = (self.name.clone(), id);
             let text = "the primary has checkpointed: routers are to leave it first".to_owned();
-            return Some(Action::Do(Command::CloseRoutes { service, operation }, text));
+            return Some(Action::Do(
+                Command::Role(service, RoleCommand::CloseRoutes { operation }),
+                text,
+            ));
         }
         if row.phase == Phase::Drain
             && let Some(waits) = self.routers_to_leave(id, &row)
         {
             return Some(Action::Wait(waits));
         }
-        let command = Command::OpenFence {
-            service: self.name.clone(),
-            kind: row.kind.clone(),
-            seen: self.role.epoch,
-            reason: row.reason.clone(),
-        };
+        let command = Command::Role(
+            self.name.clone(),
+            RoleCommand::OpenFence {
+                kind: row.kind.clone(),
+                seen: self.role.epoch,
+                reason: row.reason.clone(),
+            },
+        );
         let text = "the primary has checkpointed: it is to stop and resign".to_owned();
         Some(Action::Do(command, text))
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::verdict::is_fresh;
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::InstanceName;
 use crate::role::observe::Observation;
 use crate::spec::{Mode, TooFewSync};
@@ -60,7 +60,10 @@ impl Look<'_> {
         let names: Vec<_> = wanted.iter().map(InstanceName::as_str).collect();
         let text = format!("the sync set changes from {set} to {k} of [{}]", names.join(", "));
         let (service, seen) = (self.name.clone(), set.revision);
-        Action::Do(Command::ChangeSet { service, seen, members: wanted, k }, text)
+        Action::Do(
+            Command::Role(service, RoleCommand::ChangeSet { seen, members: wanted, k }),
+            text,
+        )
     }
 
     /// Members that are to be: standbys that stream, and members that are away for a moment only.

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use super::verdict::is_fresh;
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand, WorkCommand};
 use crate::id::InstanceName;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
@@ -64,7 +64,10 @@ impl Look<'_> {
             let (service, seen) = (self.name.clone(), self.role.epoch);
             let reason = format!("the host of {holder} shuts down");
             let text = format!("{reason}: the primary hands over");
-            return Action::Do(Command::PlanSwitchover { service, to: None, seen, reason }, text);
+            return Action::Do(
+                Command::Role(service, RoleCommand::PlanSwitchover { to: None, seen, reason }),
+                text,
+            );
         };
         Action::Wait(format!("the host of {holder} shuts down; no switchover: {why_not}"))
     }
@@ -122,12 +125,10 @@ impl Look<'_> {
             return self.advance(work, BTreeSet::new(), Turn::Primary, text);
         }
         let reason = format!("restart {}: {}", work.id, work.reason);
-        let command = Command::PlanSwitchover {
-            service: self.name.clone(),
-            to: None,
-            seen: self.role.epoch,
-            reason,
-        };
+        let command = Command::Role(
+            self.name.clone(),
+            RoleCommand::PlanSwitchover { to: None, seen: self.role.epoch, reason },
+        );
         let text = format!("restart {}: the primary {holder} hands over, and restarts", work.id);
         Action::Do(command, text)
     }
@@ -140,7 +141,7 @@ impl Look<'_> {
         text: String,
     ) -> Action {
         let service = self.name.clone();
-        Action::Do(Command::AdvanceWork { service, work: work.id, done, turn }, text)
+        Action::Do(Command::Work(service, WorkCommand::Advance { work: work.id, done, turn }), text)
     }
 
     /// Whether an instance reports that it is done with this work, and does its part again.

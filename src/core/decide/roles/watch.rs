@@ -2,7 +2,7 @@
 
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::role::observe::Run;
 use crate::role::{FenceKind, Phase};
 use crate::spec::Mode;
@@ -141,12 +141,14 @@ impl Look<'_> {
             return question;
         }
         let verdict = finding.verdict.as_str().to_owned();
-        let command = Command::OpenFence {
-            service: self.name.clone(),
-            kind: FenceKind::Failover { verdict, to: None },
-            seen: self.role.epoch,
-            reason: finding.why,
-        };
+        let command = Command::Role(
+            self.name.clone(),
+            RoleCommand::OpenFence {
+                kind: FenceKind::Failover { verdict, to: None },
+                seen: self.role.epoch,
+                reason: finding.why,
+            },
+        );
         Action::Do(command, what)
     }
 
@@ -181,7 +183,10 @@ impl Look<'_> {
             format!("repair ends without {}", away.join(", "))
         };
         let (service, phase) = (self.name.clone(), Phase::Done);
-        Action::Do(Command::AdvanceOperation { service, operation: id, phase }, text)
+        Action::Do(
+            Command::Role(service, RoleCommand::AdvanceOperation { operation: id, phase }),
+            text,
+        )
     }
 
     fn is_back(&self, name: &crate::id::InstanceName) -> bool {

@@ -17,6 +17,7 @@ use super::journal::Draft;
 use super::role::question::admitted;
 use super::role::{self, by_cluster, cutover as roles};
 use super::service::Service;
+use super::version::{ANNEX_LEVEL, CUTOVERS_LEVEL};
 use crate::cutover::{CutoverReport, Depth, Goal, History, Said, Stage, Staged};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES, MAX_TEXT_BYTES};
@@ -46,12 +47,12 @@ pub enum CutoverChange {
 
 impl CutoverChange {
     /// The feature level that this change needs.
-    pub(crate) const fn level(&self) -> u16 {
-        if matches!(self, Self::BeginOn { .. }) { 17 } else { 14 }
+    pub(crate) const fn level(&self) -> u32 {
+        if matches!(self, Self::BeginOn { .. }) { ANNEX_LEVEL } else { CUTOVERS_LEVEL }
     }
 
     /// As in the record of a refusal.
-    pub(super) const fn attempt(&self) -> &'static str {
+    pub(crate) const fn attempt(&self) -> &'static str {
         match self {
             Self::Begin { .. } | Self::BeginOn { .. } => "cutover.begin",
             Self::Report(_) => "cutover.report",

@@ -4,6 +4,7 @@
 //! fields where an older release would not read them. These detours are here, and nowhere else.
 
 pub(in crate::state) mod approval;
+pub mod command;
 pub(crate) mod policy;
 pub(crate) mod report;
 pub(in crate::state) mod snapshot;

@@ -66,7 +66,7 @@ pub enum PairChange {
 
 impl PairChange {
     /// Its name in the audit record of a refused attempt.
-    pub(super) const fn attempt(&self) -> &'static str {
+    pub(crate) const fn attempt(&self) -> &'static str {
         match self {
             Self::Declare { .. } => "pair.put",
             Self::Delete { .. } => "pair.delete",

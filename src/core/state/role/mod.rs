@@ -21,7 +21,7 @@
 pub(super) mod cutover;
 pub(super) mod fence;
 mod first;
-pub(super) mod frozen;
+mod frozen;
 mod grant;
 pub mod holder;
 pub(super) mod invariants;
@@ -47,7 +47,7 @@ use self::row::{Fence, Operation, ServiceRole};
 use super::journal::Draft;
 use super::service::{self, Service};
 use crate::authz::{Principal, Role};
-use crate::command::Command;
+use crate::command::RoleCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_PHASES};
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -58,106 +58,91 @@ use crate::state::version::REGIONS_LEVEL;
 use crate::state::{OperationKey, annex};
 
 /// Runs a command of a role.
-pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
+pub(super) fn run(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    command: RoleCommand,
+) -> Result<Reply, Rejection> {
     match command {
-        Command::AcceptStart { service, instance, start } => {
-            start::accept(draft, &service, &instance, &start, None)
+        RoleCommand::AcceptStart { instance, start, level } => {
+            start::accept(draft, name, &instance, &start, level)
         }
-        Command::AcceptAgent { service, instance, start, level } => {
-            start::accept(draft, &service, &instance, &start, Some(level))
-        }
-        Command::PlanToRegion { service, kind, region, seen, reason } => {
+        RoleCommand::PlanToRegion { kind, region, seen, reason } => {
             check_text("region", &region, MAX_NAME_BYTES)?;
-            let reply = plan::open(draft, &service, kind, seen, reason)?;
-            annex::aim_at(draft, &service, region);
+            let reply = plan::open(draft, name, kind, seen, reason)?;
+            annex::aim_at(draft, name, region);
             Ok(reply)
         }
-        Command::GrantFirst { service, candidate } => first::grant(draft, &service, candidate),
-        Command::PlanSwitchover { service, to, seen, reason } => {
-            plan::open(draft, &service, FenceKind::Switchover { to }, seen, reason)
+        RoleCommand::GrantFirst { candidate } => first::grant(draft, name, candidate),
+        RoleCommand::PlanSwitchover { to, seen, reason } => {
+            plan::open(draft, name, FenceKind::Switchover { to }, seen, reason)
         }
-        Command::CloseRoutes { service, operation } => plan::drain(draft, &service, operation),
-        Command::OpenFence { service, kind, seen, reason } => {
-            fence::open(draft, &service, kind, seen, reason)
+        RoleCommand::CloseRoutes { operation } => plan::drain(draft, name, operation),
+        RoleCommand::OpenFence { kind, seen, reason } => {
+            fence::open(draft, name, kind, seen, reason)
         }
-        Command::CutStandbys { service, fence } => fence::cut(draft, &service, fence),
-        Command::TakeOverFence { service, fence, verdict, reason } => {
-            fence::take_over(draft, &service, fence, verdict, &reason)
+        RoleCommand::CutStandbys { fence } => fence::cut(draft, name, fence),
+        RoleCommand::TakeOverFence { fence, verdict, reason } => {
+            fence::take_over(draft, name, fence, verdict, &reason)
         }
-        Command::RecordReceipt { service, receipt } => receipt::record(draft, &service, *receipt),
-        Command::RecordStop { service, receipt, stopped } => {
+        RoleCommand::RecordReceipt { receipt, stopped } => {
             let is_end = receipt.proof >= Proof::Stopped;
-            let reply = receipt::record(draft, &service, *receipt)?;
-            if is_end {
-                holder::stopped(draft, &service, stopped);
+            let reply = receipt::record(draft, name, *receipt)?;
+            if let Some(stopped) = stopped.filter(|_| is_end) {
+                holder::stopped(draft, name, stopped);
             }
             Ok(reply)
         }
-        Command::OrderFetch { service, fence, to, from } => {
-            fence::fetch(draft, &service, fence, &to, from)
+        RoleCommand::OrderFetch { fence, to, from } => fence::fetch(draft, name, fence, &to, from),
+        RoleCommand::GrantRole { fence, candidate, loss, approval } => {
+            grant::grant(draft, name, fence, grant::Bid { candidate, loss, approval })
         }
-        Command::GrantRole { service, fence, candidate, loss, approval } => {
-            grant::grant(draft, &service, fence, grant::Bid { candidate, loss, approval })
+        RoleCommand::CloseFence { fence, reason } => fence::close(draft, name, fence, &reason),
+        RoleCommand::ChangeSet { seen, members, k } => set::change(draft, name, seen, members, k),
+        RoleCommand::ConfirmCovered { epoch, set } => set::covered(draft, name, epoch, set),
+        RoleCommand::RecordPromotion { epoch, timeline, switch } => {
+            operation::promoted(draft, name, epoch, timeline, switch)
         }
-        Command::CloseFence { service, fence, reason } => {
-            fence::close(draft, &service, fence, &reason)
+        RoleCommand::AdvanceOperation { operation, phase } => {
+            operation::advance(draft, name, operation, phase)
         }
-        Command::ChangeSet { service, seen, members, k } => {
-            set::change(draft, &service, seen, members, k)
-        }
-        Command::ConfirmCovered { service, epoch, set } => {
-            set::covered(draft, &service, epoch, set)
-        }
-        Command::RecordPromotion { service, epoch, timeline, switch } => {
-            operation::promoted(draft, &service, epoch, timeline, switch)
-        }
-        Command::AdvanceOperation { service, operation, phase } => {
-            operation::advance(draft, &service, operation, phase)
-        }
-        Command::AnswerApproval { service, approval, granted, reason }
+        RoleCommand::AnswerApproval { approval, granted, reason }
             if draft.level() >= REGIONS_LEVEL =>
         {
-            vote::cast(draft, &service, approval, if granted { Say::Yes } else { Say::No }, reason)
+            vote::cast(draft, name, approval, if granted { Say::Yes } else { Say::No }, reason)
         }
-        Command::OpenApproval { service, fence, candidate, loss, without_out, question } => {
+        RoleCommand::OpenApproval { fence, candidate, loss, without_out, question } => {
             let ask = operation::Ask { candidate, loss, without_out, question };
-            operation::ask(draft, &service, fence, ask)
+            operation::ask(draft, name, fence, ask)
         }
-        Command::AnswerApproval { service, approval, granted, reason } => {
-            operation::answer(draft, &service, approval, granted, reason)
+        RoleCommand::AnswerApproval { approval, granted, reason } => {
+            operation::answer(draft, name, approval, granted, reason)
         }
-        Command::SetPause { service, paused, reason } => {
-            operation::pause(draft, &service, paused, reason)
+        RoleCommand::SetPause { paused, reason } => operation::pause(draft, name, paused, reason),
+        RoleCommand::ReplaceInstance { instance, reason } => {
+            replace::replace(draft, name, &instance, &reason)
         }
-        Command::ReplaceInstance { service, instance, reason } => {
-            replace::replace(draft, &service, &instance, &reason)
+        RoleCommand::PlanFailover { to, verdict, seen, reason } => {
+            plan::open(draft, name, FenceKind::Failover { verdict, to: Some(to) }, seen, reason)
         }
-        other => run_for_regions(draft, other),
-    }
-}
-
-/// The commands that came with [`REGIONS_LEVEL`].
-fn run_for_regions(draft: &mut Draft<'_>, command: Command) -> Result<Reply, Rejection> {
-    match command {
-        Command::PlanFailover { service, to, verdict, seen, reason } => {
-            plan::open(draft, &service, FenceKind::Failover { verdict, to: Some(to) }, seen, reason)
+        RoleCommand::AskPeople { operation, question } => {
+            question::ask(draft, name, operation, *question)
         }
-        Command::AskPeople { service, operation, question } => {
-            question::ask(draft, &service, operation, *question)
+        RoleCommand::CastVote { approval, say, reason } => {
+            vote::cast(draft, name, approval, say, reason)
         }
-        Command::CastVote { service, approval, say, reason } => {
-            vote::cast(draft, &service, approval, say, reason)
+        RoleCommand::LapseHold { fence, last, limit_ms } => {
+            out::lapse(draft, name, fence, last, limit_ms)
         }
-        Command::LapseHold { service, fence, last, limit_ms } => {
-            out::lapse(draft, &service, fence, last, limit_ms)
+        RoleCommand::BeginHook { fence, timeout_ms } => {
+            out::begin_hook(draft, name, fence, timeout_ms)
         }
-        Command::BeginHook { service, fence, timeout_ms } => {
-            out::begin_hook(draft, &service, fence, timeout_ms)
+        RoleCommand::EndHook { call, is_off, detail } => {
+            out::end_hook(draft, name, call, is_off, detail)
         }
-        Command::EndHook { service, call, is_off, detail } => {
-            out::end_hook(draft, &service, call, is_off, detail)
+        RoleCommand::HoldBack { freeze, to, verdict, seen, reason } => {
+            frozen::hold_back(draft, name, (freeze, to), (verdict, reason), seen)
         }
-        other => unreachable!("{} is no command of a role", super::describe::attempt(&other)),
     }
 }
 

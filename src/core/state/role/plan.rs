@@ -19,7 +19,7 @@
 
 use super::row::{Operation, ServiceRole};
 use super::{by_cluster, enter, fence, load, load_held, operation_in, rule, save};
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reply::{Rejection, Reply, RoleRule};
@@ -66,11 +66,12 @@ pub fn failover(
         Some(to)
             if state.cluster().feature_level >= REGIONS_LEVEL && is_abroad(&to) == Some(true) =>
         {
-            Command::PlanFailover { service, to, verdict, seen, reason }
+            Command::Role(service, RoleCommand::PlanFailover { to, verdict, seen, reason })
         }
-        to => {
-            Command::OpenFence { service, kind: FenceKind::Failover { verdict, to }, seen, reason }
-        }
+        to => Command::Role(
+            service,
+            RoleCommand::OpenFence { kind: FenceKind::Failover { verdict, to }, seen, reason },
+        ),
     }
 }
 

@@ -9,8 +9,8 @@ use crate::authz::{Principal, Role};
 use crate::command::{Command, Entry};
 use crate::cutover::{CutoverOrder, CutoverReport};
 use crate::site::{SiteOrder, SiteReport};
-use crate::state::State;
 use crate::state::legacy::snapshot::{FIRST_LEVELS, Layout};
+use crate::state::{State, legacy};
 use crate::time::WallMs;
 use regent_formats::Format;
 
@@ -28,9 +28,11 @@ fn entries_are_read_and_written_as_each_release_did() {
 #[test]
 fn commands_are_read_and_written_as_each_release_did() {
     let by = Principal::new(Role::Operator, "ann");
-    let encode = |command: &Command| Entry::new(WallMs(1), by.clone(), None, command).encode();
+    let encode = |flat: &legacy::command::Command| {
+        Entry::new(WallMs(1), by.clone(), None, &Command::from(flat.clone())).encode()
+    };
     let decode = |bytes: &[u8]| {
-        let command = Entry::decode(bytes).and_then(|entry| entry.command());
+        let command = Entry::decode(bytes).and_then(|entry| postcard::from_bytes(&entry.body));
         command.map_err(|why| why.to_string())
     };
     Format::new(HOME, "command", &encode, &decode).check();

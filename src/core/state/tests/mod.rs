@@ -12,7 +12,9 @@ mod speed;
 mod upkeep_words;
 
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Entry, Expect, Request};
+use crate::command::{
+    ClusterCommand, Command, ElectionCommand, Entry, Expect, Request, SessionCommand, SpecCommand,
+};
 use crate::effect::Applied;
 use crate::id::{
     ClientId, Incarnation, InstanceName, Locality, Nonce, PartitionName, Revision, Serial,
@@ -43,7 +45,11 @@ impl Bench {
         let mut bench = Self::empty();
         let incarnation = Incarnation { counter: 1, id: 7 };
         let timing = Timing::LAN;
-        bench.run(Command::Bootstrap { incarnation, cluster: "lab".into(), timing });
+        bench.run(Command::Cluster(ClusterCommand::Bootstrap {
+            incarnation,
+            cluster: "lab".into(),
+            timing,
+        }));
         bench
     }
 
@@ -74,24 +80,26 @@ impl Bench {
 }
 
 fn open_session(ttl_ms: u64, nonce: u64) -> Command {
-    Command::OpenSession {
+    Command::Session(SessionCommand::Open {
         ttl_ms,
         renew_interval_ms: 300,
         fence_budget_ms: 250,
         nonce: Nonce(nonce),
         label: "test".into(),
-    }
+    })
 }
 
 fn campaign(election: &str, session: SessionId, nonce: u64, priority: i32) -> Command {
-    Command::Campaign {
-        election: election.parse().unwrap(),
-        session,
-        nonce: Nonce(nonce),
-        priority,
-        locality: Locality::default(),
-        value: b"here".to_vec(),
-    }
+    Command::Election(
+        election.parse().unwrap(),
+        ElectionCommand::Campaign {
+            session,
+            nonce: Nonce(nonce),
+            priority,
+            locality: Locality::default(),
+            value: b"here".to_vec(),
+        },
+    )
 }
 
 fn service(name: &str, instances: &[&str], partitions: &[&str]) -> ServiceSpec {
@@ -134,7 +142,7 @@ fn service(name: &str, instances: &[&str], partitions: &[&str]) -> ServiceSpec {
 }
 
 fn put_service(spec: ServiceSpec) -> Command {
-    Command::PutService { spec: Box::new(spec), expect: Expect::Any }
+    Command::Spec(SpecCommand::Put { spec: Box::new(spec), expect: Expect::Any, settings: None })
 }
 
 #[test]
@@ -143,7 +151,10 @@ fn elections_are_named_by_prefix_and_from_where_a_page_ended() {
     for name in ["a", "b/1", "b/2", "b/3", "b0", "c"] {
         let election = name.parse().unwrap();
         let preferred = Locality::default();
-        bench.run(Command::PutElection { election, preferred, expect: Expect::Any });
+        bench.run(Command::Election(
+            election,
+            ElectionCommand::Put { preferred, expect: Expect::Any },
+        ));
     }
     let named = |prefix, after| -> Vec<_> {
         bench.state.elections_named(prefix, after).map(|(name, _)| name.as_str()).collect()
@@ -176,7 +187,7 @@ fn a_revision_that_does_not_rise_changes_nothing() {
 fn behind_the_barrier_nothing_is_applied_not_even_the_revision() {
     let mut bench = Bench::new();
     assert_eq!(bench.state.barrier(), None);
-    bench.run(Command::RaiseFeatureLevel { to: FEATURE_LEVEL + 1 });
+    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL + 1 }));
     assert!(bench.state.barrier().is_some());
     let before = (bench.state.revision(), bench.state.rolling_hash());
     let applied = bench.run(open_session(5_000, 1));
@@ -199,9 +210,9 @@ fn below_the_level_of_roles_a_snapshot_is_one_that_the_release_before_can_read()
         u16::from_le_bytes([bytes[8], bytes[9]])
     };
     assert_eq!(version(&bench.state), 1);
-    bench.run(Command::RaiseFeatureLevel { to: 2 });
+    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 2 }));
     assert_eq!(version(&bench.state), 2);
-    bench.run(Command::RaiseFeatureLevel { to: 3 });
+    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 3 }));
     assert_eq!(version(&bench.state), 3);
 }
 
@@ -214,7 +225,7 @@ fn a_policy_that_an_older_member_cannot_read_waits_for_its_level() {
     let refused = bench.run(put_service(spec.clone())).reply;
     let (need, have) = (STRICT_LEVEL, 1);
     assert_eq!(refused, Reply::Rejected(Rejection::FeatureLevel { need, have }));
-    bench.run(Command::RaiseFeatureLevel { to: STRICT_LEVEL });
+    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: STRICT_LEVEL }));
     assert!(bench.run(put_service(spec.clone())).reply.revision().is_some());
     let bytes = bench.state.encode_snapshot();
     let read = State::decode_snapshot(&bytes).unwrap();
@@ -237,7 +248,7 @@ fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
     bench.run(campaign("e", second, 2, 0));
     let election: crate::id::ElectionName = "e".parse().unwrap();
     let unused = vec![UnusedGrant { election: election.clone(), epoch }];
-    bench.run(Command::ExpireGrants { unused });
+    bench.run(Command::Session(SessionCommand::ExpireGrants { unused }));
     let late = Renewal {
         session: first,
         nonce: Nonce(1),
@@ -245,7 +256,8 @@ fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
         acked: RenewalNumber(0),
         known_grant: epoch.revision,
     };
-    let applied = bench.run(Command::RenewSessions { renewals: vec![late] });
+    let applied = bench
+        .run(Command::Session(SessionCommand::Renew { renewals: vec![late], reports: Vec::new() }));
     let revision = applied.revision;
     let outcomes = vec![RenewalOutcome::SessionGone];
     assert_eq!(applied.reply, Reply::Renewed { outcomes, revision });

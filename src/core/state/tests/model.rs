@@ -8,7 +8,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::authz::Verb;
-use crate::command::{Lapsed, Refusal, Renewal, UnusedGrant};
+use crate::command::{
+    ClusterCommand, ElectionCommand, Lapsed, Refusal, Renewal, ServiceCommand, SessionCommand,
+    UnusedGrant,
+};
 use crate::effect::{Change, ClockEffect};
 use crate::id::{ElectionName, Epoch, NodeId, RenewalNumber};
 use crate::state::audit::{Anchor, verify};
@@ -111,17 +114,20 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
     let zone = |zone: u8| Locality { zone: format!("z{zone}"), ..Locality::default() };
     Some(match step.clone() {
         Step::Open => open_session(5_000, 1),
-        Step::Campaign { who, on, priority, zone: z, value } => Command::Campaign {
-            election: election_name(on),
-            session: pick(who),
-            nonce: Nonce(1),
-            priority: priority.into(),
-            locality: zone(z),
-            value: vec![value],
-        },
-        Step::Resign { who, on } => {
-            Command::Resign { election: election_name(on), session: pick(who), nonce: Nonce(1) }
-        }
+        Step::Campaign { who, on, priority, zone: z, value } => Command::Election(
+            election_name(on),
+            ElectionCommand::Campaign {
+                session: pick(who),
+                nonce: Nonce(1),
+                priority: priority.into(),
+                locality: zone(z),
+                value: vec![value],
+            },
+        ),
+        Step::Resign { who, on } => Command::Election(
+            election_name(on),
+            ElectionCommand::Resign { session: pick(who), nonce: Nonce(1) },
+        ),
         Step::ResignEpoch { on, off } => {
             let row = state.elections().get(&election_name(on));
             let holder = row.and_then(|row| row.holder.as_ref());
@@ -129,7 +135,10 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             let mut epoch = row.map_or(Epoch::NONE, |row| row.epoch);
             epoch.revision.0 = epoch.revision.0.saturating_sub(off.into());
             let election = election_name(on);
-            Command::ResignEpoch { election, session, nonce: Nonce(1), epoch }
+            Command::Election(
+                election,
+                ElectionCommand::ResignEpoch { session, nonce: Nonce(1), epoch },
+            )
         }
         Step::Proclaim { who, on, off } => {
             let row = state.elections().get(&election_name(on));
@@ -137,9 +146,12 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             let session = holder.map_or(pick(who), |holder| holder.session);
             let mut epoch = row.map_or(Epoch::NONE, |row| row.epoch);
             epoch.revision.0 = epoch.revision.0.saturating_sub(off.into());
-            Command::Proclaim { election: election_name(on), session, epoch, value: vec![off] }
+            Command::Election(
+                election_name(on),
+                ElectionCommand::Proclaim { session, epoch, value: vec![off] },
+            )
         }
-        Step::Renew { first, count, jump, knows } => Command::RenewSessions {
+        Step::Renew { first, count, jump, knows } => Command::Session(SessionCommand::Renew {
             renewals: (first..first + count)
                 .map(|at| {
                     let session = pick(at);
@@ -154,9 +166,12 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
                     }
                 })
                 .collect(),
-        },
-        Step::Close { who } => Command::CloseSession { session: pick(who), nonce: Nonce(1) },
-        Step::Expire { first, count, off } => Command::ExpireSessions {
+            reports: Vec::new(),
+        }),
+        Step::Close { who } => {
+            Command::Session(SessionCommand::Close { session: pick(who), nonce: Nonce(1) })
+        }
+        Step::Expire { first, count, off } => Command::Session(SessionCommand::Expire {
             lapsed: (first..first + count)
                 .map(|at| {
                     let session = pick(at);
@@ -164,8 +179,8 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
                     Lapsed { session, seen: RenewalNumber(seen + u64::from(off)) }
                 })
                 .collect(),
-        },
-        Step::ExpireGrants { off } => Command::ExpireGrants {
+        }),
+        Step::ExpireGrants { off } => Command::Session(SessionCommand::ExpireGrants {
             unused: state
                 .unconfirmed()
                 .iter()
@@ -175,14 +190,13 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
                     UnusedGrant { election: name.clone(), epoch }
                 })
                 .collect(),
-        },
-        Step::PutElection { on, zone: z } => Command::PutElection {
-            election: election_name(on),
-            preferred: zone(z),
-            expect: Expect::Any,
-        },
+        }),
+        Step::PutElection { on, zone: z } => Command::Election(
+            election_name(on),
+            ElectionCommand::Put { preferred: zone(z), expect: Expect::Any },
+        ),
         Step::DeleteElection { on } => {
-            Command::DeleteElection { election: election_name(on), expect: Expect::Any }
+            Command::Election(election_name(on), ElectionCommand::Delete { expect: Expect::Any })
         }
         Step::Service { name, partitions, about } => {
             let parts = ["p0", "p1", "p2"];
@@ -192,7 +206,7 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             put_service(spec)
         }
         Step::DeleteService { name } => {
-            Command::DeleteService { service: service_name(name), expect: Expect::Any }
+            Command::Service(service_name(name), ServiceCommand::Delete { expect: Expect::Any })
         }
         Step::Assign { name, part, to, off } => {
             let partition: PartitionName = format!("p{part}").parse().unwrap();
@@ -200,30 +214,35 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
             let mut seen = state.partitions().get(&key).map_or(Epoch::NONE, |row| row.epoch);
             seen.revision.0 += u64::from(off);
             let to = to.map(|to| format!("i{to}").parse().unwrap());
-            Command::AssignPartition { service: key.0, partition, to, seen }
+            Command::Service(key.0, ServiceCommand::AssignPartition { partition, to, seen })
         }
-        Step::Release { name } => {
-            Command::ReleaseQuarantine { service: service_name(name), reason: "seen".into() }
-        }
+        Step::Release { name } => Command::Service(
+            service_name(name),
+            ServiceCommand::ReleaseQuarantine { reason: "seen".into() },
+        ),
         Step::Incarnation { rise, hold } => {
             let counter = state.incarnation().counter + u64::from(rise);
             let incarnation = Incarnation { counter, id: 8 };
             let hold_ms = if hold { None } else { Some(0) };
-            Command::BeginIncarnation { incarnation, reason: "restore".into(), hold_ms }
+            Command::Cluster(ClusterCommand::BeginIncarnation {
+                incarnation,
+                reason: "restore".into(),
+                hold_ms,
+            })
         }
         Step::OpenGrants { off } => {
             let mut incarnation = state.incarnation();
             incarnation.counter += u64::from(off);
-            Command::OpenGrants { incarnation }
+            Command::Cluster(ClusterCommand::OpenGrants { incarnation })
         }
         Step::Boot { node, rise } => {
             let node = NodeId(node.into());
             let have = state.cluster().boots.get(&node).map_or(1, |start| start.boot);
             let boot = have.saturating_add_signed(rise.into());
-            Command::RecordBoot { node, disk: 5, boot, nonce: Nonce(boot) }
+            Command::Cluster(ClusterCommand::RecordBoot { node, disk: 5, boot, nonce: Nonce(boot) })
         }
-        Step::Allocate => Command::AllocateNode { label: "node".into() },
-        Step::Refusals { by, count } => Command::RecordRefusals {
+        Step::Allocate => Command::Cluster(ClusterCommand::AllocateNode { label: "node".into() }),
+        Step::Refusals { by, count } => Command::Cluster(ClusterCommand::RecordRefusals {
             refusals: vec![Refusal {
                 by: format!("client/{by}"),
                 verb: Verb::Backup,
@@ -231,7 +250,7 @@ fn command_of(state: &State, step: &Step) -> Option<Command> {
                 reason: "no right".into(),
                 count: count.into(),
             }],
-        },
+        }),
         Step::Corrupt { .. } | Step::Bytes(_) | Step::Blank | Step::Members { .. } => return None,
     })
 }

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::command::Scope as Touches;
+use crate::command::{ClusterCommand, RoleCommand, ServiceCommand, SessionCommand};
 use crate::effect::Change;
 use crate::id::Epoch;
 use crate::reply::Rejection;
@@ -45,7 +46,8 @@ fn a_corrupted_entry_quarantines_one_service_alike_on_two_replicas_and_others_go
         bench.open(1);
 
         let reason = "looked at it".to_owned();
-        let release = Command::ReleaseQuarantine { service: orders.name.clone(), reason };
+        let release =
+            Command::Service(orders.name.clone(), ServiceCommand::ReleaseQuarantine { reason });
         assert!(bench.run(release).reply.revision().is_some());
         assert!(bench.run(put_service(orders)).reply.revision().is_some());
     }
@@ -120,7 +122,7 @@ fn a_handler_that_panics_half_way_leaves_nothing_behind() {
 
 /// A service with a primary, by the commands that make one.
 fn with_primary(bench: &mut Bench) -> ServiceName {
-    bench.run(Command::RaiseFeatureLevel { to: 2 });
+    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: 2 }));
     let spec = service_spec("orders");
     let name = spec.name.clone();
     bench.run(put_service(spec));
@@ -145,11 +147,15 @@ fn with_primary(bench: &mut Bench) -> ServiceName {
             run: Nonce(0),
         });
         let instance = InstanceName::parse(instance).unwrap();
-        bench.run(Command::AcceptStart { service: name.clone(), instance, start });
+        bench.run(Command::Role(
+            name.clone(),
+            RoleCommand::AcceptStart { instance, start, level: None },
+        ));
     }
     bench.by = Principal::cluster();
     let candidate = InstanceName::parse("a").unwrap();
-    let granted = bench.run(Command::GrantFirst { service: name.clone(), candidate }).reply;
+    let granted =
+        bench.run(Command::Role(name.clone(), RoleCommand::GrantFirst { candidate })).reply;
     assert!(matches!(granted, Reply::Granted { .. }), "{granted:?}");
     name
 }
@@ -188,7 +194,8 @@ fn an_unreadable_entry_of_a_role_lets_only_its_service_stand_still() {
     let mut bench = Bench::new();
     let name = with_primary(&mut bench);
     bench.run(put_service(service_spec("bills")));
-    let pause = Command::SetPause { service: name.clone(), paused: true, reason: String::new() };
+    let pause =
+        Command::Role(name.clone(), RoleCommand::SetPause { paused: true, reason: String::new() });
     let mut entry = Entry::new(WallMs(5), bench.by.clone(), None, &pause);
     entry.body.pop();
     bench.raw(&entry.encode());
@@ -202,7 +209,7 @@ fn an_unreadable_entry_of_a_role_lets_only_its_service_stand_still() {
     let lease = bench.state.roles()[&name].lease.clone().unwrap();
     let seen = crate::id::RenewalNumber(0);
     let lapsed = vec![crate::command::Lapsed { session: lease.session, seen }];
-    bench.run(Command::ExpireSessions { lapsed });
+    bench.run(Command::Session(SessionCommand::Expire { lapsed }));
     assert_eq!(bench.state.roles()[&name].lease, None);
 }
 

@@ -8,7 +8,9 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::command::{FullRenewal, Lapsed, Renewal};
+use crate::command::{
+    ClusterCommand, FullRenewal, Lapsed, Renewal, RoleCommand, ServiceCommand, SessionCommand,
+};
 use crate::id::{Epoch, RenewalNumber};
 use crate::role::{
     AgentStart, Armed, CompleteProof, DataIdentity, DirectiveNumber, FenceKind, HolderInstant,
@@ -151,7 +153,13 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
                 run: Nonce(off.into()),
             };
             let start = Box::new(start);
-            return (agent(who), Command::AcceptStart { service, instance: instance(who), start });
+            return (
+                agent(who),
+                Command::Role(
+                    service,
+                    RoleCommand::AcceptStart { instance: instance(who), start, level: None },
+                ),
+            );
         }
         Step::Receipt { who, proof, end, off } => {
             let kinds = [Proof::Detached, Proof::Recruited, Proof::Stopped, Proof::Resigned];
@@ -173,12 +181,20 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             return (
                 agent(who),
                 match level {
-                    2 => Command::RecordReceipt { service, receipt },
-                    _ => Command::RecordStop { service, receipt, stopped },
+                    2 => Command::Role(
+                        service,
+                        RoleCommand::RecordReceipt { receipt, stopped: None },
+                    ),
+                    _ => Command::Role(
+                        service,
+                        RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
+                    ),
                 },
             );
         }
-        Step::First { who } => Command::GrantFirst { service, candidate: instance(who) },
+        Step::First { who } => {
+            Command::Role(service, RoleCommand::GrantFirst { candidate: instance(who) })
+        }
         Step::Fence { planned, off } => {
             let row = state.operations().get(&(name, operation));
             let announced = row.filter(|row| row.phase.is_before_fence() && off == 0);
@@ -189,62 +205,76 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             };
             let mut seen = role.epoch;
             seen.revision.0 += u64::from(off);
-            Command::OpenFence { service, kind, seen, reason }
+            Command::Role(service, RoleCommand::OpenFence { kind, seen, reason })
         }
         Step::Plan { to, off } => {
             let mut seen = role.epoch;
             seen.revision.0 += u64::from(off);
             let to = (to < 3).then(|| instance(to));
-            Command::PlanSwitchover { service, to, seen, reason }
+            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason })
         }
-        Step::Drain => Command::CloseRoutes { service, operation },
-        Step::Cut => Command::CutStandbys { service, fence },
-        Step::TakeOver => Command::TakeOverFence { service, fence, verdict: "gone".into(), reason },
-        Step::Fetch { to, from } => {
-            Command::OrderFetch { service, fence, to: instance(to), from: instance(from) }
-        }
+        Step::Drain => Command::Role(service, RoleCommand::CloseRoutes { operation }),
+        Step::Cut => Command::Role(service, RoleCommand::CutStandbys { fence }),
+        Step::TakeOver => Command::Role(
+            service,
+            RoleCommand::TakeOverFence { fence, verdict: "gone".into(), reason },
+        ),
+        Step::Fetch { to, from } => Command::Role(
+            service,
+            RoleCommand::OrderFetch { fence, to: instance(to), from: instance(from) },
+        ),
         Step::Grant { who, loss, approved } => {
             let case = Case::of(state, &name, None).filter(|case| case.said.is_some());
             let zero = Loss { ms: Some(0), bytes: Some(0) };
             let named = case.map_or(zero, |case| case.loss(&instance(who)));
             let row = state.operations().get(&(name, operation));
             let asked = row.and_then(|row| row.approval.as_ref()).map(|asked| asked.id);
-            Command::GrantRole {
+            Command::Role(
                 service,
-                fence,
-                candidate: instance(who),
-                loss: if loss { named } else { Loss::default() },
-                approval: asked.filter(|_| approved),
-            }
+                RoleCommand::GrantRole {
+                    fence,
+                    candidate: instance(who),
+                    loss: if loss { named } else { Loss::default() },
+                    approval: asked.filter(|_| approved),
+                },
+            )
         }
         Step::Close => {
             let fence = if role.fence.is_some() { fence } else { operation };
-            Command::CloseFence { service, fence, reason }
+            Command::Role(service, RoleCommand::CloseFence { fence, reason })
         }
         Step::Set { members, k } => {
             let members = (0..3).filter(|at| members & (1 << at) != 0).map(instance).collect();
-            Command::ChangeSet { service, seen: set, members, k: k.into() }
+            Command::Role(service, RoleCommand::ChangeSet { seen: set, members, k: k.into() })
         }
-        Step::Covered => Command::ConfirmCovered { service, epoch: role.epoch, set },
+        Step::Covered => {
+            Command::Role(service, RoleCommand::ConfirmCovered { epoch: role.epoch, set })
+        }
         Step::Promoted => {
             let (timeline, switch) = (2, Lsn(1));
-            Command::RecordPromotion { service, epoch: role.epoch, timeline, switch }
+            Command::Role(
+                service,
+                RoleCommand::RecordPromotion { epoch: role.epoch, timeline, switch },
+            )
         }
         Step::Advance { phase } => {
             let phase = if phase { Phase::Repair } else { Phase::Done };
-            Command::AdvanceOperation { service, operation, phase }
+            Command::Role(service, RoleCommand::AdvanceOperation { operation, phase })
         }
         Step::Ask { who, without_out } => {
             let (candidate, loss) = (instance(who), Loss::default());
-            Command::OpenApproval { service, fence, candidate, loss, without_out, question: reason }
+            Command::Role(
+                service,
+                RoleCommand::OpenApproval { fence, candidate, loss, without_out, question: reason },
+            )
         }
         Step::Answer { granted } => {
             let row = state.operations().get(&(name, operation));
             let asked = row.and_then(|row| row.approval.as_ref());
             let approval = asked.map_or(Revision(1), |asked| asked.id);
-            Command::AnswerApproval { service, approval, granted, reason }
+            Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason })
         }
-        Step::Pause { on } => Command::SetPause { service, paused: on, reason },
+        Step::Pause { on } => Command::Role(service, RoleCommand::SetPause { paused: on, reason }),
         Step::Renew { who, knows, says } => {
             let session = newest(who);
             let number = state.sessions().get(&session).map_or(1, |row| row.renewed.0 + 1);
@@ -259,15 +289,22 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             let session = newest(who);
             let seen = state.sessions().get(&session).map_or(RenewalNumber(0), |row| row.renewed);
             if close {
-                return (agent(who), Command::CloseSession { session, nonce: Nonce(1) });
+                return (
+                    agent(who),
+                    Command::Session(SessionCommand::Close { session, nonce: Nonce(1) }),
+                );
             }
-            Command::ExpireSessions { lapsed: vec![Lapsed { session, seen }] }
+            Command::Session(SessionCommand::Expire { lapsed: vec![Lapsed { session, seen }] })
         }
         Step::Put { instances, quorum } => declare(instances, quorum),
-        Step::Delete => Command::DeleteService { service, expect: Expect::Any },
+        Step::Delete => Command::Service(service, ServiceCommand::Delete { expect: Expect::Any }),
         Step::Incarnation => {
             let incarnation = Incarnation { counter: state.incarnation().counter + 1, id: 8 };
-            Command::BeginIncarnation { incarnation, reason, hold_ms: Some(0) }
+            Command::Cluster(ClusterCommand::BeginIncarnation {
+                incarnation,
+                reason,
+                hold_ms: Some(0),
+            })
         }
     };
     (cluster, command)
@@ -291,7 +328,7 @@ fn report(state: &State, says: u8) -> HolderReport {
 
 fn ready(level: u32, quorum: bool) -> Bench {
     let mut bench = Bench::new();
-    bench.run(Command::RaiseFeatureLevel { to: level });
+    bench.run(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: level }));
     bench.run(declare(7, quorum));
     for who in 0..3 {
         let start =
@@ -359,7 +396,7 @@ impl Ledger {
             }
             self.judge(was, role, after);
         }
-        if done && matches!(command, Command::ConfirmCovered { .. }) {
+        if done && matches!(command, Command::Role(_, RoleCommand::ConfirmCovered { .. })) {
             self.0.clear();
         }
         let new =

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::script::{Words, epoch, list};
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Lapsed};
+use crate::command::{Command, Lapsed, RoleCommand};
 use crate::id::{Epoch, InstanceName, Nonce, RenewalNumber, Revision, ServiceName, SessionId};
 use crate::role::{
     AgentStart, Armed, DataIdentity, DirectiveNumber, FenceKind, HolderInstant, HolderReport, Loss,
@@ -207,16 +207,20 @@ pub(super) fn sender(command: &Command) -> Option<Principal> {
         Some(Principal::new(Role::Agent, format!("{service}/{instance}")))
     };
     match command {
-        Command::AcceptStart { service, instance, .. } => agent(service, instance),
-        Command::RecordReceipt { service, receipt }
-        | Command::RecordStop { service, receipt, .. } => agent(service, &receipt.instance),
+        Command::Role(service, RoleCommand::AcceptStart { instance, .. }) => {
+            agent(service, instance)
+        }
+        Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None })
+        | Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: Some(_), .. }) => {
+            agent(service, &receipt.instance)
+        }
         _ => None,
     }
 }
 
 /// A start that names no session comes over the newest one of its agent.
 pub(super) fn on_newest(state: &State, by: &Principal, command: &mut Command) {
-    if let Command::AcceptStart { start, .. } = command
+    if let Command::Role(_, RoleCommand::AcceptStart { start, .. }) = command
         && start.session == SessionId(0)
     {
         let own = state.sessions().iter().filter(|(_, row)| row.owner == *by);
@@ -256,9 +260,12 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
         "start" => {
             let instance: InstanceName = words.next().parse().unwrap();
             let start = Box::new(start(words, &instance));
-            Command::AcceptStart { service, instance, start }
+            Command::Role(service, RoleCommand::AcceptStart { instance, start, level: None })
         }
-        "first" => Command::GrantFirst { service, candidate: words.next().parse().unwrap() },
+        "first" => Command::Role(
+            service,
+            RoleCommand::GrantFirst { candidate: words.next().parse().unwrap() },
+        ),
         "fence" => {
             let kind = match words.next() {
                 "failover" => FenceKind::Failover {
@@ -267,87 +274,113 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 },
                 _ => FenceKind::Switchover { to: words.option("to").parse().ok() },
             };
-            Command::OpenFence { service, kind, seen: epoch(words.next()), reason }
+            Command::Role(
+                service,
+                RoleCommand::OpenFence { kind, seen: epoch(words.next()), reason },
+            )
         }
         "plan" => {
             let (to, seen) = (words.option("to").parse().ok(), epoch(words.next()));
-            Command::PlanSwitchover { service, to, seen, reason }
+            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason })
         }
-        "drain" => Command::CloseRoutes { service, operation: revision(words.next()) },
-        "cut" => Command::CutStandbys { service, fence: revision(words.next()) },
+        "drain" => {
+            Command::Role(service, RoleCommand::CloseRoutes { operation: revision(words.next()) })
+        }
+        "cut" => Command::Role(service, RoleCommand::CutStandbys { fence: revision(words.next()) }),
         "take-over" => {
             let (fence, verdict) = (revision(words.next()), "primary_gone".to_owned());
-            Command::TakeOverFence { service, fence, verdict, reason }
+            Command::Role(service, RoleCommand::TakeOverFence { fence, verdict, reason })
         }
         "receipt" => {
             let receipt = Box::new(receipt(words));
             let stopped =
                 StopInstant { boot: boot_of_machine(words), at: instant(words, "stopped") };
             match words.option("stopped") {
-                "" => Command::RecordReceipt { service, receipt },
-                _ => Command::RecordStop { service, receipt, stopped },
+                "" => Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None }),
+                _ => Command::Role(
+                    service,
+                    RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
+                ),
             }
         }
-        "fetch" => Command::OrderFetch {
+        "fetch" => Command::Role(
             service,
-            fence: revision(words.next()),
-            to: words.next().parse().unwrap(),
-            from: words.next().parse().unwrap(),
-        },
-        "grant" => Command::GrantRole {
-            service,
-            fence: revision(words.next()),
-            candidate: words.next().parse().unwrap(),
-            loss: loss(words),
-            approval: words.option("approval").parse().ok().map(Revision),
-        },
-        "close-fence" => Command::CloseFence { service, fence: revision(words.next()), reason },
-        "set" => Command::ChangeSet {
-            service,
-            seen: revision(words.next()),
-            members: list(words.next()).iter().map(|name| name.parse().unwrap()).collect(),
-            k: words.option_number("k", 1) as u32,
-        },
-        "covered" => Command::ConfirmCovered {
-            service,
-            epoch: epoch(words.next()),
-            set: revision(words.next()),
-        },
-        "promoted" => Command::RecordPromotion {
-            service,
-            epoch: epoch(words.next()),
-            timeline: words.option_number("timeline", 2) as u32,
-            switch: lsn(words.option("switch")),
-        },
-        "advance" => Command::AdvanceOperation {
-            service,
-            operation: revision(words.next()),
-            phase: phase(words.next()),
-        },
-        "ask" => Command::OpenApproval {
-            service,
-            fence: revision(words.next()),
-            candidate: words.next().parse().unwrap(),
-            loss: loss(words),
-            without_out: words.option("without-out") == "yes",
-            question: "may it?".into(),
-        },
-        "lapse-hold" => Command::LapseHold {
-            service,
-            fence: revision(words.next()),
-            last: Lapsed {
-                session: SessionId(words.option_number("session", 0)),
-                seen: RenewalNumber(words.option_number("seen", 0)),
+            RoleCommand::OrderFetch {
+                fence: revision(words.next()),
+                to: words.next().parse().unwrap(),
+                from: words.next().parse().unwrap(),
             },
-            limit_ms: words.option_number("hold", 0),
-        },
-        "answer" => Command::AnswerApproval {
+        ),
+        "grant" => Command::Role(
             service,
-            approval: revision(words.next()),
-            granted: words.next() == "yes",
-            reason,
-        },
-        _ => Command::SetPause { service, paused: words.next() == "on", reason },
+            RoleCommand::GrantRole {
+                fence: revision(words.next()),
+                candidate: words.next().parse().unwrap(),
+                loss: loss(words),
+                approval: words.option("approval").parse().ok().map(Revision),
+            },
+        ),
+        "close-fence" => Command::Role(
+            service,
+            RoleCommand::CloseFence { fence: revision(words.next()), reason },
+        ),
+        "set" => Command::Role(
+            service,
+            RoleCommand::ChangeSet {
+                seen: revision(words.next()),
+                members: list(words.next()).iter().map(|name| name.parse().unwrap()).collect(),
+                k: words.option_number("k", 1) as u32,
+            },
+        ),
+        "covered" => Command::Role(
+            service,
+            RoleCommand::ConfirmCovered { epoch: epoch(words.next()), set: revision(words.next()) },
+        ),
+        "promoted" => Command::Role(
+            service,
+            RoleCommand::RecordPromotion {
+                epoch: epoch(words.next()),
+                timeline: words.option_number("timeline", 2) as u32,
+                switch: lsn(words.option("switch")),
+            },
+        ),
+        "advance" => Command::Role(
+            service,
+            RoleCommand::AdvanceOperation {
+                operation: revision(words.next()),
+                phase: phase(words.next()),
+            },
+        ),
+        "ask" => Command::Role(
+            service,
+            RoleCommand::OpenApproval {
+                fence: revision(words.next()),
+                candidate: words.next().parse().unwrap(),
+                loss: loss(words),
+                without_out: words.option("without-out") == "yes",
+                question: "may it?".into(),
+            },
+        ),
+        "lapse-hold" => Command::Role(
+            service,
+            RoleCommand::LapseHold {
+                fence: revision(words.next()),
+                last: Lapsed {
+                    session: SessionId(words.option_number("session", 0)),
+                    seen: RenewalNumber(words.option_number("seen", 0)),
+                },
+                limit_ms: words.option_number("hold", 0),
+            },
+        ),
+        "answer" => Command::Role(
+            service,
+            RoleCommand::AnswerApproval {
+                approval: revision(words.next()),
+                granted: words.next() == "yes",
+                reason,
+            },
+        ),
+        _ => Command::Role(service, RoleCommand::SetPause { paused: words.next() == "on", reason }),
     })
 }
 

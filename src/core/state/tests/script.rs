@@ -12,7 +12,10 @@ use std::path::Path;
 
 use super::{role_words, upkeep_words, *};
 use crate::authz::Verb;
-use crate::command::{Lapsed, Refusal, Renewal, UnusedGrant};
+use crate::command::{
+    ClusterCommand, ElectionCommand, Lapsed, Refusal, Renewal, ServiceCommand, SessionCommand,
+    SpecCommand, UnusedGrant,
+};
 use crate::effect::Change;
 use crate::id::{Epoch, NodeId, RenewalNumber};
 use crate::limits::{MAX_QUEUE_BYTES, MAX_VALUE_BYTES};
@@ -217,38 +220,42 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
         return command;
     }
     match verb {
-        "bootstrap" => Command::Bootstrap {
+        "bootstrap" => Command::Cluster(ClusterCommand::Bootstrap {
             incarnation: Incarnation { counter: words.number(), id: words.number() },
             cluster: words.next().to_owned(),
             timing: timing(words.next()),
-        },
-        "incarnation" => Command::BeginIncarnation {
+        }),
+        "incarnation" => Command::Cluster(ClusterCommand::BeginIncarnation {
             incarnation: Incarnation { counter: words.number(), id: words.number() },
             reason: "restored".into(),
             hold_ms: match words.option("hold") {
                 "known" => None,
                 _ => Some(words.option_number("hold", 0)),
             },
-        },
-        "open-grants" => Command::OpenGrants {
+        }),
+        "open-grants" => Command::Cluster(ClusterCommand::OpenGrants {
             incarnation: Incarnation { counter: words.number(), id: words.number() },
-        },
-        "timing" => Command::SetTiming { timing: timing(words.next()) },
-        "level" => Command::RaiseFeatureLevel { to: words.number() as u32 },
-        "boot" => Command::RecordBoot {
+        }),
+        "timing" => Command::Cluster(ClusterCommand::SetTiming { timing: timing(words.next()) }),
+        "level" => {
+            Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: words.number() as u32 })
+        }
+        "boot" => Command::Cluster(ClusterCommand::RecordBoot {
             node: NodeId(words.number()),
             disk: words.number(),
             boot: words.number(),
             nonce: nonce(words),
-        },
-        "allocate" => Command::AllocateNode { label: words.next().to_owned() },
-        "act" => Command::RecordAct {
+        }),
+        "allocate" => {
+            Command::Cluster(ClusterCommand::AllocateNode { label: words.next().to_owned() })
+        }
+        "act" => Command::Cluster(ClusterCommand::RecordAct {
             verb: Verb::Backup,
             resource: words.next().to_owned(),
             outcome: "done".into(),
             reason: words.option("reason").to_owned(),
-        },
-        "refused" => Command::RecordRefusals {
+        }),
+        "refused" => Command::Cluster(ClusterCommand::RecordRefusals {
             refusals: vec![Refusal {
                 by: words.next().to_owned(),
                 verb: Verb::MembersWrite,
@@ -256,43 +263,54 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                 reason: "no right".into(),
                 count: words.number() as u32,
             }],
-        },
+        }),
         "service" => {
             let (name, instances) = (words.next(), list(words.next()));
             let mut spec = service(name, &instances, &list(words.option("partitions")));
             spec.description = words.option("about").to_owned();
             role_words::policy(&mut spec, words);
             spec.policy.ttl_ms = words.option_number("ttl", spec.policy.ttl_ms);
-            Command::PutService { spec: Box::new(spec), expect: words.expect() }
+            Command::Spec(SpecCommand::Put {
+                spec: Box::new(spec),
+                expect: words.expect(),
+                settings: None,
+            })
         }
-        "delete-service" => Command::DeleteService {
-            service: words.next().parse().unwrap(),
-            expect: words.expect(),
-        },
-        "release" => Command::ReleaseQuarantine {
-            service: words.next().parse().unwrap(),
-            reason: words.option("reason").to_owned(),
-        },
-        "assign" => Command::AssignPartition {
-            service: words.next().parse().unwrap(),
-            partition: words.next().parse().unwrap(),
-            to: list(words.next()).first().map(|to| to.parse().unwrap()),
-            seen: epoch(words.next()),
-        },
-        "open" => Command::OpenSession {
+        "delete-service" => Command::Service(
+            words.next().parse().unwrap(),
+            ServiceCommand::Delete { expect: words.expect() },
+        ),
+        "release" => Command::Service(
+            words.next().parse().unwrap(),
+            ServiceCommand::ReleaseQuarantine { reason: words.option("reason").to_owned() },
+        ),
+        "assign" => Command::Service(
+            words.next().parse().unwrap(),
+            ServiceCommand::AssignPartition {
+                partition: words.next().parse().unwrap(),
+                to: list(words.next()).first().map(|to| to.parse().unwrap()),
+                seen: epoch(words.next()),
+            },
+        ),
+        "open" => Command::Session(SessionCommand::Open {
             ttl_ms: words.number(),
             renew_interval_ms: words.option_number("every", 300),
             fence_budget_ms: words.option_number("fence", 250),
             nonce: Nonce(words.option_number("nonce", 1)),
             label: words.option("label").to_owned(),
-        },
-        "renew" => Command::RenewSessions { renewals: words.plain.by_ref().map(renewal).collect() },
-        "report" => Command::RenewHolders {
+        }),
+        "renew" => Command::Session(SessionCommand::Renew {
+            renewals: words.plain.by_ref().map(renewal).collect(),
+            reports: Vec::new(),
+        }),
+        "report" => Command::Session(SessionCommand::Renew {
             renewals: vec![renewal(words.next())],
             reports: vec![(0, role_words::report(words))],
-        },
-        "close" => Command::CloseSession { session: session(words), nonce: nonce(words) },
-        "expire" => Command::ExpireSessions {
+        }),
+        "close" => {
+            Command::Session(SessionCommand::Close { session: session(words), nonce: nonce(words) })
+        }
+        "expire" => Command::Session(SessionCommand::Expire {
             lapsed: words
                 .plain
                 .by_ref()
@@ -304,8 +322,8 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                     }
                 })
                 .collect(),
-        },
-        "expire-grants" => Command::ExpireGrants {
+        }),
+        "expire-grants" => Command::Session(SessionCommand::ExpireGrants {
             unused: words
                 .plain
                 .by_ref()
@@ -314,41 +332,51 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
                     UnusedGrant { election: election.parse().unwrap(), epoch: epoch(at) }
                 })
                 .collect(),
-        },
-        "campaign" => Command::Campaign {
-            election: words.next().parse().unwrap(),
-            session: session(words),
-            nonce: Nonce(words.option_number("nonce", 1)),
-            priority: words.option("priority").parse().unwrap_or(0),
-            locality: locality(words.option("at")),
-            value: value(words.option("value")),
-        },
-        "resign" => Command::Resign {
-            election: words.next().parse().unwrap(),
-            session: session(words),
-            nonce: Nonce(words.option_number("nonce", 1)),
-        },
-        "resign_epoch" => Command::ResignEpoch {
-            election: words.next().parse().unwrap(),
-            session: session(words),
-            epoch: epoch(words.next()),
-            nonce: Nonce(words.option_number("nonce", 1)),
-        },
-        "proclaim" => Command::Proclaim {
-            election: words.next().parse().unwrap(),
-            session: session(words),
-            epoch: epoch(words.next()),
-            value: value(words.next()),
-        },
-        "election" => Command::PutElection {
-            election: words.next().parse().unwrap(),
-            preferred: locality(words.option("at")),
-            expect: words.expect(),
-        },
-        "delete-election" => Command::DeleteElection {
-            election: words.next().parse().unwrap(),
-            expect: words.expect(),
-        },
+        }),
+        "campaign" => Command::Election(
+            words.next().parse().unwrap(),
+            ElectionCommand::Campaign {
+                session: session(words),
+                nonce: Nonce(words.option_number("nonce", 1)),
+                priority: words.option("priority").parse().unwrap_or(0),
+                locality: locality(words.option("at")),
+                value: value(words.option("value")),
+            },
+        ),
+        "resign" => Command::Election(
+            words.next().parse().unwrap(),
+            ElectionCommand::Resign {
+                session: session(words),
+                nonce: Nonce(words.option_number("nonce", 1)),
+            },
+        ),
+        "resign_epoch" => Command::Election(
+            words.next().parse().unwrap(),
+            ElectionCommand::ResignEpoch {
+                session: session(words),
+                epoch: epoch(words.next()),
+                nonce: Nonce(words.option_number("nonce", 1)),
+            },
+        ),
+        "proclaim" => Command::Election(
+            words.next().parse().unwrap(),
+            ElectionCommand::Proclaim {
+                session: session(words),
+                epoch: epoch(words.next()),
+                value: value(words.next()),
+            },
+        ),
+        "election" => Command::Election(
+            words.next().parse().unwrap(),
+            ElectionCommand::Put {
+                preferred: locality(words.option("at")),
+                expect: words.expect(),
+            },
+        ),
+        "delete-election" => Command::Election(
+            words.next().parse().unwrap(),
+            ElectionCommand::Delete { expect: words.expect() },
+        ),
         other => panic!("no verb {other}"),
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use super::*;
-use crate::command::Renewal;
+use crate::command::{ClusterCommand, ElectionCommand, Renewal, SessionCommand};
 use crate::id::RenewalNumber;
 
 const SESSIONS: u64 = 20_000;
@@ -13,7 +13,8 @@ fn loaded() -> Bench {
     let mut bench = Bench { state: State::default(), by: Principal::new(Role::Client, "ann") };
     let incarnation = Incarnation { counter: 1, id: 7 };
     let timing = Timing::LAN;
-    let boot = Command::Bootstrap { incarnation, cluster: "lab".into(), timing };
+    let boot =
+        Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster: "lab".into(), timing });
     apply(&mut bench, &[boot]);
     let open: Vec<_> = (0..SESSIONS).map(|n| open_session(5_000, n)).collect();
     apply(&mut bench, &open);
@@ -50,26 +51,27 @@ fn proclaiming_and_renewing_cost_microseconds() {
     let first = sessions[0];
     let granted = apply(&mut bench, &[campaign("e", first, 0, 0)]);
     let epoch = bench.state.elections().values().next().unwrap().epoch;
-    let proclaim = Command::Proclaim {
-        election: "e".parse().unwrap(),
-        session: first,
-        epoch,
-        value: vec![7; 256],
-    };
+    let proclaim = Command::Election(
+        "e".parse().unwrap(),
+        ElectionCommand::Proclaim { session: first, epoch, value: vec![7; 256] },
+    );
     let proclaims = apply(&mut bench, &vec![proclaim; 20_000]);
-    let tick = |number| Command::RenewSessions {
-        renewals: sessions
-            .iter()
-            .enumerate()
-            .take(660)
-            .map(|(n, session)| Renewal {
-                session: *session,
-                nonce: Nonce(n as u64),
-                number: RenewalNumber(number),
-                acked: RenewalNumber(number - 1),
-                known_grant: Revision(0),
-            })
-            .collect(),
+    let tick = |number| {
+        Command::Session(SessionCommand::Renew {
+            renewals: sessions
+                .iter()
+                .enumerate()
+                .take(660)
+                .map(|(n, session)| Renewal {
+                    session: *session,
+                    nonce: Nonce(n as u64),
+                    number: RenewalNumber(number),
+                    acked: RenewalNumber(number - 1),
+                    known_grant: Revision(0),
+                })
+                .collect(),
+            reports: Vec::new(),
+        })
     };
     let ticks: Vec<_> = (1..=100).map(tick).collect();
     let renewal = apply(&mut bench, &ticks) / 660.0;

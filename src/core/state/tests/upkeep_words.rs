@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::script::{Words, list};
 use super::service;
-use crate::command::{Command, Expect};
+use crate::command::{Command, Expect, RoleCommand, SpecCommand, WorkCommand};
 use crate::id::{Revision, ServiceName};
 use crate::role::{Turn, WorkKind};
 use crate::spec::{InstanceSettings, Parameters, Settings};
@@ -30,7 +30,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
             let mut spec = service(name, &instances, &[]);
             super::role_words::policy(&mut spec, words);
             let (spec, settings) = (Box::new(spec), Box::new(settings));
-            Command::DeclareService { spec, settings, expect: Expect::Any }
+            Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: Some(settings) })
         }
         "work" => {
             let kind = match words.next() {
@@ -39,29 +39,44 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                 "reinit" => WorkKind::Reinit { discard: false },
                 other => panic!("no work {other}"),
             };
-            Command::BeginWork {
-                service: words.next().parse().unwrap(),
-                kind,
-                instances: list(words.option("on")).iter().map(|it| it.parse().unwrap()).collect(),
-                reason: words.option("reason").to_owned(),
-            }
+            Command::Work(
+                words.next().parse().unwrap(),
+                WorkCommand::Begin {
+                    kind,
+                    instances: list(words.option("on"))
+                        .iter()
+                        .map(|it| it.parse().unwrap())
+                        .collect(),
+                    reason: words.option("reason").to_owned(),
+                },
+            )
         }
-        "advance-work" => Command::AdvanceWork {
-            service: words.next().parse().unwrap(),
-            work: number(words.next()),
-            done: list(words.option("done")).iter().map(|it| it.parse().unwrap()).collect(),
-            turn: if words.option("turn") == "primary" { Turn::Primary } else { Turn::Standbys },
-        },
-        "end-work" => Command::EndWork {
-            service: words.next().parse().unwrap(),
-            work: number(words.next()),
-            reason: words.option("reason").to_owned(),
-        },
-        "replace" => Command::ReplaceInstance {
-            service: words.next().parse().unwrap(),
-            instance: words.next().parse().unwrap(),
-            reason: words.option("reason").to_owned(),
-        },
+        "advance-work" => Command::Work(
+            words.next().parse().unwrap(),
+            WorkCommand::Advance {
+                work: number(words.next()),
+                done: list(words.option("done")).iter().map(|it| it.parse().unwrap()).collect(),
+                turn: if words.option("turn") == "primary" {
+                    Turn::Primary
+                } else {
+                    Turn::Standbys
+                },
+            },
+        ),
+        "end-work" => Command::Work(
+            words.next().parse().unwrap(),
+            WorkCommand::End {
+                work: number(words.next()),
+                reason: words.option("reason").to_owned(),
+            },
+        ),
+        "replace" => Command::Role(
+            words.next().parse().unwrap(),
+            RoleCommand::ReplaceInstance {
+                instance: words.next().parse().unwrap(),
+                reason: words.option("reason").to_owned(),
+            },
+        ),
         _ => return None,
     };
     Some(command)

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::{FutureExt, Stream, StreamExt};
 use parking_lot::{Mutex, RwLock};
 use regent_core::authz::{Principal, Role};
-use regent_core::command::{Command, Entry};
+use regent_core::command::{ClusterCommand, Command, ElectionCommand, Entry, SessionCommand};
 use regent_core::effect::Applied;
 use regent_core::id::{ElectionName, Incarnation, Locality, NodeId, Nonce, Revision, SessionId};
 use regent_core::reply::Reply;
@@ -71,7 +71,11 @@ impl World {
         hub.installed(&state.read());
         let mut world = Self { state, hub, doubts, metrics, history: Vec::new() };
         let timing = Timing::LAN;
-        world.apply(Command::Bootstrap { incarnation: INCARNATION, cluster: "t".into(), timing });
+        world.apply(Command::Cluster(ClusterCommand::Bootstrap {
+            incarnation: INCARNATION,
+            cluster: "t".into(),
+            timing,
+        }));
         world
     }
 
@@ -90,13 +94,13 @@ impl World {
     }
 
     pub fn open(&mut self) -> SessionId {
-        let command = Command::OpenSession {
+        let command = Command::Session(SessionCommand::Open {
             ttl_ms: 10_000,
             renew_interval_ms: 500,
             fence_budget_ms: 250,
             nonce: Nonce(1),
             label: "here".into(),
-        };
+        });
         match self.apply(command) {
             Reply::SessionOpened { session, .. } => session,
             other => panic!("no session: {other:?}"),
@@ -104,29 +108,37 @@ impl World {
     }
 
     pub fn campaign(&mut self, election: &str, session: SessionId) -> Reply {
-        self.apply(Command::Campaign {
-            election: name(election),
-            session,
-            nonce: Nonce(1),
-            priority: 0,
-            locality: Locality::default(),
-            value: b"v".to_vec(),
-        })
+        self.apply(Command::Election(
+            name(election),
+            ElectionCommand::Campaign {
+                session,
+                nonce: Nonce(1),
+                priority: 0,
+                locality: Locality::default(),
+                value: b"v".to_vec(),
+            },
+        ))
     }
 
     pub fn resign(&mut self, election: &str, session: SessionId) -> Reply {
-        self.apply(Command::Resign { election: name(election), session, nonce: Nonce(1) })
+        self.apply(Command::Election(
+            name(election),
+            ElectionCommand::Resign { session, nonce: Nonce(1) },
+        ))
     }
 
     pub fn proclaim(&mut self, election: &str, session: SessionId, value: &[u8]) -> Reply {
         let epoch = self.state.read().elections().get(&name(election)).map(|row| row.epoch);
         let epoch = epoch.unwrap_or_default();
         let value = value.to_vec();
-        self.apply(Command::Proclaim { election: name(election), session, epoch, value })
+        self.apply(Command::Election(
+            name(election),
+            ElectionCommand::Proclaim { session, epoch, value },
+        ))
     }
 
     pub fn close(&mut self, session: SessionId) -> Reply {
-        self.apply(Command::CloseSession { session, nonce: Nonce(1) })
+        self.apply(Command::Session(SessionCommand::Close { session, nonce: Nonce(1) }))
     }
 
     pub fn revision(&self) -> Revision {

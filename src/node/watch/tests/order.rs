@@ -1,6 +1,7 @@
 //! Snapshots, filters, resuming, endings, bounds.
 
 use super::*;
+use regent_core::command::{ClusterCommand, ElectionCommand};
 use tonic::Code;
 
 #[tokio::test]
@@ -36,7 +37,7 @@ async fn a_deleted_election_is_told_as_gone() {
     let mut seen = world.observe(one("a")).unwrap();
     seen.snapshot().await;
     let expect = regent_core::command::Expect::Any;
-    world.apply(Command::DeleteElection { election: name("a"), expect });
+    world.apply(Command::Election(name("a"), ElectionCommand::Delete { expect }));
     let change = seen.change().await;
     assert_eq!((change.election, change.revision), (None, world.revision().0));
 }
@@ -164,11 +165,11 @@ async fn after_a_snapshot_was_installed_or_a_new_life_began_every_watch_begins_a
     let mut seen = world.observe(all()).unwrap();
     seen.snapshot().await;
     let incarnation = Incarnation { counter: 2, id: 9 };
-    world.apply(Command::BeginIncarnation {
+    world.apply(Command::Cluster(ClusterCommand::BeginIncarnation {
         incarnation,
         reason: "restored".into(),
         hold_ms: Some(0),
-    });
+    }));
     assert_eq!(seen.next().await.unwrap_err().code(), Code::OutOfRange);
     let old = world.observe(after(all(), world.revision().0));
     assert_eq!(old.err().map(|status| status.code()), Some(Code::OutOfRange));

@@ -40,7 +40,7 @@ impl World {
     }
 
     fn change_cutover(&mut self, change: CutoverChange) {
-        self.person(&Command::ChangeCutover { service: service_name(), change: Box::new(change) });
+        self.person(&Command::Cutover(service_name(), Box::new(change)));
     }
 
     fn begin_cutover(&mut self) {

@@ -3,7 +3,7 @@
 use super::bench::*;
 use super::regions::over_regions;
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Lapsed};
+use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
 use crate::id::Revision;
 use crate::reply::Reply;
 use crate::role::{CompleteProof, OutProof, Phase};
@@ -61,7 +61,8 @@ impl Bench {
     }
 
     pub fn vote_on(&mut self, approval: Revision, person: &str, say: Say) -> String {
-        let command = Command::CastVote { service: service(), approval, say, reason: "so".into() };
+        let command =
+            Command::Role(service(), RoleCommand::CastVote { approval, say, reason: "so".into() });
         refusal(self.apply_as(&Principal::new(Role::Approver, person), command))
     }
 
@@ -231,7 +232,7 @@ fn people_are_asked_about_another_region_if_the_rest_of_this_one_goes_under_the_
         let session = bench.role().lease.as_ref().unwrap().session;
         bench.cut(&["b"], true, 4_000);
         let lapsed = vec![Lapsed { session, seen: bench.state.sessions()[&session].renewed }];
-        bench.apply_as(&Principal::cluster(), Command::ExpireSessions { lapsed });
+        bench.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
         bench.run(6_000);
         assert!(
             bench.holder() == "a"

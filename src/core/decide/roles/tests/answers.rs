@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::abroad::{limited, refusal};
 use super::bench::*;
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Expect};
+use crate::command::{Command, Expect, RoleCommand, SpecCommand};
 use crate::role::{FenceKind, Loss};
 use crate::spec::{OnViolation, Policy};
 use crate::state::role::question::Say;
@@ -50,7 +50,7 @@ fn the_person_who_turns_a_switchover_into_a_failover_is_its_requester() {
     let mut bench = Bench::in_two_regions(|policy| policy.approvals.two_person = true);
     bench.open_fence(FenceKind::Switchover { to: Some(name("c")) });
     let (fence, verdict, reason) = (bench.fence(), "operator".into(), "so".into());
-    let take = Command::TakeOverFence { service: service(), fence, verdict, reason };
+    let take = Command::Role(service(), RoleCommand::TakeOverFence { fence, verdict, reason });
     assert_eq!(refusal(bench.apply_as(&Principal::new(Role::Operator, "cy"), take)), "");
     bench.cut(&["a", "b"], true, 5_000);
     assert!(bench.vote("cy", Say::Yes).contains("cannot approve it too"));
@@ -88,13 +88,10 @@ pub fn neither_an_answer_nor_a_grant_counts_after_the_expiry() {
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     bench.now += 10_000;
     let (fence, approval) = (bench.fence(), Some(bench.asked().id));
-    let grant = Command::GrantRole {
-        service: service(),
-        fence,
-        candidate: name("c"),
-        loss: Loss::default(),
-        approval,
-    };
+    let grant = Command::Role(
+        service(),
+        RoleCommand::GrantRole { fence, candidate: name("c"), loss: Loss::default(), approval },
+    );
     assert_ne!(refusal(bench.apply_as(&Principal::cluster(), grant)), "");
 }
 
@@ -138,13 +135,24 @@ pub fn one_person_cannot_weaken_a_policy_that_needs_two() {
         let mut does = |person, command: &Command| {
             refusal(bench.apply_as(&Principal::new(Role::Admin, person), command.clone()))
         };
-        let put = Command::PutService { spec: spec.clone(), expect: Expect::Any };
-        let allow = Command::AllowPolicy { spec: spec.clone(), reason: "so".into() };
+        let put = Command::Spec(SpecCommand::Put {
+            spec: spec.clone(),
+            expect: Expect::Any,
+            settings: None,
+        });
+        let allow =
+            Command::Spec(SpecCommand::AllowPolicy { spec: spec.clone(), reason: "so".into() });
         assert_eq!(does("ann", &allow), "");
         assert!(does("ann", &put).contains("other than ann, and 0 of 1"));
         assert_eq!(does("bob", &allow), "");
         spec.policy.loss_bound.max_bytes = 9;
-        assert!(does("ann", &Command::PutService { spec, expect: Expect::Any }).contains("0 of 1"));
+        assert!(
+            does(
+                "ann",
+                &Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None })
+            )
+            .contains("0 of 1")
+        );
         assert_eq!(does("ann", &put), "");
     }
 }

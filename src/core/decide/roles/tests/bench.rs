@@ -12,7 +12,10 @@ use crate::agent::notebook::Taken;
 use crate::agent::tests::{does, standby};
 use crate::agent::{Data, Notebook, OnDisk, Step, World, next};
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Entry, Expect, FullRenewal, Renewal};
+use crate::command::{
+    ClusterCommand, Command, Entry, Expect, FullRenewal, Renewal, RoleCommand, SessionCommand,
+    SpecCommand,
+};
 use crate::decide::Decision;
 use crate::decide::facts::Facts;
 use crate::decide::moves::Moves;
@@ -117,8 +120,8 @@ impl Bench {
         };
         let incarnation = Incarnation { counter: 1, id: 7 };
         let (cluster, timing) = ("lab".into(), Timing::LAN);
-        bench.apply(Command::Bootstrap { incarnation, cluster, timing });
-        bench.apply(Command::RaiseFeatureLevel { to: level });
+        bench.apply(Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing }));
+        bench.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: level }));
         bench.put(spec);
         for (who, disk) in [("a", 1), ("b", 2), ("c", 3)] {
             bench.start(who, disk);
@@ -142,18 +145,22 @@ impl Bench {
     }
 
     pub fn put(&mut self, spec: ServiceSpec) {
-        self.apply(Command::PutService { spec: Box::new(spec), expect: Expect::Any });
+        self.apply(Command::Spec(SpecCommand::Put {
+            spec: Box::new(spec),
+            expect: Expect::Any,
+            settings: None,
+        }));
     }
 
     fn start(&mut self, who: &'static str, disk: u64) {
         let by = Principal::new(Role::Agent, format!("s/{who}"));
-        let open = Command::OpenSession {
+        let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
             nonce: Nonce(disk),
             label: who.into(),
-        };
+        });
         let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
         let wal = Position { epoch: Epoch::NONE, end: Lsn(100), timeline: 1 };
         let data = DataIdentity {
@@ -174,8 +181,10 @@ impl Bench {
             run: Nonce(0),
         };
         let (start, instance) = (Box::new(start), name(who));
-        let reply =
-            self.apply_as(&by, Command::AcceptStart { service: service(), instance, start });
+        let reply = self.apply_as(
+            &by,
+            Command::Role(service(), RoleCommand::AcceptStart { instance, start, level: None }),
+        );
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
         let on_disk = if who == "a" { OnDisk::Primary } else { OnDisk::Standby(None) };
         let world = World {
@@ -227,7 +236,8 @@ impl Bench {
 
     pub fn open_fence(&mut self, kind: FenceKind) {
         let (seen, reason) = (self.role().epoch, "because".to_owned());
-        let reply = self.apply(Command::OpenFence { service: service(), kind, seen, reason });
+        let reply =
+            self.apply(Command::Role(service(), RoleCommand::OpenFence { kind, seen, reason }));
         assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     }
 
@@ -264,7 +274,9 @@ impl Bench {
         decision.commands.extend(self.moves.decide(&view).commands);
         for command in &decision.commands {
             let text = format!("{command:?}");
-            self.proposed.push(text.split([' ', '{']).next().unwrap().to_owned());
+            // The variant inside the family is the last word before the fields.
+            let head = text.split(" {").next().unwrap();
+            self.proposed.push(head.rsplit([' ', '(']).next().unwrap().to_owned());
         }
         self.lines.extend(decision.report.iter().map(ToString::to_string));
         decision

@@ -3,7 +3,7 @@
 use super::super::View;
 use super::super::calm::Seen;
 use super::bench::*;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::Revision;
 use crate::lease::skew::SkewVerdict;
 use crate::role::observe::{Observation, Probe, Run};
@@ -79,7 +79,7 @@ fn news_and_changed_rows_end_a_rest_at_once() {
 
     let mut paused = calm();
     let reason = "by hand".to_owned();
-    paused.apply(Command::SetPause { service: service(), paused: true, reason });
+    paused.apply(Command::Role(service(), RoleCommand::SetPause { paused: true, reason }));
     assert!(!rests(&paused, 0));
 }
 

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::bench::*;
 use crate::agent::Halt;
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Expect};
+use crate::command::{Command, Expect, RoleCommand, SessionCommand, SpecCommand};
 use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Staged, Way};
 use crate::id::Nonce;
 use crate::reply::Reply;
@@ -32,7 +32,7 @@ impl Bench {
     }
 
     fn change(&mut self, by: &Principal, change: CutoverChange) -> Reply {
-        self.apply_as(by, Command::ChangeCutover { service: service(), change: Box::new(change) })
+        self.apply_as(by, Command::Cutover(service(), Box::new(change)))
     }
 
     fn begin(&mut self, goal: Goal, depth: Depth) -> Reply {
@@ -107,7 +107,7 @@ fn a_cutover_stops_all_servers_without_a_failover_and_ends_with_a_new_epoch() {
     assert!(bench.agents.values().all(|sim| sim.world.run == Run::Down));
     assert_eq!((bench.holder(), bench.role().lease.is_some()), ("", false));
     assert!(is_refused(&bench.abort(), "has replaced the data"));
-    let first = Command::GrantFirst { service: service(), candidate: name("a") };
+    let first = Command::Role(service(), RoleCommand::GrantFirst { candidate: name("a") });
     assert!(is_refused(&bench.apply(first), "is under way"));
     bench.go(3_000, |_| false);
     assert!(bench.serves() && bench.holder() == "a" && bench.role().epoch > before);
@@ -170,13 +170,13 @@ fn a_role_change_ends_an_upgrade_and_no_restore() {
 fn a_new_start_of_an_agent_gives_the_cutover_up() {
     let mut bench = Bench::at_stage(UPGRADE, Stage::Seal);
     let (label, nonce) = (String::new(), Nonce(99));
-    let open = Command::OpenSession {
+    let open = Command::Session(SessionCommand::Open {
         ttl_ms: 3_000,
         renew_interval_ms: 300,
         fence_budget_ms: 250,
         nonce,
         label,
-    };
+    });
     let Reply::SessionOpened { session, .. } = bench.apply_as(&agent("a"), open) else { panic!() };
     let row = bench.role().instances[&name("a")].clone();
     let (boot, disk, seen, data) = (row.boot, row.disk, row.directive.number(), row.data);
@@ -192,7 +192,10 @@ fn a_new_start_of_an_agent_gives_the_cutover_up() {
     });
     bench.apply_as(
         &agent("a"),
-        Command::AcceptStart { service: service(), instance: name("a"), start },
+        Command::Role(
+            service(),
+            RoleCommand::AcceptStart { instance: name("a"), start, level: None },
+        ),
     );
     assert_eq!(bench.given_up(), "the agent of a has started again");
 }
@@ -205,7 +208,11 @@ fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
     bench.begin(restore(), Depth::Whole);
     bench.go(60_000, |_| false);
     guarded.instances[2].priority = 0;
-    let put = Command::PutService { spec: Box::new(guarded), expect: Expect::Any };
+    let put = Command::Spec(SpecCommand::Put {
+        spec: Box::new(guarded),
+        expect: Expect::Any,
+        settings: None,
+    });
     assert!(is_refused(&bench.apply(put), "is under way"));
     for (person, stage) in
         [("ann", Stage::Ask), ("bob", Stage::Ask), ("bob", Stage::Ask), ("cy", Stage::Ready)]

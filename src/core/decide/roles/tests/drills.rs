@@ -9,7 +9,7 @@ use super::bench::*;
 use super::regions::over_regions;
 use crate::authz::Principal;
 use crate::calendar::{Span, When};
-use crate::command::Command;
+use crate::command::{Command, DrillCommand, RoleCommand, WorkCommand};
 use crate::decide::drills::Drills;
 use crate::decide::outages::Outages;
 use crate::decide::roles::View;
@@ -95,11 +95,11 @@ impl Site {
                 self.probe.as_ref().filter(|_| self.bench.now.is_multiple_of(500))
             {
                 for id in self.bench.state.drills().clone().into_keys() {
-                    self.bench.apply(Command::MeasureDrill {
+                    self.bench.apply(Command::Drill(DrillCommand::Measure {
                         id,
                         probe: Nonce(1),
                         measured: Box::new(measured.clone()),
-                    });
+                    }));
                 }
             }
         }
@@ -126,7 +126,11 @@ impl Site {
     }
 
     fn ask(&mut self, plan: Plan, waits: bool) -> Reply {
-        self.bench.apply(Command::BeginDrill { plan: Box::new(plan), probe: Nonce(1), waits })
+        self.bench.apply(Command::Drill(DrillCommand::Begin {
+            plan: Box::new(plan),
+            probe: Nonce(1),
+            waits,
+        }))
     }
 
     fn newest(&self) -> &Drill {
@@ -135,7 +139,11 @@ impl Site {
 
     fn abort(&mut self, stays: bool) {
         let id = *self.bench.state.drills().keys().last().unwrap();
-        self.bench.apply(Command::AbortDrill { id, stays, reason: "enough".into() });
+        self.bench.apply(Command::Drill(DrillCommand::Abort {
+            id,
+            stays,
+            reason: "enough".into(),
+        }));
     }
 
     fn finish(&mut self) -> (Outcome, String) {
@@ -237,11 +245,10 @@ fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
         ),
         (
             |it| {
-                _ = it.bench.apply(Command::SetPause {
-                    service: service(),
-                    paused: true,
-                    reason: "so".into(),
-                })
+                _ = it.bench.apply(Command::Role(
+                    service(),
+                    RoleCommand::SetPause { paused: true, reason: "so".into() },
+                ))
             },
             "paused",
         ),
@@ -341,14 +348,12 @@ proptest! {
 fn work_that_is_over_keeps_no_drill_from_starting() {
     let mut site = Site::new(spec(Mode::Quorum));
     let (kind, reason) = (crate::role::WorkKind::Reload, "why".to_owned());
-    let begin = Command::BeginWork {
-        service: service(),
-        kind,
-        instances: [].into(),
-        reason: reason.clone(),
-    };
+    let begin = Command::Work(
+        service(),
+        WorkCommand::Begin { kind, instances: [].into(), reason: reason.clone() },
+    );
     let work = site.bench.apply(begin).revision().unwrap();
-    site.bench.apply(Command::EndWork { service: service(), work, reason });
+    site.bench.apply(Command::Work(service(), WorkCommand::End { work, reason }));
     site.ask(plan(&[AWAY]), false);
     site.run(30_000);
     assert_eq!(site.newest().outcome, Some((Outcome::Passed, String::new())));

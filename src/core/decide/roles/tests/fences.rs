@@ -1,7 +1,7 @@
 //! An open fence, driven by receipts.
 
 use super::bench::*;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::decide::roles::expected;
 use crate::reply::Reply;
 use crate::role::{CompleteProof, FenceKind, OutProof, Phase, Proof};
@@ -22,7 +22,8 @@ fn failing(mode: Mode, violation: OnViolation) -> Bench {
 fn answer(bench: &mut Bench, granted: bool) {
     let approval = bench.operation().approval.as_ref().unwrap().id;
     let (service, reason) = (service(), "yes".to_owned());
-    let reply = bench.apply(Command::AnswerApproval { service, approval, granted, reason });
+    let reply = bench
+        .apply(Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason }));
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
 }
 
@@ -275,7 +276,8 @@ fn a_wish_for_whoever_cannot_be_primary_is_refused_and_nothing_is_fenced() {
     for (wished, why) in [("a", "a is the primary already"), ("d", "d is not declared")] {
         let kind = FenceKind::Failover { verdict: "operator".into(), to: Some(name(wished)) };
         let (seen, reason) = (bench.role().epoch, "a test".to_owned());
-        let reply = bench.apply(Command::OpenFence { service: service(), kind, seen, reason });
+        let reply =
+            bench.apply(Command::Role(service(), RoleCommand::OpenFence { kind, seen, reason }));
         let Reply::Rejected(refused) = reply else { panic!("{wished}: {reply:?}") };
         assert!(refused.to_string().contains(why), "{refused}");
         assert!(bench.role().fence.is_none());

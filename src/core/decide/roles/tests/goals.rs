@@ -1,7 +1,7 @@
 //! A role change reaches the instance or the region that was asked for, or its record names the miss.
 
 use super::bench::*;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::reply::Reply;
 use crate::role::{FenceKind, Phase};
 use crate::spec::{Mode, Scope};
@@ -14,13 +14,15 @@ fn to_region(gone: &[&'static str]) -> Bench {
         one.locality.region = if one.name.as_str() == "a" { "eu" } else { "us" }.to_owned();
     }
     let mut bench = Bench::established(spec);
-    let reply = bench.apply(Command::PlanToRegion {
-        service: service(),
-        kind: FenceKind::Switchover { to: Some(name("b")) },
-        region: "us".to_owned(),
-        seen: bench.role().epoch,
-        reason: "storm".to_owned(),
-    });
+    let reply = bench.apply(Command::Role(
+        service(),
+        RoleCommand::PlanToRegion {
+            kind: FenceKind::Switchover { to: Some(name("b")) },
+            region: "us".to_owned(),
+            seen: bench.role().epoch,
+            reason: "storm".to_owned(),
+        },
+    ));
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     let id = bench.role().operation;
     bench.says("a", |seen| seen.prepared = id);

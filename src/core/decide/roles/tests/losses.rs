@@ -1,7 +1,7 @@
 //! A candidate that was granted and ended before it covered anything: what the next one is judged by.
 
 use super::bench::*;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::reply::Reply;
 use crate::role::{CompleteProof, FenceKind, Loss, OutProof, Proof};
 use crate::spec::{Mode, OnViolation};
@@ -21,7 +21,10 @@ fn fail(bench: &mut Bench) {
 fn approve(bench: &mut Bench) {
     let approval = bench.operation().approval.as_ref().unwrap().id;
     let (service, reason) = (service(), "yes".to_owned());
-    let reply = bench.apply(Command::AnswerApproval { service, approval, granted: true, reason });
+    let reply = bench.apply(Command::Role(
+        service,
+        RoleCommand::AnswerApproval { approval, granted: true, reason },
+    ));
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
 }
 

@@ -3,7 +3,7 @@
 use super::abroad::refusal;
 use super::bench::*;
 use crate::authz::{Principal, Role};
-use crate::command::Command;
+use crate::command::{Command, MoveCommand};
 use crate::spec::Mode;
 use crate::state::moves::{Area, MoveKind, Steer, Wish};
 use crate::state::role::question::Say;
@@ -12,7 +12,10 @@ fn begin(bench: &mut Bench, kind: MoveKind, region: &str, zone: &str) -> String 
     let area = Area { region: region.into(), zone: zone.into() };
     let wish =
         Box::new(Wish { kind, area, to_region: String::new(), parallel: 1, reason: "so".into() });
-    refusal(bench.apply_as(&Principal::new(Role::Operator, "ann"), Command::BeginMove { wish }))
+    refusal(bench.apply_as(
+        &Principal::new(Role::Operator, "ann"),
+        Command::Move(MoveCommand::Begin { wish }),
+    ))
 }
 
 fn end(bench: &Bench) -> Option<&str> {
@@ -59,7 +62,7 @@ fn a_step_is_refused_after_an_abort_or_a_skip_and_so_is_a_second_move_there() {
         assert_eq!(begin(&mut bench, MoveKind::Planned, "eu", ""), "");
         let (id, step) = (bench.state.revision(), bench.decide().commands.remove(0));
         assert!(begin(&mut bench, MoveKind::Planned, "eu", "z0").contains("runs in region eu"));
-        bench.apply(Command::SteerMove { id, steer, reason: "so".into() });
+        bench.apply(Command::Move(MoveCommand::Steer { id, steer, reason: "so".into() }));
         assert!(
             refusal(bench.apply_as(&Principal::cluster(), step)).contains("no move is to take")
         );

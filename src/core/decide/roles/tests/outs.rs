@@ -3,7 +3,7 @@
 use super::abroad::{LIMIT_MS, limited, refusal};
 use super::bench::*;
 use crate::authz::{Principal, Role};
-use crate::command::{Command, FullRenewal, Lapsed, Renewal};
+use crate::command::{Command, FullRenewal, Lapsed, Renewal, RoleCommand, SessionCommand};
 use crate::decide::Roles;
 use crate::id::{Nonce, RenewalNumber, SessionId};
 use crate::role::{AgentStart, Armed, HolderReport, OutProof};
@@ -20,7 +20,7 @@ fn a_hold_lapses_after_its_limit_and_the_loss_is_the_one_that_was_shown() {
         [(RenewalNumber(last.number.0 - 1), LIMIT_MS), (last.number, LIMIT_MS - 1)]
     {
         let (fence, last) = (bench.fence(), Lapsed { session: last.session, seen });
-        let early = Command::LapseHold { service: service(), fence, last, limit_ms };
+        let early = Command::Role(service(), RoleCommand::LapseHold { fence, last, limit_ms });
         assert!(refusal(bench.apply_as(&Principal::cluster(), early)).contains("has not waited"));
     }
     bench.run(LIMIT_MS - 2_000);
@@ -33,13 +33,13 @@ fn a_hold_lapses_after_its_limit_and_the_loss_is_the_one_that_was_shown() {
 /// The agent of `a` starts again under this run of a fencer.
 fn restart(bench: &mut Bench, run: u64) -> SessionId {
     let (by, nonce) = (Principal::new(Role::Agent, "s/a"), Nonce(99));
-    let open = Command::OpenSession {
+    let open = Command::Session(SessionCommand::Open {
         ttl_ms: 3_000,
         renew_interval_ms: 300,
         fence_budget_ms: 250,
         nonce,
         label: String::new(),
-    };
+    });
     let session = SessionId(bench.apply_as(&by, open).revision().unwrap().0);
     let row = &bench.role().instances[&name("a")];
     let start = AgentStart {
@@ -52,8 +52,10 @@ fn restart(bench: &mut Bench, run: u64) -> SessionId {
         fencer: Armed::Armed,
         run: Nonce(run),
     };
-    let start =
-        Command::AcceptStart { service: service(), instance: name("a"), start: Box::new(start) };
+    let start = Command::Role(
+        service(),
+        RoleCommand::AcceptStart { instance: name("a"), start: Box::new(start), level: None },
+    );
     assert_eq!(refusal(bench.apply_as(&by, start)), "");
     session
 }
@@ -127,7 +129,7 @@ pub fn only_a_hook_that_verified_the_host_to_be_off_is_a_proof() {
         let call = bench.state.outs()[&service()].call.as_ref().unwrap().id;
         bench.apply_as(
             &Principal::cluster(),
-            Command::EndHook { service: service(), call, is_off, detail: "so".into() },
+            Command::Role(service(), RoleCommand::EndHook { call, is_off, detail: "so".into() }),
         );
         bench.run(11_000);
         assert_eq!(bench.operation().out, out);

@@ -1,7 +1,7 @@
 //! A switchover that is announced: the primary checkpoints first, then it is fenced.
 
 use super::bench::*;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::id::Revision;
 use crate::reply::Reply;
 use crate::role::condition::{Condition, ConditionKind};
@@ -13,7 +13,8 @@ const FIVE_MINUTES: u64 = 300_000;
 
 pub fn announce(bench: &mut Bench, to: Option<&str>) -> Revision {
     let (service, seen, reason) = (service(), bench.role().epoch, "upgrade".to_owned());
-    let command = Command::PlanSwitchover { service, to: to.map(name), seen, reason };
+    let command =
+        Command::Role(service, RoleCommand::PlanSwitchover { to: to.map(name), seen, reason });
     let reply = bench.apply(command);
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     bench.role().operation.unwrap()

@@ -3,7 +3,7 @@
 use super::bench::*;
 use super::plans::announce;
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Expect};
+use crate::command::{Command, Expect, RoleCommand, SpecCommand};
 use crate::id::InstanceName;
 use crate::role::{CompleteProof, FenceKind, Phase, Proof};
 use crate::spec::{Mode, Scope, ServiceSpec, SyncScope};
@@ -94,7 +94,7 @@ pub fn no_copy_is_declared_outside_the_data_regions() {
     let mut bench = Bench::established(over_regions(SyncScope::Region));
     let mut spec = Box::new(over_regions(SyncScope::Region));
     spec.policy.placement.data_regions = vec!["eu".to_owned()];
-    let put = Command::PutService { spec, expect: Expect::Any };
+    let put = Command::Spec(SpecCommand::Put { spec, expect: Expect::Any, settings: None });
     let refused = format!("{:?}", bench.apply_as(&Principal::new(Role::Admin, "eve"), put));
     assert!(refused.contains("outside data_regions"), "{refused}");
 }
@@ -124,7 +124,13 @@ pub fn the_primary_stays_in_its_regions() {
     // The lists cannot leave out where the primary is, and only an admin adds to them.
     let mut other = over_regions(SyncScope::Everywhere);
     other.policy.placement.primary_regions = vec!["us".to_owned()];
-    let put = |spec| Command::PutService { spec: Box::new(spec), expect: Expect::Any };
+    let put = |spec| {
+        Command::Spec(SpecCommand::Put {
+            spec: Box::new(spec),
+            expect: Expect::Any,
+            settings: None,
+        })
+    };
     let admin = Principal::new(Role::Admin, "eve");
     let refused = format!("{:?}", bench.apply_as(&admin, put(other.clone())));
     assert!(refused.contains("switch over first"), "{refused}");
@@ -135,7 +141,8 @@ pub fn the_primary_stays_in_its_regions() {
     // People cannot name it either.
     let kind = FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) };
     let (seen, reason) = (bench.role().epoch, "because".to_owned());
-    let reply = bench.apply(Command::OpenFence { service: service(), kind, seen, reason });
+    let reply =
+        bench.apply(Command::Role(service(), RoleCommand::OpenFence { kind, seen, reason }));
     assert!(format!("{reply:?}").contains("may be in eu only"), "{reply:?}");
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.run(60_000);
@@ -166,7 +173,8 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
     let begin = |bench: &mut Bench, to: &str| {
         let (service, to, seen) = (service(), Some(name(to)), bench.role().epoch);
         let reason = "because".to_owned();
-        let reply = bench.apply(Command::PlanSwitchover { service, to, seen, reason });
+        let reply =
+            bench.apply(Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }));
         let id = reply.revision().unwrap();
         bench.says("a", |seen| seen.prepared = Some(id));
     };

@@ -2,7 +2,9 @@
 
 use super::bench::{at, name, spec};
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Entry, Expect};
+use crate::command::{
+    ClusterCommand, Command, Entry, Expect, MoveCommand, RoleCommand, SessionCommand, SpecCommand,
+};
 use crate::decide::facts::Facts;
 use crate::decide::moves::Moves;
 use crate::decide::roles::View;
@@ -33,24 +35,38 @@ impl Fleet {
     fn leaving(parallel: u32, hosts: &str) -> Self {
         let mut fleet = Self::default();
         let incarnation = Incarnation { counter: 1, id: 7 };
-        fleet.apply(Command::Bootstrap { incarnation, cluster: "lab".into(), timing: Timing::LAN });
-        fleet.apply(Command::RaiseFeatureLevel { to: FEATURE_LEVEL });
+        fleet.apply(Command::Cluster(ClusterCommand::Bootstrap {
+            incarnation,
+            cluster: "lab".into(),
+            timing: Timing::LAN,
+        }));
+        fleet.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL }));
         for (tier, host) in (0..).zip(hosts.chars()) {
             let mut spec = spec(Mode::Quorum);
             let service: ServiceName = format!("s{tier}").parse().unwrap();
             (spec.name, spec.policy.placement.tier) = (service.clone(), tier);
             spec.instances[1].locality.host = host.to_string();
-            fleet.apply(Command::PutService { spec: Box::new(spec), expect: Expect::Any });
+            fleet.apply(Command::Spec(SpecCommand::Put {
+                spec: Box::new(spec),
+                expect: Expect::Any,
+                settings: None,
+            }));
             for (disk, one) in (1..).zip(["a", "b", "c"]) {
                 fleet.start(&service, one, disk);
             }
-            fleet.apply(Command::GrantFirst { service: service.clone(), candidate: name("a") });
+            fleet.apply(Command::Role(
+                service.clone(),
+                RoleCommand::GrantFirst { candidate: name("a") },
+            ));
             fleet.promote(&service);
         }
         let area = Area { region: String::new(), zone: "z0".into() };
         let (kind, to_region, reason) = (MoveKind::Planned, String::new(), "so".into());
         let wish = Box::new(Wish { kind, area, to_region, parallel, reason });
-        fleet.apply_as(Principal::new(Role::Operator, "ann"), Command::BeginMove { wish });
+        fleet.apply_as(
+            Principal::new(Role::Operator, "ann"),
+            Command::Move(MoveCommand::Begin { wish }),
+        );
         fleet
     }
 
@@ -68,8 +84,13 @@ impl Fleet {
     fn start(&mut self, service: &ServiceName, one: &str, disk: u64) {
         let (by, nonce) = (Principal::new(Role::Agent, format!("{service}/{one}")), Nonce(disk));
         let (ttl_ms, renew_interval_ms, fence_budget_ms, label) = (3_000, 300, 250, one.into());
-        let open =
-            Command::OpenSession { ttl_ms, renew_interval_ms, fence_budget_ms, nonce, label };
+        let open = Command::Session(SessionCommand::Open {
+            ttl_ms,
+            renew_interval_ms,
+            fence_budget_ms,
+            nonce,
+            label,
+        });
         let Reply::SessionOpened { session, .. } = self.apply_as(by.clone(), open) else {
             panic!()
         };
@@ -84,16 +105,25 @@ impl Fleet {
         let start = Box::new(AgentStart { session, nonce, boot: 0, disk, seen, data, fencer, run });
         self.apply_as(
             by,
-            Command::AcceptStart { service: service.clone(), instance: name(one), start },
+            Command::Role(
+                service.clone(),
+                RoleCommand::AcceptStart { instance: name(one), start, level: None },
+            ),
         );
     }
 
     fn promote(&mut self, service: &ServiceName) {
         let (role, service) = (self.state.roles()[service].clone(), service.clone());
         let (epoch, timeline, switch) = (role.epoch, role.timeline, Lsn(100));
-        self.apply(Command::RecordPromotion { service: service.clone(), epoch, timeline, switch });
+        self.apply(Command::Role(
+            service.clone(),
+            RoleCommand::RecordPromotion { epoch, timeline, switch },
+        ));
         if let Some(operation) = role.operation {
-            self.apply(Command::AdvanceOperation { service, operation, phase: Phase::Done });
+            self.apply(Command::Role(
+                service,
+                RoleCommand::AdvanceOperation { operation, phase: Phase::Done },
+            ));
         }
     }
 
@@ -104,7 +134,7 @@ impl Fleet {
         let kind =
             self.state.operations()[&(service.clone(), role.operation.unwrap())].kind.clone();
         let (seen, reason) = (role.epoch, "so".to_owned());
-        self.apply(Command::OpenFence { service: service.clone(), kind, seen, reason });
+        self.apply(Command::Role(service.clone(), RoleCommand::OpenFence { kind, seen, reason }));
         let fence = self.state.revision();
         for (one, proof) in [("a", Proof::Resigned), ("b", Proof::Recruited)] {
             let row = &role.instances[&name(one)];
@@ -119,16 +149,19 @@ impl Fleet {
                 is_proven: true,
             });
             let by = Principal::new(Role::Agent, format!("{service}/{one}"));
-            self.apply_as(by, Command::RecordReceipt { service: service.clone(), receipt });
+            self.apply_as(
+                by,
+                Command::Role(
+                    service.clone(),
+                    RoleCommand::RecordReceipt { receipt, stopped: None },
+                ),
+            );
         }
         let (candidate, loss, approval) = (name("b"), Loss::NOTHING, None);
-        self.apply(Command::GrantRole {
-            service: service.clone(),
-            fence,
-            candidate,
-            loss,
-            approval,
-        });
+        self.apply(Command::Role(
+            service.clone(),
+            RoleCommand::GrantRole { fence, candidate, loss, approval },
+        ));
         self.promote(&service);
     }
 
@@ -136,7 +169,10 @@ impl Fleet {
     fn fail(&mut self, service: &str) {
         let service: ServiceName = service.parse().unwrap();
         let fence = self.state.roles()[&service].operation.unwrap();
-        self.apply(Command::CloseFence { service, fence, reason: "too slow".into() });
+        self.apply(Command::Role(
+            service,
+            RoleCommand::CloseFence { fence, reason: "too slow".into() },
+        ));
     }
 
     /// The services whose switchovers the leader begins within three seconds.
@@ -153,7 +189,7 @@ impl Fleet {
             let (term, skew, wall) = (Some(1), SkewVerdict::Agrees, WallMs(self.now));
             let view = View { state: &self.state, facts: &facts, term, skew, now, wall };
             for command in self.moves.decide(&view).commands {
-                if let Command::StepMove { service, .. } = &command {
+                if let Command::Move(MoveCommand::Step { service, .. }) = &command {
                     begun.push(service.to_string());
                 }
                 self.apply(command);

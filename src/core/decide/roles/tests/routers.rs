@@ -2,7 +2,7 @@
 
 use super::bench::*;
 use super::plans::announce;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::decide::facts::Routers;
 use crate::id::Revision;
 use crate::role::{FenceKind, Phase};
@@ -83,7 +83,7 @@ fn with_nobody_who_follows_nothing_is_waited_for() {
 fn a_switchover_that_is_given_up_lets_routers_in_again() {
     let (mut bench, id) = prepared(100);
     let reason = "no".to_owned();
-    bench.apply(Command::CloseFence { service: service(), fence: id, reason });
+    bench.apply(Command::Role(service(), RoleCommand::CloseFence { fence: id, reason }));
     assert_eq!((bench.role().routes_open, bench.operation().phase), (true, Phase::GivenUp));
     bench.proposals();
     bench.decide_for(&ALL, 3_000);

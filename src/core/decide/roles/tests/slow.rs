@@ -2,7 +2,7 @@
 
 use super::bench::*;
 use crate::authz::Principal;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand};
 use crate::decide::facts::Facts;
 use crate::decide::roles::verdict::{self, Verdict};
 use crate::role::condition::{Condition, ConditionKind};
@@ -114,7 +114,10 @@ fn the_load_that_stalled_one_primary_takes_the_role_from_no_other_but_a_death_do
         assert_eq!(bench.holder(), "b");
         if is_promoted {
             let (service, epoch) = (service(), bench.role().epoch);
-            let record = Command::RecordPromotion { service, epoch, timeline: 2, switch: Lsn(1) };
+            let record = Command::Role(
+                service,
+                RoleCommand::RecordPromotion { epoch, timeline: 2, switch: Lsn(1) },
+            );
             bench.apply_as(&Principal::cluster(), record);
         }
         bench.proposals();

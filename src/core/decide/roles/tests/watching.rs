@@ -2,7 +2,7 @@
 //! stream.
 
 use super::bench::*;
-use crate::command::Command;
+use crate::command::{Command, RoleCommand, SessionCommand};
 use crate::role::observe::{Observation, Run, Sight};
 use crate::role::{FenceKind, Phase, Proof};
 use crate::spec::{Mode, TooFewSync};
@@ -16,7 +16,7 @@ fn dead(seen: &mut Observation) {
 
 fn pause(bench: &mut Bench, paused: bool) {
     let (service, reason) = (service(), "by hand".to_owned());
-    bench.apply(Command::SetPause { service, paused, reason });
+    bench.apply(Command::Role(service, RoleCommand::SetPause { paused, reason }));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_dead_primary_that_nobody_can_follow_is_granted_again_if_it_does_not_help_it
     assert!(asked.without_out && asked.candidate == name("a"), "{asked:?}");
     let (service, reason) = (service(), "yes".to_owned());
     let (approval, granted) = (asked.id, true);
-    unseen.apply(Command::AnswerApproval { service, approval, granted, reason });
+    unseen.apply(Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason }));
     unseen.decide_for(&["a"], 600);
     assert_eq!((unseen.proposals(), unseen.holder()), (vec!["GrantRole".to_owned()], "a"));
 }
@@ -106,7 +106,7 @@ fn a_lapsed_primary_is_granted_again_at_once_where_nobody_else_is_left() {
     let session = bench.role().lease.as_ref().unwrap().session;
     let nonce = bench.state.sessions()[&session].nonce;
     let by = crate::authz::Principal::new(crate::authz::Role::Agent, "s/a");
-    bench.apply_as(&by, Command::CloseSession { session, nonce });
+    bench.apply_as(&by, Command::Session(SessionCommand::Close { session, nonce }));
     bench.run(12_000);
     assert!(bench.proposals().contains(&"GrantRole".to_owned()), "{:#?}", bench.lines);
     assert_eq!((bench.holder(), bench.open()), ("a", vec!["a"]));
@@ -208,7 +208,7 @@ fn who_was_granted_and_whose_lease_lapsed_before_it_promoted_is_not_waited_for()
     let session = bench.role().lease.as_ref().unwrap().session;
     let nonce = bench.state.sessions()[&session].nonce;
     let by = crate::authz::Principal::new(crate::authz::Role::Agent, "s/b");
-    bench.apply_as(&by, Command::CloseSession { session, nonce });
+    bench.apply_as(&by, Command::Session(SessionCommand::Close { session, nonce }));
     bench.decide_for(&ALL, 3 * TICK);
     assert_eq!(bench.proposals(), ["OpenFence"], "{:#?}", bench.lines);
 }
@@ -230,7 +230,7 @@ fn another_instance_that_fails_is_replaced_at_once() {
     let (service, timeline, switch) = (service(), 2, crate::role::Lsn(1));
     bench.apply_as(
         &crate::authz::Principal::cluster(),
-        Command::RecordPromotion { service, epoch, timeline, switch },
+        Command::Role(service, RoleCommand::RecordPromotion { epoch, timeline, switch }),
     );
     bench.says("b", dead);
     bench.decide_for(&ALL, 3 * TICK);

@@ -4,7 +4,7 @@ use super::abroad::refusal;
 use super::bench::*;
 use super::drills::Site;
 use crate::calendar::{Span, When};
-use crate::command::{Command, Lapsed};
+use crate::command::{ClusterCommand, Command, Lapsed, SessionCommand, WindowCommand};
 use crate::drill::Destination;
 use crate::id::Revision;
 use crate::role::observe::Run;
@@ -19,9 +19,9 @@ use crate::time::WallMs;
 impl Bench {
     fn add(&mut self, kind: WindowKind, selector: Selector, after_ms: u64, for_ms: u64) -> String {
         let when = When::Once(Span::of(WallMs(self.now + after_ms), for_ms));
-        refusal(self.apply(Command::AddWindow {
+        refusal(self.apply(Command::Window(WindowCommand::Add {
             spec: Box::new(WindowSpec { kind, selector, when, reason: "sale".into() }),
-        }))
+        })))
     }
 
     pub fn window(&mut self, kind: WindowKind, after_ms: u64, for_ms: u64) -> Revision {
@@ -144,10 +144,10 @@ fn a_scheduled_switchover_begins_once_in_its_time_or_is_dropped_with_the_reason(
 #[test]
 fn an_outage_counts_from_the_last_good_report_once_and_without_its_maintenance() {
     let mut site = Site::new(spec(Mode::Quorum));
-    site.bench.apply(Command::SetTargets {
+    site.bench.apply(Command::Cluster(ClusterCommand::SetTargets {
         tier: 1,
         targets: TierTargets { availability_ppm: Some(990_000), ..TierTargets::default() },
-    });
+    }));
     site.bench.window(WindowKind::Freeze, 0, 10_000);
     site.bench.window(WindowKind::Maintenance, 2_000, 3_000);
     let lost_at = WallMs(site.bench.now);
@@ -178,7 +178,10 @@ fn in_lease_mode_the_question_shows_the_bound_and_a_primary_that_returns_is_gran
     assert_eq!(bench.vote("bob", Say::No), "");
     let (epoch, session) = (bench.role().epoch, bench.role().lease.as_ref().unwrap().session);
     let lapsed = vec![Lapsed { session, seen: bench.state.sessions()[&session].renewed }];
-    bench.apply_as(&crate::authz::Principal::cluster(), Command::ExpireSessions { lapsed });
+    bench.apply_as(
+        &crate::authz::Principal::cluster(),
+        Command::Session(SessionCommand::Expire { lapsed }),
+    );
     bench.cut(&["a"], false, 3_000);
     assert!(bench.open() == ["a"] && bench.role().epoch > epoch, "{:#?}", bench.lines);
 }

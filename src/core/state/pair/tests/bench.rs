@@ -1,7 +1,7 @@
 //! The pair `shop` of the sites `eu` and `us`, with the partitions `emea` and `amer`.
 
 use crate::authz::{Principal, Role};
-use crate::command::{Command, Entry, Expect};
+use crate::command::{ClusterCommand, Command, Entry, Expect, SpecCommand};
 use crate::decide::facts::Facts;
 use crate::decide::pairs::Pairs;
 use crate::decide::roles::View;
@@ -115,12 +115,12 @@ impl Bench {
     pub fn at_level(level: u32) -> Self {
         let mut bench = Self { state: State::default(), now: 1_000, leader: Pairs::default() };
         let incarnation = Incarnation { counter: 1, id: 7 };
-        done(bench.apply(Command::Bootstrap {
+        done(bench.apply(Command::Cluster(ClusterCommand::Bootstrap {
             incarnation,
             cluster: "lab".into(),
             timing: Timing::LAN,
-        }));
-        done(bench.apply(Command::RaiseFeatureLevel { to: level }));
+        })));
+        done(bench.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: level })));
         done(bench.put(service("eu")));
         done(bench.put(service("us")));
         bench
@@ -165,17 +165,21 @@ impl Bench {
     }
 
     pub fn put(&mut self, spec: ServiceSpec) -> Reply {
-        self.apply(Command::PutService { spec: Box::new(spec), expect: Expect::Any })
+        self.apply(Command::Spec(SpecCommand::Put {
+            spec: Box::new(spec),
+            expect: Expect::Any,
+            settings: None,
+        }))
     }
 
     pub fn declare(&mut self, spec: PairSpec) -> Reply {
         let pair = spec.name.clone();
         let change = Box::new(PairChange::Declare { spec, expect: Expect::Any });
-        self.apply(Command::ChangePair { pair, change })
+        self.apply(Command::Pair(pair, change))
     }
 
     pub fn change_as(&mut self, by: &Principal, change: PairChange) -> Reply {
-        self.apply_as(by, Command::ChangePair { pair: name("shop"), change: Box::new(change) })
+        self.apply_as(by, Command::Pair(name("shop"), Box::new(change)))
     }
 
     pub fn change(&mut self, change: PairChange) -> Reply {
@@ -264,10 +268,10 @@ impl Bench {
     /// A new life of the cluster, in which no site has a primary yet.
     pub fn restore(&mut self) {
         let incarnation = Incarnation { counter: self.state.incarnation().counter + 1, id: 7 };
-        done(self.apply(Command::BeginIncarnation {
+        done(self.apply(Command::Cluster(ClusterCommand::BeginIncarnation {
             incarnation,
             reason: "a test".into(),
             hold_ms: None,
-        }));
+        })));
     }
 }

@@ -1,7 +1,7 @@
 //! What a declaration refuses, and what a pair demands of services.
 
 use super::bench::{Bench, EU, US, done, name, partition, refused, service, shop, site, unchanged};
-use crate::command::{Command, Expect};
+use crate::command::{Command, Expect, ServiceCommand};
 use crate::reply::{Rejection, Reply};
 use crate::site::{Fact, Task};
 use crate::spec::{Mode, PairSpec, PartitionSpec, Policy, ServiceSpec, TopologyKind};
@@ -22,12 +22,10 @@ fn assign(bench: &mut Bench, service: &str, to: Option<&str>) -> Reply {
     let (service, partition) = (name(service), name("emea"));
     let key = (service, partition);
     let seen = bench.state.partitions()[&key].epoch;
-    bench.apply(Command::AssignPartition {
-        service: key.0,
-        partition: key.1,
-        to: to.map(name),
-        seen,
-    })
+    bench.apply(Command::Service(
+        key.0,
+        ServiceCommand::AssignPartition { partition: key.1, to: to.map(name), seen },
+    ))
 }
 
 #[test]
@@ -128,7 +126,7 @@ fn no_pair_is_declared_below_its_feature_level() {
 fn a_site_cannot_be_deleted_or_lose_its_hold_limit() {
     let mut bench = Bench::undeclared();
     done(bench.declare(shop()));
-    let delete = Command::DeleteService { service: site(US), expect: Expect::Any };
+    let delete = Command::Service(site(US), ServiceCommand::Delete { expect: Expect::Any });
     refused(bench.apply(delete.clone()), "it is a site of shop");
     let endless = ServiceSpec { policy: Policy::default_for(Mode::Quorum), ..service("us") };
     refused(bench.put(endless), "this site of shop");

@@ -2,7 +2,7 @@
 
 use super::bench::{Bench, HOLD_MS, INSTANCES, agent, done, name, site};
 use crate::authz::Principal;
-use crate::command::{Command, FullRenewal, Lapsed, Renewal};
+use crate::command::{Command, FullRenewal, Lapsed, Renewal, RoleCommand, SessionCommand};
 use crate::id::{Epoch, Nonce, RenewalNumber, Revision};
 use crate::reply::{RenewalOutcome, Reply};
 use crate::role::{
@@ -33,13 +33,13 @@ impl Bench {
     /// A new session of an instance's agent. For the holder it becomes the lease.
     pub fn start(&mut self, side: Side, instance: &str) {
         let (by, service) = (agent(side, instance), site(side));
-        let open = Command::OpenSession {
+        let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
             nonce: NONCE,
             label: String::new(),
-        };
+        });
         let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
         let row = self.state.roles().get(&service).and_then(|it| it.instances.get(instance));
         let (boot, seen) = row.map(|it| (it.boot, it.pledged)).unwrap_or_default();
@@ -48,25 +48,32 @@ impl Bench {
             Some(DataIdentity { system: 1, generation: 1, epoch, position: None, out_of_recovery });
         let (nonce, fencer, run) = (NONCE, Armed::Armed, Nonce(0));
         let start = Box::new(AgentStart { session, nonce, boot, disk: 1, seen, data, fencer, run });
-        done(self.apply_as(&by, Command::AcceptStart { service, instance: name(instance), start }));
+        done(self.apply_as(
+            &by,
+            Command::Role(
+                service,
+                RoleCommand::AcceptStart { instance: name(instance), start, level: None },
+            ),
+        ));
     }
 
     /// Instance `a` becomes the first primary, and serves.
     pub fn adopt(&mut self, side: Side) {
         INSTANCES.into_iter().for_each(|it| self.start(side, it));
-        done(self.as_cluster(Command::GrantFirst { service: site(side), candidate: name("a") }));
+        done(self.as_cluster(Command::Role(
+            site(side),
+            RoleCommand::GrantFirst { candidate: name("a") },
+        )));
         self.serve(side);
     }
 
     fn serve(&mut self, side: Side) {
         assert!(self.renew(side));
         let ServiceRole { epoch, timeline, .. } = self.role(side);
-        done(self.as_cluster(Command::RecordPromotion {
-            service: site(side),
-            epoch,
-            timeline,
-            switch: Lsn(1),
-        }));
+        done(self.as_cluster(Command::Role(
+            site(side),
+            RoleCommand::RecordPromotion { epoch, timeline, switch: Lsn(1) },
+        )));
     }
 
     /// Whether the lease was extended.
@@ -104,18 +111,26 @@ impl Bench {
     }
 
     pub fn expire(&mut self, side: Side) {
-        self.as_cluster(Command::ExpireSessions { lapsed: vec![self.last_renewal(side)] });
+        self.as_cluster(Command::Session(SessionCommand::Expire {
+            lapsed: vec![self.last_renewal(side)],
+        }));
         assert_eq!(self.role(side).lease, None);
     }
 
     pub fn lapse_hold(&mut self, side: Side) {
         let (service, fence, last) = (site(side), self.fence(side), self.last_renewal(side));
-        done(self.as_cluster(Command::LapseHold { service, fence, last, limit_ms: HOLD_MS }));
+        done(self.as_cluster(Command::Role(
+            service,
+            RoleCommand::LapseHold { fence, last, limit_ms: HOLD_MS },
+        )));
     }
 
     pub fn open_fence(&mut self, side: Side, kind: FenceKind) {
         let (service, seen) = (site(side), self.role(side).epoch);
-        done(self.apply(Command::OpenFence { service, kind, seen, reason: "a test".into() }));
+        done(self.apply(Command::Role(
+            service,
+            RoleCommand::OpenFence { kind, seen, reason: "a test".into() },
+        )));
     }
 
     /// Instance `b` takes the role from `a`, under the open fence or a new one.
@@ -137,17 +152,14 @@ impl Bench {
             });
             done(self.apply_as(
                 &agent(side, instance),
-                Command::RecordReceipt { service: site(side), receipt },
+                Command::Role(site(side), RoleCommand::RecordReceipt { receipt, stopped: None }),
             ));
         }
         let (service, candidate, loss) = (site(side), name("b"), Loss::NOTHING);
-        done(self.as_cluster(Command::GrantRole {
+        done(self.as_cluster(Command::Role(
             service,
-            fence,
-            candidate,
-            loss,
-            approval: None,
-        }));
+            RoleCommand::GrantRole { fence, candidate, loss, approval: None },
+        )));
         self.serve(side);
     }
 }

@@ -5,7 +5,7 @@ use super::bench::{
 };
 use super::roles::BOOT;
 use crate::authz::Principal;
-use crate::command::{Command, Expect};
+use crate::command::{Command, Expect, RoleCommand, ServiceCommand};
 use crate::lease::Rules;
 use crate::reply::Reply;
 use crate::role::{FenceKind, HolderInstant, MachineBoot};
@@ -145,7 +145,10 @@ fn the_yes_fences_the_primary_for_good_and_shuts_its_gates() {
     assert_eq!(bench.order(EU).task, Task::Close);
     let (service, fence) = (site(EU), bench.fence(EU));
     refused(
-        bench.apply(Command::CloseFence { service, fence, reason: "a test".into() }),
+        bench.apply(Command::Role(
+            service,
+            RoleCommand::CloseFence { fence, reason: "a test".into() },
+        )),
         "has given this site up",
     );
 }
@@ -280,7 +283,7 @@ fn operators_can_refill_a_lost_site_without_an_export_once_it_is_taken_over() {
 
 #[test]
 fn a_lost_site_that_never_returns_is_deleted_together_with_its_pair() {
-    let delete = Command::DeleteService { service: site(EU), expect: Expect::Any };
+    let delete = Command::Service(site(EU), ServiceCommand::Delete { expect: Expect::Any });
     refused(fenced().apply(delete.clone()), "it is a site of shop");
     let mut bench = taken();
     done(bench.report(US, Fact::Confirmed));

@@ -1,6 +1,7 @@
 //! What the bench's agents and servers do in one tick: hear, renew, take a step, stream and report.
 
 use super::*;
+use crate::command::{RoleCommand, SessionCommand};
 
 impl Bench {
     pub fn hear(&mut self, who: &str) {
@@ -71,15 +72,15 @@ impl Bench {
         }
     }
 
-    /// As [`Command::RecordReceipt`], with the instant at which all had ended.
+    /// A receipt with the instant at which all had ended.
     pub(super) fn ends(&self, who: &str, receipt: Receipt) -> Command {
         let (service, receipt) = (service(), Box::new(receipt));
         if receipt.proof < Proof::Stopped {
-            return Command::RecordReceipt { service, receipt };
+            return Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: None });
         }
         let boot = MachineBoot(self.agents[who].notebook.disk);
         let stopped = StopInstant { boot, at: HolderInstant(self.now * 1_000) };
-        Command::RecordStop { service, receipt, stopped }
+        Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) })
     }
 
     /// A new session of the same start, after a fence ended the old one.
@@ -98,18 +99,20 @@ impl Bench {
             fencer: Armed::Armed,
             run: Nonce(0),
         };
-        let open = Command::OpenSession {
+        let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
             nonce,
             label: who.into(),
-        };
+        });
         let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
         start.session = session;
         let (start, instance) = (Box::new(start), name(who));
-        let reply =
-            self.apply_as(&by, Command::AcceptStart { service: service(), instance, start });
+        let reply = self.apply_as(
+            &by,
+            Command::Role(service(), RoleCommand::AcceptStart { instance, start, level: None }),
+        );
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
         let sim = self.agents.get_mut(who).unwrap();
         (sim.session, sim.number) = (session, 0);
@@ -166,14 +169,20 @@ impl Bench {
             Step::SendReceipt => self.send_receipt(who),
             Step::ReportCovered(set) => {
                 let (epoch, set) = (sim.notebook.led, *set);
-                self.say(who, Command::ConfirmCovered { service: service(), epoch, set });
+                self.say(who, Command::Role(service(), RoleCommand::ConfirmCovered { epoch, set }));
             }
             Step::ReportPromoted(epoch) => {
                 let (timeline, switch) = (sim.wal.timeline, Lsn(forked_at));
                 let epoch = *epoch;
                 let service = service();
                 sim.world.unrouted = false;
-                self.say(who, Command::RecordPromotion { service, epoch, timeline, switch });
+                self.say(
+                    who,
+                    Command::Role(
+                        service,
+                        RoleCommand::RecordPromotion { epoch, timeline, switch },
+                    ),
+                );
             }
             _ => {}
         }

@@ -1,6 +1,11 @@
 //! The numbers and sizes under which commands are in old logs.
 
 use super::*;
+use crate::authz::Principal;
+use crate::id::{Epoch, Incarnation, Nonce, RenewalNumber, SessionId};
+use crate::role::HolderReport;
+use crate::state::legacy::command::encode;
+use crate::time::WallMs;
 
 fn renewal() -> Renewal {
     Renewal {
@@ -29,7 +34,7 @@ fn report() -> HolderReport {
 fn renewals_without_a_report_cost_what_they_always_did_and_one_with_it_a_few_bytes() {
     let size = |batch: &[FullRenewal], level| {
         let command = Command::renew(batch, level);
-        (postcard::to_stdvec(&command).expect("it encodes").len(), command.level())
+        (encode(&command).len(), command.level())
     };
     let plain: Vec<FullRenewal> = (0..1_000).map(|_| renewal().into()).collect();
     let mut one = plain.clone();
@@ -48,30 +53,32 @@ fn a_command_keeps_the_number_under_which_it_is_in_old_logs() {
     let election = || "a".parse().expect("a name");
     let (session, nonce, expect) = (SessionId(3), Nonce(4), Expect::Any);
     let epoch = Epoch { incarnation: 1, revision: Revision(2) };
-    let number = |command: &Command| postcard::to_stdvec(command).expect("it encodes")[0];
-    let resign = Command::Resign { election: election(), session, nonce };
-    assert_eq!(postcard::to_stdvec(&resign), Ok(vec![18, 1, b'a', 3, 4]));
-    assert_eq!(number(&Command::DeleteElection { election: election(), expect }), 21);
-    let under = Command::ResignEpoch { election: election(), session, nonce, epoch };
+    let number = |command: &Command| encode(command)[0];
+    let resign = Command::Election(election(), ElectionCommand::Resign { session, nonce });
+    assert_eq!(encode(&resign), [18, 1, b'a', 3, 4]);
+    assert_eq!(number(&Command::Election(election(), ElectionCommand::Delete { expect })), 21);
+    let under =
+        Command::Election(election(), ElectionCommand::ResignEpoch { session, nonce, epoch });
     assert_eq!(number(&under), 22);
     let service = || "s".parse().expect("a name");
-    let pause = Command::SetPause { service: service(), paused: true, reason: String::new() };
+    let pause =
+        Command::Role(service(), RoleCommand::SetPause { paused: true, reason: String::new() });
     assert_eq!((number(&pause), pause.level()), (39, 2));
     let full = FullRenewal { renewal: renewal(), report: Some(Box::new(report())) };
     let holders = Command::renew(&[renewal().into(), full], REPORTS_LEVEL);
     assert_eq!((number(&holders), holders.level()), (40, 3));
     let (seen, reason) = (epoch, String::new());
-    let plan = Command::PlanSwitchover { service: service(), to: None, seen, reason };
+    let plan = Command::Role(service(), RoleCommand::PlanSwitchover { to: None, seen, reason });
     assert_eq!((number(&plan), plan.level()), (42, 4));
     let (service, work) = (service(), Revision(1));
-    let end = Command::EndWork { service, work, reason: String::new() };
+    let end = Command::Work(service, WorkCommand::End { work, reason: String::new() });
     assert_eq!((number(&end), end.level()), (47, 9));
     let service = || "s".parse().expect("a name");
     let candidate = "i".parse().expect("a name");
-    assert_eq!(number(&Command::GrantFirst { service: service(), candidate }), 25);
+    assert_eq!(number(&Command::Role(service(), RoleCommand::GrantFirst { candidate })), 25);
     let by = Principal::cluster();
     assert_eq!(Entry::new(WallMs(0), by.clone(), None, &pause).version, 2);
     assert_eq!(Entry::new(WallMs(0), by, None, &resign).version, 1);
     let incarnation = Incarnation { counter: 1, id: 7 };
-    assert_eq!(number(&Command::OpenGrants { incarnation }), 23);
+    assert_eq!(number(&Command::Cluster(ClusterCommand::OpenGrants { incarnation })), 23);
 }

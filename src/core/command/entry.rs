@@ -1,0 +1,86 @@
+//! The envelope of a command in the log.
+
+use serde::{Deserialize, Serialize};
+
+use super::Command;
+use crate::authz::Principal;
+use crate::id::{ClientId, ElectionName, Serial, ServiceName};
+use crate::state::legacy;
+use crate::time::WallMs;
+
+/// Highest version of [`Entry`] and everything in it; an entry carries the one its command needs
+/// ([`Command::level`]), so that a cluster of two releases goes on with what both can read. Lower
+/// ones stay readable (N and N-1 run together); a higher one than the replicated feature level is
+/// refused by every binary alike, and a binary that is too old for the level stops before it
+/// misreads anything (see [`crate::state::version`]).
+pub const ENTRY_VERSION: u16 = 14;
+
+/// One log entry's content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    /// What it takes to read it: at most [`ENTRY_VERSION`] of the proposer. It must stay the first
+    /// field in every release: it is read before anything else is believed.
+    pub version: u16,
+    /// The proposer's wall clock, for people only.
+    pub at: WallMs,
+    /// The caller; the node that took the request vouches for it.
+    pub by: Principal,
+    /// For deduplication: a command sent again is answered with the first one's reply.
+    pub request: Option<Request>,
+    /// What the command touches. It stands outside `body` so that an entry whose body cannot be
+    /// read quarantines that one service and nothing else.
+    pub scope: Scope,
+    /// A [`Command`], encoded by [`Entry::new`].
+    pub body: Vec<u8>,
+}
+
+/// Which attempt of which client lane a command is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Request {
+    /// The lane.
+    pub client: ClientId,
+    /// Its number in the lane.
+    pub serial: Serial,
+}
+
+/// What an entry may touch.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Scope {
+    /// Cluster-wide tables.
+    Cluster,
+    /// One service and its partitions.
+    Service(ServiceName),
+    /// One election.
+    Election(ElectionName),
+    /// Sessions, and through them the leases they hold.
+    Sessions,
+}
+
+impl Entry {
+    /// Encodes `command` for the log.
+    pub fn new(at: WallMs, by: Principal, request: Option<Request>, command: &Command) -> Self {
+        let body = legacy::command::encode(command);
+        Self { version: command.level(), at, by, request, scope: command.scope(), body }
+    }
+
+    /// The bytes that go into the log.
+    pub fn encode(&self) -> Vec<u8> {
+        postcard::to_stdvec(self).expect("an entry has no type postcard refuses")
+    }
+
+    /// Reads an entry back.
+    ///
+    /// # Errors
+    /// The decoder's own error; the caller decides what a poison entry means.
+    pub fn decode(bytes: &[u8]) -> Result<Self, postcard::Error> {
+        postcard::from_bytes(bytes)
+    }
+
+    /// The command inside.
+    ///
+    /// # Errors
+    /// The decoder's own error.
+    pub fn command(&self) -> Result<Command, postcard::Error> {
+        legacy::command::decode(&self.body)
+    }
+}

@@ -1,0 +1,147 @@
+//! What can be asked of the replicated state: one closed enum, the only way to change it.
+//!
+//! A command names what it saw (a revision, a renewal number, an epoch), so that `apply` can judge
+//! it from the log alone. None carries a local clock; wall time is for people.
+
+mod cluster;
+mod election;
+mod entry;
+mod operations;
+mod role;
+mod service;
+mod session;
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::cluster::{ClusterCommand, Refusal};
+pub use self::election::ElectionCommand;
+pub use self::entry::{ENTRY_VERSION, Entry, Request, Scope};
+pub use self::operations::{DrillCommand, MoveCommand, WindowCommand, WorkCommand};
+pub use self::role::RoleCommand;
+pub use self::service::{ServiceCommand, SpecCommand};
+pub use self::session::{FullRenewal, Lapsed, PlacedReports, Renewal, SessionCommand, UnusedGrant};
+use crate::id::{ElectionName, Revision, ServiceName};
+use crate::role::Armed;
+use crate::state::cutover::CutoverChange;
+use crate::state::pair::PairChange;
+use crate::state::version::{PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
+
+/// A condition on the row a command changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Expect {
+    /// Any state will do.
+    #[default]
+    Any,
+    /// The row must not exist.
+    Absent,
+    /// The row must exist and was last changed by this revision.
+    Revision(Revision),
+}
+
+/// Everything that can change the state, with one variant for each family of commands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// The cluster row, the members, and records that no table holds.
+    Cluster(ClusterCommand),
+    /// Sessions, and through them the leases that they hold.
+    Session(SessionCommand),
+    /// One election.
+    Election(ElectionName, ElectionCommand),
+    /// The declaration of a service, which names the service itself.
+    Spec(SpecCommand),
+    /// A declared service, apart from its role.
+    Service(ServiceName, ServiceCommand),
+    /// The role of one service (protocol.md B, D, G, H).
+    Role(ServiceName, RoleCommand),
+    /// A restart, reload or reinit of the instances of one service.
+    Work(ServiceName, WorkCommand),
+    /// Evacuations and failbacks.
+    Move(MoveCommand),
+    /// Freezes, times of maintenance and scheduled switchovers.
+    Window(WindowCommand),
+    /// Drills.
+    Drill(DrillCommand),
+    /// A pair of sites.
+    Pair(ServiceName, Box<PairChange>),
+    /// A restore or an upgrade of a service.
+    Cutover(ServiceName, Box<CutoverChange>),
+}
+
+impl Command {
+    /// The entry for a batch of renewals in a cluster at this feature level: reports travel only where
+    /// every member can read them.
+    pub fn renew(batch: &[FullRenewal], feature_level: u32) -> Self {
+        let (renewals, mut reports) = FullRenewal::split(batch);
+        if feature_level < REPORTS_LEVEL {
+            reports.clear();
+        }
+        for (_, report) in &mut reports {
+            // A weak fencer keeps no hold limit (K5).
+            if feature_level < REGIONS_LEVEL || report.armed == Armed::Weak {
+                report.hold_limit_ms = 0;
+            }
+        }
+        Self::Session(SessionCommand::Renew { renewals, reports })
+    }
+
+    /// The feature level that every member must have before this command may be in the log. Each family
+    /// names the level of each command, and has no default.
+    pub fn level(&self) -> u16 {
+        let level = match self {
+            Self::Cluster(command) => command.level(),
+            Self::Session(command) => command.level(),
+            Self::Election(_, command) => command.level(),
+            Self::Spec(command) => command.level(),
+            Self::Service(_, command) => command.level(),
+            Self::Role(_, command) => command.level(),
+            Self::Work(_, command) => command.level(),
+            Self::Move(command) => command.level(),
+            Self::Window(command) => command.level(),
+            Self::Drill(command) => command.level(),
+            Self::Pair(..) => PAIRS_LEVEL,
+            Self::Cutover(_, change) => change.level(),
+        };
+        u16::try_from(level).expect("feature levels are small")
+    }
+
+    /// The name of the attempt in the audit record of a refusal.
+    pub(crate) fn attempt(&self) -> &'static str {
+        match self {
+            Self::Cluster(command) => command.attempt(),
+            Self::Session(command) => command.attempt(),
+            Self::Election(_, command) => command.attempt(),
+            Self::Spec(command) => command.attempt(),
+            Self::Service(_, command) => command.attempt(),
+            Self::Role(_, command) => command.attempt(),
+            Self::Work(_, command) => command.attempt(),
+            Self::Move(command) => command.attempt(),
+            Self::Window(command) => command.attempt(),
+            Self::Drill(command) => command.attempt(),
+            Self::Pair(_, change) => change.attempt(),
+            Self::Cutover(_, change) => change.attempt(),
+        }
+    }
+
+    /// What this command may touch.
+    pub fn scope(&self) -> Scope {
+        match self {
+            Self::Spec(SpecCommand::Put { spec, .. } | SpecCommand::AllowPolicy { spec, .. }) => {
+                Scope::Service(spec.name.clone())
+            }
+            Self::Service(service, _)
+            | Self::Role(service, _)
+            | Self::Work(service, _)
+            | Self::Move(MoveCommand::Step { service, .. })
+            | Self::Pair(service, _)
+            | Self::Cutover(service, _) => Scope::Service(service.clone()),
+            Self::Election(election, _) => Scope::Election(election.clone()),
+            Self::Session(_) => Scope::Sessions,
+            Self::Cluster(_)
+            | Self::Move(MoveCommand::Begin { .. } | MoveCommand::Steer { .. })
+            | Self::Window(_)
+            | Self::Drill(_) => Scope::Cluster,
+        }
+    }
+}

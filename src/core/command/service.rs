@@ -1,0 +1,68 @@
+//! Commands about the declaration of a service.
+
+use serde::{Deserialize, Serialize};
+
+use super::Expect;
+use crate::id::{Epoch, InstanceName, PartitionName};
+use crate::spec::{ServiceSpec, Settings};
+use crate::state::recovery::Outage;
+use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL};
+
+/// The declaration of a service, which names the service itself.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SpecCommand {
+    /// Declares or changes a service. Without `settings`, the settings of its servers stay.
+    Put { spec: Box<ServiceSpec>, settings: Option<Box<Settings>>, expect: Expect },
+    /// An approver allows the policy of this declaration, which is weaker than the one in force (H5).
+    AllowPolicy { spec: Box<ServiceSpec>, reason: String },
+}
+
+impl SpecCommand {
+    pub(super) fn level(&self) -> u32 {
+        match self {
+            Self::Put { spec, settings: None, .. } => spec.policy.level(),
+            Self::Put { spec, settings: Some(_), .. } => spec.policy.level().max(UPKEEP_LEVEL),
+            Self::AllowPolicy { .. } => REGIONS_LEVEL,
+        }
+    }
+
+    pub(super) fn attempt(&self) -> &'static str {
+        match self {
+            Self::Put { .. } => "service.put",
+            Self::AllowPolicy { .. } => "policy.allow",
+        }
+    }
+}
+
+/// A declared service, apart from its role.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceCommand {
+    /// Removes a service.
+    Delete { expect: Expect },
+    /// A human looked at a quarantined service and lets it go on.
+    ReleaseQuarantine { reason: String },
+    /// Gives a partition to an instance (or to none) under a new epoch.
+    AssignPartition { partition: PartitionName, to: Option<InstanceName>, seen: Epoch },
+    /// The leader records a time without writes that is over.
+    RecordOutage { outage: Box<Outage> },
+}
+
+impl ServiceCommand {
+    pub(super) fn level(&self) -> u32 {
+        match self {
+            Self::Delete { .. } | Self::ReleaseQuarantine { .. } | Self::AssignPartition { .. } => {
+                FIRST_FEATURE_LEVEL
+            }
+            Self::RecordOutage { .. } => DRILLS_LEVEL,
+        }
+    }
+
+    pub(super) fn attempt(&self) -> &'static str {
+        match self {
+            Self::Delete { .. } => "service.delete",
+            Self::ReleaseQuarantine { .. } => "service.release",
+            Self::AssignPartition { .. } => "partition.assign",
+            Self::RecordOutage { .. } => "outage.record",
+        }
+    }
+}

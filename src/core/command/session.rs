@@ -1,0 +1,122 @@
+//! Commands about sessions, and the batches in which renewals travel.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{ElectionName, Epoch, Nonce, RenewalNumber, Revision, SessionId};
+use crate::role::HolderReport;
+use crate::state::version::{FIRST_FEATURE_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
+
+/// Sessions, and through them the leases that they hold.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SessionCommand {
+    /// Opens a session; its id is this entry's revision.
+    Open { ttl_ms: u64, renew_interval_ms: u64, fence_budget_ms: u64, nonce: Nonce, label: String },
+    /// Extends sessions; one entry per tick for all that renewed (C4). A renewal of the lease of a role has
+    /// a report, which names the place of that renewal.
+    Renew { renewals: Vec<Renewal>, reports: PlacedReports },
+    /// The client ends its session; its leases go to the next at once.
+    Close { session: SessionId, nonce: Nonce },
+    /// The leader saw these sessions lapse; each names the renewal it saw (C4).
+    Expire { lapsed: Vec<Lapsed> },
+    /// The leader saw these grants unused for the grant timeout (C8); ends their sessions, unless
+    /// they confirmed another grant that is in force.
+    ExpireGrants { unused: Vec<UnusedGrant> },
+}
+
+impl SessionCommand {
+    pub(super) fn level(&self) -> u32 {
+        match self {
+            Self::Renew { reports, .. } if reports.is_empty() => FIRST_FEATURE_LEVEL,
+            Self::Renew { reports, .. } if reports.iter().any(|(_, it)| it.hold_limit_ms > 0) => {
+                REGIONS_LEVEL
+            }
+            Self::Renew { .. } => REPORTS_LEVEL,
+            Self::Open { .. }
+            | Self::Close { .. }
+            | Self::Expire { .. }
+            | Self::ExpireGrants { .. } => FIRST_FEATURE_LEVEL,
+        }
+    }
+
+    pub(super) fn attempt(&self) -> &'static str {
+        match self {
+            Self::Open { .. } => "session.open",
+            Self::Renew { .. } => "session.renew",
+            Self::Close { .. } => "session.close",
+            Self::Expire { .. } => "session.expire",
+            Self::ExpireGrants { .. } => "grant.expire",
+        }
+    }
+}
+
+/// One session's renewal (C4).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Renewal {
+    /// Which session.
+    pub session: SessionId,
+    /// Which start of the client; another one is refused.
+    pub nonce: Nonce,
+    /// Rises by at least one each time it is sent anew.
+    pub number: RenewalNumber,
+    /// The newest number whose acknowledgement the client has seen.
+    pub acked: RenewalNumber,
+    /// The highest grant (revision of its epoch) the client knows it holds; a lease is confirmed
+    /// when a renewal, or a proclamation under its epoch, names its grant or a later one (C8).
+    pub known_grant: Revision,
+}
+
+/// A renewal on its way to the log, with what it says of the role that its session holds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FullRenewal {
+    /// As every session sends it.
+    pub renewal: Renewal,
+    /// Of the holder of a role. Boxed: a batch holds thousands that have none.
+    pub report: Option<Box<HolderReport>>,
+}
+
+/// Reports beside renewals, each with the place of its renewal; places rise.
+pub type PlacedReports = Vec<(u32, HolderReport)>;
+
+impl FullRenewal {
+    /// The two lists that a batch travels as.
+    pub fn split(batch: &[Self]) -> (Vec<Renewal>, PlacedReports) {
+        let report = |(full, place): (&Self, u32)| Some((place, *full.report.as_deref()?));
+        let reports = batch.iter().zip(0u32..).filter_map(report).collect();
+        (batch.iter().map(|full| full.renewal).collect(), reports)
+    }
+
+    /// The batch of two lists; a report of a place that is not there is dropped.
+    pub fn join(renewals: Vec<Renewal>, reports: PlacedReports) -> Vec<Self> {
+        let mut batch: Vec<Self> = renewals.into_iter().map(Self::from).collect();
+        for (place, report) in reports {
+            if let Some(full) = batch.get_mut(place as usize) {
+                full.report = Some(Box::new(report));
+            }
+        }
+        batch
+    }
+}
+
+impl From<Renewal> for FullRenewal {
+    fn from(renewal: Renewal) -> Self {
+        Self { renewal, report: None }
+    }
+}
+
+/// A session the leader believes lapsed, and the renewal it saw last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lapsed {
+    /// Which session.
+    pub session: SessionId,
+    /// Compare-and-set: a renewal committed first wins.
+    pub seen: RenewalNumber,
+}
+
+/// A grant the leader believes was never acted on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnusedGrant {
+    /// Which election.
+    pub election: ElectionName,
+    /// Its epoch; compare-and-set together with "not confirmed".
+    pub epoch: Epoch,
+}
