@@ -7,6 +7,7 @@
 mod approvals;
 mod bypass;
 mod detection;
+mod level;
 mod pair;
 mod placement;
 mod safer;

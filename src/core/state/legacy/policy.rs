@@ -8,10 +8,7 @@ use crate::spec::{
     Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, LossBound, LoweredSync, Mode,
     Placement, Policy, ReadWeights, Scope, Survive, TooFewSync,
 };
-use crate::state::version::{
-    DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL,
-    REGIONS_LEVEL, STRICT_LEVEL,
-};
+use crate::state::version::{DETECTION_LEVEL, REGIONS_LEVEL};
 
 /// The mode, and with the third word a strict one: only commits that wait can wait for less. The fourth
 /// is one of the first three, with how far operations wait for routers. The fifth adds where copies are.
@@ -65,44 +62,6 @@ enum Word {
     QuorumStrict,
 }
 
-impl Policy {
-    fn has_sixth_word(&self) -> bool {
-        self.approvals != Approvals::default() || !self.read_weights.0.is_empty()
-    }
-
-    fn has_eighth_word(&self) -> bool {
-        self.detection != Detection::default() || self.check.is_some()
-    }
-
-    /// The feature level at which a cluster does all that this policy says.
-    pub fn level_to_obey(&self) -> u32 {
-        if self.placement.hold_limit_ms > 0 {
-            self.level().max(REGIONS_LEVEL)
-        } else {
-            self.level()
-        }
-    }
-
-    /// The feature level that every member must have before this policy may be in the log.
-    pub fn level(&self) -> u32 {
-        if self.has_eighth_word() {
-            DETECTION_LEVEL
-        } else if !self.tags.is_empty() {
-            DRILLS_LEVEL
-        } else if self.has_sixth_word() {
-            REGIONS_LEVEL
-        } else if self.placement != Placement::default() {
-            PLACEMENT_LEVEL
-        } else if self.await_routers != AwaitRouters::NONE {
-            DRAIN_LEVEL
-        } else if self.on_lowered_sync == LoweredSync::Strict {
-            STRICT_LEVEL
-        } else {
-            FIRST_FEATURE_LEVEL
-        }
-    }
-}
-
 /// The fields and their order are the log's.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Stored {
@@ -128,7 +87,7 @@ impl From<Policy> for Stored {
         };
         Self {
             mode: match (mode, policy.await_routers) {
-                (mode, routers) if policy.has_eighth_word() => StoredMode::Watched {
+                (mode, routers) if policy.level() >= DETECTION_LEVEL => StoredMode::Watched {
                     mode,
                     routers,
                     placement: policy.placement,
@@ -146,7 +105,7 @@ impl From<Policy> for Stored {
                     read_weights: policy.read_weights,
                     tags: policy.tags,
                 },
-                (mode, routers) if policy.has_sixth_word() => StoredMode::Approved {
+                (mode, routers) if policy.level() >= REGIONS_LEVEL => StoredMode::Approved {
                     mode,
                     routers,
                     placement: policy.placement,
