@@ -3,6 +3,7 @@
 //! A [`Principal`] comes from a verified certificate (`spiffe://<trust>/<role>/<name>`); nothing in
 //! a request can raise it. Every port asks [`allows`] before anything else looks at the request.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
@@ -10,25 +11,36 @@ use std::str::FromStr;
 use crate::id::{InstanceName, ServiceName};
 
 /// What a certificate may be.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum Role {
     /// A coordinator.
+    #[n(0)]
     Node,
     /// The sidecar of one instance; its name is `<service>/<instance>`.
+    #[n(1)]
     Agent,
     /// A load balancer.
+    #[n(2)]
     Router,
     /// A client of elections: any service that needs one leader.
+    #[n(3)]
     Client,
     /// Reads everything but the audit chain.
+    #[n(4)]
     Observer,
     /// Runs operations and declares services.
+    #[n(5)]
     Operator,
     /// Decides approvals.
+    #[n(6)]
     Approver,
     /// Reads everything, the audit chain too.
+    #[n(7)]
     Auditor,
     /// Everything a person may do, membership and recovery included.
+    #[n(8)]
     Admin,
 }
 
@@ -86,11 +98,15 @@ impl FromStr for Role {
 }
 
 /// The caller, as a certificate says it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct Principal {
     /// The role of the SPIFFE path.
+    #[n(0)]
     pub role: Role,
     /// The rest of the SPIFFE path.
+    #[n(1)]
     pub name: String,
 }
 
@@ -168,41 +184,60 @@ pub enum SpiffeError {
 }
 
 /// What can be done. One verb per right, not per call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum Verb {
     /// Raft, forwarding and clock exchange among nodes.
+    #[n(0)]
     Internal,
     /// Status of nodes and cluster.
+    #[n(1)]
     StatusRead,
     /// Members and their roles.
+    #[n(2)]
     MembersRead,
     /// Add, promote, remove, transfer; the timing that they all keep.
+    #[n(3)]
     MembersWrite,
     /// Services and their policy.
+    #[n(4)]
     ServicesRead,
     /// Declare, change, delete services.
+    #[n(5)]
     ServicesWrite,
     /// Elections: the leader and its value.
+    #[n(6)]
     ElectionsRead,
     /// Campaign, proclaim, resign with an own session.
+    #[n(7)]
     ElectionsLead,
     /// Preferences and deletion of elections.
+    #[n(8)]
     ElectionsWrite,
     /// Open, renew, close own sessions.
+    #[n(9)]
     Sessions,
     /// Read, verify, export the audit chain.
+    #[n(10)]
     AuditRead,
     /// Take a backup: it holds everything, the audit chain too.
+    #[n(11)]
     Backup,
     /// Restore, recover: begins a new incarnation.
+    #[n(12)]
     Recover,
     /// Speak for one's own instance: starts, receipts, observations.
+    #[n(13)]
     InstanceSpeak,
     /// Operations, roles and what explains them.
+    #[n(14)]
     OperationsRead,
     /// Switch over, fail over, pause, give up an operation.
+    #[n(15)]
     OperationsRun,
     /// Answer approvals.
+    #[n(16)]
     ApprovalsAnswer,
 }
 

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::MAX_NAME_BYTES;
@@ -23,11 +24,15 @@ const DAY_MINUTES: u32 = 1_440;
 const MAX_DAYS: usize = 4_000;
 
 /// From one instant until just before another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct Span {
     /// The first instant.
+    #[n(0)]
     pub from: WallMs,
     /// The first instant after it.
+    #[n(1)]
     pub until: WallMs,
 }
 
@@ -62,11 +67,13 @@ impl Span {
 }
 
 /// A time zone.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TimeZone {
     /// Its name, for people.
+    #[n(0)]
     pub name: String,
     /// From each of these instants on, its clocks are so many seconds ahead of UTC.
+    #[n(1)]
     pub offsets: Vec<(WallMs, i32)>,
 }
 
@@ -86,15 +93,19 @@ impl TimeZone {
 }
 
 /// The same hours on some days of each week.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Weekly {
     /// The days on which it opens, one bit for each of [`DAYS`].
+    #[n(0)]
     pub days: u8,
     /// When it opens, in minutes after midnight.
+    #[n(1)]
     pub from_minute: u32,
     /// When it closes. A time before `from_minute` is on the next day.
+    #[n(2)]
     pub to_minute: u32,
     /// Whose clocks count.
+    #[n(3)]
     pub zone: TimeZone,
 }
 
@@ -141,12 +152,14 @@ impl fmt::Display for Weekly {
 }
 
 /// When a window is open.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum When {
     /// One time.
-    Once(Span),
+    #[n(0)]
+    Once(#[n(0)] Span),
     /// Each week.
-    Weekly(Weekly),
+    #[n(1)]
+    Weekly(#[n(0)] Weekly),
 }
 
 impl When {

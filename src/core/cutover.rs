@@ -9,6 +9,7 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Nonce, Revision, ServiceName};
@@ -16,36 +17,47 @@ use crate::role::Lsn;
 use crate::time::WallMs;
 
 /// How an upgraded copy gets the commits that arrive while it is made.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Way {
     /// It is upgraded first, and then follows by logical replication.
+    #[n(0)]
     Logical,
     /// It follows as a standby, and is upgraded after the primary has stopped.
+    #[n(1)]
     Physical,
 }
 
 /// What the service gets.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Goal {
     /// An earlier state.
+    #[n(0)]
     Restore {
         /// The service whose archive is read.
+        #[n(0)]
         of: ServiceName,
         /// The last moment whose commits are restored; `None`: all that there are.
+        #[n(1)]
         to: Option<WallMs>,
         /// The delayed standby that is read in the place of the archive.
+        #[n(2)]
         delayed: Option<InstanceName>,
     },
     /// The same data under a newer major version.
+    #[n(1)]
     Upgrade {
         /// The version.
+        #[n(0)]
         version: u32,
         /// How.
+        #[n(1)]
         way: Way,
     },
     /// The data that the last cutover has kept.
+    #[n(2)]
     Back,
     /// Nothing: the kept data is removed.
+    #[n(3)]
     Discard,
 }
 
@@ -67,11 +79,13 @@ impl Goal {
 }
 
 /// One history of an archive, as an operator names it: `3`, or `7312345678901234567/3`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct History {
     /// PostgreSQL's system identifier. Each major upgrade begins another system, on timeline 1.
+    #[n(0)]
     pub system: Option<u64>,
     /// The newest timeline of the history.
+    #[n(1)]
     pub timeline: u32,
 }
 
@@ -92,34 +106,47 @@ impl std::str::FromStr for History {
 }
 
 /// How far a cutover goes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Depth {
     /// The agents check it, and say what they would do.
+    #[n(0)]
     DryRun,
     /// They also make the copies, and remove them.
+    #[n(1)]
     Rehearsal,
     /// The service gets the new data.
+    #[n(2)]
     Whole,
 }
 
 /// Where a cutover stands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum Stage {
     /// Each agent checks its host.
+    #[n(0)]
     Check,
     /// The builder makes the staged copy.
+    #[n(1)]
     Build,
     /// The other agents copy it.
+    #[n(2)]
     Copy,
     /// Approvers are asked.
+    #[n(3)]
     Ask,
     /// The builder catches up, and writes checkpoints.
+    #[n(4)]
     Ready,
     /// The builder stops its server, and completes the staged copy.
+    #[n(5)]
     Stop,
     /// The other agents complete their copies, and stop their servers.
+    #[n(6)]
     Seal,
     /// Each agent exchanges the directories. Nothing can be given up any more.
+    #[n(7)]
     Swap,
 }
 
@@ -146,17 +173,22 @@ impl fmt::Display for Stage {
 }
 
 /// The builder's copy, for the agents that copy it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Staged {
     /// Its server's port on the builder's host; 0: it cannot be copied yet.
+    #[n(0)]
     pub port: u16,
     /// Its major version.
+    #[n(1)]
     pub version: u32,
     /// Its timeline.
+    #[n(2)]
     pub timeline: u32,
     /// After `Stop`: a copy that has its WAL up to here is complete.
+    #[n(3)]
     pub end: Lsn,
     /// The extensions that its databases use.
+    #[n(4)]
     pub extensions: Vec<String>,
 }
 
@@ -192,31 +224,40 @@ pub struct CutoverOrder {
 }
 
 /// What became of an agent's part in a stage.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Said {
     /// It goes on.
-    Progress(String),
+    #[n(0)]
+    Progress(#[n(0)] String),
     /// It is done.
+    #[n(1)]
     Done {
         /// What people should know.
+        #[n(0)]
         notes: Vec<String>,
         /// The builder's copy.
+        #[n(1)]
         staged: Option<Staged>,
     },
     /// It cannot be done, for these reasons.
-    Failed(Vec<String>),
+    #[n(2)]
+    Failed(#[n(0)] Vec<String>),
 }
 
 /// What an agent reports.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct CutoverReport {
     /// The cutover.
+    #[n(0)]
     pub id: Revision,
     /// The stage.
+    #[n(1)]
     pub stage: Stage,
     /// The start of the agent. What an earlier start has made is gone.
+    #[n(2)]
     pub nonce: Nonce,
     /// What became of its part.
+    #[n(3)]
     pub said: Said,
 }
 

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::calendar::When;
@@ -17,14 +18,17 @@ pub const MAX_CUT_SECONDS: u32 = 120;
 const MAX_STAY_MS: u64 = 6 * 3_600_000;
 
 /// Where a switchover goes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Destination {
     /// The best standby in the region of the primary.
+    #[n(0)]
     Near,
     /// This instance.
-    Instance(InstanceName),
+    #[n(1)]
+    Instance(#[n(0)] InstanceName),
     /// The best standby in this region.
-    Region(String),
+    #[n(2)]
+    Region(#[n(0)] String),
 }
 
 impl Destination {
@@ -60,44 +64,58 @@ impl Destination {
 }
 
 /// What an agent does to its own instance for a drill.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Fault {
     /// It kills the postmaster.
+    #[n(0)]
     Kill,
     /// It leaves the nodes, and renews nothing.
+    #[n(1)]
     Cut {
         /// For how long.
+        #[n(0)]
         seconds: u32,
     },
 }
 
 /// One step.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Step {
     /// A planned change of the primary.
+    #[n(0)]
     Switchover {
         /// Where to.
+        #[n(0)]
         to: Destination,
         /// It may go to an instance whose commits would wait for no standby.
+        #[n(1)]
         unprotected: bool,
     },
     /// The service stays as it is.
+    #[n(1)]
     Stay {
         /// For how long.
+        #[n(0)]
         seconds: u32,
     },
     /// A switchover to the instance that was primary at the start.
+    #[n(2)]
     Home,
     /// A fault.
+    #[n(3)]
     Strike {
         /// Which.
+        #[n(0)]
         fault: Fault,
         /// Where; `None`: at the primary.
+        #[n(1)]
         instance: Option<InstanceName>,
     },
     /// The caller restores a backup in isolation, checks it, and removes it. The service is not touched.
+    #[n(4)]
     Restore {
         /// The name of a recipe in the caller's own file.
+        #[n(0)]
         recipe: String,
     },
 }
@@ -141,11 +159,13 @@ impl fmt::Display for Step {
 }
 
 /// What a recovery has to meet; `None`: anything.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Targets {
     /// The longest time without a write.
+    #[n(0)]
     pub rto_ms: Option<u64>,
     /// The longest time whose acknowledged writes are lost.
+    #[n(1)]
     pub rpo_ms: Option<u64>,
 }
 
@@ -164,13 +184,16 @@ impl Targets {
 }
 
 /// Three values that can end a drill. A plan has the limits, a report the worst values.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Guards {
     /// The replay lag of a standby, outside of role changes.
+    #[n(0)]
     pub lag_ms: u64,
     /// The share of a minute in which the probe's writes failed.
+    #[n(1)]
     pub probe_errors_percent: u64,
     /// The time between two acknowledged writes of the probe.
+    #[n(2)]
     pub probe_gap_ms: u64,
 }
 
@@ -196,45 +219,59 @@ impl Guards {
 }
 
 /// What a probe has seen since the drill began.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Measured {
     /// Rows that were acknowledged.
+    #[n(0)]
     pub acked_count: u64,
     /// Writes that failed.
+    #[n(1)]
     pub failed_count: u64,
     /// The longest time between two acknowledgements, or since the last one: the RTO.
+    #[n(2)]
     pub gap_ms: u64,
     /// As [`Guards::probe_errors_percent`], for the last minute.
+    #[n(3)]
     pub errors_percent: u64,
     /// Why the newest write failed; empty: it did not.
+    #[n(4)]
     pub error: String,
     /// What is missing in the end; `None`: the probe has not counted.
+    #[n(5)]
     pub lost: Option<Lost>,
 }
 
 /// Acknowledged rows that are gone.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Lost {
     /// How many.
+    #[n(0)]
     pub row_count: u64,
     /// The longest time whose rows are all gone: the RPO.
+    #[n(1)]
     pub span_ms: u64,
 }
 
 /// A drill as people write it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Plan {
     /// Its name. A name runs once in each opening of its window.
+    #[n(0)]
     pub name: String,
     /// The service.
+    #[n(1)]
     pub service: ServiceName,
     /// When steps may begin; `None`: at any time.
+    #[n(2)]
     pub window: Option<When>,
     /// What it has to meet. The tier of the service fills in what is missing.
+    #[n(3)]
     pub targets: Targets,
     /// What ends it early.
+    #[n(4)]
     pub guards: Guards,
     /// The steps. The way home follows them in any case.
+    #[n(5)]
     pub steps: Vec<Step>,
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Names are checked once, where text enters (`Name::parse`); after that a name is valid.
 
+use minicbor::{Decode, Decoder, Encode, decode};
 use serde::{Deserialize, Serialize};
 use std::borrow::Borrow;
 use std::fmt;
@@ -14,8 +15,10 @@ macro_rules! number {
         $(#[$doc])*
         #[derive(
             Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+            Encode, Decode,
         )]
-        pub struct $name(pub u64);
+        #[cbor(transparent)]
+        pub struct $name(#[n(0)] pub u64);
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 self.0.fmt(f)
@@ -62,11 +65,15 @@ impl Revision {
 
 /// Which life of the cluster an epoch belongs to (protocol.md B). Rises on every restore and on
 /// every quorum-loss recovery; the random `id` tells two restores of one backup apart.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct Incarnation {
     /// Ordered part; goes into every [`Epoch`].
+    #[n(0)]
     pub counter: u64,
     /// Random part; an equal counter with another id is another cluster.
+    #[n(1)]
     pub id: u64,
 }
 
@@ -79,12 +86,26 @@ impl fmt::Display for Incarnation {
 /// The fencing token of a lease: ordered, never reused, never going back, not even after a restore
 /// (S3). The field order is the order of comparison.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
 )]
 pub struct Epoch {
     /// [`Incarnation::counter`] under which it was granted.
+    #[n(0)]
     pub incarnation: u64,
     /// Revision of the entry that granted it.
+    #[n(1)]
     pub revision: Revision,
 }
 
@@ -134,9 +155,15 @@ fn check_name(text: &str) -> Result<(), NameError> {
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
-        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+        #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode)]
+        #[cbor(transparent)]
         #[serde(try_from = "String", into = "String")]
-        pub struct $name(String);
+        pub struct $name(#[n(0)] String);
+        impl<'b, C> Decode<'b, C> for $name {
+            fn decode(from: &mut Decoder<'b>, _: &mut C) -> Result<Self, decode::Error> {
+                Self::parse(from.str()?).map_err(decode::Error::message)
+            }
+        }
         impl $name {
             /// Checks `text` and makes it a name.
             ///
@@ -198,13 +225,29 @@ name!(
 );
 
 /// Where something runs. Empty parts mean "not said".
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
+)]
 pub struct Locality {
     /// A region: what a disaster takes whole.
+    #[n(0)]
     pub region: String,
     /// A zone of the region: what one power feed or switch takes.
+    #[n(1)]
     pub zone: String,
     /// A host of the zone.
+    #[n(2)]
     pub host: String,
 }
 

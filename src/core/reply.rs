@@ -3,148 +3,360 @@
 //! A rejection is a value, deterministic like everything else `apply` makes, and is kept for the
 //! deduplication of retries. Shells turn [`Rejection::kind`] into their status codes.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Incarnation, NodeId, RenewalNumber, Revision, SessionId};
 
 /// The answer to one command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Reply {
     /// It took effect; nothing more to say.
-    Done { revision: Revision },
+    #[n(0)]
+    Done {
+        #[n(0)]
+        revision: Revision,
+    },
     /// A session is open under this id.
-    SessionOpened { session: SessionId, revision: Revision },
+    #[n(1)]
+    SessionOpened {
+        #[n(0)]
+        session: SessionId,
+        #[n(1)]
+        revision: Revision,
+    },
     /// One outcome per renewal, in the order of the command.
-    Renewed { outcomes: Vec<RenewalOutcome>, revision: Revision },
+    #[n(2)]
+    Renewed {
+        #[n(0)]
+        outcomes: Vec<RenewalOutcome>,
+        #[n(1)]
+        revision: Revision,
+    },
     /// The candidate leads under `epoch` (it may act once a renewal naming it is acknowledged), or
     /// the partition has its new owner under it.
-    Granted { epoch: Epoch, revision: Revision },
+    #[n(3)]
+    Granted {
+        #[n(0)]
+        epoch: Epoch,
+        #[n(1)]
+        revision: Revision,
+    },
     /// The candidate waits; `ahead` others come first.
-    Queued { ahead: u32, revision: Revision },
+    #[n(4)]
+    Queued {
+        #[n(0)]
+        ahead: u32,
+        #[n(1)]
+        revision: Revision,
+    },
     /// A node id was allocated.
-    NodeAllocated { node: NodeId, revision: Revision },
+    #[n(5)]
+    NodeAllocated {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        revision: Revision,
+    },
     /// How many of the named sessions or grants really ended.
-    Expired { count: u32, revision: Revision },
+    #[n(6)]
+    Expired {
+        #[n(0)]
+        count: u32,
+        #[n(1)]
+        revision: Revision,
+    },
     /// Nothing was changed.
-    Rejected(Rejection),
+    #[n(7)]
+    Rejected(#[n(0)] Rejection),
     /// It was so already, since `revision`; nothing was changed, and nothing is wrong.
-    Unchanged { revision: Revision },
+    #[n(8)]
+    Unchanged {
+        #[n(0)]
+        revision: Revision,
+    },
     /// An agent's start is accepted: the counter to persist, and the lease mark of its session (0:
     /// it holds nothing).
-    StartAccepted { boot: u64, lease_revision: Revision, revision: Revision },
+    #[n(9)]
+    StartAccepted {
+        #[n(0)]
+        boot: u64,
+        #[n(1)]
+        lease_revision: Revision,
+        #[n(2)]
+        revision: Revision,
+    },
     /// An agent's start is not accepted, and its instance is quarantined from this entry on: nothing
     /// of it may start. It is no rejection, because it was written down.
-    StartQuarantined { why: String, revision: Revision },
+    #[n(10)]
+    StartQuarantined {
+        #[n(0)]
+        why: String,
+        #[n(1)]
+        revision: Revision,
+    },
 }
 
 /// What became of one renewal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RenewalOutcome {
     /// Extended; `grant` is the highest grant the session holds (0: none), for the client to name
     /// in its next renewal.
-    Extended { number: RenewalNumber, grant: Revision },
+    #[n(0)]
+    Extended {
+        #[n(0)]
+        number: RenewalNumber,
+        #[n(1)]
+        grant: Revision,
+    },
     /// No such session (ended, expired, or of an earlier incarnation), or it is the lease of a role
     /// that is being changed: such a one is never extended again (protocol.md D).
+    #[n(1)]
     SessionGone,
     /// The session belongs to another start of the client.
+    #[n(2)]
     NonceStale,
     /// Not above the newest number already applied; nothing changed.
-    NumberStale { have: RenewalNumber },
+    #[n(3)]
+    NumberStale {
+        #[n(0)]
+        have: RenewalNumber,
+    },
 }
 
 /// Why a command changed nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, thiserror::Error)]
 pub enum Rejection {
     /// There is no such row.
     #[error("{what} {name:?} does not exist")]
-    NotFound { what: String, name: String },
+    #[n(0)]
+    NotFound {
+        #[n(0)]
+        what: String,
+        #[n(1)]
+        name: String,
+    },
     /// `Expect::Absent` met a row.
     #[error("{what} {name:?} exists already (revision {revision})")]
-    AlreadyExists { what: String, name: String, revision: Revision },
+    #[n(1)]
+    AlreadyExists {
+        #[n(0)]
+        what: String,
+        #[n(1)]
+        name: String,
+        #[n(2)]
+        revision: Revision,
+    },
     /// `Expect::Revision` met another revision.
     #[error("{what} {name:?} was changed at revision {found}, not at the expected {expected}")]
-    Conflict { what: String, name: String, expected: Revision, found: Revision },
+    #[n(2)]
+    Conflict {
+        #[n(0)]
+        what: String,
+        #[n(1)]
+        name: String,
+        #[n(2)]
+        expected: Revision,
+        #[n(3)]
+        found: Revision,
+    },
     /// The command is of an epoch that is over.
     #[error("epoch {got} is stale: {have} is in force")]
-    EpochStale { have: Epoch, got: Epoch },
+    #[n(3)]
+    EpochStale {
+        #[n(0)]
+        have: Epoch,
+        #[n(1)]
+        got: Epoch,
+    },
     /// The session ended, expired, or never was.
     #[error("session {session} is not open")]
-    SessionGone { session: SessionId },
+    #[n(4)]
+    SessionGone {
+        #[n(0)]
+        session: SessionId,
+    },
     /// The session belongs to another start of the client.
     #[error("session {session} was opened by another start of this client")]
-    NonceStale { session: SessionId },
+    #[n(5)]
+    NonceStale {
+        #[n(0)]
+        session: SessionId,
+    },
     /// The session belongs to another owner.
     #[error("session {session} belongs to {owner}")]
-    NotOwner { session: SessionId, owner: String },
+    #[n(6)]
+    NotOwner {
+        #[n(0)]
+        session: SessionId,
+        #[n(1)]
+        owner: String,
+    },
     /// Another session leads the election, or none does.
     #[error("session {session} does not hold {election:?}")]
-    NotHolder { election: String, session: SessionId },
+    #[n(7)]
+    NotHolder {
+        #[n(0)]
+        election: String,
+        #[n(1)]
+        session: SessionId,
+    },
     /// C6: the cluster could not keep such a short lease through a change of leader.
     #[error(
         "a ttl of {ttl_ms} ms is too short: this cluster needs at least {least_ms} ms ({terms})"
     )]
-    TtlTooShort { ttl_ms: u64, least_ms: u64, terms: String },
+    #[n(8)]
+    TtlTooShort {
+        #[n(0)]
+        ttl_ms: u64,
+        #[n(1)]
+        least_ms: u64,
+        #[n(2)]
+        terms: String,
+    },
     /// A field has a value that cannot be.
     #[error("{field}: {problem}; {fix}")]
-    Invalid { field: String, problem: String, fix: String },
+    #[n(9)]
+    Invalid {
+        #[n(0)]
+        field: String,
+        #[n(1)]
+        problem: String,
+        #[n(2)]
+        fix: String,
+    },
     /// A bound of `limits` was reached.
     #[error("{what}: the limit of {limit} is reached")]
-    Quota { what: String, limit: u64 },
+    #[n(10)]
+    Quota {
+        #[n(0)]
+        what: String,
+        #[n(1)]
+        limit: u64,
+    },
     /// The service is quarantined after a broken invariant or an unreadable entry.
     #[error("service {service:?} is quarantined since revision {since}: {why}")]
-    Quarantined { service: String, since: Revision, why: String },
+    #[n(11)]
+    Quarantined {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        since: Revision,
+        #[n(2)]
+        why: String,
+    },
     /// This entry itself broke an invariant or could not be read; it was rolled back.
     #[error("the entry was rolled back: {why}")]
-    Poisoned { why: String },
+    #[n(12)]
+    Poisoned {
+        #[n(0)]
+        why: String,
+    },
     /// The command needs members that all know it.
     #[error("this needs feature level {need}; the cluster is at {have}")]
-    FeatureLevel { need: u32, have: u32 },
+    #[n(13)]
+    FeatureLevel {
+        #[n(0)]
+        need: u32,
+        #[n(1)]
+        have: u32,
+    },
     /// The lane already ran a later command.
     #[error("this command lane already ran number {last}")]
-    SerialStale { last: u64 },
+    #[n(14)]
+    SerialStale {
+        #[n(0)]
+        last: u64,
+    },
     /// A node's disk or boot counter went back in time: it may not vote.
     #[error("node {node} came up with an old disk: recorded boot {recorded}, reported {reported}")]
-    DiskWentBack { node: NodeId, recorded: u64, reported: u64 },
+    #[n(15)]
+    DiskWentBack {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        recorded: u64,
+        #[n(2)]
+        reported: u64,
+    },
     /// Another life of the cluster.
     #[error("incarnation {got} is not above {have}")]
-    IncarnationStale { have: Incarnation, got: Incarnation },
+    #[n(16)]
+    IncarnationStale {
+        #[n(0)]
+        have: Incarnation,
+        #[n(1)]
+        got: Incarnation,
+    },
     /// The thing is in use.
     #[error("{what} {name:?} is in use: {by}")]
-    InUse { what: String, name: String, by: String },
+    #[n(17)]
+    InUse {
+        #[n(0)]
+        what: String,
+        #[n(1)]
+        name: String,
+        #[n(2)]
+        by: String,
+    },
     /// An instance's disk went back in time, or forgot a pledge: it has no role until cloned anew.
     #[error("instance {instance:?} is quarantined: {why}")]
-    InstanceQuarantined { instance: String, why: String },
+    #[n(18)]
+    InstanceQuarantined {
+        #[n(0)]
+        instance: String,
+        #[n(1)]
+        why: String,
+    },
     /// A rule of the role change says no.
     #[error("{rule}: {why}")]
-    RoleRule { rule: RoleRule, why: String },
+    #[n(19)]
+    RoleRule {
+        #[n(0)]
+        rule: RoleRule,
+        #[n(1)]
+        why: String,
+    },
 }
 
 /// The rules of protocol.md D that refuse, by name.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RoleRule {
     /// The role change named is not open, or another is.
+    #[n(0)]
     FenceNotOpen,
     /// One role change at a time.
+    #[n(1)]
     FenceOpen,
     /// S6: the old holder may still acknowledge.
+    #[n(2)]
     NotOut,
     /// S2, S6: the candidate may lack what was acknowledged.
+    #[n(3)]
     NotComplete,
     /// The candidate may not be primary now.
+    #[n(4)]
     NotFree,
     /// S7: the possible loss is above the bound, and no operator approved it.
+    #[n(5)]
     LossBound,
     /// A receipt of another fence, start or instance.
+    #[n(6)]
     ReceiptVoid,
     /// The way back is closed: the holder has stopped.
+    #[n(7)]
     TooLate,
     /// Not before every declared instance has reported, or not with these reports (G).
+    #[n(8)]
     NotAdopted,
     /// An operator paused the service: the cluster begins no role change by itself.
+    #[n(9)]
     Paused,
     /// The phase does not follow.
+    #[n(10)]
     WrongPhase,
     /// The data directory is of another cluster than the service's.
+    #[n(11)]
     OtherCluster,
 }
 

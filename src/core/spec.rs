@@ -26,6 +26,7 @@ pub use settings::{InstanceSettings, Parameters, Settings};
 pub use weights::ReadWeights;
 pub use words::WordError;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Locality, PartitionName, ServiceName};
@@ -33,21 +34,28 @@ use crate::state::legacy;
 use crate::timing::TtlAsk;
 
 /// A service as declared.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ServiceSpec {
     /// Its name.
+    #[n(0)]
     pub name: ServiceName,
     /// Free text for people.
+    #[n(1)]
     pub description: String,
     /// What runs it.
+    #[n(2)]
     pub engine: Engine,
     /// One primary, or one owner per partition.
+    #[n(3)]
     pub topology: TopologyKind,
     /// Its database servers.
+    #[n(4)]
     pub instances: Vec<InstanceSpec>,
     /// Shares of an active-active service; empty for an active-passive one.
+    #[n(5)]
     pub partitions: Vec<PartitionName>,
     /// How it is to be run.
+    #[n(6)]
     pub policy: Policy,
 }
 
@@ -55,33 +63,41 @@ pub struct ServiceSpec {
 pub const TESTED_POSTGRES: std::ops::RangeInclusive<u32> = 13..=18;
 
 /// Which engine an agent drives.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Engine {
     /// PostgreSQL 13 to 18.
+    #[n(0)]
     Postgres,
     /// Commands that the operator supplies.
+    #[n(1)]
     Exec,
 }
 
 /// Which instances may write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum TopologyKind {
     /// One primary at a time.
+    #[n(0)]
     ActivePassive,
     /// One owner per partition at a time.
+    #[n(1)]
     ActiveActive,
 }
 
 /// One database server.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct InstanceSpec {
     /// Unique in the service.
+    #[n(0)]
     pub name: InstanceName,
     /// Where it runs.
+    #[n(1)]
     pub locality: Locality,
     /// `host:port` for clients.
+    #[n(2)]
     pub address: String,
     /// Higher is preferred as primary; 0 is never promoted.
+    #[n(3)]
     pub priority: u32,
 }
 
@@ -90,53 +106,74 @@ pub struct InstanceSpec {
 #[serde(from = "legacy::policy::Stored", into = "legacy::policy::Stored")]
 pub struct Policy {
     /// Lease mode or quorum mode (protocol.md A).
+    #[n(0)]
     pub mode: Mode,
     /// The primary's lease, in milliseconds; checked against C6.
+    #[n(1)]
     pub ttl_ms: u64,
     /// Acknowledgements a commit waits for in quorum mode (k of the sync set).
+    #[n(2)]
     pub sync_standbys: u32,
     /// Fewest acknowledgements ever accepted (k_min).
+    #[n(3)]
     pub min_sync_standbys: u32,
     /// What to do when fewer than `min_sync_standbys` are left.
+    #[n(4)]
     pub on_too_few_sync: TooFewSync,
     /// What the primary does about commits that wait for less than their set.
+    #[n(5)]
     pub on_lowered_sync: LoweredSync,
     /// What the agent does when it cannot reach the coordinators (K).
+    #[n(6)]
     pub on_coordinator_loss: CoordinatorLoss,
     /// What a failover may lose.
+    #[n(7)]
     pub loss_bound: LossBound,
     /// How far an automatic failover may go.
+    #[n(8)]
     pub max_failover_scope: Scope,
     /// What the loss of must be survivable.
+    #[n(9)]
     pub survive: Survive,
     /// Time for an orderly restart before a failover begins, in milliseconds.
+    #[n(10)]
     pub restart_grace_ms: u64,
     /// Least time between two automatic failovers, in milliseconds.
+    #[n(11)]
     pub failover_cooldown_ms: u64,
     /// How far operations wait for routers.
+    #[n(12)]
     pub await_routers: AwaitRouters,
     /// Where copies are, and whose acknowledgement counts.
+    #[n(13)]
     pub placement: Placement,
     /// Which people answer questions, and how many of them.
+    #[n(14)]
     pub approvals: Approvals,
     /// The shares of the reads.
+    #[n(15)]
     pub read_weights: ReadWeights,
     /// Words by which windows select the service.
+    #[n(16)]
     pub tags: Vec<String>,
     /// How long trouble may last before a failover.
+    #[n(17)]
     pub detection: Detection,
     /// The service's own check of each instance.
+    #[n(18)]
     pub check: Option<Box<Check>>,
 }
 
 /// How long an operation waits for the routers that follow the service's routes. Before a planned
 /// fence begins, they take the old primary out. Before the operation is called done, they send to
 /// the new primary. No safety rests on this wait.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AwaitRouters {
     /// The share of them that must have said so, in percent; 0: it waits for none.
+    #[n(0)]
     pub percent: u32,
     /// Longest wait, in milliseconds: what a router knows is taken for expired then.
+    #[n(1)]
     pub within_ms: u64,
 }
 
@@ -199,82 +236,104 @@ impl LossBound {
 }
 
 /// Which protocol keeps one primary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Mode {
     /// Asynchronous replication; failover waits for a proof.
+    #[n(0)]
     Lease,
     /// Synchronous replication; safe without clocks.
+    #[n(1)]
     Quorum,
 }
 
 /// Too few synchronous standbys.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum TooFewSync {
     /// Writes wait.
+    #[n(0)]
     Block,
     /// Writes go on unprotected, shown as such.
+    #[n(1)]
     Degrade,
 }
 
 /// What to do when `synchronous_commit` was lowered, or the names were changed (D).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum LoweredSync {
     /// It is said that nothing is promised of such commits.
+    #[n(0)]
     Report,
     /// Such sessions are ended, and such roles and databases refused.
+    #[n(1)]
     Strict,
 }
 
 /// Loss of the coordinators.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum CoordinatorLoss {
     /// Stop when the lease ends.
+    #[n(0)]
     Stop,
     /// Go on as protocol.md K allows.
+    #[n(1)]
     Hold,
 }
 
 /// What promoting a candidate may lose.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LossBound {
     /// Bytes of WAL (an estimate).
+    #[n(0)]
     pub max_bytes: u64,
     /// Milliseconds (a guarantee).
+    #[n(1)]
     pub max_ms: u64,
     /// When it would be more.
+    #[n(2)]
     pub on_violation: OnViolation,
 }
 
 /// Above the bound.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum OnViolation {
     /// Never.
+    #[n(0)]
     Refuse,
     /// Open an approval.
+    #[n(1)]
     Ask,
     /// Go on, and say so.
+    #[n(2)]
     Accept,
 }
 
 /// How far an automatic failover may move the primary.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum Scope {
     /// Inside its zone.
+    #[n(0)]
     Zone,
     /// Inside its region.
+    #[n(1)]
     Region,
     /// Anywhere.
+    #[n(2)]
     Any,
 }
 
 /// What the service must survive the loss of.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Survive {
     /// One instance.
+    #[n(0)]
     Instance,
     /// One zone.
+    #[n(1)]
     Zone,
     /// One region.
+    #[n(2)]
     Region,
 }
 

@@ -4,6 +4,7 @@
 //! differences: CLOCK_BOOTTIME counts a suspend, CLOCK_MONOTONIC_RAW is not slewed (protocol.md
 //! C). Wall time ([`WallMs`]) serves humans only and decides nothing.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -108,6 +109,19 @@ impl Reading {
 /// Milliseconds since 1970 on the proposer's wall clock. For people reading an audit record; no
 /// rule may compare it.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
 )]
-pub struct WallMs(pub u64);
+#[cbor(transparent)]
+pub struct WallMs(#[n(0)] pub u64);

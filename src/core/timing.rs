@@ -5,24 +5,31 @@
 //! cannot let a shorter one in; and a node whose own profile is slower than the replicated one does
 //! not run ([`Timing::slower_than`]), since what was let in would not survive it.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{MAX_PROFILE_MS, MAX_TTL_MS, RHO_PPM};
 
 /// What the cluster promises about its own speed; part of the replicated state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Timing {
     /// Heartbeat of the Raft leader.
+    #[n(0)]
     pub heartbeat_ms: u64,
     /// Shortest random election timeout.
+    #[n(1)]
     pub election_min_ms: u64,
     /// Longest random election timeout; also how long followers wait for a silent leader.
+    #[n(2)]
     pub election_max_ms: u64,
     /// Renewals are committed together once per tick.
+    #[n(3)]
     pub commit_tick_ms: u64,
     /// One round trip and flush among a majority.
+    #[n(4)]
     pub round_ms: u64,
     /// Dialing another node and its TLS handshake.
+    #[n(5)]
     pub dial_ms: u64,
 }
 

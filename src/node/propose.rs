@@ -9,12 +9,14 @@
 //! they are merged.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use regent_core::authz::Principal;
 use regent_core::command::{Command, Entry, Request};
 use regent_core::limits::MAX_ENTRY_BYTES;
 use regent_core::reply::Reply;
+use regent_core::state::version::FEATURE_LEVEL;
 use regent_raft::Consensus;
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::common::request as request_id;
@@ -43,6 +45,8 @@ pub struct Proposer {
     forwarder: Arc<Forwarder>,
     clock: Arc<dyn Clock>,
     disks: Arc<Disks>,
+    /// The feature level, as it was read last.
+    level: Arc<AtomicU32>,
 }
 
 /// What became of one try.
@@ -63,7 +67,25 @@ impl Proposer {
         clock: Arc<dyn Clock>,
         disks: Arc<Disks>,
     ) -> Self {
-        Self { consensus, leadership, forwarder: Arc::new(Forwarder::new(peers)), clock, disks }
+        Self {
+            consensus,
+            leadership,
+            forwarder: Arc::new(Forwarder::new(peers)),
+            clock,
+            disks,
+            level: Arc::default(),
+        }
+    }
+
+    /// The level never falls. So at the highest level, no write waits for the state's lock.
+    fn level(&self) -> u32 {
+        let known = self.level.load(Ordering::Relaxed);
+        if known >= FEATURE_LEVEL {
+            return known;
+        }
+        let level = self.consensus.state().read().level();
+        self.level.store(level, Ordering::Relaxed);
+        level
     }
 
     /// Proposes `command` in the name of `by`; answers when it was applied.
@@ -77,7 +99,7 @@ impl Proposer {
         command: &Command,
         until: Instant,
     ) -> Result<Reply, Status> {
-        let entry = Entry::new(self.clock.wall(), by, request, command).encode();
+        let entry = Entry::at_level(self.level(), self.clock.wall(), by, request, command).encode();
         if entry.len() > MAX_ENTRY_BYTES {
             return Err(status::quota(
                 "entry_size",

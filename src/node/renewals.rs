@@ -38,7 +38,8 @@ impl EntryProposer for RenewalEntries {
     ) -> BoxFuture<'static, Result<Vec<RenewalOutcome>, RenewError>> {
         let level = self.state.read().cluster().feature_level;
         let command = Command::renew(&renewals, level);
-        let entry = Entry::new(self.clock.wall(), Principal::cluster(), None, &command).encode();
+        let entry = Entry::at_level(level, self.clock.wall(), Principal::cluster(), None, &command)
+            .encode();
         let consensus = self.consensus.clone();
         async move {
             match consensus.propose(entry.into(), deadline).await {

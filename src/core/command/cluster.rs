@@ -1,5 +1,6 @@
 //! Commands about the cluster as a whole.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::authz::Verb;
@@ -9,32 +10,94 @@ use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL};
 use crate::timing::Timing;
 
 /// The cluster row, the members, and records that no table holds.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ClusterCommand {
     /// First entry of a cluster's life: its name and the timing that it promises.
-    Bootstrap { incarnation: Incarnation, cluster: String, timing: Timing },
+    #[n(0)]
+    Bootstrap {
+        #[n(0)]
+        incarnation: Incarnation,
+        #[n(1)]
+        cluster: String,
+        #[n(2)]
+        timing: Timing,
+    },
     /// After a restore or a quorum-loss recovery: all sessions and leases are void, and nothing is
     /// granted while a lease of before with a ttl of `hold_ms` may be believed in (`None`: as long as
     /// the longest ttl known). Never in a log: an offline verb applies it before the new life's first
     /// snapshot.
-    BeginIncarnation { incarnation: Incarnation, reason: String, hold_ms: Option<u64> },
+    #[n(1)]
+    BeginIncarnation {
+        #[n(0)]
+        incarnation: Incarnation,
+        #[n(1)]
+        reason: String,
+        #[n(2)]
+        hold_ms: Option<u64>,
+    },
     /// Changes the Raft profile's promises; refused while a session's ttl would break C6.
-    SetTiming { timing: Timing },
+    #[n(2)]
+    SetTiming {
+        #[n(0)]
+        timing: Timing,
+    },
     /// Every member can read this level's commands; it only rises.
-    RaiseFeatureLevel { to: u32 },
+    #[n(3)]
+    RaiseFeatureLevel {
+        #[n(0)]
+        to: u32,
+    },
     /// A node started: its disk, its boot counter (protocol.md B).
-    RecordBoot { node: NodeId, disk: u64, boot: u64, nonce: Nonce },
+    #[n(4)]
+    RecordBoot {
+        #[n(0)]
+        node: NodeId,
+        #[n(1)]
+        disk: u64,
+        #[n(2)]
+        boot: u64,
+        #[n(3)]
+        nonce: Nonce,
+    },
     /// A member was asked to be added: its id is this entry's revision.
-    AllocateNode { label: String },
+    #[n(5)]
+    AllocateNode {
+        #[n(0)]
+        label: String,
+    },
     /// Something people must be able to find later that no table holds (membership, backup, ...).
-    RecordAct { verb: Verb, resource: String, outcome: String, reason: String },
+    #[n(6)]
+    RecordAct {
+        #[n(0)]
+        verb: Verb,
+        #[n(1)]
+        resource: String,
+        #[n(2)]
+        outcome: String,
+        #[n(3)]
+        reason: String,
+    },
     /// Attempts that were refused before they became commands (S14).
-    RecordRefusals { refusals: Vec<Refusal> },
+    #[n(7)]
+    RecordRefusals {
+        #[n(0)]
+        refusals: Vec<Refusal>,
+    },
     /// The leader waited until no holder of the life before `incarnation` can believe in its lease:
     /// elections are granted again.
-    OpenGrants { incarnation: Incarnation },
+    #[n(8)]
+    OpenGrants {
+        #[n(0)]
+        incarnation: Incarnation,
+    },
     /// Replaces the recovery targets of a tier.
-    SetTargets { tier: u32, targets: TierTargets },
+    #[n(9)]
+    SetTargets {
+        #[n(0)]
+        tier: u32,
+        #[n(1)]
+        targets: TierTargets,
+    },
 }
 
 impl ClusterCommand {
@@ -70,16 +133,21 @@ impl ClusterCommand {
 }
 
 /// One refused attempt, for the audit chain.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Refusal {
     /// The caller, as its certificate said.
+    #[n(0)]
     pub by: String,
     /// What was tried.
+    #[n(1)]
     pub verb: Verb,
     /// On what.
+    #[n(2)]
     pub resource: String,
     /// Why it was refused.
+    #[n(3)]
     pub reason: String,
     /// How often since the last record of the same kind.
+    #[n(4)]
     pub count: u32,
 }

@@ -1,5 +1,6 @@
 //! Commands about one election.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::Expect;
@@ -7,22 +8,66 @@ use crate::id::{Epoch, Locality, Nonce, SessionId};
 use crate::state::version::FIRST_FEATURE_LEVEL;
 
 /// One election.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ElectionCommand {
     /// Asks for the leadership of an election, or for a place in its queue.
-    Campaign { session: SessionId, nonce: Nonce, priority: i32, locality: Locality, value: Vec<u8> },
+    #[n(0)]
+    Campaign {
+        #[n(0)]
+        session: SessionId,
+        #[n(1)]
+        nonce: Nonce,
+        #[n(2)]
+        priority: i32,
+        #[n(3)]
+        locality: Locality,
+        #[cbor(n(4), with = "minicbor::bytes")]
+        value: Vec<u8>,
+    },
     /// Gives up the leadership or the place in the queue, whichever the session has. A leader
     /// names its epoch instead: [`Self::ResignEpoch`].
-    Resign { session: SessionId, nonce: Nonce },
+    #[n(1)]
+    Resign {
+        #[n(0)]
+        session: SessionId,
+        #[n(1)]
+        nonce: Nonce,
+    },
     /// The holder publishes a value under its epoch.
-    Proclaim { session: SessionId, epoch: Epoch, value: Vec<u8> },
+    #[n(2)]
+    Proclaim {
+        #[n(0)]
+        session: SessionId,
+        #[n(1)]
+        epoch: Epoch,
+        #[cbor(n(2), with = "minicbor::bytes")]
+        value: Vec<u8>,
+    },
     /// Sets where the leader of an election should rather be.
-    Put { preferred: Locality, expect: Expect },
+    #[n(3)]
+    Put {
+        #[n(0)]
+        preferred: Locality,
+        #[n(1)]
+        expect: Expect,
+    },
     /// Removes an election without a leader and without a queue.
-    Delete { expect: Expect },
+    #[n(4)]
+    Delete {
+        #[n(0)]
+        expect: Expect,
+    },
     /// Gives up the leadership under `epoch` and nothing else: one that was delayed on its way ends
     /// no later lease of the session that the holder believes in (S5).
-    ResignEpoch { session: SessionId, nonce: Nonce, epoch: Epoch },
+    #[n(5)]
+    ResignEpoch {
+        #[n(0)]
+        session: SessionId,
+        #[n(1)]
+        nonce: Nonce,
+        #[n(2)]
+        epoch: Epoch,
+    },
 }
 
 impl ElectionCommand {

@@ -5,7 +5,9 @@ use serde::{Deserialize, Serialize};
 use super::Command;
 use crate::authz::Principal;
 use crate::id::{ClientId, ElectionName, Serial, ServiceName};
-use crate::state::legacy;
+use crate::limits::MAX_ENTRY_BYTES;
+use crate::state::version::{FEATURE_LEVEL, FIRST_FEATURE_LEVEL, NUMBERED_LEVEL};
+use crate::state::{legacy, numbered};
 use crate::time::WallMs;
 
 /// Highest version of [`Entry`] and everything in it; an entry carries the one its command needs
@@ -13,7 +15,10 @@ use crate::time::WallMs;
 /// ones stay readable (N and N-1 run together); a higher one than the replicated feature level is
 /// refused by every binary alike, and a binary that is too old for the level stops before it
 /// misreads anything (see [`crate::state::version`]).
-pub const ENTRY_VERSION: u16 = 14;
+pub const ENTRY_VERSION: u16 = FEATURE_LEVEL as u16;
+
+/// Leaves room for the envelope.
+const MAX_NUMBERED_BYTES: usize = MAX_ENTRY_BYTES - 4_096;
 
 /// One log entry's content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +35,7 @@ pub struct Entry {
     /// What the command touches. It stands outside `body` so that an entry whose body cannot be
     /// read quarantines that one service and nothing else.
     pub scope: Scope,
-    /// A [`Command`], encoded by [`Entry::new`].
+    /// A [`Command`]. `version` says in which encoding.
     pub body: Vec<u8>,
 }
 
@@ -57,10 +62,28 @@ pub enum Scope {
 }
 
 impl Entry {
-    /// Encodes `command` for the log.
+    /// Encodes `command` in the oldest form that can carry it. A cluster at any higher level applies it too.
     pub fn new(at: WallMs, by: Principal, request: Option<Request>, command: &Command) -> Self {
-        let body = legacy::command::encode(command);
-        Self { version: command.level(), at, by, request, scope: command.scope(), body }
+        Self::at_level(FIRST_FEATURE_LEVEL, at, by, request, command)
+    }
+
+    /// Encodes `command` for a cluster that has reached the feature level `level`.
+    pub fn at_level(
+        level: u32,
+        at: WallMs,
+        by: Principal,
+        request: Option<Request>,
+        command: &Command,
+    ) -> Self {
+        let least = command.level();
+        let is_new = numbered::is_used_at(least.into());
+        let body = (is_new || numbered::is_used_at(level)).then(|| numbered::encode(command));
+        // The positional form is shorter. A command that fitted into an entry below this level still does.
+        let (version, body) = match body.filter(|it| is_new || it.len() <= MAX_NUMBERED_BYTES) {
+            Some(body) => (least.max(NUMBERED_LEVEL as u16), body),
+            None => (least, legacy::command::encode(command)),
+        };
+        Self { version, at, by, request, scope: command.scope(), body }
     }
 
     /// The bytes that go into the log.
@@ -81,6 +104,12 @@ impl Entry {
     /// # Errors
     /// The decoder's own error.
     pub fn command(&self) -> Result<Command, postcard::Error> {
-        legacy::command::decode(&self.body)
+        if !numbered::is_used_at(self.version.into()) {
+            return legacy::command::decode(&self.body);
+        }
+        match numbered::decode(&self.body) {
+            Ok((command, 0)) => Ok(command),
+            _ => Err(postcard::Error::DeserializeBadEncoding),
+        }
     }
 }

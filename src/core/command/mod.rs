@@ -13,6 +13,7 @@ mod session;
 #[cfg(test)]
 mod tests;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 pub use self::cluster::{ClusterCommand, Refusal};
@@ -29,44 +30,59 @@ use crate::state::pair::PairChange;
 use crate::state::version::{PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
 
 /// A condition on the row a command changes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Expect {
     /// Any state will do.
     #[default]
+    #[n(0)]
     Any,
     /// The row must not exist.
+    #[n(1)]
     Absent,
     /// The row must exist and was last changed by this revision.
-    Revision(Revision),
+    #[n(2)]
+    Revision(#[n(0)] Revision),
 }
 
 /// Everything that can change the state, with one variant for each family of commands.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Command {
     /// The cluster row, the members, and records that no table holds.
-    Cluster(ClusterCommand),
+    #[n(0)]
+    Cluster(#[n(0)] ClusterCommand),
     /// Sessions, and through them the leases that they hold.
-    Session(SessionCommand),
+    #[n(1)]
+    Session(#[n(0)] SessionCommand),
     /// One election.
-    Election(ElectionName, ElectionCommand),
+    #[n(2)]
+    Election(#[n(0)] ElectionName, #[n(1)] ElectionCommand),
     /// The declaration of a service, which names the service itself.
-    Spec(SpecCommand),
+    #[n(3)]
+    Spec(#[n(0)] SpecCommand),
     /// A declared service, apart from its role.
-    Service(ServiceName, ServiceCommand),
+    #[n(4)]
+    Service(#[n(0)] ServiceName, #[n(1)] ServiceCommand),
     /// The role of one service (protocol.md B, D, G, H).
-    Role(ServiceName, RoleCommand),
+    #[n(5)]
+    Role(#[n(0)] ServiceName, #[n(1)] RoleCommand),
     /// A restart, reload or reinit of the instances of one service.
-    Work(ServiceName, WorkCommand),
+    #[n(6)]
+    Work(#[n(0)] ServiceName, #[n(1)] WorkCommand),
     /// Evacuations and failbacks.
-    Move(MoveCommand),
+    #[n(7)]
+    Move(#[n(0)] MoveCommand),
     /// Freezes, times of maintenance and scheduled switchovers.
-    Window(WindowCommand),
+    #[n(8)]
+    Window(#[n(0)] WindowCommand),
     /// Drills.
-    Drill(DrillCommand),
+    #[n(9)]
+    Drill(#[n(0)] DrillCommand),
     /// A pair of sites.
-    Pair(ServiceName, Box<PairChange>),
+    #[n(10)]
+    Pair(#[n(0)] ServiceName, #[n(1)] Box<PairChange>),
     /// A restore or an upgrade of a service.
-    Cutover(ServiceName, Box<CutoverChange>),
+    #[n(11)]
+    Cutover(#[n(0)] ServiceName, #[n(1)] Box<CutoverChange>),
 }
 
 impl Command {

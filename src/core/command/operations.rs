@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::drill::{Measured, Plan};
@@ -13,14 +14,36 @@ use crate::state::version::{CUTOVERS_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL, UPKEEP_
 use crate::state::windows::WindowSpec;
 
 /// A restart, reload or reinit of the instances of one service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum WorkCommand {
     /// Operators ask for work on instances; on none: on all.
-    Begin { kind: WorkKind, instances: BTreeSet<InstanceName>, reason: String },
+    #[n(0)]
+    Begin {
+        #[n(0)]
+        kind: WorkKind,
+        #[n(1)]
+        instances: BTreeSet<InstanceName>,
+        #[n(2)]
+        reason: String,
+    },
     /// The leader saw that instances are done with it, or another turn begins.
-    Advance { work: Revision, done: BTreeSet<InstanceName>, turn: Turn },
+    #[n(1)]
+    Advance {
+        #[n(0)]
+        work: Revision,
+        #[n(1)]
+        done: BTreeSet<InstanceName>,
+        #[n(2)]
+        turn: Turn,
+    },
     /// Work is given up.
-    End { work: Revision, reason: String },
+    #[n(2)]
+    End {
+        #[n(0)]
+        work: Revision,
+        #[n(1)]
+        reason: String,
+    },
 }
 
 impl WorkCommand {
@@ -40,14 +63,38 @@ impl WorkCommand {
 }
 
 /// Evacuations and failbacks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MoveCommand {
     /// Begins an evacuation or a failback, or another round of it.
-    Begin { wish: Box<Wish> },
+    #[n(0)]
+    Begin {
+        #[n(0)]
+        wish: Box<Wish>,
+    },
     /// The leader begins the role change of one service of a move.
-    Step { service: ServiceName, round: Revision, to: InstanceName, seen: Epoch, forced: bool },
+    #[n(1)]
+    Step {
+        #[n(0)]
+        service: ServiceName,
+        #[n(1)]
+        round: Revision,
+        #[n(2)]
+        to: InstanceName,
+        #[n(3)]
+        seen: Epoch,
+        #[n(4)]
+        forced: bool,
+    },
     /// Ends a round of a move, gives the move up, or leaves a service out.
-    Steer { id: Revision, steer: Steer, reason: String },
+    #[n(2)]
+    Steer {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        steer: Steer,
+        #[n(2)]
+        reason: String,
+    },
 }
 
 impl MoveCommand {
@@ -67,14 +114,32 @@ impl MoveCommand {
 }
 
 /// Freezes, times of maintenance and scheduled switchovers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum WindowCommand {
     /// Adds a freeze, a time of maintenance or a scheduled switchover.
-    Add { spec: Box<WindowSpec> },
+    #[n(0)]
+    Add {
+        #[n(0)]
+        spec: Box<WindowSpec>,
+    },
     /// Ends a window before its time.
-    End { id: Revision, reason: String },
+    #[n(1)]
+    End {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        reason: String,
+    },
     /// The leader begins a scheduled switchover.
-    Run { id: Revision, to: InstanceName, seen: Epoch },
+    #[n(2)]
+    Run {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        to: InstanceName,
+        #[n(2)]
+        seen: Epoch,
+    },
 }
 
 impl WindowCommand {
@@ -94,16 +159,48 @@ impl WindowCommand {
 }
 
 /// Drills.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum DrillCommand {
     /// Asks for a drill.
-    Begin { plan: Box<Plan>, probe: Nonce, waits: bool },
+    #[n(0)]
+    Begin {
+        #[n(0)]
+        plan: Box<Plan>,
+        #[n(1)]
+        probe: Nonce,
+        #[n(2)]
+        waits: bool,
+    },
     /// The leader takes a drill further; `seen` is the drill's last change.
-    Advance { id: Revision, seen: Revision, turn: drills::Turn },
+    #[n(1)]
+    Advance {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        seen: Revision,
+        #[n(2)]
+        turn: drills::Turn,
+    },
     /// The probe of a drill reports its figures.
-    Measure { id: Revision, probe: Nonce, measured: Box<Measured> },
+    #[n(2)]
+    Measure {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        probe: Nonce,
+        #[n(2)]
+        measured: Box<Measured>,
+    },
     /// An operator ends a drill; with `stays` the primary does not go home.
-    Abort { id: Revision, stays: bool, reason: String },
+    #[n(3)]
+    Abort {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        stays: bool,
+        #[n(2)]
+        reason: String,
+    },
 }
 
 impl DrillCommand {

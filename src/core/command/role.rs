@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::Lapsed;
@@ -14,72 +15,268 @@ use crate::state::version::{
 };
 
 /// The role of one service (protocol.md B, D, G, H).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum RoleCommand {
     /// A start of an instance's agent, or a new session of the same start (B, E2). An agent of an older
     /// release states no feature `level`.
-    AcceptStart { instance: InstanceName, start: Box<AgentStart>, level: Option<u32> },
+    #[n(0)]
+    AcceptStart {
+        #[n(0)]
+        instance: InstanceName,
+        #[n(1)]
+        start: Box<AgentStart>,
+        #[n(2)]
+        level: Option<u32>,
+    },
     /// The first grant of a service (G): to an instance that reported, when all have.
-    GrantFirst { candidate: InstanceName },
+    #[n(1)]
+    GrantFirst {
+        #[n(0)]
+        candidate: InstanceName,
+    },
     /// Announces a switchover: the primary goes on and prepares for it. Its fence comes when it has.
-    PlanSwitchover { to: Option<InstanceName>, seen: Epoch, reason: String },
+    #[n(2)]
+    PlanSwitchover {
+        #[n(0)]
+        to: Option<InstanceName>,
+        #[n(1)]
+        seen: Epoch,
+        #[n(2)]
+        reason: String,
+    },
     /// Announces a failover that may need people. Its fence comes with the proofs in reach, or with an
     /// approval.
-    PlanFailover { to: InstanceName, verdict: String, seen: Epoch, reason: String },
+    #[n(3)]
+    PlanFailover {
+        #[n(0)]
+        to: InstanceName,
+        #[n(1)]
+        verdict: String,
+        #[n(2)]
+        seen: Epoch,
+        #[n(3)]
+        reason: String,
+    },
     /// Announces a role change for a region. `kind` names the best instance there.
-    PlanToRegion { kind: FenceKind, region: String, seen: Epoch, reason: String },
+    #[n(4)]
+    PlanToRegion {
+        #[n(0)]
+        kind: FenceKind,
+        #[n(1)]
+        region: String,
+        #[n(2)]
+        seen: Epoch,
+        #[n(3)]
+        reason: String,
+    },
     /// The leader would fail over, and asks people because of a freeze.
-    HoldBack { freeze: Revision, to: InstanceName, verdict: String, seen: Epoch, reason: String },
+    #[n(5)]
+    HoldBack {
+        #[n(0)]
+        freeze: Revision,
+        #[n(1)]
+        to: InstanceName,
+        #[n(2)]
+        verdict: String,
+        #[n(3)]
+        seen: Epoch,
+        #[n(4)]
+        reason: String,
+    },
     /// Takes the primary out of the routes before the fence of an announced switchover (S8).
-    CloseRoutes { operation: Revision },
+    #[n(6)]
+    CloseRoutes {
+        #[n(0)]
+        operation: Revision,
+    },
     /// Opens a role change (D): from here on the holder is fenced.
-    OpenFence { kind: FenceKind, seen: Epoch, reason: String },
+    #[n(7)]
+    OpenFence {
+        #[n(0)]
+        kind: FenceKind,
+        #[n(1)]
+        seen: Epoch,
+        #[n(2)]
+        reason: String,
+    },
     /// A switchover's standbys are detached, once the holder has resigned.
-    CutStandbys { fence: Revision },
+    #[n(8)]
+    CutStandbys {
+        #[n(0)]
+        fence: Revision,
+    },
     /// A failover takes over the switchover that is open.
-    TakeOverFence { fence: Revision, verdict: String, reason: String },
+    #[n(9)]
+    TakeOverFence {
+        #[n(0)]
+        fence: Revision,
+        #[n(1)]
+        verdict: String,
+        #[n(2)]
+        reason: String,
+    },
     /// What an instance has proved, from its agent. A primary may know when its last process had `stopped`.
-    RecordReceipt { receipt: Box<Receipt>, stopped: Option<StopInstant> },
+    #[n(10)]
+    RecordReceipt {
+        #[n(0)]
+        receipt: Box<Receipt>,
+        #[n(1)]
+        stopped: Option<StopInstant>,
+    },
     /// A recruit fetches from another one of the same fence.
-    OrderFetch { fence: Revision, to: InstanceName, from: InstanceName },
+    #[n(11)]
+    OrderFetch {
+        #[n(0)]
+        fence: Revision,
+        #[n(1)]
+        to: InstanceName,
+        #[n(2)]
+        from: InstanceName,
+    },
     /// The leader waited for the hold limit after this renewal (K6).
-    LapseHold { fence: Revision, last: Lapsed, limit_ms: u64 },
+    #[n(12)]
+    LapseHold {
+        #[n(0)]
+        fence: Revision,
+        #[n(1)]
+        last: Lapsed,
+        #[n(2)]
+        limit_ms: u64,
+    },
     /// The leader is about to run the hook that switches the old primary's host off (D14).
-    BeginHook { fence: Revision, timeout_ms: u64 },
+    #[n(13)]
+    BeginHook {
+        #[n(0)]
+        fence: Revision,
+        #[n(1)]
+        timeout_ms: u64,
+    },
     /// That hook has ended, or its time is over.
-    EndHook { call: Revision, is_off: bool, detail: String },
+    #[n(14)]
+    EndHook {
+        #[n(0)]
+        call: Revision,
+        #[n(1)]
+        is_off: bool,
+        #[n(2)]
+        detail: String,
+    },
     /// The next epoch (D): refused unless OUT, COMPLETE and FREE are in the log.
-    GrantRole { fence: Revision, candidate: InstanceName, loss: Loss, approval: Option<Revision> },
+    #[n(15)]
+    GrantRole {
+        #[n(0)]
+        fence: Revision,
+        #[n(1)]
+        candidate: InstanceName,
+        #[n(2)]
+        loss: Loss,
+        #[n(3)]
+        approval: Option<Revision>,
+    },
     /// Gives a role change up before its grant.
-    CloseFence { fence: Revision, reason: String },
+    #[n(16)]
+    CloseFence {
+        #[n(0)]
+        fence: Revision,
+        #[n(1)]
+        reason: String,
+    },
     /// The sync set changes under one holder; `seen` is the revision of the set before.
-    ChangeSet { seen: Revision, members: BTreeSet<InstanceName>, k: u32 },
+    #[n(17)]
+    ChangeSet {
+        #[n(0)]
+        seen: Revision,
+        #[n(1)]
+        members: BTreeSet<InstanceName>,
+        #[n(2)]
+        k: u32,
+    },
     /// The holder saw a transaction, begun after the names of this set were in force, return under
     /// it: what went before is covered (D).
-    ConfirmCovered { epoch: Epoch, set: Revision },
+    #[n(18)]
+    ConfirmCovered {
+        #[n(0)]
+        epoch: Epoch,
+        #[n(1)]
+        set: Revision,
+    },
     /// The candidate is primary: verified by a canary.
-    RecordPromotion { epoch: Epoch, timeline: u32, switch: Lsn },
+    #[n(19)]
+    RecordPromotion {
+        #[n(0)]
+        epoch: Epoch,
+        #[n(1)]
+        timeline: u32,
+        #[n(2)]
+        switch: Lsn,
+    },
     /// An operation enters a phase that no other command begins.
-    AdvanceOperation { operation: Revision, phase: Phase },
+    #[n(20)]
+    AdvanceOperation {
+        #[n(0)]
+        operation: Revision,
+        #[n(1)]
+        phase: Phase,
+    },
     /// Asks people.
+    #[n(21)]
     OpenApproval {
+        #[n(0)]
         fence: Revision,
+        #[n(1)]
         candidate: InstanceName,
+        #[n(2)]
         loss: Loss,
+        #[n(3)]
         without_out: bool,
+        #[n(4)]
         question: String,
     },
     /// People answer.
-    AnswerApproval { approval: Revision, granted: bool, reason: String },
+    #[n(22)]
+    AnswerApproval {
+        #[n(0)]
+        approval: Revision,
+        #[n(1)]
+        granted: bool,
+        #[n(2)]
+        reason: String,
+    },
     /// Asks people about an operation, before its fence or under it.
-    AskPeople { operation: Revision, question: Box<Question> },
+    #[n(23)]
+    AskPeople {
+        #[n(0)]
+        operation: Revision,
+        #[n(1)]
+        question: Box<Question>,
+    },
     /// One person's answer to a question.
-    CastVote { approval: Revision, say: Say, reason: String },
+    #[n(24)]
+    CastVote {
+        #[n(0)]
+        approval: Revision,
+        #[n(1)]
+        say: Say,
+        #[n(2)]
+        reason: String,
+    },
     /// People keep Regent's hands off a service, or no longer (E5).
-    SetPause { paused: bool, reason: String },
+    #[n(25)]
+    SetPause {
+        #[n(0)]
+        paused: bool,
+        #[n(1)]
+        reason: String,
+    },
     /// Operators say that the host of an instance is lost for good, and that another one takes its
     /// place (B3).
-    ReplaceInstance { instance: InstanceName, reason: String },
+    #[n(26)]
+    ReplaceInstance {
+        #[n(0)]
+        instance: InstanceName,
+        #[n(1)]
+        reason: String,
+    },
 }
 
 impl RoleCommand {

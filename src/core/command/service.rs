@@ -1,5 +1,6 @@
 //! Commands about the declaration of a service.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::Expect;
@@ -9,12 +10,26 @@ use crate::state::recovery::Outage;
 use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL};
 
 /// The declaration of a service, which names the service itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SpecCommand {
     /// Declares or changes a service. Without `settings`, the settings of its servers stay.
-    Put { spec: Box<ServiceSpec>, settings: Option<Box<Settings>>, expect: Expect },
+    #[n(0)]
+    Put {
+        #[n(0)]
+        spec: Box<ServiceSpec>,
+        #[n(1)]
+        settings: Option<Box<Settings>>,
+        #[n(2)]
+        expect: Expect,
+    },
     /// An approver allows the policy of this declaration, which is weaker than the one in force (H5).
-    AllowPolicy { spec: Box<ServiceSpec>, reason: String },
+    #[n(1)]
+    AllowPolicy {
+        #[n(0)]
+        spec: Box<ServiceSpec>,
+        #[n(1)]
+        reason: String,
+    },
 }
 
 impl SpecCommand {
@@ -35,16 +50,36 @@ impl SpecCommand {
 }
 
 /// A declared service, apart from its role.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum ServiceCommand {
     /// Removes a service.
-    Delete { expect: Expect },
+    #[n(0)]
+    Delete {
+        #[n(0)]
+        expect: Expect,
+    },
     /// A human looked at a quarantined service and lets it go on.
-    ReleaseQuarantine { reason: String },
+    #[n(1)]
+    ReleaseQuarantine {
+        #[n(0)]
+        reason: String,
+    },
     /// Gives a partition to an instance (or to none) under a new epoch.
-    AssignPartition { partition: PartitionName, to: Option<InstanceName>, seen: Epoch },
+    #[n(2)]
+    AssignPartition {
+        #[n(0)]
+        partition: PartitionName,
+        #[n(1)]
+        to: Option<InstanceName>,
+        #[n(2)]
+        seen: Epoch,
+    },
     /// The leader records a time without writes that is over.
-    RecordOutage { outage: Box<Outage> },
+    #[n(3)]
+    RecordOutage {
+        #[n(0)]
+        outage: Box<Outage>,
+    },
 }
 
 impl ServiceCommand {

@@ -1,5 +1,6 @@
 //! Commands about sessions, and the batches in which renewals travel.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ElectionName, Epoch, Nonce, RenewalNumber, Revision, SessionId};
@@ -7,20 +8,52 @@ use crate::role::HolderReport;
 use crate::state::version::{FIRST_FEATURE_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
 
 /// Sessions, and through them the leases that they hold.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SessionCommand {
     /// Opens a session; its id is this entry's revision.
-    Open { ttl_ms: u64, renew_interval_ms: u64, fence_budget_ms: u64, nonce: Nonce, label: String },
+    #[n(0)]
+    Open {
+        #[n(0)]
+        ttl_ms: u64,
+        #[n(1)]
+        renew_interval_ms: u64,
+        #[n(2)]
+        fence_budget_ms: u64,
+        #[n(3)]
+        nonce: Nonce,
+        #[n(4)]
+        label: String,
+    },
     /// Extends sessions; one entry per tick for all that renewed (C4). A renewal of the lease of a role has
     /// a report, which names the place of that renewal.
-    Renew { renewals: Vec<Renewal>, reports: PlacedReports },
+    #[n(1)]
+    Renew {
+        #[n(0)]
+        renewals: Vec<Renewal>,
+        #[n(1)]
+        reports: PlacedReports,
+    },
     /// The client ends its session; its leases go to the next at once.
-    Close { session: SessionId, nonce: Nonce },
+    #[n(2)]
+    Close {
+        #[n(0)]
+        session: SessionId,
+        #[n(1)]
+        nonce: Nonce,
+    },
     /// The leader saw these sessions lapse; each names the renewal it saw (C4).
-    Expire { lapsed: Vec<Lapsed> },
+    #[n(3)]
+    Expire {
+        #[n(0)]
+        lapsed: Vec<Lapsed>,
+    },
     /// The leader saw these grants unused for the grant timeout (C8); ends their sessions, unless
     /// they confirmed another grant that is in force.
-    ExpireGrants { unused: Vec<UnusedGrant> },
+    #[n(4)]
+    ExpireGrants {
+        #[n(0)]
+        unused: Vec<UnusedGrant>,
+    },
 }
 
 impl SessionCommand {
@@ -50,18 +83,23 @@ impl SessionCommand {
 }
 
 /// One session's renewal (C4).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Renewal {
     /// Which session.
+    #[n(0)]
     pub session: SessionId,
     /// Which start of the client; another one is refused.
+    #[n(1)]
     pub nonce: Nonce,
     /// Rises by at least one each time it is sent anew.
+    #[n(2)]
     pub number: RenewalNumber,
     /// The newest number whose acknowledgement the client has seen.
+    #[n(3)]
     pub acked: RenewalNumber,
     /// The highest grant (revision of its epoch) the client knows it holds; a lease is confirmed
     /// when a renewal, or a proclamation under its epoch, names its grant or a later one (C8).
+    #[n(4)]
     pub known_grant: Revision,
 }
 
@@ -104,19 +142,23 @@ impl From<Renewal> for FullRenewal {
 }
 
 /// A session the leader believes lapsed, and the renewal it saw last.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Lapsed {
     /// Which session.
+    #[n(0)]
     pub session: SessionId,
     /// Compare-and-set: a renewal committed first wins.
+    #[n(1)]
     pub seen: RenewalNumber,
 }
 
 /// A grant the leader believes was never acted on.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct UnusedGrant {
     /// Which election.
+    #[n(0)]
     pub election: ElectionName,
     /// Its epoch; compare-and-set together with "not confirmed".
+    #[n(1)]
     pub epoch: Epoch,
 }

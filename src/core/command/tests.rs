@@ -3,8 +3,10 @@
 use super::*;
 use crate::authz::Principal;
 use crate::id::{Epoch, Incarnation, Nonce, RenewalNumber, SessionId};
-use crate::role::HolderReport;
+use crate::limits::{MAX_ENTRY_BYTES, MAX_RENEWALS_PER_ENTRY};
+use crate::role::{HolderInstant, HolderReport, Lsn, Position, Watermark};
 use crate::state::legacy::command::encode;
+use crate::state::version::NUMBERED_LEVEL;
 use crate::time::WallMs;
 
 fn renewal() -> Renewal {
@@ -81,4 +83,39 @@ fn a_command_keeps_the_number_under_which_it_is_in_old_logs() {
     assert_eq!(Entry::new(WallMs(0), by, None, &resign).version, 1);
     let incarnation = Incarnation { counter: 1, id: 7 };
     assert_eq!(number(&Command::Cluster(ClusterCommand::OpenGrants { incarnation })), 23);
+}
+
+#[test]
+fn a_batch_of_renewals_that_fitted_into_a_positional_entry_still_fits() {
+    let (revision, nonce) = (Revision(100_000), Nonce(u64::MAX));
+    let number = RenewalNumber(100_000);
+    let renewal = Renewal {
+        session: SessionId(100_000),
+        nonce,
+        number,
+        acked: number,
+        known_grant: revision,
+    };
+    let at =
+        Position { end: Lsn(1 << 40), epoch: Epoch { incarnation: 1, revision }, timeline: 1_000 };
+    let sent = HolderInstant(1 << 40);
+    let watermark = Some(Watermark { at, sampled: sent });
+    let report = HolderReport {
+        watermark,
+        sent,
+        set: Some(revision),
+        pause: Some(revision),
+        policy: revision,
+        hold_limit_ms: 100_000,
+        ..report()
+    };
+    for (report, version) in [(None, 18), (Some(Box::new(report)), 11)] {
+        let batch = vec![FullRenewal { renewal, report }; MAX_RENEWALS_PER_ENTRY];
+        let command = Command::renew(&batch, NUMBERED_LEVEL);
+        let entry =
+            Entry::at_level(NUMBERED_LEVEL, WallMs(1), Principal::cluster(), None, &command);
+        assert!(entry.encode().len() <= MAX_ENTRY_BYTES, "{} bytes", entry.encode().len());
+        assert_eq!(entry.version, version);
+        assert!(entry.command() == Ok(command));
+    }
 }

@@ -2,24 +2,30 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Revision};
 
 /// Why the primary changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum FenceKind {
     /// Unplanned: stop the holder, detach the standbys.
+    #[n(0)]
     Failover {
         /// What was seen, in one word: the verdict's name, or `operator`.
+        #[n(0)]
         verdict: String,
         /// The instance that people wish for; `None`: the best candidate. A wish is no proof:
         /// COMPLETE is judged all the same.
+        #[n(1)]
         to: Option<InstanceName>,
     },
     /// Planned: the holder checkpoints, stops fast and resigns; then the standbys are detached.
+    #[n(1)]
     Switchover {
         /// The instance that is to be primary; `None`: the best candidate.
+        #[n(0)]
         to: Option<InstanceName>,
     },
 }
@@ -48,25 +54,36 @@ impl FenceKind {
 
 /// Why the old holder cannot acknowledge any more (protocol.md D, OUT). `apply` finds the proof
 /// itself; this is what it found, for the audit chain and the report.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum OutProof {
     /// There was no holder.
+    #[n(0)]
     NoHolder,
     /// (a) its `stopped` receipt, proven.
+    #[n(1)]
     Stopped,
     /// (b) an armed lease lapsed; lease mode or degraded.
+    #[n(2)]
     Lapsed,
     /// C8: it never confirmed its grant, so it never acted.
+    #[n(3)]
     NeverActed,
     /// (c) the replication quorum of every set in A was revoked.
+    #[n(4)]
     QuorumRevoked,
     /// (e) an approval named the unproven fence.
+    #[n(5)]
     Approved,
     /// (f) it resigned.
+    #[n(6)]
     Resigned,
     /// (g) its hold limit has passed (K6).
+    #[n(7)]
     HoldLapsed,
     /// (d) a hook verified that its host is off (D14).
+    #[n(8)]
     SwitchedOff,
 }
 
@@ -94,19 +111,27 @@ impl fmt::Display for OutProof {
 }
 
 /// Why the candidate holds everything that may have been acknowledged (protocol.md D, COMPLETE).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum CompleteProof {
     /// The first grant of a service: there was nothing to hold.
+    #[n(0)]
     First,
     /// It holds the end of the old holder's shutdown.
+    #[n(1)]
     HoldsResign,
     /// It is the last holder itself.
+    #[n(2)]
     LastHolder,
     /// It holds the maximum of enough recruits of every set in C.
+    #[n(3)]
     Recruits,
     /// The loss is within the policy's bound (lease mode).
+    #[n(4)]
     WithinBound,
     /// The loss is within what an approval allows.
+    #[n(5)]
     Approved,
 }
 
@@ -131,11 +156,13 @@ impl fmt::Display for CompleteProof {
 }
 
 /// What a promotion could lose (protocol.md H).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Loss {
     /// Milliseconds of acknowledged writes, a guarantee under A1; `None`: not known.
+    #[n(0)]
     pub ms: Option<u64>,
     /// Bytes of WAL, an estimate; `None`: not known.
+    #[n(1)]
     pub bytes: Option<u64>,
 }
 
@@ -165,26 +192,36 @@ pub struct Consent {
 }
 
 /// Where an operation stands. Committed before the phase's action starts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum Phase {
     /// The old primary is being fenced, the standbys detached and recruited.
+    #[n(0)]
     Fence,
     /// People are asked.
+    #[n(1)]
     Approval,
     /// The new epoch is granted; the new primary renews, promotes, verifies.
+    #[n(2)]
     Promote,
     /// The write route is open; standbys are brought back.
+    #[n(3)]
     Repair,
     /// Over: the service is as redundant as declared, or as it can be.
+    #[n(4)]
     Done,
     /// Given up before the grant, the old primary is primary again.
+    #[n(5)]
     GivenUp,
     /// A switchover before its fence: the primary serves, and writes out what a stop would have to
     /// write. Also a failover that asks before its fence.
     /// Here, because a phase's place is its number in the log.
+    #[n(6)]
     Prepare,
     /// A switchover before its fence: the primary has prepared, and is in no route any more. It
     /// serves the sessions that are open, and the switchover waits for routers.
+    #[n(7)]
     Drain,
 }
 

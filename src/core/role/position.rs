@@ -6,15 +6,29 @@
 use std::fmt;
 use std::str::FromStr;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::Epoch;
 
 /// A byte position in PostgreSQL's WAL; printed as PostgreSQL prints it.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
 )]
-pub struct Lsn(pub u64);
+#[cbor(transparent)]
+pub struct Lsn(#[n(0)] pub u64);
 
 impl fmt::Display for Lsn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -49,14 +63,29 @@ impl FromStr for Lsn {
 /// within one WAL-borne epoch there is one timeline, so that its number decides nothing that the
 /// epoch and the end do not.
 #[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
 )]
 pub struct Position {
     /// The highest epoch written into the WAL, by the first transaction after a promotion.
+    #[n(0)]
     pub epoch: Epoch,
     /// End of the WAL that is flushed.
+    #[n(1)]
     pub end: Lsn,
     /// The timeline it ends on, for people and for the check of ancestry.
+    #[n(2)]
     pub timeline: u32,
 }
 

@@ -3,21 +3,28 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, InstanceName, Revision};
 
 /// `k` of the members hold a commit before it is acknowledged (protocol.md D). A set without
 /// members is the degraded set: commits wait for no standby, shown as `unprotected`.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+)]
 pub struct SyncSet {
     /// The epoch of the holder that acknowledges under it.
+    #[n(0)]
     pub epoch: Epoch,
     /// Revision of the entry that committed it: its name.
+    #[n(1)]
     pub revision: Revision,
     /// The standbys that count.
+    #[n(2)]
     pub members: BTreeSet<InstanceName>,
     /// How many of them are enough; 0 only for the degraded set.
+    #[n(3)]
     pub k: u32,
 }
 

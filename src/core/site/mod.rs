@@ -10,17 +10,22 @@ pub mod report;
 
 use std::ops::{Index, IndexMut};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 pub use order::{Gate, Hearing, SiteOrder, Source, Task};
 pub use report::{Beat, Export, Fact, Heard, Recorded, SiteReport, Stream, Survey};
 
 /// One of the two sites of a pair, by its place in the declaration.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum Side {
     /// The site that has the data at the beginning.
+    #[n(0)]
     First,
     /// The other one.
+    #[n(1)]
     Second,
 }
 

@@ -1,112 +1,167 @@
 //! What the primary of a site reports. Each fact is sent only after a commit under the sync set has
 //! returned, so a failover inside the site does not make it false.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::Epoch;
 use crate::role::{HolderInstant, Lsn, MachineBoot};
 
 /// One report.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct SiteReport {
     /// The epoch under which the sender is its site's primary.
+    #[n(0)]
     pub role: Epoch,
     /// The epoch of the order that it answers.
+    #[n(1)]
     pub order: Epoch,
     /// What is so.
+    #[n(2)]
     pub fact: Fact,
 }
 
 /// What a site can report.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Fact {
     /// What its database has recorded.
-    Surveyed(Survey),
+    #[n(0)]
+    Surveyed(#[n(0)] Survey),
     /// Its gates are as ordered.
+    #[n(1)]
     Confirmed,
     /// The hand-over can begin.
+    #[n(2)]
     Ready,
     /// The hand-over cannot go on, for this reason.
-    Refused(String),
+    #[n(3)]
+    Refused(#[n(0)] String),
     /// The partition has no writer, and the barrier is committed.
+    #[n(4)]
     Shut,
     /// The barrier has arrived.
+    #[n(5)]
     Holds,
     /// No partition has a writer here.
+    #[n(6)]
     Closed,
     /// It applies nothing more of the other site, and has its commits up to here.
-    Pledged { heard: Heard, beat: Option<Beat> },
+    #[n(7)]
+    Pledged {
+        #[n(0)]
+        heard: Heard,
+        #[n(1)]
+        beat: Option<Beat>,
+    },
     /// The transactions that the other site lacks are in a file.
-    Exported(Export),
+    #[n(8)]
+    Exported(#[n(0)] Export),
     /// How the other site's changes arrive.
-    Stream(Stream),
+    #[n(9)]
+    Stream(#[n(0)] Stream),
     /// The stream cannot go on without a refill. `both`: the other site has lost commits, so its copy is
     /// wrong too.
-    Broken { why: String, both: bool },
+    #[n(10)]
+    Broken {
+        #[n(0)]
+        why: String,
+        #[n(1)]
+        both: bool,
+    },
     /// This refill is committed.
-    Refilled { id: Epoch, row_count: u64 },
+    #[n(11)]
+    Refilled {
+        #[n(0)]
+        id: Epoch,
+        #[n(1)]
+        row_count: u64,
+    },
     /// What people have to mend; empty: nothing any more.
-    Problem(String),
+    #[n(12)]
+    Problem(#[n(0)] String),
 }
 
 /// How far a site has applied the other one's WAL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Heard {
     /// The end of the last transaction.
+    #[n(0)]
     pub position: Lsn,
     /// The timeline of the server that it listened to last.
+    #[n(1)]
     pub timeline: u32,
 }
 
 /// What the database of a site remembers of earlier orders.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Survey {
     /// The newest assignment of each partition.
+    #[n(0)]
     pub grants: Vec<Recorded>,
     /// It has been filled, and has not been given up since.
+    #[n(1)]
     pub is_whole: bool,
     /// It has given the other site up, at this position.
+    #[n(2)]
     pub pledged: Option<Heard>,
 }
 
 /// One assignment that a site has recorded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Recorded {
     /// The partition.
+    #[n(0)]
     pub value: u32,
     /// The epoch of the assignment.
+    #[n(1)]
     pub epoch: Epoch,
     /// It went to this site.
+    #[n(2)]
     pub is_own: bool,
 }
 
 /// An instant that a primary has written into its database. A site that has this row also has everything
 /// that the primary acknowledged before the instant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Beat {
     /// The boot of the primary's machine.
+    #[n(0)]
     pub boot: MachineBoot,
     /// On the clock of that machine.
+    #[n(1)]
     pub at: HolderInstant,
 }
 
 /// How the changes of the other site arrive.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Stream {
     /// From the primary of this epoch, whose history was checked.
-    Flows { source: Epoch },
+    #[n(0)]
+    Flows {
+        #[n(0)]
+        source: Epoch,
+    },
     /// Not at all. `beat` is the newest that has arrived.
-    Stalled { beat: Option<Beat>, why: String },
+    #[n(1)]
+    Stalled {
+        #[n(0)]
+        beat: Option<Beat>,
+        #[n(1)]
+        why: String,
+    },
 }
 
 /// The transactions of a lost site that the other site never got.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Export {
     /// How many.
+    #[n(0)]
     pub transaction_count: u64,
     /// The rows that they changed.
+    #[n(1)]
     pub row_count: u64,
     /// The file, on the host of the reporting instance.
+    #[n(2)]
     pub file: String,
 }
 

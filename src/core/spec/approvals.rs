@@ -1,5 +1,6 @@
 //! Which people may allow a loss (protocol.md H1), and which changes of a policy would get around them (H5).
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::validate::Problems;
@@ -11,15 +12,19 @@ const LEAST_EXPIRY_MS: u64 = 10_000;
 
 /// The rules for answers. A person is the name in a certificate, whatever its role: `operator/ann` and
 /// `approver/ann` are one person.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Approvals {
     /// How many different people must say yes.
+    #[n(0)]
     pub needed: u32,
     /// The people that may answer; empty: all with the right to.
+    #[n(1)]
     pub approvers: Vec<String>,
     /// The yes of the person who began the operation does not count.
+    #[n(2)]
     pub two_person: bool,
     /// How long a question waits for its answers, and an approval for its use, in milliseconds; 0: no end.
+    #[n(3)]
     pub expire_ms: u64,
 }
 

@@ -1,6 +1,7 @@
 //! How a service finds trouble: how long it waits before a failover, and the query that checks the
 //! application's database.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::ServiceSpec;
@@ -14,13 +15,16 @@ const LONGEST_MS: u64 = 3_600_000;
 const MAX_NAME_BYTES: usize = 63;
 
 /// How long the leader waits before it replaces a primary that has not ended. No safety rule rests on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Detection {
     /// A host that answers neither the nodes nor the other instances, in milliseconds.
+    #[n(0)]
     pub silent_host_ms: u64,
     /// A disk that finishes no write, in milliseconds.
+    #[n(1)]
     pub stalled_disk_ms: u64,
     /// A server that shows signs of life and completes no login, in milliseconds.
+    #[n(2)]
     pub no_login_ms: u64,
 }
 
@@ -45,15 +49,19 @@ impl Detection {
 }
 
 /// A query that each agent runs on its own instance, as a client.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Check {
     /// The role that logs in. Its password is in each agent's passfile.
+    #[n(0)]
     pub user: String,
     /// The database.
+    #[n(1)]
     pub database: String,
     /// One statement. It fails by an error, or by `false` in its first column.
+    #[n(2)]
     pub query: String,
     /// The longest time for the login and the query, in milliseconds.
+    #[n(3)]
     pub timeout_ms: u64,
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::validate::Problems;
@@ -16,38 +17,51 @@ const MAX_SQL_NAME_BYTES: usize = 63;
 const MAX_WAIT_MS: u64 = 10_000;
 
 /// A pair as declared.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct PairSpec {
     /// Its name. No service has it.
+    #[n(0)]
     pub name: ServiceName,
     /// Free text for people.
+    #[n(1)]
     pub description: String,
     /// Two active-passive services. The first one has the data at the beginning.
+    #[n(2)]
     pub sites: [ServiceName; 2],
     /// The database in both sites.
+    #[n(3)]
     pub database: String,
     /// The integer column that names the partition of a row.
+    #[n(4)]
     pub column: String,
     /// Tables without that column. Their rows belong to the partition with the value [`Self::SHARED`].
+    #[n(5)]
     pub shared: Vec<String>,
     /// Tables that are not replicated.
+    #[n(6)]
     pub local: Vec<String>,
     /// Its partitions.
+    #[n(7)]
     pub partitions: Vec<PartitionSpec>,
     /// How long a hand-over waits for open transactions before it ends them.
+    #[n(8)]
     pub drain_ms: u64,
     /// How long a hand-over keeps the gate open after the route has closed.
+    #[n(9)]
     pub routers_ms: u64,
 }
 
 /// One partition as declared.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct PartitionSpec {
     /// Its name. `PAIR/NAME` names its routes.
+    #[n(0)]
     pub name: PartitionName,
     /// What its rows have in the column.
+    #[n(1)]
     pub value: u32,
     /// The site that usually owns it.
+    #[n(2)]
     pub home: ServiceName,
 }
 

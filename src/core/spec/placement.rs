@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::validate::Problems;
@@ -13,43 +14,55 @@ use crate::state::version::REGIONS_LEVEL;
 
 /// A service over regions. The default is that of releases without these keys: one region, or no difference
 /// between regions.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Placement {
     /// Whose acknowledgement counts.
+    #[n(0)]
     pub sync_scope: SyncScope,
     /// How long a primary may go on without a renewal, in milliseconds; 0: no limit.
+    #[n(1)]
     pub hold_limit_ms: u64,
     /// The oldest state that another region may have, in milliseconds; 0: any.
+    #[n(2)]
     pub rpo_ms: u64,
     /// What is done when it is older.
+    #[n(3)]
     pub on_rpo: OnRpo,
     /// The primary is in one of these, the first ones rather; empty: anywhere.
+    #[n(4)]
     pub primary_regions: Vec<String>,
     /// No copy is anywhere else; empty: anywhere.
+    #[n(5)]
     pub data_regions: Vec<String>,
     /// How important the service is; 0 is the most important.
+    #[n(6)]
     pub tier: u32,
 }
 
 /// Whose acknowledgement a commit waits for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum SyncScope {
     /// Any standbys, wherever they are.
     #[default]
+    #[n(0)]
     Everywhere,
     /// Standbys in the region of the primary.
+    #[n(1)]
     Region,
     /// As many as leave one in another region among them.
+    #[n(2)]
     Regions,
 }
 
 /// What is done when another region is further behind than `rpo_ms`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum OnRpo {
     /// It is reported.
     #[default]
+    #[n(0)]
     Alarm,
     /// The primary shuts clients out.
+    #[n(1)]
     Block,
 }
 

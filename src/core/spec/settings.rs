@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::{Problem, ServiceSpec};
@@ -59,24 +60,30 @@ const RESERVED: [(&str, &str); 33] = [
 const NEVER: &str = "leave it out: Regent sets it";
 
 /// All of it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Settings {
     /// For all instances.
+    #[n(0)]
     pub parameters: Parameters,
     /// Lines of `pg_hba.conf` for clients; `None`: those of each agent's file.
+    #[n(1)]
     pub access: Option<Vec<String>>,
     /// What differs for single instances.
+    #[n(2)]
     pub instances: BTreeMap<InstanceName, InstanceSettings>,
 }
 
 /// What differs for one instance.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct InstanceSettings {
     /// In place of those for all, or beside them.
+    #[n(0)]
     pub parameters: Parameters,
     /// Commits never wait for it.
+    #[n(1)]
     pub never_sync: bool,
     /// New copies are made from it, while it streams.
+    #[n(2)]
     pub clone_source: bool,
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::ServiceSpec;
@@ -9,8 +10,9 @@ use super::validate::Problems;
 use crate::id::InstanceName;
 
 /// The weights of the instances that do not have the full one.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ReadWeights(pub BTreeMap<InstanceName, u32>);
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[cbor(transparent)]
+pub struct ReadWeights(#[n(0)] pub BTreeMap<InstanceName, u32>);
 
 impl ReadWeights {
     /// The weight of an instance that is not named, and the highest one.

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::describe::check_text;
@@ -25,11 +26,13 @@ use crate::time::WallMs;
 const LASTS_MS: u64 = 86_400_000;
 
 /// A weaker policy that approvers have seen.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Allowance {
     /// The policy.
+    #[n(0)]
     pub policy: Policy,
     /// The people who allowed it, and when.
+    #[n(1)]
     pub people: BTreeMap<String, WallMs>,
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -17,13 +18,16 @@ use crate::spec::ServiceSpec;
 const MAX_KEPT_CHARS: usize = 46;
 
 /// The annex of one service.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Annex {
     /// The level that each agent stated with its newest start. An agent of an older release states none.
+    #[n(0)]
     pub agent_levels: BTreeMap<InstanceName, u32>,
     /// The newest role change that was asked for a region, and that region.
+    #[n(1)]
     pub region: Option<(Revision, String)>,
     /// The newest restore for which an operator chose the history, and that history.
+    #[n(2)]
     pub history: Option<(Revision, History)>,
 }
 

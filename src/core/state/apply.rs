@@ -227,7 +227,8 @@ impl State {
             .map(|note| self.audit.push(note, revision, incarnation, at))
             .collect();
 
-        self.mixer.start(self.hash, kind, revision, bytes);
+        let level = journal.cluster.as_ref().unwrap_or(self.tables.cluster()).feature_level;
+        self.mixer.start(level, self.hash, kind, revision, bytes);
         self.mixer.reply(&reply);
         self.mixer.rows(&journal, &self.tables);
         if !audit.is_empty() {

@@ -15,6 +15,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
@@ -26,29 +27,40 @@ use crate::time::WallMs;
 pub type AuditHash = [u8; 32];
 
 /// One record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AuditRecord {
     /// Rises by one per record, over the whole life of the cluster; the first is 1.
+    #[n(0)]
     pub number: u64,
     /// The entry that made it.
+    #[n(1)]
     pub revision: Revision,
     /// Incarnation counter at that time.
+    #[n(2)]
     pub incarnation: u64,
     /// The proposer's wall clock, for people.
+    #[n(3)]
     pub at: WallMs,
     /// The principal: `<role>/<name>`.
+    #[n(4)]
     pub who: String,
     /// What: a verb, as `services.write` or `election.granted`.
+    #[n(5)]
     pub what: String,
     /// On what.
+    #[n(6)]
     pub resource: String,
     /// Why: a person's reason, or the rule that made it happen.
+    #[n(7)]
     pub why: String,
     /// What came of it: `done`, `refused: ...`.
+    #[n(8)]
     pub outcome: String,
     /// Hash of the record before; zeros for the first.
+    #[cbor(n(9), with = "minicbor::bytes")]
     pub before: AuditHash,
     /// Hash of this record.
+    #[cbor(n(10), with = "minicbor::bytes")]
     pub hash: AuditHash,
 }
 
@@ -71,11 +83,13 @@ impl AuditRecord {
 }
 
 /// A place in the chain: the last record known to be good.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Anchor {
     /// Its number; 0 before the first record.
+    #[n(0)]
     pub number: u64,
     /// Its hash; zeros before the first record.
+    #[cbor(n(1), with = "minicbor::bytes")]
     pub hash: AuditHash,
 }
 
@@ -146,10 +160,12 @@ pub(super) struct Note {
 }
 
 /// The newest [`AUDIT_WINDOW`] records and the end of the chain.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct AuditLog {
     #[serde(serialize_with = "write_records", deserialize_with = "read_records")]
+    #[cbor(n(0), encode_with = "encode_records", decode_with = "decode_records")]
     records: VecDeque<Arc<AuditRecord>>,
+    #[n(1)]
     head: Anchor,
 }
 
@@ -204,6 +220,22 @@ impl AuditLog {
         }
         record
     }
+}
+
+fn encode_records<C, W: encode::Write>(
+    records: &VecDeque<Arc<AuditRecord>>,
+    to: &mut Encoder<W>,
+    _: &mut C,
+) -> Result<(), encode::Error<W::Error>> {
+    to.array(records.len() as u64)?;
+    records.iter().try_for_each(|record| to.encode(&**record)?.ok())
+}
+
+fn decode_records<C>(
+    from: &mut Decoder<'_>,
+    _: &mut C,
+) -> Result<VecDeque<Arc<AuditRecord>>, decode::Error> {
+    from.array_iter::<AuditRecord>()?.map(|record| record.map(Arc::new)).collect()
 }
 
 fn write_records<S: Serializer>(

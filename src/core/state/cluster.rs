@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::describe::check_text;
@@ -22,44 +23,59 @@ use crate::reply::{Rejection, Reply};
 use crate::timing::{Timing, TimingError};
 
 /// Everything replicated about the cluster itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ClusterRow {
     /// What people call it; empty until `Bootstrap`.
+    #[n(0)]
     pub name: String,
     /// Which life it is in; the counter is 0 until `Bootstrap`.
+    #[n(1)]
     pub incarnation: Incarnation,
     /// What C6 judges ttls by.
+    #[n(2)]
     pub timing: Timing,
     /// Level whose entries every member can read (see [`super::version`]).
+    #[n(3)]
     pub feature_level: u32,
     /// The newest start each node reported.
+    #[n(4)]
     pub boots: BTreeMap<NodeId, NodeBoot>,
     /// Highest node id ever allocated, recorded or made a member.
+    #[n(5)]
     pub highest_node: NodeId,
     /// Voters of the newest membership entry.
+    #[n(6)]
     pub voters: Vec<NodeId>,
     /// Learners of the newest membership entry.
+    #[n(7)]
     pub learners: Vec<NodeId>,
     /// Revision of `Bootstrap`; 0 until then.
+    #[n(8)]
     pub created: Revision,
     /// Revision of the last change of this row.
+    #[n(9)]
     pub changed: Revision,
     /// In a new life: nothing is granted until the leader has waited for leases with a ttl of so many
     /// milliseconds, which holders of the life before may still believe in (S5). 0: nothing is held
     /// back.
+    #[n(10)]
     pub grants_held_ms: u64,
 }
 
 /// One node's newest start (protocol.md B).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct NodeBoot {
     /// Random id of its data directory.
+    #[n(0)]
     pub disk: u64,
     /// Boot counter, fsynced, one more at each start.
+    #[n(1)]
     pub boot: u64,
     /// Which process.
+    #[n(2)]
     pub nonce: Nonce,
     /// When it was recorded.
+    #[n(3)]
     pub recorded: Revision,
 }
 

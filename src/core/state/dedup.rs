@@ -10,6 +10,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::authz::Principal;
@@ -19,19 +20,25 @@ use crate::limits::MAX_CLIENT_LANES;
 use crate::reply::{Rejection, Reply};
 
 /// One lane.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 struct Lane {
+    #[n(0)]
     owner: Principal,
+    #[n(1)]
     serial: Serial,
+    #[n(2)]
     reply: Reply,
+    #[n(3)]
     used: Revision,
 }
 
 /// All lanes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub(super) struct Lanes {
+    #[n(0)]
     rows: BTreeMap<ClientId, Lane>,
     #[serde(skip)]
+    #[cbor(skip)]
     by_owner: ByOwner,
 }
 

@@ -13,6 +13,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::describe::{check_expect, check_locality};
@@ -27,51 +28,68 @@ use crate::limits::{
 use crate::reply::{Rejection, Reply};
 
 /// One election.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Election {
     /// Highest epoch ever granted here (S3), whether or not its holder is still there.
+    #[n(0)]
     pub epoch: Epoch,
     /// The present leader.
+    #[n(1)]
     pub holder: Option<Holder>,
     /// The waiting candidates, in order of arrival.
+    #[n(2)]
     pub queue: Vec<Candidate>,
     /// Where the leader should rather be; empty parts do not matter.
+    #[n(3)]
     pub preferred: Locality,
     /// Revision of the first campaign or `PutElection`.
+    #[n(4)]
     pub created: Revision,
     /// Revision of the last change.
+    #[n(5)]
     pub changed: Revision,
 }
 
 /// The leader of an election.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Holder {
     /// Whose lease it is.
+    #[n(0)]
     pub session: SessionId,
     /// Its fencing token.
+    #[n(1)]
     pub epoch: Epoch,
     /// What it proclaimed last; at first what it campaigned with.
+    #[cbor(n(2), with = "minicbor::bytes")]
     pub value: Vec<u8>,
     /// Revision of the last proclamation; of the grant until then.
+    #[n(3)]
     pub proclaimed: Revision,
     /// As it campaigned.
+    #[n(4)]
     pub priority: i32,
     /// As it campaigned.
+    #[n(5)]
     pub locality: Locality,
 }
 
 /// A candidate that waits.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Candidate {
     /// Its session.
+    #[n(0)]
     pub session: SessionId,
     /// Higher goes first.
+    #[n(1)]
     pub priority: i32,
     /// Where it is.
+    #[n(2)]
     pub locality: Locality,
     /// Revision of its first campaign: its place in the queue.
+    #[n(3)]
     pub since: Revision,
     /// What it will proclaim when it is granted.
+    #[cbor(n(4), with = "minicbor::bytes")]
     pub value: Vec<u8>,
 }
 

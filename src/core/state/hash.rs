@@ -4,13 +4,14 @@
 //! not only that they got the same ones: the new bytes of each touched row go in. It is no defence
 //! against forgery (the audit chain has SHA-256), so it can be cheap enough to be made per entry.
 
-use postcard::ser_flavors::Flavor;
+use minicbor::Encode;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::audit::AuditHash;
 use super::journal::Journal;
 use super::tables::Tables;
+use super::{legacy, numbered};
 use crate::id::Revision;
 use crate::reply::Reply;
 
@@ -18,6 +19,8 @@ use crate::reply::Reply;
 #[derive(Debug, Default)]
 pub(super) struct Mixer {
     buffer: Vec<u8>,
+    /// The feature level before the entry. It chooses the encoding.
+    level: u32,
 }
 
 /// A clone starts with an empty buffer: it holds nothing between entries.
@@ -39,7 +42,16 @@ pub(super) enum Kind {
 const KEEP_BYTES: usize = 1 << 20;
 
 impl Mixer {
-    pub fn start(&mut self, before: [u8; 16], kind: Kind, revision: Revision, entry: &[u8]) {
+    /// `level` is the one before the entry: an older release also applies the entry that raises it.
+    pub fn start(
+        &mut self,
+        level: u32,
+        before: [u8; 16],
+        kind: Kind,
+        revision: Revision,
+        entry: &[u8],
+    ) {
+        self.level = level;
         self.buffer.clear();
         self.buffer.extend_from_slice(&before);
         self.buffer.push(kind as u8);
@@ -76,7 +88,11 @@ impl Mixer {
     }
 
     /// Takes in one row of the table with this number, or its absence.
-    pub fn row<K: Serialize, V: Serialize>(&mut self, table: u8, key: &K, row: Option<&V>) {
+    pub fn row<K, V>(&mut self, table: u8, key: &K, row: Option<&V>)
+    where
+        K: Encode<()> + Serialize,
+        V: Encode<()> + Serialize,
+    {
         self.put(&(table, key, row));
     }
 
@@ -91,29 +107,11 @@ impl Mixer {
         hash
     }
 
-    fn put<T: Serialize + ?Sized>(&mut self, value: &T) {
-        postcard::serialize_with_flavor(value, Append(&mut self.buffer))
-            .expect("a row has no type postcard refuses, and a vector grows");
-    }
-}
-
-/// Appends to a vector that is used again, in slices rather than byte by byte.
-struct Append<'a>(&'a mut Vec<u8>);
-
-impl Flavor for Append<'_> {
-    type Output = ();
-
-    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
-        self.0.push(byte);
-        Ok(())
-    }
-
-    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
-        self.0.extend_from_slice(bytes);
-        Ok(())
-    }
-
-    fn finalize(self) -> postcard::Result<()> {
-        Ok(())
+    fn put<T: Encode<()> + Serialize>(&mut self, value: &T) {
+        if numbered::is_used_at(self.level) {
+            numbered::append(&mut self.buffer, value);
+        } else {
+            legacy::append(&mut self.buffer, value);
+        }
     }
 }

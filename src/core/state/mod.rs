@@ -22,7 +22,7 @@
 //!   true after it; `hash` the rolling hash.
 //! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.
 //! - [`snapshot`] the state as bytes; [`version`] which entries and snapshots may be read.
-//! - [`legacy`] the positional formats of older feature levels.
+//! - `numbered` the encoding of rows and commands; [`legacy`] the positional formats of older feature levels.
 
 pub mod allowance;
 pub mod annex;
@@ -41,6 +41,7 @@ pub mod invariants;
 mod journal;
 pub mod legacy;
 pub mod moves;
+pub(crate) mod numbered;
 pub mod pair;
 pub mod partition;
 pub mod recovery;
@@ -60,6 +61,8 @@ pub mod windows;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
+
+use minicbor::{Decode, Encode};
 
 use crate::id::{ElectionName, Incarnation, PartitionName, Revision, ServiceName, SessionId};
 use crate::spec::Policy;
@@ -85,16 +88,24 @@ pub type PartitionKey = (ServiceName, PartitionName);
 pub type OperationKey = (ServiceName, Revision);
 
 /// The whole replicated state of a cluster at one revision.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct State {
+    #[n(0)]
     revision: Revision,
+    #[cbor(n(1), with = "minicbor::bytes")]
     hash: [u8; 16],
     /// Wall clock of the newest entry, for records of entries that carry none.
+    #[n(2)]
     at: WallMs,
+    #[n(3)]
     tables: Tables,
+    #[n(4)]
     lanes: Lanes,
+    #[n(5)]
     audit: AuditLog,
+    #[n(6)]
     refusals: Refusals,
+    #[cbor(skip)]
     mixer: Mixer,
 }
 
@@ -107,6 +118,11 @@ impl State {
     /// Which life the cluster is in; counter 0 before `Bootstrap`.
     pub fn incarnation(&self) -> Incarnation {
         self.tables.cluster().incarnation
+    }
+
+    /// The feature level of the cluster.
+    pub fn level(&self) -> u32 {
+        self.cluster().feature_level
     }
 
     /// The cluster row.

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::State;
@@ -19,11 +20,13 @@ use crate::role::FenceKind;
 use crate::time::WallMs;
 
 /// A region, a zone, or a zone of one region.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Area {
     /// Empty: any.
+    #[n(0)]
     pub region: String,
     /// Empty: any.
+    #[n(1)]
     pub zone: String,
 }
 
@@ -52,28 +55,36 @@ impl fmt::Display for Area {
 }
 
 /// Which way the primaries go.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum MoveKind {
     /// Out of the area, by switchovers.
+    #[n(0)]
     Planned,
     /// Out of the area, by a failover where the primary is silent.
+    #[n(1)]
     Forced,
     /// Back to where an evacuation took them from, by switchovers.
+    #[n(2)]
     Failback,
 }
 
 /// What an operator asks for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Wish {
     /// Which way.
+    #[n(0)]
     pub kind: MoveKind,
     /// The area that is left, or returned to.
+    #[n(1)]
     pub area: Area,
     /// The region that an evacuation goes to; empty: the nearest instance outside.
+    #[n(2)]
     pub to_region: String,
     /// How many switchovers run at the same time.
+    #[n(3)]
     pub parallel: u32,
     /// Why.
+    #[n(4)]
     pub reason: String,
 }
 
@@ -138,35 +149,46 @@ impl Wish {
 const ZONES_NAMED: usize = 24;
 
 /// One evacuation or failback.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Move {
     /// What was asked for last.
+    #[n(0)]
     pub wish: Wish,
     /// The principal that asked. It is the requester of each operation.
+    #[n(1)]
     pub by: String,
     /// When, for people.
+    #[n(2)]
     pub at: WallMs,
     /// The revision that began the newest round. A round tries each service once.
+    #[n(3)]
     pub round: Revision,
     /// The operations of this round.
+    #[n(4)]
     pub begun: BTreeMap<ServiceName, Revision>,
     /// Services that stay where they are.
+    #[n(5)]
     pub skipped: BTreeSet<ServiceName>,
     /// How the round ended; `None`: it goes on.
+    #[n(6)]
     pub end: Option<String>,
     /// The area is closed: failovers and the leadership of the nodes avoid it.
+    #[n(7)]
     pub closes: bool,
 }
 
 /// What is done to a move.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Steer {
     /// The leader has nothing more to begin in this round.
-    EndRound(Revision),
+    #[n(0)]
+    EndRound(#[n(0)] Revision),
     /// No further service moves, and the area is open again. Nothing moves back.
+    #[n(1)]
     Abort,
     /// This service stays.
-    Skip(ServiceName),
+    #[n(2)]
+    Skip(#[n(0)] ServiceName),
 }
 
 impl State {

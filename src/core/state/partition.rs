@@ -1,6 +1,7 @@
 //! The partitions of active-active services without sites: which instance owns which partition, under which
 //! epoch. The caller does the hand-over itself. [`super::pair`] has the partitions that Regent runs.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::journal::Draft;
@@ -10,13 +11,16 @@ use crate::reply::{Rejection, Reply};
 use crate::spec::TopologyKind;
 
 /// One partition.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Partition {
     /// Epoch of the last assignment, to an owner or to none (S3: only rises).
+    #[n(0)]
     pub epoch: Epoch,
     /// The present owner.
+    #[n(1)]
     pub owner: Option<InstanceName>,
     /// Revision of the last change.
+    #[n(2)]
     pub changed: Revision,
 }
 

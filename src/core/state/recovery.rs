@@ -4,6 +4,7 @@
 
 use std::collections::VecDeque;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::State;
@@ -23,43 +24,56 @@ use crate::time::WallMs;
 pub const ALWAYS_PPM: u32 = 1_000_000;
 
 /// What the services of a tier have to meet; `None`: anything.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct TierTargets {
     /// For each outage, and for drills that name none.
+    #[n(0)]
     pub recovery: Targets,
     /// The share of the time with a primary that takes writes, in parts per million.
+    #[n(1)]
     pub availability_ppm: Option<u32>,
     /// The longest time since a drill has passed.
+    #[n(2)]
     pub max_drill_age_ms: Option<u64>,
 }
 
 /// One time without a primary that takes writes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Outage {
     /// From the last good report of the primary, until writes were taken again.
+    #[n(0)]
     pub span: Span,
     /// When the leader knew of it.
+    #[n(1)]
     pub detected_at: WallMs,
     /// The primary before.
+    #[n(2)]
     pub from: InstanceName,
     /// A verdict, a condition, `switchover` or `drill`.
+    #[n(3)]
     pub cause: String,
     /// The operation that ended it.
+    #[n(4)]
     pub operation: Option<Revision>,
     /// The bound of its loss; `None`: there is none.
+    #[n(5)]
     pub lost_ms: Option<u64>,
     /// The part of it in windows of maintenance. `apply` computes that.
+    #[n(6)]
     pub planned_ms: u64,
 }
 
 /// The past of one service.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Record {
     /// The newest outages, the oldest first. They do not overlap.
+    #[n(0)]
     pub outages: VecDeque<Outage>,
     /// Outages until here were dropped for room.
+    #[n(1)]
     pub forgotten_until: WallMs,
     /// When a drill passed last.
+    #[n(2)]
     pub drilled_at: Option<WallMs>,
 }
 

@@ -11,6 +11,7 @@
 
 use std::collections::VecDeque;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::audit::Note;
@@ -20,19 +21,26 @@ use crate::limits::{
 };
 
 /// A kind of refused attempt seen lately.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 struct Kind {
+    #[n(0)]
     who: String,
+    #[n(1)]
     what: String,
+    #[n(2)]
     resource: String,
+    #[n(3)]
     rule: String,
+    #[n(4)]
     listed: Revision,
+    #[n(5)]
     more: u64,
 }
 
 /// The kinds seen lately, oldest first.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub(super) struct Refusals {
+    #[n(0)]
     kinds: VecDeque<Kind>,
 }
 

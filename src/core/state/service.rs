@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::describe::{check_expect, check_text};
@@ -21,38 +22,48 @@ use crate::reply::{Rejection, Reply};
 use crate::spec::{Problem, ServiceSpec};
 
 /// One declared service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Service {
     /// As declared.
+    #[n(0)]
     pub spec: ServiceSpec,
     /// Where it is in its life (protocol.md G).
+    #[n(1)]
     pub life: Life,
     /// Revision of its first declaration.
+    #[n(2)]
     pub created: Revision,
     /// Revision of its last change; for compare-and-set.
+    #[n(3)]
     pub changed: Revision,
     /// Set when an entry broke an invariant of it or could not be read; nothing but
     /// `ReleaseQuarantine` changes it then.
+    #[n(4)]
     pub quarantine: Option<Quarantine>,
 }
 
 /// A service's life (protocol.md G).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Life {
     /// It has not been granted a primary yet.
+    #[n(0)]
     Declared,
     /// Its leases and sets are unknown (after a restore).
+    #[n(1)]
     Unadopted,
     /// It has been granted a primary in this life of the cluster.
+    #[n(2)]
     Established,
 }
 
 /// Why a service stands still.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Quarantine {
     /// Since which entry.
+    #[n(0)]
     pub since: Revision,
     /// What happened.
+    #[n(1)]
     pub why: String,
 }
 

@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::election;
@@ -27,40 +28,56 @@ use crate::role::HolderReport;
 use crate::timing::{Timing, TtlAsk};
 
 /// One open session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Session {
     /// The principal that opened it; no other may use it.
+    #[n(0)]
     pub owner: Principal,
     /// Which start of the client.
+    #[n(1)]
     pub nonce: Nonce,
     /// Free text for people (host, program).
+    #[n(2)]
     pub label: String,
     /// How long it may go without a renewal, in milliseconds.
+    #[n(3)]
     pub ttl_ms: u64,
     /// How often it means to renew, in milliseconds.
+    #[n(4)]
     pub renew_interval_ms: u64,
     /// How long its client needs to stop acting, in milliseconds.
+    #[n(5)]
     pub fence_budget_ms: u64,
     /// Newest renewal applied.
+    #[n(6)]
     pub renewed: RenewalNumber,
     /// Newest acknowledgement the client has named.
+    #[n(7)]
     pub acked: RenewalNumber,
     /// Highest grant the client has named (C8); grants above it are not confirmed.
+    #[n(8)]
     pub known_grant: Revision,
     /// Highest grant given to it.
+    #[n(9)]
     pub grant: Revision,
     /// How many elections it leads or waits in; it must be 0 to vanish without a search.
+    #[n(10)]
     pub places: u32,
 }
 
 /// The part of a session that renewals and grants change: small, so that 33,000 renewals a second
 /// leave no copies of labels and owners in the journal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Encode)]
 pub(super) struct Marks {
+    #[n(0)]
     pub renewed: RenewalNumber,
+    #[n(1)]
     pub acked: RenewalNumber,
+    #[n(2)]
     pub known_grant: Revision,
+    #[n(3)]
     pub grant: Revision,
+    #[n(4)]
     pub places: u32,
 }
 

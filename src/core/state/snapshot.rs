@@ -4,20 +4,20 @@
 //! What is derived (indexes, places in queues) is not in the body and is rebuilt.
 //!
 //! ```text
-//! "RGNTSNAP" | version u16 | feature level u32 | body length u64 | body (postcard) | xxh3-128
+//! "RGNTSNAP" | version u16 | feature level u32 | body length u64 | body | xxh3-128
 //! ```
 //! All numbers little endian; the checksum is over everything before it. The feature level stands
 //! in the header, so that a binary that is too old says so instead of misreading the body.
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::State;
-use super::legacy::snapshot::{self as legacy, layout_of};
+use super::legacy::snapshot as legacy;
 use super::version::FEATURE_LEVEL;
+use super::{State, numbered};
 
 const MAGIC: &[u8; 8] = b"RGNTSNAP";
-/// Layout of the body that this release writes.
-pub const SNAPSHOT_VERSION: u16 = 10;
+/// The layout with numbered fields. New tables and fields need no other one.
+pub const SNAPSHOT_VERSION: u16 = 11;
 const FIRST_VERSION: u16 = 1;
 const HEADER: usize = 8 + 2 + 4 + 8;
 const CHECKSUM: usize = 16;
@@ -62,7 +62,11 @@ impl State {
     /// The whole state, versioned and checksummed. Every member can read the layout of the cluster's level.
     pub fn encode_snapshot(&self) -> Vec<u8> {
         let level = self.cluster().feature_level;
-        seal(level, &legacy::encode(self, layout_of(level)))
+        let body = match layout_of(level) {
+            SNAPSHOT_VERSION => numbered::encode(self),
+            layout => legacy::encode(self, layout),
+        };
+        seal(level, &body)
     }
 
     /// Reads a state back.
@@ -71,7 +75,10 @@ impl State {
     /// [`SnapshotError`] says why the bytes are no snapshot for this binary.
     pub fn decode_snapshot(bytes: &[u8]) -> Result<Self, SnapshotError> {
         let (version, body) = open(bytes)?;
-        let read = legacy::decode(body, version).map_err(|error| error.to_string());
+        let read = match version {
+            SNAPSHOT_VERSION => numbered::decode(body).map_err(|error| error.to_string()),
+            layout => legacy::decode(body, layout).map_err(|error| error.to_string()),
+        };
         let (mut state, left_count) = read.map_err(SnapshotError::Body)?;
         if left_count > 0 {
             return Err(SnapshotError::Body(format!("{left_count} bytes are left over")));
@@ -80,6 +87,10 @@ impl State {
         state.lanes.rebuild();
         Ok(state)
     }
+}
+
+fn layout_of(level: u32) -> u16 {
+    if numbered::is_used_at(level) { SNAPSHOT_VERSION } else { legacy::layout_of(level) }
 }
 
 /// Puts `body` between header and checksum.

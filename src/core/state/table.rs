@@ -7,6 +7,8 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
+
 /// Rows by their keys. Watchers and snapshots share the rows, so a write replaces a row as a whole.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Table<K, V>(BTreeMap<K, Arc<V>>);
@@ -70,6 +72,35 @@ impl<K: Ord, V> FromIterator<(K, V)> for Table<K, V> {
     }
 }
 
+impl<C, K: Encode<C>, V: Encode<C>> Encode<C> for Table<K, V> {
+    fn encode<W: encode::Write>(
+        &self,
+        to: &mut Encoder<W>,
+        context: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
+        to.map(self.0.len() as u64)?;
+        for (key, row) in &self.0 {
+            to.encode_with(key, context)?.encode_with(&**row, context)?;
+        }
+        Ok(())
+    }
+
+    /// An empty table is left out, so a release that adds a table writes the same snapshots until it uses it.
+    fn is_nil(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl<'b, C, K: Decode<'b, C> + Ord, V: Decode<'b, C>> Decode<'b, C> for Table<K, V> {
+    fn decode(from: &mut Decoder<'b>, context: &mut C) -> Result<Self, decode::Error> {
+        from.map_iter_with::<C, K, V>(context)?.collect()
+    }
+
+    fn nil() -> Option<Self> {
+        Some(Self::default())
+    }
+}
+
 impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for Table<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
@@ -80,12 +111,16 @@ impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for Table<K, V> {
 macro_rules! tables {
     ($($(#[$doc:meta])* $number:literal $name:ident, $write:ident: $key:ty => $row:ty;)*) => {
         /// All rows. Handlers get them only for reading, and write through a [`Draft`].
-        #[derive(Clone, Debug, Default, PartialEq, Eq)]
+        #[derive(Clone, Debug, Default, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
+        #[cbor(map)]
         pub(super) struct Tables {
+            #[n(0)]
             pub cluster: ClusterRow,
             /// No [`Table`]: renewals change thousands of these rows in place with each entry.
+            #[n(4)]
             pub sessions: BTreeMap<SessionId, Session>,
-            $(pub $name: Table<$key, $row>,)*
+            $(#[n($number)] pub $name: Table<$key, $row>,)*
+            #[cbor(skip)]
             pub index: Index,
         }
 

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::describe::check_text;
@@ -21,36 +22,48 @@ use crate::spec::{ServiceSpec, Settings};
 use crate::time::WallMs;
 
 /// What is kept of one service beside its declaration and its role.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Upkeep {
     /// Parameters, access rules, tags.
+    #[n(0)]
     pub settings: Settings,
     /// Revision of their last change; 0: there were never any.
+    #[n(1)]
     pub declared: Revision,
     /// The newest work.
+    #[n(2)]
     pub work: Option<Work>,
 }
 
 /// One piece of work.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Work {
     /// Revision that began it: its id.
+    #[n(0)]
     pub id: Revision,
     /// What is to be done.
+    #[n(1)]
     pub kind: WorkKind,
     /// Where.
+    #[n(2)]
     pub instances: BTreeSet<InstanceName>,
     /// Where it is done.
+    #[n(3)]
     pub done: BTreeSet<InstanceName>,
     /// Whose turn it is.
+    #[n(4)]
     pub turn: Turn,
     /// The principal that asked for it.
+    #[n(5)]
     pub by: String,
     /// Why.
+    #[n(6)]
     pub reason: String,
     /// When, for people.
+    #[n(7)]
     pub at: WallMs,
     /// How it ended; `None`: it goes on.
+    #[n(8)]
     pub end: Option<String>,
 }
 

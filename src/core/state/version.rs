@@ -39,8 +39,8 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// tags, recovery targets and outages; 13: pairs of sites; 14: cutovers, and drills that restore a backup;
 /// 15: a failover after the way back of a cutover counts all standbys; 16: a refusal names no limit of
 /// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
-/// at, times of detection, a service's check, and a declared `password_encryption`.
-pub const FEATURE_LEVEL: u32 = 17;
+/// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields.
+pub const FEATURE_LEVEL: u32 = 18;
 
 /// The level from which snapshots hold the roles of services.
 pub const ROLES_LEVEL: u32 = 2;
@@ -90,6 +90,9 @@ pub const ANNEX_LEVEL: u32 = 17;
 
 /// The level from which a declaration may have times of detection, a check, and `password_encryption`.
 pub const DETECTION_LEVEL: u32 = 17;
+
+/// The level from which commands, snapshots and the hash have numbered fields.
+pub const NUMBERED_LEVEL: u32 = 18;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -4,6 +4,7 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::State;
@@ -25,15 +26,19 @@ use crate::time::WallMs;
 pub const SWITCHOVER_WITHIN_MS: u64 = 600_000;
 
 /// Which services a window is for. Each part that is not empty must match.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Selector {
     /// One of these names.
+    #[n(0)]
     pub services: Vec<ServiceName>,
     /// One of these tiers.
+    #[n(1)]
     pub tiers: Vec<u32>,
     /// One of these tags.
+    #[n(2)]
     pub tags: Vec<String>,
     /// The primary is here.
+    #[n(3)]
     pub area: Area,
 }
 
@@ -63,19 +68,25 @@ impl fmt::Display for Selector {
 }
 
 /// What a window does while it is open.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum WindowKind {
     /// The leader asks people instead of changing a primary.
+    #[n(0)]
     Freeze,
     /// Time without writes is planned, and uses no error budget.
+    #[n(1)]
     Maintenance,
     /// The leader begins one switchover.
+    #[n(2)]
     Switchover {
         /// The primary when it was asked for. If another instance has the role by then, it is dropped.
+        #[n(0)]
         from: InstanceName,
         /// Where to.
+        #[n(1)]
         to: Destination,
         /// It begins during a freeze too.
+        #[n(2)]
         overrides_freeze: bool,
     },
 }
@@ -92,26 +103,33 @@ impl WindowKind {
 }
 
 /// What an operator asks for.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct WindowSpec {
     /// What it does.
+    #[n(0)]
     pub kind: WindowKind,
     /// For which services.
+    #[n(1)]
     pub selector: Selector,
     /// When.
+    #[n(2)]
     pub when: When,
     /// Why.
+    #[n(3)]
     pub reason: String,
 }
 
 /// One window.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Window {
     /// As it was asked for.
+    #[n(0)]
     pub spec: WindowSpec,
     /// The principal that asked.
+    #[n(1)]
     pub by: String,
     /// When and why it ended before its time.
+    #[n(2)]
     pub end: Option<(WallMs, String)>,
 }
 

@@ -56,7 +56,13 @@ impl PairHandler {
     async fn try_out(&self, caller: Caller, name: &ServiceName, change: PairChange) -> Answer {
         self.0.reads.linearizable(caller.until).await?;
         let mut state = self.0.state.read().clone();
-        let entry = Entry::new(self.0.clock.wall(), caller.principal, None, &command(name, change));
+        let entry = Entry::at_level(
+            state.level(),
+            self.0.clock.wall(),
+            caller.principal,
+            None,
+            &command(name, change),
+        );
         match state.apply(state.revision().next(), &entry.encode()).reply {
             Reply::Rejected(why) => Err(status::rejected(&why)),
             reply => self.answer(&state, name, &reply),

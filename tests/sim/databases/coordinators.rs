@@ -164,7 +164,8 @@ impl World {
     }
 
     fn entry(&self, by: Principal, command: &Command) -> Vec<u8> {
-        Encoded::new(WallMs(self.now / MS), by, None, command).encode()
+        Encoded::at_level(self.coord.state.level(), WallMs(self.now / MS), by, None, command)
+            .encode()
     }
 
     pub(super) fn commit_now(&mut self, command: &Command) {
@@ -245,6 +246,8 @@ impl World {
             [] => self.coord.state.apply_blank(revision),
             bytes => self.coord.state.apply(revision, bytes),
         };
+        #[cfg(test)]
+        super::encodings::record(bytes);
         self.check.stats.entries += 1;
         for n in 0..self.coord.nodes.len() {
             let hears = self.net.joins(End::Node(self.coord.leader), End::Node(n));

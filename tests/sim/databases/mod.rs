@@ -23,6 +23,8 @@ mod clients;
 mod coordinators;
 mod cutovers;
 mod directed;
+#[cfg(test)]
+mod encodings;
 mod faults;
 #[cfg(test)]
 mod foresight;

@@ -138,7 +138,9 @@ impl Log {
     }
 
     pub fn apply(&mut self, by: &Principal, command: &Command) -> Reply {
-        let entry = Entry::new(WallMs(self.now), by.clone(), None, command).encode();
+        let entry =
+            Entry::at_level(self.state.level(), WallMs(self.now), by.clone(), None, command)
+                .encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
         for it in &applied.audit {
             self.say(format_args!(

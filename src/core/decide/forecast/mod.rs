@@ -281,7 +281,10 @@ impl<'f> Forecaster<'f> {
 
     fn apply(&mut self, wall: WallMs, by: Principal, command: &Command) -> Reply {
         self.copy
-            .apply(self.copy.revision().next(), &Entry::new(wall, by, None, command).encode())
+            .apply(
+                self.copy.revision().next(),
+                &Entry::at_level(self.copy.level(), wall, by, None, command).encode(),
+            )
             .reply
     }
 }

@@ -9,6 +9,7 @@ pub mod row;
 
 use std::sync::Arc;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use self::row::{Cutover, End, Kept};
@@ -28,21 +29,58 @@ use crate::spec::ServiceSpec;
 const MAX_LINES: usize = 200;
 
 /// What happens to a cutover.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[allow(missing_docs)]
 pub enum CutoverChange {
     /// An operator asks for one.
-    Begin { goal: Goal, depth: Depth, reason: String },
+    #[n(0)]
+    Begin {
+        #[n(0)]
+        goal: Goal,
+        #[n(1)]
+        depth: Depth,
+        #[n(2)]
+        reason: String,
+    },
     /// An agent reports its part.
-    Report(CutoverReport),
+    #[n(1)]
+    Report(#[n(0)] CutoverReport),
     /// An approver allows its loss.
-    Approve { id: Revision, reason: String },
+    #[n(2)]
+    Approve {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        reason: String,
+    },
     /// An operator or the leader gives it up.
-    GiveUp { id: Revision, reason: String },
+    #[n(3)]
+    GiveUp {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        reason: String,
+    },
     /// The leader waits no longer for instances that have not swapped.
-    Grant { id: Revision, candidate: InstanceName },
+    #[n(4)]
+    Grant {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        candidate: InstanceName,
+    },
     /// An operator asks for a restore, and chooses the history.
-    BeginOn { goal: Goal, depth: Depth, reason: String, history: History },
+    #[n(5)]
+    BeginOn {
+        #[n(0)]
+        goal: Goal,
+        #[n(1)]
+        depth: Depth,
+        #[n(2)]
+        reason: String,
+        #[n(3)]
+        history: History,
+    },
 }
 
 impl CutoverChange {

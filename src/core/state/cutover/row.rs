@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::cutover::{CutoverOrder, Depth, Goal, Stage, Staged, Way};
@@ -12,63 +13,86 @@ use crate::state::role::row::ServiceRole;
 use crate::time::WallMs;
 
 /// One cutover.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Cutover {
     /// The revision that began it.
+    #[n(0)]
     pub id: Revision,
     /// What the service gets.
+    #[n(1)]
     pub goal: Goal,
     /// How far it goes.
+    #[n(2)]
     pub depth: Depth,
     /// The principal that asked.
+    #[n(3)]
     pub by: String,
     /// Why.
+    #[n(4)]
     pub reason: String,
     /// The instance that makes the staged copy, and leads afterwards.
+    #[n(5)]
     pub builder: InstanceName,
     /// The epoch in which it began.
+    #[n(6)]
     pub epoch: Epoch,
     /// The timeline that is set aside for a restored copy.
+    #[n(7)]
     pub timeline: u32,
     /// Where it stands.
+    #[n(8)]
     pub stage: Stage,
     /// Each stage with its beginning.
+    #[n(9)]
     pub history: Vec<(Stage, WallMs)>,
     /// The instances that have yet to report the stage.
+    #[n(10)]
     pub due: BTreeSet<InstanceName>,
     /// What each of them said last.
+    #[n(11)]
     pub progress: BTreeMap<InstanceName, String>,
     /// The plan, and what the agents have found.
+    #[n(12)]
     pub notes: Vec<String>,
     /// The builder's copy.
+    #[n(13)]
     pub staged: Staged,
     /// The approvers who have said yes.
+    #[n(14)]
     pub approvers: BTreeSet<String>,
     /// The data that lies beside each data directory, of this cutover or of an earlier one.
+    #[n(15)]
     pub kept: Option<Kept>,
     /// What [`Goal::Back`] returns to.
+    #[n(16)]
     pub returns_to: Option<Revision>,
     /// How it ended; `None`: it goes on.
+    #[n(17)]
     pub end: Option<End>,
 }
 
 /// The data that a cutover has put aside.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Kept {
     /// That cutover.
+    #[n(0)]
     pub id: Revision,
     /// The instance whose copy was the primary's; `None`: there was no primary.
+    #[n(1)]
     pub primary: Option<InstanceName>,
     /// When it was put aside.
+    #[n(2)]
     pub at: WallMs,
 }
 
 /// The end of a cutover.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct End {
     /// When.
+    #[n(0)]
     pub at: WallMs,
     /// Why it was given up; empty: it is done.
+    #[n(1)]
     pub given_up: Vec<String>,
 }
 

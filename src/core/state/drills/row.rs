@@ -1,5 +1,6 @@
 //! The row of a drill, and the turns by which the leader takes it further.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -11,17 +12,24 @@ use crate::state::role::row::Operation;
 use crate::time::WallMs;
 
 /// How far a drill is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
 pub enum Stage {
     /// The leader checks whether it may begin.
+    #[n(0)]
     Waiting,
     /// Its steps run.
+    #[n(1)]
     Steps,
     /// The primary goes home.
+    #[n(2)]
     Homing,
     /// The probe counts its rows.
+    #[n(3)]
     Counting,
     /// Nothing changes any more.
+    #[n(4)]
     Over,
 }
 
@@ -39,17 +47,22 @@ impl Stage {
 }
 
 /// What came of a drill.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Outcome {
     /// All steps ran within the targets, and the primary is at home.
+    #[n(0)]
     Passed,
     /// All steps ran, and a target was missed.
+    #[n(1)]
     MissedTarget,
     /// A guard, a step that failed, or an operator ended it.
+    #[n(2)]
     Aborted,
     /// An incident ended it, or its probe fell silent.
+    #[n(3)]
     Interrupted,
     /// It changed nothing.
+    #[n(4)]
     NotStarted,
 }
 
@@ -67,90 +80,123 @@ impl Outcome {
 }
 
 /// An entry of the log, and its time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Moment {
     /// The entry. Its audit record has this revision too.
+    #[n(0)]
     pub revision: Revision,
     /// The proposer's wall clock.
+    #[n(1)]
     pub at: WallMs,
 }
 
 /// A step that has begun.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Taken {
     /// The step.
+    #[n(0)]
     pub step: Step,
     /// The instance that it acts on.
+    #[n(1)]
     pub instance: InstanceName,
     /// The epoch in which it began. A fault is ordered in no other one.
+    #[n(2)]
     pub epoch: Epoch,
     /// What the leader expected of it.
+    #[n(3)]
     pub forecast: String,
     /// Its beginning. A switchover has this revision as its number.
+    #[n(4)]
     pub begun: Moment,
     /// Its end, and the primary then.
+    #[n(5)]
     pub ended: Option<(Moment, Option<InstanceName>)>,
 }
 
 /// One drill.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Drill {
     /// What it does.
+    #[n(0)]
     pub plan: Plan,
     /// The principal that asked. It is the requester of each switchover.
+    #[n(1)]
     pub by: String,
     /// When it asked.
+    #[n(2)]
     pub at: WallMs,
     /// The probe whose figures count.
+    #[n(3)]
     pub probe: Nonce,
     /// It waits for another drill, and for a cooldown.
+    #[n(4)]
     pub waits: bool,
     /// The opening of its window in which it was asked for.
+    #[n(5)]
     pub opening: Option<Span>,
     /// The primary at the start, and that entry.
+    #[n(6)]
     pub home: Option<(InstanceName, Revision)>,
     /// How far it is.
+    #[n(7)]
     pub stage: Stage,
     /// When that stage began.
+    #[n(8)]
     pub since: Moment,
     /// The steps so far, and the tries of the way home.
+    #[n(9)]
     pub taken: Vec<Taken>,
     /// The newest figures of the probe.
+    #[n(10)]
     pub measured: Measured,
     /// How often the probe has reported.
+    #[n(11)]
     pub report_count: u64,
     /// The worst value of each guard.
+    #[n(12)]
     pub worst: Guards,
     /// The outcome and its reason, once it is certain. The first one stands.
+    #[n(13)]
     pub outcome: Option<(Outcome, String)>,
     /// Why the primary has not come home.
+    #[n(14)]
     pub stranded: Option<String>,
     /// The last change beside figures. Each turn names it, so a late one is refused.
+    #[n(15)]
     pub changed: Revision,
 }
 
 /// What happens next to a drill.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Turn {
     /// The present primary becomes its home.
+    #[n(0)]
     Start,
     /// The next step begins, or a try of the way home.
+    #[n(1)]
     Begin {
         /// As [`Taken::instance`].
+        #[n(0)]
         instance: InstanceName,
         /// The epoch that the leader saw.
+        #[n(1)]
         seen: Epoch,
         /// As [`Taken::forecast`].
+        #[n(2)]
         forecast: String,
     },
     /// The step is over.
+    #[n(2)]
     End,
     /// A standby lags by so many milliseconds.
-    Lag(u64),
+    #[n(3)]
+    Lag(#[n(0)] u64),
     /// No further step begins.
-    Stop(Outcome, String),
+    #[n(4)]
+    Stop(#[n(0)] Outcome, #[n(1)] String),
     /// The primary is at home, or stays away for this reason.
-    Arrive(Option<String>),
+    #[n(5)]
+    Arrive(#[n(0)] Option<String>),
 }
 
 impl Drill {

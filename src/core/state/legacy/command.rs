@@ -417,6 +417,8 @@ macro_rules! forms {
                     Command::RenewSessions { renewals }
                 }
                 $($($family)* => Command::$flat { $($field),* },)*
+                #[allow(unreachable_patterns, reason = "for commands that are newer than this module")]
+                newer => unreachable!("{} has no positional form", newer.attempt()),
             }
         }
     };

@@ -1,4 +1,4 @@
-//! The positional formats in which released versions keep the state. This module is frozen.
+//! The positional formats of feature levels 1 to 17. This module is frozen.
 //!
 //! postcard stores values without names or numbers, so no field could ever be added. Each feature put its
 //! fields where an older release would not read them. These detours are here, and nowhere else.
@@ -8,3 +8,33 @@ pub mod command;
 pub(crate) mod policy;
 pub(crate) mod report;
 pub(in crate::state) mod snapshot;
+
+use postcard::ser_flavors::Flavor;
+use serde::Serialize;
+
+/// Appends a value as the hash and snapshots take it.
+pub(in crate::state) fn append<T: Serialize>(to: &mut Vec<u8>, value: &T) {
+    postcard::serialize_with_flavor(value, Append(to))
+        .expect("a row has no type postcard refuses, and a vector grows");
+}
+
+/// Appends to a vector that is used again, in slices rather than byte by byte.
+struct Append<'a>(&'a mut Vec<u8>);
+
+impl Flavor for Append<'_> {
+    type Output = ();
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<()> {
+        Ok(())
+    }
+}

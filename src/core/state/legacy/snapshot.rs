@@ -23,8 +23,7 @@ macro_rules! parts {
         pub(in crate::state) fn encode(state: &State, layout: u16) -> Vec<u8> {
             let mut body = Vec::new();
             $(if layout >= $layout {
-                $(body = postcard::to_extend(&state$(.$field)+, body)
-                    .expect("a row has no type postcard refuses");)+
+                $(super::append(&mut body, &state$(.$field)+);)+
             })*
             body
         }

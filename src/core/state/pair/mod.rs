@@ -23,6 +23,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 pub(super) use declare::{begin_anew, forget_site, may_put_service};
@@ -40,28 +41,83 @@ use crate::site::{Side, SiteReport};
 use crate::spec::PairSpec;
 
 /// What can be asked of a pair. A new variant goes to the end.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum PairChange {
     /// Declares it, or changes its declaration.
-    Declare { spec: PairSpec, expect: Expect },
+    #[n(0)]
+    Declare {
+        #[n(0)]
+        spec: PairSpec,
+        #[n(1)]
+        expect: Expect,
+    },
     /// Removes the declaration. The databases stay as they are.
-    Delete { expect: Expect },
+    #[n(1)]
+    Delete {
+        #[n(0)]
+        expect: Expect,
+    },
     /// The primary of a site reports.
-    Report(SiteReport),
+    #[n(2)]
+    Report(#[n(0)] SiteReport),
     /// Opens a hand-over.
-    Move { partition: PartitionName, to: ServiceName, reason: String },
+    #[n(3)]
+    Move {
+        #[n(0)]
+        partition: PartitionName,
+        #[n(1)]
+        to: ServiceName,
+        #[n(2)]
+        reason: String,
+    },
     /// The leader ends a hand-over before its assignment.
-    GiveUp { hand_over: Revision, reason: String },
+    #[n(4)]
+    GiveUp {
+        #[n(0)]
+        hand_over: Revision,
+        #[n(1)]
+        reason: String,
+    },
     /// Operators have a site load the other one's partitions again. A lost site then exports nothing.
-    Refill { site: ServiceName, reason: String },
+    #[n(5)]
+    Refill {
+        #[n(0)]
+        site: ServiceName,
+        #[n(1)]
+        reason: String,
+    },
     /// Asks people whether the other site is to take over from `lost`.
-    Ask { lost: ServiceName, reason: String },
+    #[n(6)]
+    Ask {
+        #[n(0)]
+        lost: ServiceName,
+        #[n(1)]
+        reason: String,
+    },
     /// The leader ends a question that is out of date.
-    Withdraw { question: Revision, reason: String },
+    #[n(7)]
+    Withdraw {
+        #[n(0)]
+        question: Revision,
+        #[n(1)]
+        reason: String,
+    },
     /// One person's answer.
-    Vote { question: Revision, say: Say, reason: String },
+    #[n(8)]
+    Vote {
+        #[n(0)]
+        question: Revision,
+        #[n(1)]
+        say: Say,
+        #[n(2)]
+        reason: String,
+    },
     /// The leader has found the proof that the lost site's primary has ended.
-    ConfirmOut { question: Revision },
+    #[n(9)]
+    ConfirmOut {
+        #[n(0)]
+        question: Revision,
+    },
 }
 
 impl PairChange {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, PartitionName, Revision};
@@ -10,116 +11,160 @@ use crate::spec::PairSpec;
 use crate::state::role::row::Approval;
 
 /// Everything that the log knows of one pair.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Pair {
     /// As declared.
+    #[n(0)]
     pub spec: PairSpec,
     /// The revision of that declaration.
+    #[n(1)]
     pub declared: Revision,
     /// The revision of the last change.
+    #[n(2)]
     pub changed: Revision,
     /// The epoch of the sites' orders. A report of a task counts only under this one.
+    #[n(3)]
     pub epoch: Epoch,
     /// One for each declared partition; none at all until the sites have reported their records (P4).
+    #[n(4)]
     pub grants: BTreeMap<PartitionName, Grant>,
     /// In the order of the declaration.
+    #[n(5)]
     pub sites: [Site; 2],
     /// The newest hand-over.
+    #[n(6)]
     pub hand_over: Option<HandOver>,
     /// The newest takeover.
+    #[n(7)]
     pub takeover: Option<Takeover>,
     /// The newest export, with its site and the number of its takeover. A later question does not hide it.
+    #[n(8)]
     pub exported: Option<(Side, Revision, Export)>,
 }
 
 /// The owner of one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Grant {
     /// The site that may write it.
+    #[n(0)]
     pub owner: Side,
     /// The epoch of the assignment. It only rises (S3).
+    #[n(1)]
     pub epoch: Epoch,
     /// The barrier of the hand-over that made it the owner; [`Epoch::NONE`]: it needs none.
+    #[n(2)]
     pub barrier: Epoch,
     /// The owner has opened the gate, so clients are sent there.
+    #[n(3)]
     pub is_confirmed: bool,
 }
 
 /// What is known of one site.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Site {
     /// Its records, while the log waits for those of the other site.
+    #[n(0)]
     pub survey: Option<Survey>,
     /// It has been filled, and has not been given up since. Only such a site gets a partition.
+    #[n(1)]
     pub is_whole: bool,
     /// The refill that it owes.
+    #[n(2)]
     pub refill: Option<Epoch>,
     /// Its stream from the other site, with the epoch of the primary that said so.
+    #[n(3)]
     pub stream: Option<(Epoch, Stream)>,
     /// What people have to mend; empty: nothing.
+    #[n(4)]
     pub problem: String,
 }
 
 /// A planned change of a partition's owner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct HandOver {
     /// The revision that opened it.
+    #[n(0)]
     pub id: Revision,
     /// The partition.
+    #[n(1)]
     pub partition: PartitionName,
     /// The next owner.
+    #[n(2)]
     pub to: Side,
     /// The epochs of the two primaries. It is void under any others.
+    #[n(3)]
     pub roles: [Epoch; 2],
     /// Where it stands.
+    #[n(4)]
     pub stage: HandOverStage,
 }
 
 /// Where a hand-over stands.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum HandOverStage {
     /// The owner writes on, and checks whether the gap would be short.
+    #[n(0)]
     Checks,
     /// Route and gate are closed. The two flags are the receipts.
-    Shuts { is_shut: bool, is_held: bool },
+    #[n(1)]
+    Shuts {
+        #[n(0)]
+        is_shut: bool,
+        #[n(1)]
+        is_held: bool,
+    },
     /// The other site is the owner.
+    #[n(2)]
     Assigned,
     /// The owner has stayed, for this reason.
-    GivenUp(String),
+    #[n(3)]
+    GivenUp(#[n(0)] String),
 }
 
 /// The loss of a site, from the question to its return.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Takeover {
     /// The site that is given up.
+    #[n(0)]
     pub lost: Side,
     /// The epoch of its primary when people were asked.
+    #[n(1)]
     pub role: Epoch,
     /// The principal that asked.
+    #[n(2)]
     pub by: String,
     /// Why.
+    #[n(3)]
     pub reason: String,
     /// The question. Its candidate is the other site.
+    #[n(4)]
     pub asked: Approval,
     /// Where it stands.
+    #[n(5)]
     pub stage: TakeoverStage,
 }
 
 /// Where a takeover stands.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum TakeoverStage {
     /// People are asked, or have said no.
+    #[n(0)]
     Asked,
     /// People have said yes. The site's gates are ordered shut, and its primary is fenced.
+    #[n(1)]
     Fenced,
     /// Its primary has ended, or people have waived the proof. The other site is to pledge.
+    #[n(2)]
     Out,
     /// The other site owns everything. It has the lost site's commits up to this position.
-    Taken(Heard),
+    #[n(3)]
+    Taken(#[n(0)] Heard),
     /// The site is back. `None`: operators had it refilled without an export.
-    Returned(Option<Export>),
+    #[n(4)]
+    Returned(#[n(0)] Option<Export>),
     /// It ended before anything was taken over, for this reason.
-    Withdrawn(String),
+    #[n(5)]
+    Withdrawn(#[n(0)] String),
 }
 
 impl Takeover {

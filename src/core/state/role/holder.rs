@@ -7,6 +7,7 @@
 //! never confirmed its grant wrote nothing (C8), so what could be lost is still what the holder
 //! before it had.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::row::ServiceRole;
@@ -26,45 +27,58 @@ pub(super) const DENSE_MARKS: usize = MAX_WATERMARKS / 2;
 const MARKS_REACH: Micros = Micros::from_ms(3_600_000);
 
 /// What is known of a service's holder beside the role's row.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct HolderRow {
     /// The last committed renewal that carried a report; `None`: there was none, or one without a
     /// report came after it.
+    #[n(0)]
     pub renewal: Option<LastRenewal>,
     /// Policies of before, which a holder may still act by; the oldest first.
+    #[n(1)]
     pub former: Vec<FormerPolicy>,
 }
 
 /// A policy that was replaced and may still be in force at the holder.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct FormerPolicy {
     /// The revision that replaced it: a holder that names this one, or a later one, is done with it.
+    #[n(0)]
     pub until: Revision,
     /// As it was.
+    #[n(1)]
     pub policy: Policy,
 }
 
 /// The last committed renewal of a holder.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct LastRenewal {
     /// Whose.
+    #[n(0)]
     pub instance: InstanceName,
     /// Under which epoch.
+    #[n(1)]
     pub epoch: Epoch,
     /// Over which session.
+    #[n(2)]
     pub session: SessionId,
     /// Its number.
+    #[n(3)]
     pub number: RenewalNumber,
     /// The longest ttl that any renewal of this epoch has named, in milliseconds: its deadlines only
     /// rise (docs/adr/0010).
+    #[n(4)]
     pub ttl_ms: u64,
     /// What it said.
+    #[n(5)]
     pub report: HolderReport,
     /// Watermarks of this epoch and this boot of its machine, the oldest first; both fields rise.
+    #[n(6)]
     pub marks: Vec<Watermark>,
     /// When its last process had ended, as its receipt said.
+    #[n(7)]
     pub stopped: Option<StopInstant>,
     /// By when it was out, once the next epoch was granted. `None`: that is not known.
+    #[n(8)]
     pub out_by: Option<HolderInstant>,
 }
 

@@ -3,6 +3,7 @@
 //!
 //! Each counts for one fence only. After a fence that was given up the primary can renew, and start again.
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::judge::Case;
@@ -21,37 +22,47 @@ use crate::state::journal::Draft;
 use crate::state::version::REGIONS_LEVEL;
 
 /// What is known of the end of one service's primary, beside receipts.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct OutRow {
     /// The fencers that guarded the primary before its present one.
+    #[n(0)]
     pub earlier: Option<EarlierRuns>,
     /// The fence under which the hold lapsed, and the end of that hold on the primary's clock.
+    #[n(1)]
     pub lapsed: Option<(Revision, HolderInstant)>,
     /// The newest call of the fence hook.
+    #[n(2)]
     pub call: Option<HookCall>,
 }
 
 /// Runs of a fencer whose end the log has not seen. One of them may go on, on a copy of the host.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct EarlierRuns {
     /// Their epoch.
+    #[n(0)]
     pub epoch: Epoch,
     /// Their longest hold limit in milliseconds; `None`: one of them had none.
+    #[n(1)]
     pub limit_ms: Option<u64>,
 }
 
 /// One call of the fence hook.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct HookCall {
     /// The revision that began it.
+    #[n(0)]
     pub id: Revision,
     /// The fence that it is for.
+    #[n(1)]
     pub fence: Revision,
     /// The instance whose host is switched off.
+    #[n(2)]
     pub instance: InstanceName,
     /// After this time the node ends the hook.
+    #[n(3)]
     pub timeout_ms: u64,
     /// Whether the host is off, and the hook's last words; `None`: the hook may still run.
+    #[n(4)]
     pub end: Option<(bool, String)>,
 }
 

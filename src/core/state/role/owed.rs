@@ -14,6 +14,7 @@
 
 use std::collections::BTreeSet;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::holder::LastRenewal;
@@ -27,26 +28,32 @@ use crate::state::tables::Tables;
 use crate::state::version::LOSS_LEVEL;
 
 /// What the grants since the last covered set have left open.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Owed {
     /// What the present holder may lack of what was acknowledged before its grant.
+    #[n(0)]
     pub loss: Loss,
     /// Former primaries whose end nothing has proved: an approval stood in for the proof.
+    #[n(1)]
     pub unproven: BTreeSet<InstanceName>,
     /// The last renewal of each primary that acted since then, but for the last one that did, whose
     /// renewal stands in its own row. Of two or more it cannot be told what a candidate lacks.
+    #[n(2)]
     pub before: Vec<LastRenewal>,
     /// The last primary that acted, if nothing was open when it was replaced: what was acknowledged is on
     /// its own disk, until another one acts.
+    #[n(3)]
     pub whole: Option<Whole>,
 }
 
 /// An instance that holds everything.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Whole {
     /// Which.
+    #[n(0)]
     pub instance: InstanceName,
     /// Its data then: a clone or a rewind makes another generation.
+    #[n(1)]
     pub generation: u64,
 }
 

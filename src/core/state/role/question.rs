@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::judge::{Case, electable};
@@ -24,30 +25,39 @@ use crate::state::windows::freeze_in;
 use crate::time::WallMs;
 
 /// What the leader asks. `apply` computes the loss itself.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Question {
     /// The instance that would be primary.
+    #[n(0)]
     pub candidate: InstanceName,
     /// How far its WAL reaches; `None`: that is not known.
+    #[n(1)]
     pub holds: Option<Position>,
     /// The rules that a yes overrides.
+    #[n(2)]
     pub overrides: Vec<Override>,
     /// The question in one sentence.
+    #[n(3)]
     pub text: String,
     /// The question that this one replaces, and why that is void.
+    #[n(4)]
     pub replaces: Option<(Revision, String)>,
 }
 
 /// A rule that people can override. `primary_regions` and `data_regions` are not among them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Override {
     /// The candidate may lack more than the policy allows.
+    #[n(0)]
     LossBound,
     /// The candidate is further away than an automatic failover may go.
+    #[n(1)]
     Scope,
     /// The old primary may still run.
+    #[n(2)]
     UnprovenFence,
     /// A freeze holds automatic failovers back.
+    #[n(3)]
     Freeze,
 }
 
@@ -63,53 +73,71 @@ impl fmt::Display for Override {
 }
 
 /// What one person says.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Say {
     /// Yes to the question as it was asked.
+    #[n(0)]
     Yes,
     /// Yes, and no proof of the old primary's end is waited for.
+    #[n(1)]
     YesUnproven,
     /// No. One no decides.
+    #[n(2)]
     No,
     /// The person takes an own yes back.
+    #[n(3)]
     Withdraw,
 }
 
 /// One person's yes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Vote {
     /// The certificate.
+    #[n(0)]
     pub by: Principal,
     /// Why.
+    #[n(1)]
     pub reason: String,
     /// It also allows an unproven fence.
+    #[n(2)]
     pub unproven_fence: bool,
 }
 
 /// What a question binds beside its candidate and its loss.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Terms {
     /// The candidate must hold at least this.
+    #[n(0)]
     pub least: Option<Position>,
     /// The loss in milliseconds if the old primary ended when it was heard last. No rule rests on it.
+    #[n(1)]
     pub likely_ms: Option<u64>,
     /// The old primary ends by itself so many milliseconds after its last renewal; `None`: it may not.
+    #[n(2)]
     pub ends_after_ms: Option<u64>,
     /// The policy allows this loss: without an answer, the failover goes on when the hold has ended.
+    #[n(3)]
     pub goes_on_alone: bool,
     /// The rules that each yes overrides.
+    #[n(4)]
     pub overrides: Vec<Override>,
     /// The policy's rules for answers, as they were when it was asked.
+    #[n(5)]
     pub rules: Approvals,
     /// When it was asked.
+    #[n(6)]
     pub asked_at: WallMs,
     /// When it expires, on the wall clocks of the nodes; `None`: never.
+    #[n(7)]
     pub expires_at: Option<WallMs>,
     /// Each yes that counts.
+    #[n(8)]
     pub votes: Vec<Vote>,
     /// The question that this one replaces, and why that is void.
+    #[n(9)]
     pub replaces: Option<(Revision, String)>,
     /// Why it ended before its fence; empty: it did not.
+    #[n(10)]
     pub withdrawn: String,
 }
 

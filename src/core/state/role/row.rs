@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::question::Terms;
@@ -19,153 +20,208 @@ use crate::time::WallMs;
 
 /// Everything the log knows of one service's role. It appears with the first start of one of its
 /// agents and goes with the service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct ServiceRole {
     /// Of the last grant; [`Epoch::NONE`] before the first.
+    #[n(0)]
     pub epoch: Epoch,
     /// The instance that got that grant.
+    #[n(1)]
     pub holder: Option<InstanceName>,
     /// The holder's right; `None` once its session ended.
+    #[n(2)]
     pub lease: Option<RoleLease>,
     /// Its session lapsed, and how it was armed then: OUT (b).
+    #[n(3)]
     pub lapsed: Option<Armed>,
     /// Whether the holder has named its grant, as far as ended sessions said it; the session of
     /// `lease` may say so too. One that never has never acted (C8).
+    #[n(4)]
     pub confirmed: bool,
     /// What the holder is to use; `None` before the first grant and in lease mode.
+    #[n(5)]
     pub set: Option<SyncSet>,
     /// A: the sets under which the holder may be able to acknowledge.
+    #[n(6)]
     pub ack_sets: Vec<SyncSet>,
     /// C: the sets whose acknowledgements may not be covered yet by what follows; it holds A.
+    #[n(7)]
     pub uncovered_sets: Vec<SyncSet>,
     /// The role change that is open: fenced, not granted.
+    #[n(8)]
     pub fence: Option<Fence>,
     /// The promotion of the holder, once it is verified.
+    #[n(9)]
     pub promoted: Option<Promotion>,
     /// The highest timeline that any instance may have begun: each grant sets one number aside, so
     /// that none is ever begun twice. Its holder passes over all lower ones.
+    #[n(10)]
     pub timeline: u32,
     /// Whether the write route is open: after the promotion was verified, until the next fence.
+    #[n(11)]
     pub routes_open: bool,
     /// Set while people have paused the service (E5).
+    #[n(12)]
     pub paused: Option<Pause>,
     /// The declared instances that have ever started an agent.
+    #[n(13)]
     pub instances: BTreeMap<InstanceName, InstanceRow>,
     /// Newest operation that is not over, or the last one.
+    #[n(14)]
     pub operation: Option<Revision>,
     /// When automatic failovers were granted lately, newest last: flap control. Wall time, because
     /// it must outlive leaders; nothing of S1 to S7 rests on it.
+    #[n(15)]
     pub failovers: Vec<WallMs>,
     /// Revision of the last change.
+    #[n(16)]
     pub changed: Revision,
 }
 
 /// The right of the holder's present session.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct RoleLease {
     /// Its session.
+    #[n(0)]
     pub session: SessionId,
     /// The grant as renewals name it (C8): the revision that bound this session to the epoch. It is
     /// the epoch's own revision, or that of a later start of the same holder.
+    #[n(1)]
     pub lease_revision: Revision,
     /// How PostgreSQL is tied to the fencer of *this* session's agent. A later start of the same
     /// instance may have a better fencer and says nothing about what still runs.
+    #[n(2)]
     pub fencer: Armed,
     /// Which run of the fencer that is; 0: not known.
+    #[n(3)]
     pub run: Nonce,
 }
 
 /// The open role change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Fence {
     /// f: the revision that opened it, or that let a failover take over. Receipts are for it.
+    #[n(0)]
     pub fence: Revision,
     /// Its row among the operations.
+    #[n(1)]
     pub operation: Revision,
     /// Why.
+    #[n(2)]
     pub kind: FenceKind,
     /// A switchover whose standbys still have their upstream.
+    #[n(3)]
     pub uncut: bool,
     /// The switchover's fence that a failover took over: its Resign stays valid.
+    #[n(4)]
     pub taken_over: Option<Revision>,
     /// The best receipt of each instance, for this fence.
+    #[n(5)]
     pub receipts: BTreeMap<InstanceName, Receipt>,
 }
 
 /// What the log knows of one instance.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct InstanceRow {
     /// Counter of accepted starts.
+    #[n(0)]
     pub boot: u64,
     /// The start accepted last.
+    #[n(1)]
     pub nonce: Nonce,
     /// The disk it came from.
+    #[n(2)]
     pub disk: u64,
     /// The session it was last said over; it may be gone.
+    #[n(3)]
     pub session: SessionId,
     /// How PostgreSQL is tied to its fencer.
+    #[n(4)]
     pub fencer: Armed,
     /// Which run of the fencer.
+    #[n(5)]
     pub run: Nonce,
     /// The data directory, as it was reported at the last start or receipt.
+    #[n(6)]
     pub data: Option<DataIdentity>,
     /// Directive under which its newest receipt was given: an agent that knows of none as high has
     /// forgotten a pledge.
+    #[n(7)]
     pub pledged: DirectiveNumber,
     /// Why it has no role until it is cloned anew.
+    #[n(8)]
     pub quarantined: Option<String>,
     /// What it is to be.
+    #[n(9)]
     pub directive: Directive,
 }
 
 /// A verified promotion.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Promotion {
     /// Its timeline.
+    #[n(0)]
     pub timeline: u32,
     /// Where it left the timeline before.
+    #[n(1)]
     pub switch: Lsn,
     /// When it was committed.
+    #[n(2)]
     pub revision: Revision,
 }
 
 /// A pause by people.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Pause {
     /// Since which entry.
+    #[n(0)]
     pub since: Revision,
     /// The principal that paused it.
+    #[n(1)]
     pub by: String,
     /// Why.
+    #[n(2)]
     pub reason: String,
 }
 
 /// One run of a failover or a switchover.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Operation {
     /// Its kind.
+    #[n(0)]
     pub kind: FenceKind,
     /// The principal that began it: a person's certificate, or the cluster.
+    #[n(1)]
     pub by: String,
     /// Why.
+    #[n(2)]
     pub reason: String,
     /// Primary before.
+    #[n(3)]
     pub from: Option<InstanceName>,
     /// Primary after, once granted.
+    #[n(4)]
     pub to: Option<InstanceName>,
     /// The epoch granted.
+    #[n(5)]
     pub epoch: Option<Epoch>,
     /// Why the old primary is out.
+    #[n(6)]
     pub out: Option<OutProof>,
     /// Why the new one is complete.
+    #[n(7)]
     pub complete: Option<CompleteProof>,
     /// What could be lost at most.
+    #[n(8)]
     pub loss: Loss,
     /// Where it stands.
+    #[n(9)]
     pub phase: Phase,
     /// Each phase, with the entry that began it and the proposer's wall clock, for people.
+    #[n(10)]
     pub history: Vec<(Phase, Revision, WallMs)>,
     /// The approval it waits for or was given.
+    #[n(11)]
     pub approval: Option<Approval>,
 }
 
@@ -197,33 +253,43 @@ impl Operation {
 }
 
 /// A question to people (protocol.md H).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "StoredApproval", into = "StoredApproval")]
 pub struct Approval {
     /// Revision that asked: its id.
+    #[n(0)]
     pub id: Revision,
     /// The instance that would be primary.
+    #[n(1)]
     pub candidate: InstanceName,
     /// Ceilings: at the grant, no value may be above.
+    #[n(2)]
     pub loss: Loss,
     /// Whether a granted approval stands in for the proof of the old primary's end.
+    #[n(3)]
     pub without_out: bool,
     /// What people are asked.
+    #[n(4)]
     pub question: String,
     /// What they said, once it is decided.
+    #[n(5)]
     pub answer: Option<Answer>,
     /// Further ceilings, and each person's yes; `None`: it was asked below the level of those.
+    #[n(6)]
     pub terms: Option<Box<Terms>>,
 }
 
 /// What people said.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Answer {
     /// Yes or no.
+    #[n(0)]
     pub granted: bool,
     /// Whose certificate.
+    #[n(1)]
     pub by: String,
     /// Why.
+    #[n(2)]
     pub reason: String,
 }
 

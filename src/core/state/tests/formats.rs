@@ -10,6 +10,7 @@ use crate::command::{Command, Entry};
 use crate::cutover::{CutoverOrder, CutoverReport};
 use crate::site::{SiteOrder, SiteReport};
 use crate::state::legacy::snapshot::{FIRST_LEVELS, Layout};
+use crate::state::version::NUMBERED_LEVEL;
 use crate::state::{State, legacy};
 use crate::time::WallMs;
 use regent_formats::Format;
@@ -38,6 +39,19 @@ fn commands_are_read_and_written_as_each_release_did() {
     Format::new(HOME, "command", &encode, &decode).check();
 }
 
+#[test]
+fn numbered_commands_are_read_and_written_as_each_release_did() {
+    let by = Principal::new(Role::Operator, "ann");
+    let encode = |command: &Command| {
+        Entry::at_level(NUMBERED_LEVEL, WallMs(1), by.clone(), None, command).encode()
+    };
+    let decode = |bytes: &[u8]| {
+        let command = Entry::decode(bytes).and_then(|entry| entry.command());
+        command.map_err(|why| why.to_string())
+    };
+    Format::new(HOME, "numbered-command", &encode, &decode).check();
+}
+
 /// A state as the layout `VERSION` keeps it.
 struct InLayout<const VERSION: u16>(State);
 
@@ -50,7 +64,8 @@ impl<const VERSION: u16> fmt::Debug for InLayout<VERSION> {
 impl<'de, const VERSION: u16> Deserialize<'de> for InLayout<VERSION> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let mut state = Layout(VERSION).deserialize(from)?;
-        state.tables.cluster.feature_level = FIRST_LEVELS[usize::from(VERSION) - 1];
+        state.tables.cluster.feature_level =
+            FIRST_LEVELS.get(usize::from(VERSION) - 1).copied().unwrap_or(NUMBERED_LEVEL);
         Ok(Self(state))
     }
 }
@@ -77,6 +92,11 @@ fn snapshots_of_positional_layouts_are_read_and_written_as_each_release_did() {
     check::<8>();
     check::<9>();
     check::<10>();
+}
+
+#[test]
+fn numbered_snapshots_are_read_and_written_as_each_release_did() {
+    check::<11>();
 }
 
 #[test]

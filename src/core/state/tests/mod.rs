@@ -26,7 +26,7 @@ use crate::spec::{
     Policy, Scope, ServiceSpec, Survive, TooFewSync, TopologyKind,
 };
 use crate::state::State;
-use crate::state::version::{FEATURE_LEVEL, STRICT_LEVEL};
+use crate::state::version::{FEATURE_LEVEL, NUMBERED_LEVEL, STRICT_LEVEL};
 use crate::time::WallMs;
 use crate::timing::Timing;
 
@@ -60,7 +60,8 @@ impl Bench {
     fn run_as(&mut self, lane: Option<(u64, u64)>, command: Command) -> Applied {
         let request = lane
             .map(|(client, serial)| Request { client: ClientId(client), serial: Serial(serial) });
-        let entry = Entry::new(WallMs(1_000), self.by.clone(), request, &command);
+        let entry =
+            Entry::at_level(self.state.level(), WallMs(1_000), self.by.clone(), request, &command);
         self.raw(&entry.encode())
     }
 
@@ -264,4 +265,25 @@ fn a_renewal_under_way_cannot_confirm_a_grant_that_was_taken_back() {
     let holder = bench.state.elections()[&election].holder.clone().unwrap();
     assert_eq!(holder.session, second);
     assert!(holder.epoch > epoch);
+}
+
+#[test]
+fn a_node_that_read_a_positional_snapshot_has_the_same_numbered_state_as_one_that_read_the_log() {
+    let raise = |to| Command::Cluster(ClusterCommand::RaiseFeatureLevel { to });
+    let mut of_log = Bench::new();
+    of_log.run(raise(NUMBERED_LEVEL - 1));
+    of_log.run(put_service(service("s", &["a"], &[])));
+    of_log.run_as(Some((1, 1)), open_session(1, 1));
+    let state = State::decode_snapshot(&of_log.state.encode_snapshot()).unwrap();
+    let mut of_snapshot = Bench { state, by: of_log.by.clone() };
+    for bench in [&mut of_log, &mut of_snapshot] {
+        bench.run(raise(NUMBERED_LEVEL));
+        bench.open(2);
+        // An entry that was on its way while the level rose.
+        let late = Entry::new(WallMs(1), bench.by.clone(), None, &open_session(5_000, 3));
+        assert!(matches!(bench.raw(&late.encode()).reply, Reply::SessionOpened { .. }));
+    }
+    let bytes = of_log.state.encode_snapshot();
+    assert_eq!((bytes[8], &bytes), (11, &of_snapshot.state.encode_snapshot()));
+    assert_eq!(State::decode_snapshot(&bytes).unwrap().encode_snapshot(), bytes);
 }

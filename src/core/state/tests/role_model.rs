@@ -438,7 +438,7 @@ proptest! {
         let (mut highest, mut ledger) = (BTreeMap::new(), Ledger::default());
         for step in &steps {
             let (by, command) = command_of(&bench.state, step);
-            let entry = Entry::new(WallMs(7), by, None, &command).encode();
+            let entry = Entry::at_level(bench.state.level(), WallMs(7), by, None, &command).encode();
             let before = bench.state.clone();
             let applied = bench.raw(&entry);
             let poisoned = matches!(

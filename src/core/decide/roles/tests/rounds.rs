@@ -71,7 +71,8 @@ impl Fleet {
     }
 
     fn apply_as(&mut self, by: Principal, command: Command) -> Reply {
-        let entry = Entry::new(WallMs(self.now), by, None, &command).encode();
+        let entry =
+            Entry::at_level(self.state.level(), WallMs(self.now), by, None, &command).encode();
         let reply = self.state.apply(self.state.revision().next(), &entry).reply;
         assert!(!matches!(reply, Reply::Rejected(_)), "{command:?}: {reply:?}");
         reply

@@ -154,7 +154,9 @@ impl Bench {
     }
 
     pub fn apply_as(&mut self, by: &Principal, command: Command) -> Reply {
-        let entry = Entry::new(WallMs(self.now), by.clone(), None, &command).encode();
+        let entry =
+            Entry::at_level(self.state.level(), WallMs(self.now), by.clone(), None, &command)
+                .encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
         self.state.check().unwrap();
         applied.reply

@@ -1,0 +1,69 @@
+//! The logs of simulated runs give the same decisions in the positional and in the numbered encoding.
+
+use std::cell::RefCell;
+
+use regent_core::command::{ClusterCommand, Command, Entry};
+use regent_core::effect::Applied;
+use regent_core::state::State;
+use regent_core::state::version::NUMBERED_LEVEL;
+
+use super::{Options, Profile, run};
+
+thread_local! {
+    static LOG: RefCell<Option<Vec<Vec<u8>>>> = const { RefCell::new(None) };
+}
+
+pub(super) fn record(entry: &[u8]) {
+    LOG.with_borrow_mut(|log| log.iter_mut().for_each(|log| log.push(entry.to_vec())));
+}
+
+/// Applies the entry as a cluster would that rises no higher than `most`.
+fn apply(state: &mut State, most: u32, bytes: &[u8]) -> Applied {
+    let revision = state.revision().next();
+    if bytes.is_empty() {
+        return state.apply_blank(revision);
+    }
+    let entry = Entry::decode(bytes).expect("an envelope");
+    let mut command = entry.command().expect("a command");
+    if let Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }) = &mut command {
+        *to = most.min(*to);
+    }
+    let entry = Entry::at_level(state.level(), entry.at, entry.by, entry.request, &command);
+    state.apply(revision, &entry.encode())
+}
+
+#[test]
+fn recorded_logs_give_the_same_decisions_in_both_encodings() {
+    let mut numbered_count = 0;
+    for ((profile, _), seed) in Profile::ALL.into_iter().zip(1..) {
+        LOG.set(Some(Vec::new()));
+        run(seed, &Options { profile, ..Options::default() });
+        let (mut positional, mut numbered) = (State::default(), State::default());
+        for bytes in LOG.take().expect("it was set") {
+            let old = apply(&mut positional, NUMBERED_LEVEL - 1, &bytes);
+            let new = apply(&mut numbered, NUMBERED_LEVEL, &bytes);
+            let place = format!("{profile}, seed {seed}, revision {}", new.revision);
+            assert_eq!(
+                (&old.reply, &old.changes, &old.clocks),
+                (&new.reply, &new.changes, &new.clocks),
+                "{place}"
+            );
+            let records = |applied: &Applied| -> Vec<_> {
+                let records = applied.audit.iter().filter(|it| it.what != "cluster.feature_level");
+                records.map(|it| [&it.what, &it.why, &it.outcome].map(String::clone)).collect()
+            };
+            assert_eq!(records(&old), records(&new), "{place}");
+            numbered_count += usize::from(numbered.level() == NUMBERED_LEVEL);
+        }
+        let read = State::decode_snapshot(&numbered.encode_snapshot()).expect("a snapshot");
+        assert_eq!(
+            (positional.holders(), positional.owed(), positional.outs()),
+            (read.holders(), read.owed(), read.outs())
+        );
+        assert_eq!(
+            (positional.roles(), positional.operations()),
+            (read.roles(), read.operations())
+        );
+    }
+    assert!(numbered_count > 2_000, "{numbered_count}");
+}
