@@ -4,6 +4,9 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::PathBuf;
 
+use regent_core::spec::Parameters;
+use serde::{Deserialize, Serialize};
+
 /// Longest name that the server keeps whole; it cuts longer application names silently, and a cut
 /// name would match nothing, or another instance.
 const MAX_MEMBER_BYTES: usize = 63;
@@ -85,7 +88,7 @@ pub enum SyncNames {
 impl SyncNames {
     /// As the server shows them.
     pub fn setting(&self) -> String {
-        crate::postgres::names_text(self)
+        names_text(self)
     }
 }
 
@@ -180,5 +183,26 @@ impl Secrets {
     /// New random ones.
     pub fn random() -> Self {
         Self { agent: Secret::random(), replication: Secret::random(), rewind: Secret::random() }
+    }
+}
+
+/// What is declared for one instance.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeclaredSettings {
+    /// Parameters.
+    pub parameters: Parameters,
+    /// Lines of `pg_hba.conf` for clients; `None`: those of the agent's file.
+    pub access: Option<Vec<String>>,
+}
+
+/// The text of `synchronous_standby_names`.
+pub(crate) fn names_text(names: &SyncNames) -> String {
+    match names {
+        SyncNames::Unprotected => String::new(),
+        SyncNames::Blocked => format!("ANY 1 (\"{NOBODY}\")"),
+        SyncNames::Any { k, members } => {
+            let quoted: Vec<_> = members.iter().map(|m| format!("\"{m}\"")).collect();
+            format!("ANY {k} ({})", quoted.join(","))
+        }
     }
 }

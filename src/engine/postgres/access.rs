@@ -13,9 +13,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use parking_lot::RwLock;
-
-use super::options::Options;
+use super::options::{Options, Rules, Settled};
 use super::programs::Programs;
 use super::scratch::{self, Judgement};
 use super::{durable, hba};
@@ -23,39 +21,6 @@ use crate::error::DiskError;
 
 const FILE: &str = "access.valid";
 const HEADER: &str = "# The access rules that PostgreSQL took last. Written by Regent.";
-
-/// Rules for other instances and for clients.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Rules {
-    /// Addresses from which other instances stream and rewind.
-    pub peers: Vec<String>,
-    /// Lines for clients.
-    pub clients: Vec<String>,
-}
-
-/// What became of the configured rules.
-#[derive(Debug)]
-struct Settled {
-    /// In force in their place.
-    instead: Option<Rules>,
-    /// Clients that the configured rules let in may be kept out.
-    shuts_out: bool,
-}
-
-/// Which rules are in force; shared by all copies of an instance's options.
-#[derive(Clone, Debug, Default)]
-pub struct Access(Arc<RwLock<Option<Arc<Settled>>>>);
-
-impl Access {
-    fn settled(&self) -> Option<Arc<Settled>> {
-        self.0.read().clone()
-    }
-
-    /// Other rules are configured from now on: they are judged anew.
-    pub(super) fn forget(&self) {
-        *self.0.write() = None;
-    }
-}
 
 impl Rules {
     fn configured(options: &Options) -> Self {

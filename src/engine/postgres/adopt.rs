@@ -10,6 +10,8 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use regent_core::spec::Bypass;
+
 use super::control::{self, Running};
 use super::foreign::{self, Files};
 use super::managed::Managed;
@@ -19,7 +21,6 @@ use super::{access, durable, init, link, marker, passfile, slots, start};
 use crate::error::{DiskError, RebuildError};
 use crate::facts::{ClusterState, Discovery, GenerationId};
 use crate::orders::Secrets;
-use regent_core::spec::Bypass;
 
 /// Most clusters checkpoint in seconds; a large one may take minutes.
 const CHECKPOINT: Duration = Duration::from_secs(600);
@@ -321,9 +322,9 @@ fn secrets(options: &Options, programs: &Programs) -> Result<Secrets, DiskError>
     }
     let of = |role| passfile::password(&options.passfile, role);
     Ok(Secrets {
-        agent: of(super::AGENT)?,
-        replication: of(super::REPLICATION)?,
-        rewind: of(super::REWIND)?,
+        agent: of(crate::postgres::names::AGENT)?,
+        replication: of(crate::postgres::names::REPLICATION)?,
+        rewind: of(crate::postgres::names::REWIND)?,
     })
 }
 

@@ -8,7 +8,9 @@
 
 use regent_core::spec::Parameters;
 
-use super::foreign;
+use super::options::Options;
+use super::{durable, foreign};
+use crate::error::DiskError;
 
 pub(super) const FILE: &str = "postgresql.auto.conf";
 const SUSPENDED: &str = "regent_suspended.";
@@ -55,6 +57,19 @@ pub(super) fn wanted(text: &str) -> Parameters {
 /// The values that were removed since the last `ALTER SYSTEM`.
 pub(super) fn removed(text: &str) -> Parameters {
     foreign::settings(text.lines().filter_map(|line| line.strip_prefix(REMOVED)))
+}
+
+/// What the site asks for: the host's files, then the declaration, then `ALTER SYSTEM`.
+pub(crate) fn asked(options: &Options) -> Result<Parameters, DiskError> {
+    let mut all = foreign::settings_below(&options.data_dir.join("postgresql.conf"))?;
+    all.extend(options.declared.now().parameters);
+    all.extend(options.settings.clone());
+    all.extend(wanted(&auto_conf(options)?));
+    Ok(all)
+}
+
+pub(crate) fn auto_conf(options: &Options) -> Result<String, DiskError> {
+    Ok(durable::read(&options.data_dir.join(FILE))?.unwrap_or_default())
 }
 
 #[cfg(test)]

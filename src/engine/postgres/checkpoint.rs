@@ -8,7 +8,7 @@
 use tokio_postgres::error::SqlState;
 
 use super::link::Link;
-use super::{AGENT, REWIND};
+use super::names::{AGENT, REWIND};
 use crate::error::SqlError;
 
 /// The first version with a role for it, `pg_checkpoint`.

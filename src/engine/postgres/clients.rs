@@ -12,9 +12,9 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 
-use super::link::{self, Link, get};
-use super::standby::pause;
-use super::{Postgres, Programs, hba, managed};
+use super::instance::Postgres;
+use super::link::{self, Link, get, pause};
+use super::{Programs, hba, managed};
 use crate::engine::Postmaster;
 use crate::error::ChangeError;
 use crate::facts::Override;

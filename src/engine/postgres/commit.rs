@@ -13,8 +13,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
 use super::link::{For, Link};
+use super::names::{AGENT, NAMES};
 use super::options::Options;
-use super::{AGENT, managed, reload};
+use super::reload_proof;
 use crate::error::{CommitError, SqlError};
 
 /// A transaction that failed is rolled back within this long of its begin, or with its session.
@@ -96,7 +97,7 @@ impl Inside {
         };
         // The session is kept, whatever comes of the question.
         let link = self.link.insert(link);
-        reload::shows(link, managed::NAMES, names, by).await?;
+        reload_proof::shows(link, NAMES, names, by).await?;
         self.known = Some(names.to_owned());
         Ok(())
     }
@@ -209,3 +210,13 @@ impl Lane {
         inside.running.as_ref().is_some_and(|task| !task.is_finished())
     }
 }
+
+pub(crate) const CANARY: &str = "UPDATE regent.canary SET n = n + 1 WHERE id = 1";
+
+/// The name of the probe's session. It tells the probe of a change of names from the canary in the
+/// server's list of sessions. The text of the statement cannot: a site may have it hidden
+/// (`track_activities`).
+pub(crate) const PROBE_NAME: &str = "regent_probe";
+
+pub(crate) const PROBE: &str =
+    "SET LOCAL application_name = regent_probe; UPDATE regent.canary SET n = n + 1 WHERE id = 2";

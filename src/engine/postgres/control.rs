@@ -6,9 +6,10 @@ use std::path::Path;
 
 use regent_core::role::Lsn;
 
+use super::copy::paths;
 use super::options::Options;
 use super::programs::{Programs, SHORT};
-use super::{copy, durable, marker, unbegun};
+use super::{durable, marker, unbegun};
 use crate::error::DiskError;
 use crate::facts::{Cluster, ClusterState, Discovery};
 
@@ -32,7 +33,7 @@ pub(super) async fn discover(
     if let Some(interrupted) = marker::interrupted(options)? {
         return Ok(Discovery::Quarantined { interrupted });
     }
-    if durable::names(dir)?.iter().all(|name| copy::is_nothing(name)) {
+    if durable::names(dir)?.iter().all(|name| paths::is_nothing(name)) {
         return Ok(Discovery::Empty);
     }
     if let Some(wrong) = wrong_rights(dir, programs.owner)? {

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use tokio::time::Instant;
 
 use super::link::{Link, get};
+use super::names::FILE;
 use super::options::Options;
 use super::programs::Programs;
 use super::{control, durable, foreign, libraries, managed, scratch};
@@ -213,7 +214,7 @@ pub(super) async fn keep(
         }
         text += &managed::setting(name, value);
     }
-    let ours = options.data_dir.join(managed::FILE).display().to_string();
+    let ours = options.data_dir.join(FILE).display().to_string();
     text += &managed::setting("include_if_exists", &ours);
     let (path, owner) = (last(options), programs.owner);
     Ok(super::task::beside(move || durable::write_if_other(&path, &text, owner)).await?)

@@ -8,13 +8,15 @@ use regent_core::id::Epoch;
 use regent_core::role::Position;
 use tokio::time::{Instant, timeout_at};
 
-use super::clients::Doors;
+use super::clients::{self, Doors};
+use super::commit::CANARY;
+use super::instance::{self, Postgres};
 use super::managed::Managed;
-use super::{CANARY, DeclaredSettings, Postgres};
-use super::{access, checkpoint, clients, control, copy, declared, demands, fork, history, init};
-use super::{kept, knock, link, logical, login, managed, observe, replay, review, rewind, segment};
+use super::names::NAMES;
 use super::{
-    sessions, shutdown, slots, source, standby, start, sync_names, touch, turn, waits, wal,
+    DeclaredSettings, access, checkpoint, control, copy, declared, demands, fork, history, init,
+    knock, link, logical, login, observe, replay, review, rewind, segment, sessions, shutdown,
+    slots, source, standby, start, sync_names, touch, turn, waits, wal,
 };
 use crate::checks::{Pending, Replay, Review};
 use crate::engine::{Engine, Postmaster, Turn};
@@ -154,7 +156,7 @@ impl Engine for Postgres {
         let by = after(within);
         let names = self
             .disk(|options, programs| {
-                Ok(Managed::load(&options.data_dir, programs.owner)?.get(managed::NAMES).to_owned())
+                Ok(Managed::load(&options.data_dir, programs.owner)?.get(NAMES).to_owned())
             })
             .await?;
         if !self.epoch.is_ready(&names, by).await? {
@@ -226,7 +228,7 @@ impl Engine for Postgres {
     }
 
     async fn stay_connected(&self, within: Duration) -> Result<(), SqlError> {
-        kept::open_all(self, after(within)).await
+        instance::open_all(self, after(within)).await
     }
 
     async fn hand_over_slots(

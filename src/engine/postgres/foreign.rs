@@ -95,7 +95,10 @@ pub(super) fn moved_in(text: &str, from: &Path) -> String {
     let line = |line: &str| match setting(line) {
         Some((key, _)) if PLACES.contains(&key.as_str()) => format!("# before Regent: {line}"),
         Some((key, path)) if key.starts_with("include") && Path::new(&path).is_relative() => {
-            format!("{key} = {}", super::managed::quote(&base.join(path).display().to_string()))
+            format!(
+                "{key} = {}",
+                crate::postgres::quoting::quote(&base.join(path).display().to_string())
+            )
         }
         _ => line.to_owned(),
     };
@@ -135,7 +138,7 @@ fn read_in(file: &Path, depth: u32, found: &mut BTreeMap<String, String>) -> Res
     for (key, value) in text.lines().filter_map(setting) {
         let named = durable::parent(file).join(&value);
         match key.as_str() {
-            _ if depth == MAX_DEPTH || value == super::managed::FILE => {}
+            _ if depth == MAX_DEPTH || value == crate::postgres::names::FILE => {}
             "include" | "include_if_exists" => read_in(&named, depth + 1, found)?,
             "include_dir" => {
                 let files = durable::names(&named)?.into_iter();

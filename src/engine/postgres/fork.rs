@@ -13,9 +13,11 @@ use regent_core::role::Lsn;
 use tokio::time::{Instant, timeout_at};
 
 use super::history::{self, Line};
+use super::instance::Postgres;
 use super::managed::{self, Managed};
+use super::standby::{self, is_to};
 use super::stream::Stream;
-use super::{Postgres, control, source, standby, wal};
+use super::{control, source, wal, wal_files};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, SqlError};
 use crate::orders::{Source, Upstream};
@@ -44,19 +46,14 @@ pub(super) async fn may_follow(
     compared.map_err(|_| ChangeError::TimedOut("the upstream names its history"))?
 }
 
-/// Whether these settings name `upstream`. Their other words may be those of an earlier release.
-pub(super) fn is_to(conninfo: &str, upstream: &Upstream, pg: &Postgres) -> bool {
-    let place = |text: &str| text.split_once(" user=").map(|(place, _)| place.to_owned());
-    place(conninfo) == place(&managed::conninfo(upstream, &pg.options))
-}
-
 async fn compare(
     pg: &Postgres,
     mut stream: Stream,
     received: Option<Lsn>,
 ) -> Result<bool, ChangeError> {
     let theirs = source::identify(&mut stream).await.map_err(ChangeError::Upstream)?;
-    let own = pg.disk(|o, _| history::line(&o.data_dir, wal::newest_timeline(&o.data_dir, 1)?));
+    let own =
+        pg.disk(|o, _| history::line(&o.data_dir, wal_files::newest_timeline(&o.data_dir, 1)?));
     let own = own.await?;
     let line = if theirs.timeline == own.timeline {
         own.clone()

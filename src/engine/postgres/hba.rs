@@ -5,22 +5,11 @@
 //! It counts only while a server runs that was told to read it, and the closed list is written
 //! before each start.
 
-use super::access::Rules;
 use super::durable::{self, Owner};
-use super::options::Options;
+use super::names::{IN_USE, STRANGER};
+use super::options::{Options, Purpose, Rules};
 use crate::error::DiskError;
 use crate::facts::Override;
-
-pub(super) const IN_USE: &str = "regent.hba";
-/// A name that no role has.
-pub(super) const STRANGER: &str = "regent_somebody_else";
-
-/// Why a superuser is let in on this host, whichever list is in use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Purpose {
-    Upgrade,
-    Repair,
-}
 
 impl Purpose {
     /// The end of the lines that [`admit`] writes.
@@ -33,7 +22,11 @@ impl Purpose {
 }
 
 fn closed_text(options: &Options, rules: &Rules) -> String {
-    let (agent, stream, rewind) = (super::AGENT, super::REPLICATION, super::REWIND);
+    let (agent, stream, rewind) = (
+        crate::postgres::names::AGENT,
+        crate::postgres::names::REPLICATION,
+        crate::postgres::names::REWIND,
+    );
     let mut text = String::from("# Written by Regent; changes are lost.\n");
     // The agent checks each database as a client meets it.
     if options.socket_dir.is_some() {
@@ -128,7 +121,12 @@ fn name(text: &str) -> String {
 fn open_text(options: &Options, rules: &Rules, refused: &[Override]) -> String {
     let mut text = closed_text(options, rules);
     // A client's line may be as wide as "all": it is not for Regent's roles.
-    let ours = format!("{},{},{}", super::AGENT, super::REPLICATION, super::REWIND);
+    let ours = format!(
+        "{},{},{}",
+        crate::postgres::names::AGENT,
+        crate::postgres::names::REPLICATION,
+        crate::postgres::names::REWIND
+    );
     text += &format!("local all {ours} reject\nhost all {ours} all reject\n");
     // No role has this name. A login with it tells the agent which list is in use.
     text += &format!("host postgres {STRANGER} 127.0.0.1/32 scram-sha-256\n");

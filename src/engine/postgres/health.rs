@@ -9,8 +9,10 @@ use regent_core::spec::Check;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::{Config, SimpleQueryMessage};
 
+use super::instance::Postgres;
 use super::link::{self, For, Link, get};
-use super::{AGENT, Postgres, libraries, overridden, passfile};
+use super::names::AGENT;
+use super::{altered, libraries, passfile};
 use crate::checks::Health;
 use crate::error::SqlError;
 use crate::orders::Source;
@@ -66,7 +68,7 @@ impl Postgres {
     pub async fn health_inputs(&self) -> Result<String, SqlError> {
         let by = Instant::now() + WITHIN;
         let row = self.monitor(by).await?.row_again("list the databases", INPUTS, by).await?;
-        let asked = self.disk(|options, _| overridden::asked(options)).await?;
+        let asked = self.disk(|options, _| altered::asked(options)).await?;
         let lists = libraries::AT_LOGIN.map(|key| asked.get(key));
         Ok(format!("{} {lists:?}", get::<&str>(&row, "inputs")?))
     }
@@ -98,7 +100,7 @@ impl Postgres {
                 }
             }
         }
-        let asked = self.disk(|options, _| overridden::asked(options)).await?;
+        let asked = self.disk(|options, _| altered::asked(options)).await?;
         let of_files =
             libraries::AT_LOGIN.into_iter().filter_map(|key| Some(("", key, &**asked.get(key)?)));
         let mut lists: Vec<(&str, &str, &str)> = of_files.collect();

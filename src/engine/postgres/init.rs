@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use postgres_protocol::escape::escape_identifier;
 
+use super::copy::layout;
+use super::names::{AGENT, REPLICATION, REWIND};
 use super::options::Options;
 use super::programs::Programs;
-use super::{AGENT, REPLICATION, REWIND};
-use super::{checkpoint, copy, durable, marker, passfile, reserved, scram};
+use super::{checkpoint, durable, marker, passfile, reserved, scram};
 use crate::error::RebuildError;
 use crate::facts::GenerationId;
 use crate::orders::{Secret, Secrets};
@@ -158,7 +159,7 @@ pub(super) async fn init(
     let args = ["-k", "-U", "postgres", "-A", "reject", "-E", "UTF8"];
     let mut args = args.map(OsStr::new).to_vec();
     args.extend([OsStr::new("--locale=C.UTF-8"), SEGMENT.as_ref(), "-D".as_ref(), dir.as_os_str()]);
-    let wal = copy::first_wal_dir(options, programs.owner)?.map(|wal| {
+    let wal = layout::first_wal_dir(options, programs.owner)?.map(|wal| {
         let mut word = std::ffi::OsString::from("--waldir=");
         word.push(wal);
         word

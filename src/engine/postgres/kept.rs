@@ -11,10 +11,9 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-use super::Postgres;
 use super::link::{self, For, Link};
 use super::options::Options;
-use crate::error::{CommitError, SqlError};
+use crate::error::SqlError;
 
 /// A login goes on for so long, although its caller has given up: on a slow server no caller would see one
 /// end.
@@ -70,20 +69,4 @@ impl Kept {
     pub(super) async fn forget(&self, link: &Arc<Link>) {
         self.held.lock().await.link.take_if(|now| Arc::ptr_eq(now, link));
     }
-}
-
-/// Opens what is not open. All are tried: one may be refused by a limit that the others do not meet.
-pub(super) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError> {
-    let mut outcome = pg.monitor(by).await.map(drop);
-    for kept in [&pg.slots, &pg.checkpoints] {
-        outcome = outcome.and(kept.link(&pg.options, by).await.map(drop));
-    }
-    for lane in [&pg.epoch, &pg.canary, &pg.probe] {
-        let opened = lane.open(&pg.options, by).await;
-        outcome = outcome.and(opened.map_err(|error| match error {
-            CommitError::Sql(error) => error,
-            _ => SqlError::TimedOut("a session for commits"),
-        }));
-    }
-    outcome
 }

@@ -46,7 +46,7 @@ pub(super) async fn fault_of_start(
     programs: &Programs,
 ) -> Result<Option<String>, DiskError> {
     let own = options.clone();
-    let asked = super::task::beside(move || super::overridden::asked(&own)).await?;
+    let asked = super::task::beside(move || crate::postgres::altered::asked(&own)).await?;
     let list = asked.get(AT_START).map_or("", String::as_str);
     fault((options, programs), &asked, (AT_START, list)).await
 }

@@ -18,9 +18,10 @@ use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket, Statement};
 
+use super::names::{REWIND, STRANGER};
 use super::options::Options;
-use super::{REWIND, control, hba, passfile};
-use crate::error::SqlError;
+use super::{control, passfile};
+use crate::error::{ChangeError, SqlError};
 use crate::orders::{Secret, Source};
 
 /// Nothing that Regent asks takes longer; a server that hangs must not keep sessions busy.
@@ -352,7 +353,7 @@ pub(super) async fn lets_clients_in(
 ) -> Result<Option<bool>, SqlError> {
     let mut config = Config::new();
     // Never by the socket: the open list has a line for this name on loopback.
-    config.host("127.0.0.1").port(options.port).user(hba::STRANGER).dbname("postgres");
+    config.host("127.0.0.1").port(options.port).user(STRANGER).dbname("postgres");
     match Link::connect(&config, by).await {
         Ok(_) => Ok(Some(true)),
         Err(SqlError::Connect(e)) => match e.code() {
@@ -377,4 +378,12 @@ fn is_io(e: &tokio_postgres::Error) -> bool {
         cause = e.source();
     }
     e.is_closed()
+}
+
+/// Between two looks at the server; a look takes half a millisecond.
+pub(crate) const LOOK: Duration = Duration::from_millis(2);
+
+/// Sleeps between two looks; an error once the time is up.
+pub(crate) async fn pause(by: Instant, what: &'static str) -> Result<(), ChangeError> {
+    timeout_at(by, sleep(LOOK)).await.map_err(|_| ChangeError::TimedOut(what))
 }

@@ -16,14 +16,15 @@ use std::time::Duration;
 
 use postgres_protocol::escape::escape_literal;
 use regent_core::role::Lsn;
-use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::types::PgLsn;
 
+use super::durable;
+use super::instance::{Draft, Postgres};
 use super::link::{For, Link, config, get};
+use super::names::REPLICATION;
 use super::observe::lsn;
 use super::options::Options;
-use super::{Postgres, REPLICATION, durable};
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::orders::Source;
 
@@ -31,16 +32,6 @@ use crate::orders::Source;
 const COPIED: u32 = 16;
 /// The primary is asked this often for a list of its transactions, until a standby can decode.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
-
-/// Temporary slots, each with the session that has it: it ends with that.
-#[derive(Default)]
-pub(super) struct Drafts(Mutex<BTreeMap<String, Draft>>);
-
-struct Draft {
-    link: Link,
-    name: String,
-    from: Lsn,
-}
 
 /// A slot at the primary.
 struct Wanted {

@@ -2,9 +2,10 @@
 
 use tokio::time::{Instant, timeout_at};
 
+use super::knock;
 use super::link::{self, For, Link, get};
+use super::names::AGENT;
 use super::options::Options;
-use super::{AGENT, knock};
 use crate::error::SqlError;
 use crate::facts::Login;
 use crate::scarce::could_not_ask;

@@ -9,29 +9,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::altered::{self, Fate};
-use super::archive::MARK;
-use super::control;
-use super::durable::{self, Owner};
-use super::needs::{self, Need};
-use super::options::Options;
-use super::secure::TlsFiles;
-use super::slots::slot_name;
-use super::{reserved, restore};
-use crate::error::DiskError;
-use crate::orders::{NOBODY, SyncNames, Upstream};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::spec::{Bypass, Countermeasure, Parameters};
 
-pub(super) const FILE: &str = "regent.conf";
+use super::altered::{self, Fate};
+use super::durable::{self, Owner};
+use super::names::{FILE, INCLUDE, MARK, NAMES, slot_name};
+use super::needs::{self, Need};
+use super::options::Options;
+use super::quoting::{conn_value, quote};
+use super::secure::TlsFiles;
+use super::{control, reserved, restore_script};
+use crate::error::DiskError;
+use crate::orders::{SyncNames, Upstream, names_text};
+
 const HEADER: &str =
     "# Written by Regent; changes are lost. Put settings of your own into postgresql.conf.\n";
-pub(super) const INCLUDE: &str = "include_if_exists = 'regent.conf'";
 
 pub(super) const CONNINFO: &str = "primary_conninfo";
 pub(super) const SLOT: &str = "primary_slot_name";
 pub(super) const RESTORE: &str = "restore_command";
-pub(super) const NAMES: &str = "synchronous_standby_names";
 const HOLDS_SUBSCRIBERS: &str = "synchronized_standby_slots";
 const RECEIVER_TIMEOUT: &str = "wal_receiver_timeout";
 /// The first version whose standbys synchronise logical slots.
@@ -81,11 +78,6 @@ pub(super) struct Managed {
     newer: BTreeSet<String>,
 }
 
-/// A value as `postgresql.conf` wants it.
-pub(super) fn quote(value: &str) -> String {
-    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''"))
-}
-
 /// A line of `postgresql.conf`.
 pub(super) fn setting(key: &str, value: &str) -> String {
     format!("{key} = {}\n", quote(value))
@@ -94,23 +86,6 @@ pub(super) fn setting(key: &str, value: &str) -> String {
 fn unquote(text: &str) -> Option<String> {
     let inner = text.strip_prefix('\'')?.strip_suffix('\'')?;
     Some(inner.replace("''", "'").replace("\\\\", "\\"))
-}
-
-/// A value as a connection string wants it.
-pub(super) fn conn_value(value: &str) -> String {
-    format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
-}
-
-/// The text of `synchronous_standby_names`.
-pub(crate) fn names_text(names: &SyncNames) -> String {
-    match names {
-        SyncNames::Unprotected => String::new(),
-        SyncNames::Blocked => format!("ANY 1 (\"{NOBODY}\")"),
-        SyncNames::Any { k, members } => {
-            let quoted: Vec<_> = members.iter().map(|m| format!("\"{m}\"")).collect();
-            format!("ANY {k} ({})", quoted.join(","))
-        }
-    }
 }
 
 /// How to connect for a stream. The password comes from the passfile. The upstream notices within two
@@ -123,7 +98,7 @@ pub(super) fn conninfo(upstream: &Upstream, options: &Options) -> String {
          tcp_user_timeout=2000 options='-c wal_sender_timeout=2000'{}{}",
         conn_value(&upstream.host),
         upstream.port,
-        super::REPLICATION,
+        crate::postgres::names::REPLICATION,
         conn_value(upstream.me.as_str()),
         conn_value(&options.passfile.to_string_lossy()),
         options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
@@ -204,7 +179,7 @@ impl Managed {
 
     fn follow_site(&mut self, options: &Options) {
         // The review reports a file that cannot be read.
-        let asked = super::overridden::asked(options).unwrap_or_default();
+        let asked = crate::postgres::altered::asked(options).unwrap_or_default();
         let waits_longer =
             asked.get(COMMIT).is_some_and(|it| it.eq_ignore_ascii_case("remote_apply"));
         self.set(COMMIT, if waits_longer { "remote_apply" } else { "on" });
@@ -287,7 +262,7 @@ impl Managed {
         self.follow_site(options);
         if leaves_out(Mutant::ClosedOnDisk) {
             self.set("listen_addresses", "*");
-            self.set("hba_file", options.data_dir.join(super::hba::IN_USE).display());
+            self.set("hba_file", options.data_dir.join(crate::postgres::names::IN_USE).display());
         }
         // Earlier releases set it for all receivers, and cut slow subscribers off.
         self.map.remove("wal_sender_timeout");
@@ -322,10 +297,13 @@ impl Managed {
     /// Sets the upstream. Replay waits for queries as long as the server's own settings allow.
     pub(super) fn upstream(&mut self, upstream: &Upstream, options: &Options) {
         self.set(CONNINFO, conninfo(upstream, options));
-        self.set(SLOT, upstream.slot.as_deref().map(super::slots::slot_name).unwrap_or_default());
+        self.set(
+            SLOT,
+            upstream.slot.as_deref().map(crate::postgres::names::slot_name).unwrap_or_default(),
+        );
         self.set(
             RESTORE,
-            options.restore_command.as_deref().map(restore::setting).unwrap_or_default(),
+            options.restore_command.as_deref().map(restore_script::setting).unwrap_or_default(),
         );
         for key in DELAYS.into_iter().chain([FEEDBACK]) {
             self.as_declared(key, options);
@@ -420,8 +398,8 @@ impl Managed {
 
     fn overrides_all(&self) -> Result<(), DiskError> {
         match self.get(RESTORE) {
-            "" => restore::forbid(&self.data_dir)?,
-            _ => restore::lay_script(&self.data_dir, self.owner)?,
+            "" => restore_script::forbid(&self.data_dir)?,
+            _ => restore_script::lay_script(&self.data_dir, self.owner)?,
         }
         self.include()?;
         self.strip_auto_conf()

@@ -44,6 +44,7 @@ mod commit;
 mod control;
 mod copy;
 mod declared;
+mod declared_file;
 mod demands;
 pub mod dsn;
 mod durable;
@@ -55,6 +56,7 @@ mod hba;
 mod health;
 mod history;
 mod init;
+mod instance;
 mod kept;
 mod knock;
 mod libraries;
@@ -64,6 +66,7 @@ mod login;
 mod managed;
 mod marker;
 mod memory;
+mod names;
 mod needs;
 mod observe;
 mod options;
@@ -73,12 +76,15 @@ pub mod partitions;
 mod passfile;
 pub mod probe_table;
 mod programs;
+mod quoting;
 mod release;
 mod reload;
+mod reload_proof;
 mod repair;
 mod replay;
 mod reserved;
 mod restore;
+mod restore_script;
 mod review;
 mod rewind;
 mod scram;
@@ -104,153 +110,16 @@ mod unbegun;
 mod unreplayed;
 mod waits;
 mod wal;
+mod wal_files;
 
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
-
-use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::Instant;
-
-pub use access::Access;
+pub use crate::orders::DeclaredSettings;
 pub use adopt::{Ask, Survey};
-pub use archive::{Archive, Backup};
+pub use archive::Backup;
 pub use control::Running;
-pub use declared::{Declared, DeclaredSettings};
 pub use environment::Environment;
-pub use options::Options;
+pub use instance::Postgres;
+pub use names::{REPLICATION, slot_name};
+pub use options::{Access, Archive, Declared, Options};
 pub use programs::Programs;
 pub use secure::TlsFiles;
 pub use served::Served;
-pub use slots::slot_name;
-
-use crate::error::{DiskError, SqlError};
-use commit::Lane;
-use kept::Kept;
-use link::{For, Link};
-pub(crate) use managed::names_text;
-
-const AGENT: &str = "regent_agent";
-/// The role with which instances stream from each other.
-pub const REPLICATION: &str = "regent_replication";
-const REWIND: &str = "regent_rewind";
-
-const CANARY: &str = "UPDATE regent.canary SET n = n + 1 WHERE id = 1";
-/// The name of the probe's session. It tells the probe of a change of names from the canary in the
-/// server's list of sessions. The text of the statement cannot: a site may have it hidden
-/// (`track_activities`).
-const PROBE_NAME: &str = "regent_probe";
-const PROBE: &str =
-    "SET LOCAL application_name = regent_probe; UPDATE regent.canary SET n = n + 1 WHERE id = 2";
-
-/// One PostgreSQL instance.
-pub struct Postgres {
-    options: Arc<Options>,
-    programs: Programs,
-    /// Those of the version that the first copy has, if they are others.
-    of_source: OnceLock<Programs>,
-    /// Each operation that changes the directory holds this until it has ended, even if no caller
-    /// waits for it any more.
-    turn: Arc<Mutex<()>>,
-    monitor: Kept,
-    /// The agent's own role may not make slots; the one that streams may.
-    slots: Kept,
-    drafts: logical::Drafts,
-    checkpoints: Kept,
-    canary: Lane,
-    epoch: Lane,
-    probe: Lane,
-    /// How its processes are looked into.
-    eyes: Mutex<Option<memory::Known>>,
-    reviewed: Mutex<review::Last>,
-    /// The room on the disk of the data, and when it was looked at.
-    room: parking_lot::Mutex<Option<(u64, Instant)>>,
-    /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
-    told_names: Mutex<Option<reload::ReloadedFiles>>,
-}
-
-impl Postgres {
-    /// Finds the programs that fit the data.
-    ///
-    /// # Errors
-    /// Names what is missing and where it was looked for.
-    pub fn new(options: Options) -> Result<Self, DiskError> {
-        let options = Options { data_dir: behind_link(&options.data_dir), ..options };
-        declared::load(&options)?;
-        let wanted = control::data_version(&options.data_dir)?;
-        let programs = wanted.map_or_else(|| options.any_programs(), |it| options.programs(it))?;
-        Ok(Self {
-            options: Arc::new(options),
-            programs,
-            of_source: OnceLock::new(),
-            turn: Arc::default(),
-            monitor: Kept::new(AGENT, For::Facts),
-            slots: Kept::new(REPLICATION, For::Facts),
-            drafts: logical::Drafts::default(),
-            checkpoints: Kept::new(AGENT, For::Commits),
-            canary: Lane::default(),
-            epoch: Lane::default(),
-            probe: Lane::default(),
-            eyes: Mutex::default(),
-            reviewed: Mutex::default(),
-            room: parking_lot::Mutex::default(),
-            told_names: Mutex::default(),
-        })
-    }
-
-    /// The programs in use.
-    pub fn programs(&self) -> &Programs {
-        self.of_source.get().unwrap_or(&self.programs)
-    }
-
-    /// A host with several versions and no data yet has chosen one. The source of its first copy decides.
-    fn use_version(&self, of_source: u32) -> Result<(), DiskError> {
-        if self.programs().version != of_source {
-            let found = self.options.programs(of_source)?;
-            tracing::info!(version = of_source, "uses the programs of the source's version");
-            found.untested().inspect(|warning| tracing::warn!("{warning}"));
-            let _ = self.of_source.set(found);
-        }
-        Ok(())
-    }
-
-    /// The right to change what is on disk. An operation whose caller gave it up may still run, in
-    /// a thread or a program that does not stop at once. It keeps this right until it has ended.
-    /// The next operation waits for that, so that its own work is what is on disk afterwards.
-    async fn turn(&self) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.turn).lock_owned().await
-    }
-
-    /// File work that changes something.
-    async fn change<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Options, &Programs) -> Result<T, DiskError> + Send + 'static,
-    ) -> Result<T, DiskError> {
-        let turn = self.turn().await;
-        self.disk(move |options, programs| {
-            let _turn = turn;
-            work(options, programs)
-        })
-        .await
-    }
-
-    /// File work, away from the threads that answer: a disk that hangs must not stop the agent.
-    async fn disk<T: Send + 'static>(
-        &self,
-        work: impl FnOnce(&Options, &Programs) -> Result<T, DiskError> + Send + 'static,
-    ) -> Result<T, DiskError> {
-        let (options, programs) = (Arc::clone(&self.options), self.programs().clone());
-        task::beside(move || work(&options, &programs)).await
-    }
-
-    /// The session that stays open, opened again if it ended.
-    async fn monitor(&self, by: Instant) -> Result<Arc<Link>, SqlError> {
-        self.monitor.link(&self.options, by).await
-    }
-}
-
-/// The directory that a link leads to: a copy replaces that one, on its own disk, and not the link.
-fn behind_link(dir: &Path) -> PathBuf {
-    let Ok(target) = std::fs::read_link(dir) else { return dir.to_owned() };
-    let target = durable::parent(dir).join(target);
-    target.canonicalize().unwrap_or(target)
-}

@@ -1,6 +1,6 @@
 //! The settings that Regent overrides, each with its reason. Every other setting is the site's.
 
-use super::archive::MARK;
+use super::names::MARK;
 
 const CLOSED: &str = "the server is closed on disk, and each start takes the agent's file";
 const DURABLE: &str = "a crash could lose acknowledged commits otherwise";

@@ -8,8 +8,9 @@ use tokio::time::Instant;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::PgLsn;
 
+use super::instance::Postgres;
 use super::link::{Link, get};
-use super::{Postgres, wal};
+use super::wal_files;
 use crate::error::{DiskError, SqlError};
 use crate::facts::{Observation, Override, Receiver, Sender, Slot};
 
@@ -150,7 +151,7 @@ pub(super) async fn facts(pg: &Postgres, by: Instant) -> Result<Observation, Sql
         // Without a stream only the files say on which timeline the last WAL came.
         let known = seen.position.timeline;
         seen.position.timeline =
-            pg.disk(move |o, _| wal::newest_timeline(&o.data_dir, known)).await?;
+            pg.disk(move |o, _| wal_files::newest_timeline(&o.data_dir, known)).await?;
     }
     Ok(seen)
 }

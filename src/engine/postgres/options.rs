@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::access::Access;
-use super::archive::Archive;
-use super::declared::Declared;
+use parking_lot::RwLock;
+
 use super::programs::{NEWEST, Programs};
 use super::secure::TlsFiles;
 use crate::error::DiskError;
+use crate::orders::DeclaredSettings;
 
 /// Settings of one instance. None of them is secret: passwords are in the passfile.
 #[derive(Clone, Debug)]
@@ -88,7 +88,7 @@ pub struct Options {
 #[derive(Debug, Default)]
 pub struct Shared {
     /// The access rules that let a superuser in, although the instance is closed.
-    pub(super) admitted: parking_lot::Mutex<BTreeMap<super::hba::Purpose, String>>,
+    pub(super) admitted: parking_lot::Mutex<BTreeMap<crate::postgres::options::Purpose, String>>,
     /// A standby without an upstream keeps its declared delay.
     pub(super) keeps_delay: AtomicBool,
 }
@@ -172,4 +172,64 @@ impl Options {
         }
         found
     }
+}
+
+/// Rules for other instances and for clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Rules {
+    /// Addresses from which other instances stream and rewind.
+    pub peers: Vec<String>,
+    /// Lines for clients.
+    pub clients: Vec<String>,
+}
+
+/// What became of the configured rules.
+#[derive(Debug)]
+pub(crate) struct Settled {
+    /// In force in their place.
+    pub(crate) instead: Option<Rules>,
+    /// Clients that the configured rules let in may be kept out.
+    pub(crate) shuts_out: bool,
+}
+
+/// Which rules are in force; shared by all copies of an instance's options.
+#[derive(Clone, Debug, Default)]
+pub struct Access(pub(crate) Arc<RwLock<Option<Arc<Settled>>>>);
+
+impl Access {
+    pub(crate) fn settled(&self) -> Option<Arc<Settled>> {
+        self.0.read().clone()
+    }
+
+    /// Other rules are configured from now on: they are judged anew.
+    pub(crate) fn forget(&self) {
+        *self.0.write() = None;
+    }
+}
+
+/// Those in force; shared by all copies of an instance's options.
+#[derive(Clone, Debug, Default)]
+pub struct Declared(pub(crate) Arc<RwLock<DeclaredSettings>>);
+
+impl Declared {
+    /// The settings as they are now.
+    pub(crate) fn now(&self) -> DeclaredSettings {
+        self.0.read().clone()
+    }
+}
+
+/// The backup program, and the archive that it works on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Archive {
+    /// The program's whole path, and its first arguments.
+    pub program: Vec<String>,
+    /// The service whose archive it is.
+    pub service: String,
+}
+
+/// Why a superuser is let in on this host, whichever list is in use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Purpose {
+    Upgrade,
+    Repair,
 }

@@ -2,35 +2,22 @@
 
 use std::time::Duration;
 
-use regent_core::spec::Parameters;
 use tokio::time::Instant;
 
+use super::altered::{self, asked, auto_conf};
+use super::instance::Postgres;
 use super::link::get;
 use super::managed::Managed;
 use super::needs::{self, Need};
 use super::options::Options;
-use super::{Postgres, altered, durable, foreign};
 use crate::engine::Postmaster;
-use crate::error::{ChangeError, DiskError, SqlError};
+use crate::error::{ChangeError, SqlError};
 
 const WITHIN: Duration = Duration::from_secs(2);
 /// A session's own values say nothing of the server's.
 const IN_FORCE: &str = "SELECT lower(name) AS name, setting, coalesce(unit, '') AS unit,
   coalesce(sourcefile LIKE '%/postgresql.auto.conf', false) AS is_altered FROM pg_settings
   WHERE source IN ('configuration file', 'command line') AND NOT pending_restart";
-
-/// What the site asks for: the host's files, then the declaration, then `ALTER SYSTEM`.
-pub(super) fn asked(options: &Options) -> Result<Parameters, DiskError> {
-    let mut all = foreign::settings_below(&options.data_dir.join("postgresql.conf"))?;
-    all.extend(options.declared.now().parameters);
-    all.extend(options.settings.clone());
-    all.extend(altered::wanted(&auto_conf(options)?));
-    Ok(all)
-}
-
-fn auto_conf(options: &Options) -> Result<String, DiskError> {
-    Ok(durable::read(&options.data_dir.join(altered::FILE))?.unwrap_or_default())
-}
 
 /// A number with its unit, in bytes or microseconds. A bare number counts in `unit`.
 fn amount(text: &str, unit: &str) -> Option<f64> {

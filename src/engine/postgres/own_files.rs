@@ -9,9 +9,10 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use super::durable::{self, Owner};
+use super::instance::Postgres;
 use super::options::Options;
 use super::programs::Programs;
-use super::{Postgres, foreign, marker, scratch};
+use super::{foreign, marker, scratch};
 use crate::error::DiskError;
 
 const DIR: &str = "own";

@@ -9,9 +9,9 @@ use crate::orders::{Secret, Secrets};
 /// Writes the passwords, synced. Other instances need the same file.
 pub(super) fn write(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(), DiskError> {
     let roles = [
-        (super::AGENT, &secrets.agent),
-        (super::REPLICATION, &secrets.replication),
-        (super::REWIND, &secrets.rewind),
+        (crate::postgres::names::AGENT, &secrets.agent),
+        (crate::postgres::names::REPLICATION, &secrets.replication),
+        (crate::postgres::names::REWIND, &secrets.rewind),
     ];
     let mut text = String::new();
     for (role, secret) in roles {

@@ -8,6 +8,7 @@
 use std::path::Path;
 
 use super::managed::{self, Managed};
+use super::names::{FILE, IN_USE, INCLUDE};
 use super::options::Options;
 use super::programs::Programs;
 use super::{altered, control, demands, durable, hba};
@@ -34,7 +35,7 @@ const KEPT: [&str; 16] = [
     "recovery_target_timeline",
 ];
 /// Of Regent's own files: last the one by which a directory is known as its.
-const OURS: [&str; 4] = [managed::FILE, hba::IN_USE, demands::LAST, "regent.generation"];
+const OURS: [&str; 4] = [FILE, IN_USE, demands::LAST, "regent.generation"];
 
 /// The whole of it. May be repeated.
 pub(super) fn release(options: &Options, programs: &Programs) -> Result<(), RebuildError> {
@@ -50,7 +51,7 @@ pub(super) fn release(options: &Options, programs: &Programs) -> Result<(), Rebu
     let path = dir.join("postgresql.conf");
     let text = durable::read(&path)?.unwrap_or_default();
     let theirs = text.split(BEGIN).next().unwrap_or_default();
-    let theirs: Vec<_> = theirs.lines().filter(|line| *line != managed::INCLUDE).collect();
+    let theirs: Vec<_> = theirs.lines().filter(|line| *line != INCLUDE).collect();
     let mut listen = options.listen.clone();
     if !listen.iter().any(|it| matches!(it.as_str(), "*" | "0.0.0.0" | "127.0.0.1")) {
         listen.push("127.0.0.1".to_owned());
@@ -85,7 +86,7 @@ pub(super) fn release(options: &Options, programs: &Programs) -> Result<(), Rebu
 }
 
 fn forget(dir: &Path) -> Result<(), DiskError> {
-    super::restore::FILES
+    crate::postgres::restore_script::FILES
         .into_iter()
         .chain(OURS)
         .try_for_each(|name| durable::remove(&dir.join(name)))

@@ -19,61 +19,24 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use super::link::{Link, get};
+use super::instance::Postgres;
+use super::names::FILE;
 use super::options::Options;
-use super::standby::pause;
-use super::{Postgres, knock, managed};
+use super::reload_proof::{Files, ReloadedFiles, shows, signals_are_done};
 use crate::engine::Postmaster;
-use crate::error::{ChangeError, SqlError};
-
-const READS: &str = "the server reads its settings";
-
-/// Inode, size and time of change of each file with settings.
-type Files = [Option<(u64, u64, i64, i64)>; 3];
+use crate::error::ChangeError;
 
 async fn files(pg: &Postgres) -> Result<Files, ChangeError> {
     let look = |options: &Options, _: &_| {
-        Ok([managed::FILE, "postgresql.conf", "postgresql.auto.conf"].map(|name| {
+        Ok([FILE, "postgresql.conf", "postgresql.auto.conf"].map(|name| {
             let meta = std::fs::metadata(options.data_dir.join(name)).ok()?;
             Some((meta.ino(), meta.size(), meta.mtime(), meta.mtime_nsec()))
         }))
     };
     Ok(pg.disk(look).await?)
 }
-
-/// Returns when the postmaster has dealt with each signal that was sent before this call.
-pub(super) async fn signals_are_done(options: &Options, by: Instant) -> Result<(), SqlError> {
-    let address = format!("127.0.0.1:{}", options.port);
-    loop {
-        match timeout_at(by, knock::knock(&address)).await {
-            Ok(Ok(())) => return Ok(()),
-            // It could not fork, or ends.
-            Ok(Err(_)) => pause(by, READS).await.map_err(|_| SqlError::TimedOut(READS))?,
-            Err(_) => return Err(SqlError::TimedOut(READS)),
-        }
-    }
-}
-
-/// Returns once the session has `value` for `setting`. That says nothing of the postmaster: a session that
-/// was signalled earlier reads the files with its next statement.
-pub(super) async fn shows(
-    link: &Link,
-    setting: &'static str,
-    value: &str,
-    by: Instant,
-) -> Result<(), SqlError> {
-    // Not by a function: a session that is new would have to look that up in its catalogs first.
-    let sql = format!("SHOW {setting}");
-    while get::<String>(&link.row("read a setting", &sql, by).await?, setting)? != value {
-        pause(by, READS).await.map_err(|_| SqlError::TimedOut(READS))?;
-    }
-    Ok(())
-}
-
-/// The files of a server that was told to read them.
-pub(super) struct ReloadedFiles(Files);
 
 /// Tells the server to read its files, which are written.
 pub(super) async fn tell(

@@ -7,8 +7,10 @@ use std::time::Duration;
 use postgres_protocol::escape::escape_literal;
 use tokio::time::Instant;
 
+use super::instance::Postgres;
 use super::link::get;
-use super::{Postgres, hba, reload};
+use super::options::Purpose;
+use super::{hba, reload_proof};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, DiskError};
 
@@ -30,7 +32,7 @@ impl Postgres {
         }
         let user = role.map(str::to_owned);
         let change = self.change(move |options, programs| {
-            hba::admit(options, hba::Purpose::Repair, user.as_deref(), programs.owner)
+            hba::admit(options, Purpose::Repair, user.as_deref(), programs.owner)
         });
         if !change.await? {
             return Ok(());
@@ -41,7 +43,7 @@ impl Postgres {
             return Ok(());
         }
         told.map_err(ChangeError::Signal)?;
-        Ok(reload::signals_are_done(&self.options, by).await?)
+        Ok(reload_proof::signals_are_done(&self.options, by).await?)
     }
 
     async fn check_superuser(&self, role: &str, by: Instant) -> Result<(), ChangeError> {

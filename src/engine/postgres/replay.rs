@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::demands;
+use super::instance::Postgres;
 use super::link::{Link, get};
-use super::{Postgres, demands};
 use crate::checks::Replay;
 use crate::error::SqlError;
 

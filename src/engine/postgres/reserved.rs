@@ -30,8 +30,9 @@ pub(super) fn count(data_dir: &Path, declared: &Parameters) -> Option<u32> {
 }
 
 fn fitting(config: &str, auto: &str, declared: &Parameters) -> Option<u32> {
-    let includes =
-        |line: &str| line.trim_start().starts_with("include") && line != super::managed::INCLUDE;
+    let includes = |line: &str| {
+        line.trim_start().starts_with("include") && line != crate::postgres::names::INCLUDE
+    };
     if config.lines().any(includes) {
         return None;
     }

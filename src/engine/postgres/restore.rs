@@ -5,36 +5,19 @@
 //! marker file, and kills the command when that file goes. Emptying the setting would not end a call that
 //! runs, and version 13 does not reload it.
 
-use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::durable::{self, Owner};
+use super::instance::Postgres;
 use super::options::Options;
-use super::{Postgres, control, observe, wal};
+use super::restore_script::{MARKER, forbid};
+use super::{control, observe, wal_files};
 use crate::error::{ChangeError, DiskError};
 use crate::facts::SourceLine;
 
-/// In the data directory: the script, and the marker that allows the command.
-pub(super) const FILES: [&str; 2] = [SCRIPT, MARKER];
-const SCRIPT: &str = "regent.restore";
-const MARKER: &str = "regent.archive";
 const WITHIN: Duration = Duration::from_secs(2);
-
-/// The value of the setting. PostgreSQL replaces `%f` and `%p` inside the quotes too.
-pub(super) fn setting(command: &str) -> String {
-    format!("/bin/sh {SCRIPT} '{}'", command.replace('\'', "'\\''"))
-}
-
-pub(super) fn lay_script(data_dir: &Path, owner: Owner) -> Result<(), DiskError> {
-    durable::write_if_other(&data_dir.join(SCRIPT), include_str!("restore.sh"), owner)
-}
-
-/// Keeps the standby from the archive, and ends a call that runs.
-pub(super) fn forbid(data_dir: &Path) -> Result<(), DiskError> {
-    durable::remove(&data_dir.join(MARKER))
-}
 
 /// Allows the archive or forbids it, as the standby needs it.
 pub(super) fn set(options: &Options, is_needed: bool, owner: Owner) -> Result<(), DiskError> {
@@ -52,7 +35,7 @@ pub(super) async fn allow_if_needed(pg: &Postgres, line: &SourceLine) -> Result<
     }
     let end = observe::facts(pg, Instant::now() + WITHIN).await?.position.end;
     let cluster = control::read(&pg.options.data_dir, pg.programs()).await?;
-    let is_needed = line.oldest_segment > wal::segment_number(end, cluster.segment_bytes);
+    let is_needed = line.oldest_segment > wal_files::segment_number(end, cluster.segment_bytes);
     Ok(pg.change(move |options, programs| set(options, is_needed, programs.owner)).await?)
 }
 

@@ -14,12 +14,13 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
-use super::access::Verdict;
+use super::access::{self, Verdict};
+use super::instance::{Last, Postgres};
 use super::link::Link;
+use super::names::{AGENT, REPLICATION, REWIND};
 use super::options::Options;
 use super::programs::Programs;
-use super::{AGENT, Postgres, REPLICATION, REWIND};
-use super::{access, bypass, demands, knock, own_files, passfile, scratch};
+use super::{bypass, demands, knock, own_files, passfile, scratch};
 use crate::checks::Review;
 use crate::error::DiskError;
 
@@ -32,21 +33,12 @@ const ANSWER: Duration = Duration::from_secs(1);
 /// Questions to the server that runs.
 const QUESTIONS: Duration = Duration::from_secs(2);
 
-/// What the files looked like at the last review, and what it found.
-#[derive(Debug, Default)]
-pub(super) struct Last {
-    files: Vec<Option<(i64, i64, u64)>>,
-    found: Option<(Instant, Review)>,
-    /// The server answered then: some things only it can tell.
-    ran: bool,
-}
-
 /// Files whose change is worth another look.
 fn files(options: &Options) -> Vec<PathBuf> {
     let in_data = ["PG_VERSION", "postgresql.conf", "postgresql.auto.conf", "pg_ident.conf"];
     let mut files: Vec<_> = in_data.map(|name| options.data_dir.join(name)).into();
     files.push(options.data_dir.join("standby.signal"));
-    files.extend([options.passfile.clone(), super::declared::file(options)]);
+    files.extend([options.passfile.clone(), crate::postgres::declared_file::file(options)]);
     if let Some(tls) = &options.tls {
         files.extend([tls.cert.clone(), tls.key.clone(), tls.ca.clone()]);
     }

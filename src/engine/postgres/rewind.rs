@@ -12,15 +12,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
-use super::copy::owned;
+use super::copy::{origin, owned};
 use super::history::{self, Line};
+use super::instance::Postgres;
 use super::link::{self, Link, get};
+use super::names::REWIND;
 use super::options::Options;
 use super::programs::Programs;
 use super::secure::TlsFiles;
 use super::{
-    Postgres, REWIND, checkpoint, control, copy, demands, durable, managed, marker, own_files,
-    segment, start, wal,
+    checkpoint, control, demands, durable, managed, marker, own_files, quoting, segment, start,
+    wal, wal_files,
 };
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::{Cluster, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine};
@@ -71,7 +73,7 @@ pub(super) async fn compare(
         return Ok(Relation::Diverged);
     }
     // A stream begins with the segment that the end lies in. An archive may have what is gone.
-    let needed = wal::segment_number(parting.end, parting.cluster.segment_bytes);
+    let needed = wal_files::segment_number(parting.end, parting.cluster.segment_bytes);
     if options.restore_command.is_none() && source.oldest_segment > needed {
         return Ok(Relation::WalGone { from: parting.end });
     }
@@ -92,7 +94,8 @@ pub(super) fn keep(
     durable::make_dir(&into, programs.owner)?;
     let wal_dir = options.data_dir.join("pg_wal");
     let mut left = options.orphaned_max_bytes;
-    for name in wal::segments(&parting.line, from, parting.end, parting.cluster.segment_bytes) {
+    for name in wal_files::segments(&parting.line, from, parting.end, parting.cluster.segment_bytes)
+    {
         if left < parting.cluster.segment_bytes {
             return Ok((into, true));
         }
@@ -110,7 +113,7 @@ async fn refuse_new_tablespaces(
     by: Instant,
 ) -> Result<(), RebuildError> {
     let here = durable::names(&options.data_dir.join("pg_tblspc"))?;
-    match copy::spaces(link, by).await?.into_iter().find(|space| !here.contains(&space.id)) {
+    match origin::spaces(link, by).await?.into_iter().find(|space| !here.contains(&space.id)) {
         Some(space) => {
             let why = format!("the tablespace {} was made since", space.name);
             Err(RebuildError::CannotRewind(why))
@@ -159,9 +162,9 @@ async fn run(pg: &Postgres, source: &Source) -> Result<(), RebuildError> {
     let server = format!(
         "host={} port={} user={REWIND} dbname=postgres application_name=regent connect_timeout=5 \
          options={}{}{}",
-        managed::conn_value(&source.host),
+        quoting::conn_value(&source.host),
         source.port,
-        managed::conn_value(&link::settings(programs.version)),
+        quoting::conn_value(&link::settings(programs.version)),
         options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
         managed::addresses(&source.host),
     );

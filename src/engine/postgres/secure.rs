@@ -34,7 +34,7 @@ pub struct TlsFiles {
 impl TlsFiles {
     /// What a connection string says of it, with a blank before it.
     pub(super) fn words(&self) -> String {
-        let ca = super::managed::conn_value(&self.ca.to_string_lossy());
+        let ca = crate::postgres::quoting::conn_value(&self.ca.to_string_lossy());
         format!(" sslmode=verify-full sslrootcert={ca}")
     }
 

@@ -17,9 +17,10 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme, crypto};
 
+use super::instance::Postgres;
 use super::link::get;
+use super::reload_proof;
 use super::stream::SSL_REQUEST;
-use super::{Postgres, reload};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, SqlError};
 
@@ -143,7 +144,7 @@ impl Postgres {
         if last.is_some() || on_disk.as_ref() != Some(&certificate) {
             tracing::info!(file = %file.display(), "a file for TLS has changed; reloading PostgreSQL");
             postmaster.reload().await.map_err(ChangeError::Signal)?;
-            reload::signals_are_done(&self.options, by).await?;
+            reload_proof::signals_are_done(&self.options, by).await?;
             certificate = read().await?;
         }
         let is_stale = on_disk.as_ref() != Some(&certificate);

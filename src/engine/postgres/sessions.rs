@@ -15,9 +15,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::clients;
+use super::instance::Postgres;
 use super::link::{For, Link, get};
 use super::memory::{Known, children, level_of, process, processes};
-use super::{AGENT, Postgres, clients};
+use super::names::AGENT;
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, SqlError};
 use crate::facts::{Lowered, LoweredSession, Override};

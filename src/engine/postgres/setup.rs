@@ -1,6 +1,7 @@
 //! What only an operator's verb does to a data directory.
 
-use super::{Ask, Postgres, Running, Survey, adopt, control, init, release, review};
+use super::instance::Postgres;
+use super::{Ask, Running, Survey, adopt, control, init, release, review};
 use crate::checks::Review;
 use crate::error::{DiskError, RebuildError};
 use crate::facts::GenerationId;

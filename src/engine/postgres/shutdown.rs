@@ -11,7 +11,7 @@ use std::path::Path;
 use regent_core::role::Lsn;
 
 use super::durable;
-use super::wal::{PAGE, end_of_record, segment_number};
+use super::wal_files::{PAGE, end_of_record, segment_number};
 use crate::facts::CleanStop;
 
 /// The server writes the control file in one sector.

@@ -16,36 +16,18 @@ use tokio_postgres::types::PgLsn;
 
 use super::durable::{self, Owner};
 use super::history::Line;
+use super::instance::Postgres;
 use super::link::{Link, get};
+use super::names::{PREFIX, slot_name};
 use super::observe::lsn;
 use super::options::Options;
 use super::stream::Stream;
-use super::{Postgres, logical, source};
+use super::{logical, source};
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::orders::Source;
 
-/// What the names of Regent's slots begin with.
-const PREFIX: &str = "regent_";
 /// PostgreSQL 19 keeps this slot for `retain_dead_tuples`. The name is reserved, so the slot cannot move.
 const OF_CONFLICTS: &str = "pg_conflict_detection";
-/// Longest name of a slot, less the prefix and a hash.
-const MAX_KEPT: usize = 63 - PREFIX.len() - 9;
-
-/// A slot's name for an instance. Slots allow less than names do, so one that had to be changed
-/// gets a hash: two instances never share a slot.
-pub fn slot_name(instance: &str) -> String {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    let kept: String =
-        instance.chars().take(MAX_KEPT).map(|c| if plain(c) { c } else { '_' }).collect();
-    if kept == instance {
-        return format!("{PREFIX}{kept}");
-    }
-    // FNV-1a: stable over versions and machines, unlike the standard library's hasher.
-    let hash = instance
-        .bytes()
-        .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
-    format!("{PREFIX}{kept}_{hash:08x}")
-}
 
 fn record(options: &Options) -> PathBuf {
     options.state_dir.join("slots")

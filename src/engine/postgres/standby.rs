@@ -22,21 +22,21 @@ use std::time::Duration;
 
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::{Lsn, Position};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::Instant;
 use tokio_postgres::types::PgLsn;
 
-use super::link::{Link, get};
+use super::instance::Postgres;
+use super::link::{Link, get, pause};
 use super::managed::{self, Managed};
+use super::names::NAMES;
 use super::observe::{epoch, lsn};
-use super::{Postgres, clients, hba, history, reload, replay, sync_names, unreplayed, wal};
+use super::{clients, hba, history, reload, replay, sync_names, unreplayed, wal_files};
 use crate::checks::{Replay, list};
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::facts::Switch;
 use crate::orders::Upstream;
 
-/// Between two looks at the server; a look takes half a millisecond.
-const LOOK: Duration = Duration::from_millis(2);
 /// Longer than `wal_retrieve_retry_interval`, which Regent sets to 100 ms.
 const RETRY: Duration = Duration::from_millis(130);
 /// The longest wait for preparations that a promotion can do without.
@@ -102,11 +102,6 @@ async fn synced(pg: &Postgres) -> Result<(), ChangeError> {
     Ok(pg.change(|options, _| managed::sync(&options.data_dir)).await?)
 }
 
-/// Sleeps between two looks; an error once the time is up.
-pub(super) async fn pause(by: Instant, what: &'static str) -> Result<(), ChangeError> {
-    timeout_at(by, sleep(LOOK)).await.map_err(|_| ChangeError::TimedOut(what))
-}
-
 /// Ends the stream, and returns when none can begin.
 pub(super) async fn detach(
     pg: &Postgres,
@@ -148,7 +143,7 @@ pub(super) async fn end_of_stream(
         pg.change(|options, programs| {
             let mut managed = Managed::load(&options.data_dir, programs.owner)?;
             managed.set(managed::CONNINFO, "");
-            super::restore::forbid(&options.data_dir)?;
+            crate::postgres::restore_script::forbid(&options.data_dir)?;
             managed.store_soon()
         })
         .await?;
@@ -257,7 +252,7 @@ pub(super) async fn recruit(
         FROM pg_control_checkpoint() c, pg_control_recovery() r";
     let (row, epoch) = tokio::join!(link.row("read the timeline", row, by), epoch(&link, by));
     let known = get::<i32>(&row?, "timeline")?.unsigned_abs();
-    let timeline = pg.disk(move |o, _| wal::newest_timeline(&o.data_dir, known)).await?;
+    let timeline = pg.disk(move |o, _| wal_files::newest_timeline(&o.data_dir, known)).await?;
     Ok(Position { epoch: epoch?, end: replayed, timeline })
 }
 
@@ -291,7 +286,7 @@ pub(super) async fn promote(
         .disk(move |options, programs| {
             let managed = Managed::load(&options.data_dir, programs.owner)?;
             let detached = managed.get(managed::CONNINFO).is_empty();
-            let names = managed.get(managed::NAMES).to_owned();
+            let names = managed.get(NAMES).to_owned();
             Ok((hba::is_closed(options)?, detached, names))
         })
         .await?;
@@ -309,7 +304,7 @@ pub(super) async fn promote(
         replay_all(pg, &link, postmaster, by).await?;
     }
     pg.change(move |o, p| {
-        let own = wal::newest_timeline(&o.data_dir, 1)?;
+        let own = wal_files::newest_timeline(&o.data_dir, 1)?;
         history::reserve(&o.data_dir, own, least, p.owner)
     })
     .await?;
@@ -353,8 +348,14 @@ pub(super) async fn restream(
     let (was, now) = (managed.await?, managed::conninfo(upstream, &pg.options));
     let was = was.get(managed::CONNINFO);
     // D16: only a standby that was compared with this upstream has its name.
-    if was != now && super::fork::is_to(was, upstream, pg) {
+    if was != now && crate::postgres::standby::is_to(was, upstream, pg) {
         follow(pg, upstream, postmaster).await?;
     }
     Ok(())
+}
+
+/// Whether these settings name `upstream`. Their other words may be those of an earlier release.
+pub(crate) fn is_to(conninfo: &str, upstream: &Upstream, pg: &Postgres) -> bool {
+    let place = |text: &str| text.split_once(" user=").map(|(place, _)| place.to_owned());
+    place(conninfo) == place(&managed::conninfo(upstream, &pg.options))
 }

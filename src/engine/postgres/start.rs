@@ -2,10 +2,13 @@
 
 use std::ffi::OsString;
 
+use super::copy::{layout, owned};
+use super::instance::Postgres;
 use super::managed::Managed;
+use super::names::IN_USE;
 use super::options::Options;
 use super::programs::Programs;
-use super::{Postgres, bypass, control, copy, durable, hba, history, marker, site, unbegun, wal};
+use super::{bypass, control, durable, hba, history, marker, site, unbegun, wal, wal_files};
 use crate::error::DiskError;
 use crate::facts::Cluster;
 use crate::orders::{StartAs, StartCommand};
@@ -48,8 +51,8 @@ pub(super) fn prepare(
     if let Some(running) = control::running(dir)?.filter(|_| signal.exists()) {
         return Err(DiskError::ForeignStandby(running.pid));
     }
-    copy::remove_unfinished(dir)?;
-    copy::owned::begin(options, programs.owner)?;
+    layout::remove_unfinished(dir)?;
+    owned::begin(options, programs.owner)?;
     let mut managed = Managed::load(dir, programs.owner)?;
     managed.base(options);
     match start {
@@ -96,7 +99,7 @@ async fn lay_histories(pg: &Postgres, cluster: Cluster, is_standby: bool) -> Res
     }
     let look = pg.disk(move |options, _| {
         let dir = &options.data_dir;
-        let newest = history::newest_made(dir, wal::newest_timeline(dir, known)?)?;
+        let newest = history::newest_made(dir, wal_files::newest_timeline(dir, known)?)?;
         Ok((newest, history::newest_made(dir, u32::MAX)?))
     });
     let (mut newest, highest) = if is_standby { look.await? } else { (known, known) };
@@ -158,7 +161,7 @@ fn command(options: &Options, programs: &Programs) -> StartCommand {
         ("unix_socket_directories", sockets.unwrap_or_default()),
         ("port", options.port.to_string()),
         ("restart_after_crash", "off".to_owned()),
-        ("hba_file", options.data_dir.join(hba::IN_USE).display().to_string()),
+        ("hba_file", options.data_dir.join(IN_USE).display().to_string()),
     ];
     let emptied = bypass::emptied(&options.data_dir).map(|key| (key, String::new()));
     for (key, value) in settings.into_iter().chain(emptied) {

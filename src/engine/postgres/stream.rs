@@ -14,8 +14,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 
+use super::names::REPLICATION;
 use super::options::Options;
-use super::{REPLICATION, control, link, passfile};
+use super::{control, link, passfile};
 use crate::orders::{Secret, Source};
 
 const PROTOCOL: i32 = 3 << 16;

@@ -32,16 +32,18 @@
 //! Logical subscribers wait for the slots of S' from the first step on. They get a change only when
 //! each member of S' has it, and a failover during the change asks a member of S' (D7).
 
+use regent_core::mutant::{Mutant, leaves_out};
 use tokio::time::{Instant, timeout_at};
 
-use super::link::{Link, get};
-use super::managed::{self, Managed};
-use super::standby::pause;
-use super::{CANARY, PROBE, PROBE_NAME, Postgres, reload};
+use super::commit::{CANARY, PROBE, PROBE_NAME};
+use super::instance::Postgres;
+use super::link::{Link, get, pause};
+use super::managed::Managed;
+use super::names::NAMES;
+use super::reload;
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, CommitError, DiskError};
-use crate::orders::SyncNames;
-use regent_core::mutant::{Mutant, leaves_out};
+use crate::orders::{self, SyncNames};
 
 /// Walsenders that may still act under old names: those of priority above 0, and those older than
 /// the reload that have no answer yet, whose priority does not show.
@@ -58,7 +60,7 @@ async fn put(
     postmaster: &dyn Postmaster,
     by: Instant,
 ) -> Result<(), ChangeError> {
-    let text = managed::names_text(names);
+    let text = orders::names_text(names);
     let (names, coming) = (names.clone(), coming.clone());
     pg.change(move |options, programs| {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
@@ -84,7 +86,7 @@ pub(super) async fn in_use(
         Some(told) if reload::is_newest(pg, &told).await? => told,
         _ => reload::tell(pg, postmaster).await?,
     };
-    reload::has_read(pg, postmaster, told, (managed::NAMES, names), by).await
+    reload::has_read(pg, postmaster, told, (NAMES, names), by).await
 }
 
 async fn now(link: &Link, by: Instant) -> Result<String, ChangeError> {

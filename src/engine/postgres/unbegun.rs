@@ -21,7 +21,8 @@ use std::path::{Path, PathBuf};
 
 use regent_core::role::Lsn;
 
-use super::{durable, history, wal};
+use super::wal_files::{self, PAGE};
+use super::{durable, history};
 use crate::error::DiskError;
 use crate::facts::{Cluster, ClusterState};
 
@@ -43,7 +44,7 @@ pub(super) fn is_promoted(dir: &Path, cluster: &Cluster) -> Result<bool, DiskErr
     if cluster.standby_signal
         || cluster.state != ClusterState::InArchiveRecovery
         || timeline <= cluster.timeline
-        || wal::newest_timeline(dir, timeline)? > timeline
+        || wal_files::newest_timeline(dir, timeline)? > timeline
     {
         return Ok(false);
     }
@@ -80,14 +81,13 @@ impl Segment {
     /// server reads further. The rest need not be zeros: a promotion fills it with copies of the last page.
     fn read(&self, from: u64) -> io::Result<Take<File>> {
         let mut file = File::open(&self.path)?;
-        let (mut end, size, mut address) =
-            (from - from % wal::PAGE, file.metadata()?.len(), [0; 8]);
-        while end + wal::PAGE <= size {
+        let (mut end, size, mut address) = (from - from % PAGE, file.metadata()?.len(), [0; 8]);
+        while end + PAGE <= size {
             file.read_exact_at(&mut address, end + ADDRESS_AT)?;
             if u64::from_ne_bytes(address) != self.begin + end {
                 break;
             }
-            end += wal::PAGE;
+            end += PAGE;
         }
         file.seek(SeekFrom::Start(from))?;
         Ok(file.take(end.saturating_sub(from)))
@@ -95,11 +95,11 @@ impl Segment {
 
     /// Whether at most one record follows the offset `from`. A timeline's first record is no commit.
     fn has_one_record(&self, from: u64, size: u64) -> io::Result<bool> {
-        let (first, mut length) = (wal::record_from(Lsn(from), size), [0; 4]);
+        let (first, mut length) = (wal_files::record_from(Lsn(from), size), [0; 4]);
         if self.read(first.0)?.read(&mut length)? == 0 {
             return Ok(true);
         }
-        let end = wal::end_of_record(first, u32::from_ne_bytes(length).into(), size).0;
+        let end = wal_files::end_of_record(first, u32::from_ne_bytes(length).into(), size).0;
         Ok(end - from < PROMOTION_BYTES && adds_nothing(self.read(end)?, io::empty())?)
     }
 }
@@ -131,7 +131,7 @@ impl Unbegun {
 
 /// The newest timeline, if it is unbegun.
 fn find(dir: &Path, cluster: &Cluster) -> Result<Option<Unbegun>, DiskError> {
-    let (mut files, size) = (wal::files(dir)?, cluster.segment_bytes);
+    let (mut files, size) = (wal_files::files(dir)?, cluster.segment_bytes);
     files.sort();
     let timeline = files.last().map_or(0, |(timeline, _)| *timeline);
     if timeline <= cluster.known_timeline() {
@@ -178,7 +178,7 @@ fn adds_nothing(copy: impl Read, original: impl Read) -> io::Result<bool> {
 /// The newest timeline that has WAL of its own here, or that the control file names.
 pub(super) fn newest_begun(dir: &Path, cluster: &Cluster) -> Result<u32, DiskError> {
     let unbegun = find(dir, cluster)?.map(|it| it.timeline);
-    let timelines = wal::files(dir)?.into_iter().map(|(timeline, _)| timeline);
+    let timelines = wal_files::files(dir)?.into_iter().map(|(timeline, _)| timeline);
     Ok(timelines.filter(|it| Some(*it) != unbegun).fold(cluster.known_timeline(), u32::max))
 }
 

@@ -6,7 +6,8 @@
 
 use regent_core::role::Lsn;
 
-use super::{Postgres, control, history, wal};
+use super::instance::Postgres;
+use super::{control, history, wal, wal_files};
 use crate::error::{ChangeError, DiskError};
 
 /// Refuses a server that has replayed up to `replayed`, if a whole record follows on its disk. `received` is
@@ -33,7 +34,8 @@ async fn find(
     replayed: Lsn,
     received: Option<Lsn>,
 ) -> Result<Option<(u32, Lsn)>, DiskError> {
-    let line = pg.disk(|o, _| history::line(&o.data_dir, wal::newest_timeline(&o.data_dir, 1)?));
+    let line =
+        pg.disk(|o, _| history::line(&o.data_dir, wal_files::newest_timeline(&o.data_dir, 1)?));
     let line = line.await?;
     // The usual failover starts no process: a server streams only after it has replayed its files.
     let is_on_newest = line.ancestors.last().is_none_or(|parent| replayed > parent.end);

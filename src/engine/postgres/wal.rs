@@ -11,15 +11,13 @@ use regent_core::role::Lsn;
 
 use super::history::{self, Line};
 use super::programs::{Ended, Programs};
+use super::wal_files::{PAGE_HEADER, end_of_record, segment_number, segments};
 use super::{durable, task, unbegun};
 use crate::error::DiskError;
 use crate::facts::{CleanStop, Cluster, ClusterState, LostTransaction, LostTransactions};
 
 /// Reading gigabytes of WAL takes a while; longer than this is a hung disk.
 const SCAN: Duration = Duration::from_secs(300);
-pub(super) const PAGE: u64 = 8192;
-const PAGE_HEADER: u64 = 24;
-const LONG_HEADER: u64 = 40;
 /// Most lost commits that are listed one by one.
 const MAX_LISTED: usize = 1000;
 
@@ -48,31 +46,6 @@ fn record(line: &str) -> Option<Record<'_>> {
         at: word(" lsn:")?.parse().ok()?,
         what: after(" desc:")?,
     })
-}
-
-/// Where a record of `bytes` that begins at `at` ends, rounded up as the server does. Page headers
-/// that it crosses are not part of its length.
-pub(super) fn end_of_record(at: Lsn, bytes: u64, segment_bytes: u64) -> Lsn {
-    let mut left = bytes.next_multiple_of(8);
-    let mut position = at.0;
-    loop {
-        let room = PAGE - position % PAGE;
-        if left <= room {
-            return Lsn(position + left);
-        }
-        left -= room;
-        position += room;
-        position += if position.is_multiple_of(segment_bytes) { LONG_HEADER } else { PAGE_HEADER };
-    }
-}
-
-/// Where the record begins that follows the end of another one: behind the header, if a page begins there.
-pub(super) fn record_from(end: Lsn, segment_bytes: u64) -> Lsn {
-    match end.0 {
-        at if at.is_multiple_of(segment_bytes) => Lsn(at + LONG_HEADER),
-        at if at.is_multiple_of(PAGE) => Lsn(at + PAGE_HEADER),
-        _ => end,
-    }
 }
 
 /// Where to read: records of one timeline, from a position to another or to the last one.
@@ -162,18 +135,6 @@ pub(super) async fn clean_stop(
         Some(end) => Ok(Some(CleanStop { end, timeline: cluster.timeline })),
         None => Err(ended.failure("pg_waldump")),
     }
-}
-
-/// The segments in the WAL directory: timeline and name.
-pub(super) fn files(dir: &Path) -> Result<Vec<(u32, String)>, DiskError> {
-    let names = durable::names(&dir.join("pg_wal"))?.into_iter().filter(|name| name.len() == 24);
-    let timeline = |name: &str| u32::from_str_radix(name.get(..8)?, 16).ok();
-    Ok(names.filter_map(|name| Some((timeline(&name)?, name))).collect())
-}
-
-/// The newest timeline that has WAL here. Segments prepared for later carry it too.
-pub(super) fn newest_timeline(dir: &Path, at_least: u32) -> Result<u32, DiskError> {
-    Ok(files(dir)?.into_iter().map(|(timeline, _)| timeline).fold(at_least, u32::max))
 }
 
 /// Where the WAL in the directory ends, whole records only, and the line it is on.
@@ -284,28 +245,11 @@ pub(super) async fn commits(
     Ok(lost)
 }
 
-/// The name of the segment that holds `at`, without its timeline.
-pub(super) fn segment_number(at: Lsn, segment_bytes: u64) -> String {
-    let (per_id, number) = ((1u64 << 32) / segment_bytes, at.0 / segment_bytes);
-    format!("{:08X}{:08X}", number / per_id, number % per_id)
-}
-
-/// The files that hold `from..to` on `line`, oldest first.
-pub(super) fn segments(line: &Line, from: Lsn, to: Lsn, segment_bytes: u64) -> Vec<String> {
-    let mut names = Vec::new();
-    for (timeline, begin, end) in line.pieces(from, to) {
-        for number in begin.0 / segment_bytes..=(end.0 - 1) / segment_bytes {
-            let at = Lsn(number * segment_bytes);
-            names.push(format!("{timeline:08X}{}", segment_number(at, segment_bytes)));
-        }
-    }
-    names
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+    use crate::postgres::wal_files::record_from;
 
     #[test]
     fn a_line_of_the_dump_is_read() {

@@ -9,35 +9,13 @@ use regent_core::calendar::utc;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
+use super::backup::{Backup, segment_of, timeline_of};
 use super::histories::Branch;
 use crate::error::DiskError;
 use crate::postgres::history::{self, Line};
 use crate::postgres::options::Options;
 use crate::postgres::programs::Programs;
-use crate::postgres::{control, durable, wal};
-
-/// Sizes of a segment in MiB, the usual ones first.
-const SIZES: [u64; 11] = [16, 4, 64, 1, 2, 8, 32, 128, 256, 512, 1024];
-
-/// One base backup.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Backup {
-    /// The backup program's name for it.
-    pub id: String,
-    /// Its system identifier.
-    pub system: u64,
-    /// Its major version.
-    pub version: u32,
-    /// When it was complete.
-    pub ended: WallMs,
-    /// Its size after a restore.
-    pub bytes: u64,
-    /// How many tablespaces it has outside of the data directory.
-    pub space_count: u32,
-    first_segment: String,
-    start: Lsn,
-    stop: Lsn,
-}
+use crate::postgres::{control, durable, wal_files};
 
 /// The output of the verb `list`.
 #[derive(Clone, Debug, Default)]
@@ -75,16 +53,6 @@ pub(in crate::postgres) struct Route {
     pub newest_timeline: u32,
 }
 
-/// The number of the segment in a file of this name.
-pub(in crate::postgres) fn segment_of(name: &str, segment_bytes: u64) -> Option<u64> {
-    let part = |at: usize| u64::from_str_radix(name.get(at..at + 8)?, 16).ok();
-    (name.len() == 24).then_some(part(8)? * ((1 << 32) / segment_bytes) + part(16)?)
-}
-
-fn timeline_of(name: &str) -> Option<u32> {
-    u32::from_str_radix(name.get(..8)?, 16).ok()
-}
-
 fn seconds(word: &str) -> Option<WallMs> {
     word.parse::<u64>().ok()?.checked_mul(1_000).map(WallMs)
 }
@@ -94,7 +62,10 @@ impl Line {
     pub(in crate::postgres) fn file_of(&self, number: u64, segment_bytes: u64) -> String {
         let older = self.ancestors.iter().find(|it| number < it.end.0 / segment_bytes);
         let timeline = older.map_or(self.timeline, |it| it.timeline);
-        format!("{timeline:08X}{}", wal::segment_number(Lsn(number * segment_bytes), segment_bytes))
+        format!(
+            "{timeline:08X}{}",
+            wal_files::segment_number(Lsn(number * segment_bytes), segment_bytes)
+        )
     }
 }
 
@@ -107,7 +78,7 @@ impl Live {
             history::read_all(dir)?.into_iter().map(|it| (it.timeline, it.text)).collect();
         Ok(Some(Self {
             system: cluster.system_identifier,
-            timeline: wal::newest_timeline(dir, cluster.timeline)?,
+            timeline: wal_files::newest_timeline(dir, cluster.timeline)?,
             segment_bytes: cluster.segment_bytes,
             checkpoint: cluster.checkpoint,
             version: cluster.version,
@@ -118,24 +89,6 @@ impl Live {
 
     pub fn line(&self) -> Line {
         Line::parse(self.timeline, self.histories.get(&self.timeline).map_or("", String::as_str))
-    }
-}
-
-impl Backup {
-    /// Whether replay from this backup can follow that line.
-    pub(in crate::postgres) fn leads_to(&self, system: u64, line: &Line) -> bool {
-        let timeline = timeline_of(&self.first_segment);
-        let mut ancestors = line.ancestors.iter();
-        self.system == system
-            && (timeline == Some(line.timeline)
-                || ancestors.any(|it| Some(it.timeline) == timeline && self.stop <= it.end))
-    }
-
-    /// The name of its first segment tells the size. Only at the beginning of each 4 GiB do several sizes
-    /// fit.
-    fn segment_bytes(&self, likely: Option<u64>) -> Option<u64> {
-        let fits = |size: &u64| segment_of(&self.first_segment, *size) == Some(self.start.0 / size);
-        likely.into_iter().chain(SIZES.map(|mib| mib << 20)).find(fits)
     }
 }
 

@@ -10,7 +10,7 @@ use regent_core::calendar::utc;
 use regent_core::cutover::History;
 use regent_core::time::WallMs;
 
-use super::catalog::Backup;
+use super::backup::Backup;
 use crate::postgres::history::Line;
 
 /// The end of a backup is rounded to seconds, and follows the last commit in it.

@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::catalog::{Backup, Live, segment_of};
-use super::{Archive, LONG, SHORT};
+use super::backup::{Backup, segment_of};
+use super::catalog::Live;
+use super::{LONG, SHORT};
 use crate::error::{ChangeError, DiskError, SqlError};
+use crate::postgres::instance::Postgres;
 use crate::postgres::link::get;
-use crate::postgres::{Postgres, control, durable};
+use crate::postgres::options::Archive;
+use crate::postgres::{control, durable};
 
 const QUESTION: Duration = Duration::from_secs(5);
 /// A command that hangs counts no failure. An archiver that saves nothing for so long is stuck.
@@ -62,7 +65,7 @@ impl Postgres {
                  THEN (SELECT min(split_part(name, '.', 1)) FROM pg_ls_archive_statusdir()
                    WHERE name LIKE '%.ready' AND modification < now() - '{STUCK}'::interval)
                END AS waiting FROM pg_stat_archiver",
-            super::MARK
+            crate::postgres::names::MARK
         );
         let row = self.monitor(by).await?.row("look at the archiver", &sql, by).await?;
         let is_on = get::<bool>(&row, "is_on")?;

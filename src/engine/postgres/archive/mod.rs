@@ -2,6 +2,7 @@
 //!
 //! The program runs as PostgreSQL's user. Regent knows nothing of repositories, encryption or retention.
 
+pub(super) mod backup;
 pub(super) mod catalog;
 mod histories;
 mod keep;
@@ -16,27 +17,17 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
-pub use self::catalog::Backup;
-use self::catalog::Catalog;
-use super::options::Options;
+use super::options::{Archive, Options};
 use super::programs::Programs;
 use crate::error::DiskError;
+use catalog::Catalog;
+
+pub use backup::Backup;
 
 /// Terabytes take hours; beyond this the program hangs.
 const LONG: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A repository far away can take minutes for a list.
 const SHORT: Duration = Duration::from_secs(600);
-/// The end of an `archive_command` that Regent has written.
-pub(super) const MARK: &str = " # regent";
-
-/// The backup program, and the archive that it works on.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Archive {
-    /// The program's whole path, and its first arguments.
-    pub program: Vec<String>,
-    /// The service whose archive it is.
-    pub service: String,
-}
 
 /// A word for a shell command in a setting, where `%` has a meaning too.
 pub(super) fn word(text: &str) -> String {

@@ -8,14 +8,15 @@ use async_trait::async_trait;
 use regent_core::cutover::History;
 use regent_core::time::WallMs;
 
+use super::SHORT;
 use super::catalog::{Catalog, Live, Route};
 use super::histories::{self, Branch, Mark, Reader, Time};
-use super::{Archive, SHORT};
 use crate::error::DiskError;
-use crate::postgres::options::Options;
+use crate::postgres::copy::layout;
+use crate::postgres::durable;
+use crate::postgres::options::{Archive, Options};
 use crate::postgres::programs::{OLDEST, Programs};
 use crate::postgres::staging::StageError;
-use crate::postgres::{copy, durable};
 
 /// Reads segments in a directory of its own.
 struct Survey<'s> {
@@ -100,7 +101,7 @@ impl Survey<'_> {
             return Ok(self.options.clone());
         }
         let data_dir = self.dir.join(format!("{system}-{}", programs.version));
-        copy::remove_tree(&data_dir)?;
+        layout::remove_tree(&data_dir)?;
         let args = ["-N", "-A", "reject", "--wal-segsize=1", "-D"].map(OsStr::new);
         let args = [&args[..], &[data_dir.as_os_str()]].concat();
         let ended = programs.run("initdb", &args, &[], "", SHORT).await?;
@@ -184,7 +185,7 @@ impl Reader for Survey<'_> {
 
 impl Drop for Survey<'_> {
     fn drop(&mut self) {
-        let _ = copy::remove_tree(&self.dir);
+        let _ = layout::remove_tree(&self.dir);
     }
 }
 

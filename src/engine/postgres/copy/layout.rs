@@ -11,20 +11,16 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 
-use super::super::durable::{self, Owner};
-use super::super::options::Options;
-use super::super::{control, own_files, touch};
 use super::origin::{Origin, Space};
-use super::{beside, failed, owned};
+use super::owned;
+use super::paths::{INSIDE, OUTDATED, beside, failed, is_mount, is_wal};
 use crate::error::{DiskError, RebuildError};
+use crate::postgres::durable::{self, Owner};
+use crate::postgres::options::Options;
+use crate::postgres::{control, own_files};
 
 /// Between the name of a directory and the number of the copy.
 const NUMBER: &str = ".regent-";
-/// In a data directory that is a mount point: the copy while it is made, and what was there before.
-pub(super) const INSIDE: &str = "regent.copy";
-pub(super) const OUTDATED: &str = "regent.outdated";
-/// What a file system has of itself in its first directory.
-pub(super) const LOST: &str = "lost+found";
 /// Directories that copies were given outside of the data directory: they are this instance's to remove.
 const RECORD: &str = "directories";
 
@@ -39,19 +35,8 @@ pub(super) struct Layout {
     pub spaces: Vec<(PathBuf, PathBuf)>,
 }
 
-/// Names in a data directory that are no data.
-pub(in super::super) fn is_nothing(name: &str) -> bool {
-    [INSIDE, OUTDATED, LOST].contains(&name)
-}
-
-/// Whether a directory cannot be renamed, because a file system is mounted there.
-pub(super) fn is_mount(dir: &Path) -> bool {
-    let seen = statx(CWD, dir, AtFlags::empty(), StatxFlags::BASIC_STATS);
-    seen.is_ok_and(|seen| seen.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-}
-
 /// Whether a new directory can be made beside `dir`, on the same disk.
-pub(in super::super) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
+pub(crate) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
     let probe = beside(dir, ".regent-probe");
     let made = !is_mount(dir) && durable::make_dir(&probe, owner).is_ok();
     if made {
@@ -61,7 +46,7 @@ pub(in super::super) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
 }
 
 /// Why the kernel would refuse to rename a directory that exists; `None`: nothing is known against it.
-pub(in super::super) fn why_stuck(dir: &Path) -> Option<String> {
+pub(crate) fn why_stuck(dir: &Path) -> Option<String> {
     let look = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS).ok();
     let parent = durable::parent(dir);
     let (own, above, me) = (look(dir)?, look(parent)?, rustix::process::geteuid());
@@ -136,10 +121,7 @@ fn wal_dir(options: &Options) -> Result<Option<PathBuf>, DiskError> {
 }
 
 /// The same for a new cluster: makes the directory, and records it.
-pub(in super::super) fn first_wal_dir(
-    options: &Options,
-    owner: Owner,
-) -> Result<Option<PathBuf>, DiskError> {
+pub(crate) fn first_wal_dir(options: &Options, owner: Owner) -> Result<Option<PathBuf>, DiskError> {
     let Some(dir) = wal_dir(options)? else { return Ok(None) };
     let mut outside = recorded(options)?;
     outside.push(dir.clone());
@@ -212,7 +194,7 @@ fn fit_mount(dir: &Path, owner: Owner) -> Result<(), DiskError> {
     }
 }
 
-pub(in super::super) fn remove_tree(dir: &Path) -> Result<(), DiskError> {
+pub(crate) fn remove_tree(dir: &Path) -> Result<(), DiskError> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("remove", dir)(error)),
         _ => Ok(()),
@@ -247,7 +229,7 @@ fn linked(options: &Options, except: Option<&Path>) -> Vec<PathBuf> {
 
 /// Clears the directories outside that copies were given and no copy here links to any more. A tablespace
 /// that PostgreSQL made is left: on a host with several instances it may be another one's.
-pub(in super::super) fn tidy(options: &Options, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn tidy(options: &Options, owner: Owner) -> Result<(), DiskError> {
     let live = linked(options, None);
     let (stay, go): (Vec<_>, Vec<_>) =
         recorded(options)?.into_iter().partition(|dir| live.contains(&real(dir)));
@@ -257,11 +239,7 @@ pub(in super::super) fn tidy(options: &Options, owner: Owner) -> Result<(), Disk
 }
 
 /// Removes a recorded cluster that lies beside the data directory, and the WAL that it alone links to.
-pub(in super::super) fn remove_beside(
-    options: &Options,
-    dir: &Path,
-    owner: Owner,
-) -> Result<(), DiskError> {
+pub(crate) fn remove_beside(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
     let live = linked(options, Some(dir));
     if let Some(wal) =
         durable::link_target(&dir.join("pg_wal")).filter(|it| !live.contains(&real(it)))
@@ -269,16 +247,6 @@ pub(in super::super) fn remove_beside(
         clear(&wal, None)?;
     }
     owned::remove_cluster(options, dir, owner)
-}
-
-pub(super) fn is_wal(name: &str) -> bool {
-    let digits = name.bytes().take_while(|it| matches!(it, b'0'..=b'9' | b'A'..=b'F')).count();
-    let ending = name[digits..].trim_end_matches(regent_files::TEMPORARY);
-    digits == 24 && (["", ".partial"].contains(&ending) || ending.ends_with(".backup"))
-        || digits == 8 && ending == ".history"
-        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY", touch::FILE]
-            .contains(&name)
-        || name.starts_with("xlogtemp.")
 }
 
 /// Removes the WAL in a directory, and the tablespace of that major version. Then removes the directory if
@@ -293,6 +261,11 @@ fn clear(dir: &Path, version: Option<u32>) -> Result<(), DiskError> {
     // A mount point stays, and so does a directory with other files.
     let _ = fs::remove_dir(dir);
     Ok(())
+}
+
+/// Removes what an interrupted copy left inside of a data directory: other instances would copy it.
+pub(crate) fn remove_unfinished(dir: &Path) -> Result<(), DiskError> {
+    [INSIDE, OUTDATED].iter().try_for_each(|name| remove_tree(&dir.join(name)))
 }
 
 #[cfg(test)]

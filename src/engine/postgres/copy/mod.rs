@@ -11,9 +11,10 @@
 //! if it may have data that the source lacks. [`regent_core::agent::room`] says when it has to go first,
 //! because the disk has no room for both.
 
-mod layout;
-mod origin;
+pub(super) mod layout;
+pub(super) mod origin;
 pub(super) mod owned;
+pub(super) mod paths;
 mod swap;
 
 use std::ffi::{OsStr, OsString};
@@ -26,22 +27,18 @@ use regent_core::agent::room::{Disk, Room, judge};
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
+use super::instance::Postgres;
 use super::link::Link;
+use super::names::REPLICATION;
 use super::options::Options;
 use super::secure::TlsFiles;
-use super::{
-    Postgres, REPLICATION, control, durable, managed, marker, own_files, rewind, source as upstream,
-};
+use super::{control, durable, managed, marker, own_files, quoting, rewind, source as upstream};
 use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::{Copied, GenerationId, HistoryFile, SourceLine};
 use crate::orders::Source;
 use layout::Layout;
-use origin::Origin;
-
-pub(super) use layout::{
-    first_wal_dir, has_room_beside, is_nothing, remove_beside, remove_tree, tidy, why_stuck,
-};
-pub(super) use origin::spaces;
+use origin::{Origin, spaces};
+use paths::{bytes_below, failed, is_nothing};
 
 /// Terabytes take hours; beyond this it hangs.
 const COPY_LIMIT: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -50,30 +47,6 @@ const TELL: Duration = Duration::from_millis(500);
 /// Room that a copy needs beside its files: WAL that is written meanwhile, and the file system's own.
 const SPARE_BYTES: u64 = 64 << 20;
 const QUESTION: Duration = Duration::from_secs(5);
-
-pub(super) fn beside(dir: &Path, ending: &str) -> PathBuf {
-    let mut name = dir.file_name().unwrap_or_default().to_owned();
-    name.push(ending);
-    dir.with_file_name(name)
-}
-
-fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
-    let path = path.to_owned();
-    move |source| DiskError::Io { what, path, source }
-}
-
-/// Bytes of all files below; what vanishes meanwhile counts as nothing. Links are not followed.
-pub(super) fn bytes_below(dir: &Path) -> u64 {
-    let Ok(entries) = fs::read_dir(dir) else { return 0 };
-    entries
-        .flatten()
-        .map(|entry| match entry.metadata() {
-            Ok(meta) if meta.is_dir() => bytes_below(&entry.path()),
-            Ok(meta) => meta.blocks() * 512,
-            Err(_) => 0,
-        })
-        .sum()
-}
 
 /// The room on the disk of `path`, or of its nearest directory that exists.
 pub(super) fn free(path: &Path) -> Result<(u64, u64), DiskError> {
@@ -191,7 +164,7 @@ fn arguments(options: &Options, source: &Source, layout: &Layout) -> Vec<OsStrin
     let server = format!(
         "host={} port={} user={REPLICATION} keepalives_idle=10 keepalives_interval=5 \
          keepalives_count=6 tcp_user_timeout=60000{}{}",
-        managed::conn_value(&source.host),
+        quoting::conn_value(&source.host),
         source.port,
         options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
         managed::addresses(&source.host),
@@ -250,13 +223,6 @@ async fn run(
         }
     };
     if ended.ok { Ok(()) } else { Err(ended.failure("pg_basebackup").into()) }
-}
-
-/// Removes what an interrupted copy left inside of a data directory: other instances would copy it.
-pub(super) fn remove_unfinished(dir: &Path) -> Result<(), DiskError> {
-    [layout::INSIDE, layout::OUTDATED]
-        .iter()
-        .try_for_each(|name| layout::remove_tree(&dir.join(name)))
 }
 
 /// The whole of it.

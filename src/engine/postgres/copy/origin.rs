@@ -38,7 +38,7 @@ const STANDBYS: &str = "SELECT count(*) AS count FROM pg_replication_slots
 
 /// A tablespace of the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in super::super) struct Space {
+pub(crate) struct Space {
     pub id: String,
     pub name: String,
     pub at: PathBuf,
@@ -65,7 +65,7 @@ impl Origin {
 }
 
 /// The tablespaces of a source that lie outside of its data directory; their sizes are not looked at.
-pub(in super::super) async fn spaces(link: &Link, by: Instant) -> Result<Vec<Space>, SqlError> {
+pub(crate) async fn spaces(link: &Link, by: Instant) -> Result<Vec<Space>, SqlError> {
     let rows = link.rows("list the source's tablespaces", SPACES, by).await?;
     let space = |row: &tokio_postgres::Row| {
         let at = PathBuf::from(get::<String>(row, "at")?);

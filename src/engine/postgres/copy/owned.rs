@@ -10,20 +10,20 @@ use std::path::{Path, PathBuf};
 use regent_core::agent::ownership::{self, Content};
 use serde::{Deserialize, Serialize};
 
-use super::super::durable::{self, Owner};
-use super::super::options::Options;
-use super::super::programs::Programs;
-use super::super::{control, managed, marker, own_files};
-use super::layout::{LOST, is_mount, is_nothing, is_wal};
-use super::{beside, bytes_below, failed};
+use super::paths::{LOST, beside, bytes_below, failed, is_mount, is_nothing, is_wal};
 use crate::error::{DiskError, RebuildError};
+use crate::postgres::durable::{self, Owner};
+use crate::postgres::names::FILE;
+use crate::postgres::options::Options;
+use crate::postgres::programs::Programs;
+use crate::postgres::{control, marker, own_files};
 
 /// Between the name of the data directory and a number: data that a clone has replaced.
 pub(super) const OLD: &str = ".old-";
 /// The copy of a cutover.
-pub(in super::super) const STAGED: &str = ".staged-";
+pub(crate) const STAGED: &str = ".staged-";
 /// Data that a cutover has replaced.
-pub(in super::super) const BEFORE: &str = ".before-";
+pub(crate) const BEFORE: &str = ".before-";
 
 const RECORD: &str = "beside";
 const HEADER: &str = "# The directories that Regent has made beside the data directory.";
@@ -74,7 +74,7 @@ fn name(dir: &Path) -> String {
 }
 
 fn has_mark(dir: &Path) -> bool {
-    dir.join(marker::GENERATION).is_file() || dir.join(managed::FILE).is_file()
+    dir.join(marker::GENERATION).is_file() || dir.join(FILE).is_file()
 }
 
 fn is_known(name: &str) -> bool {
@@ -99,19 +99,19 @@ pub(super) fn next_old(options: &Options) -> Result<PathBuf, DiskError> {
 }
 
 /// Begins the record, so that no directory that appears later passes for one of an earlier release.
-pub(in super::super) fn begin(options: &Options, owner: Owner) -> Result<(), DiskError> {
+pub(crate) fn begin(options: &Options, owner: Owner) -> Result<(), DiskError> {
     Record::read(options)?.write(options, owner)
 }
 
 /// The recorded directories of one kind. Some may not exist.
-pub(in super::super) fn recorded(options: &Options, kind: &str) -> Result<Vec<PathBuf>, DiskError> {
+pub(crate) fn recorded(options: &Options, kind: &str) -> Result<Vec<PathBuf>, DiskError> {
     let (parent, stem) = (durable::parent(&options.data_dir), name(&options.data_dir) + kind);
     let names = Record::read(options)?.0.into_iter().filter(|name| name.starts_with(&stem));
     Ok(names.map(|name| parent.join(name)).collect())
 }
 
 /// Fails if somebody else's file has this name.
-pub(in super::super) fn is_free(options: &Options, dir: &Path) -> Result<(), DiskError> {
+pub(crate) fn is_free(options: &Options, dir: &Path) -> Result<(), DiskError> {
     if fs::symlink_metadata(dir).is_err() || Record::read(options)?.0.contains(&name(dir)) {
         return Ok(());
     }
@@ -122,11 +122,7 @@ pub(in super::super) fn is_free(options: &Options, dir: &Path) -> Result<(), Dis
 }
 
 /// Records a directory before it is made.
-pub(in super::super) fn claim(
-    options: &Options,
-    dir: &Path,
-    owner: Owner,
-) -> Result<(), DiskError> {
+pub(crate) fn claim(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
     is_free(options, dir)?;
     let mut record = Record::read(options)?;
     record.0.insert(name(dir));
@@ -134,11 +130,7 @@ pub(in super::super) fn claim(
 }
 
 /// Takes a directory out of the record.
-pub(in super::super) fn forget(
-    options: &Options,
-    dir: &Path,
-    owner: Owner,
-) -> Result<(), DiskError> {
+pub(crate) fn forget(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
     let mut record = Record::read(options)?;
     record.0.remove(&name(dir));
     record.write(options, owner)
@@ -168,10 +160,7 @@ pub(super) fn strangers(
 
 /// Moves the strangers out of the data directory, because `pg_rewind` removes what its source lacks.
 /// Returns the directory that has them. It is in no record, so it stays if the rewind fails.
-pub(in super::super) fn put_aside(
-    options: &Options,
-    owner: Owner,
-) -> Result<Option<PathBuf>, DiskError> {
+pub(crate) fn put_aside(options: &Options, owner: Owner) -> Result<Option<PathBuf>, DiskError> {
     let dir = &options.data_dir;
     let files: Vec<_> =
         strangers(options, dir, None)?.into_iter().filter(|it| it != LOST).collect();
@@ -191,7 +180,7 @@ pub(in super::super) fn put_aside(
 }
 
 /// Undoes [`put_aside`], but for the names that the rewind has brought from its source.
-pub(in super::super) fn take_back(options: &Options, aside: &Path) -> Result<(), DiskError> {
+pub(crate) fn take_back(options: &Options, aside: &Path) -> Result<(), DiskError> {
     for name in durable::names(aside)? {
         let to = options.data_dir.join(&name);
         if fs::symlink_metadata(&to).is_err() {
@@ -253,7 +242,7 @@ pub(super) fn remove_cluster(options: &Options, dir: &Path, owner: Owner) -> Res
 
 /// Fails unless the data directory is empty, or Regent's to replace by data of the system `source`.
 /// `may_run`: the instance's own server may still run there.
-pub(in super::super) async fn is_replaceable(
+pub(crate) async fn is_replaceable(
     options: &Options,
     programs: &Programs,
     source: Option<u64>,

@@ -6,12 +6,13 @@ use std::path::Path;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-use super::super::durable::{self, Owner};
-use super::super::marker;
-use super::super::options::Options;
-use super::layout::{INSIDE, Layout, OUTDATED, is_nothing, remove_tree};
-use super::{failed, owned};
+use super::layout::{Layout, remove_tree};
+use super::owned;
+use super::paths::{INSIDE, OUTDATED, failed, is_nothing};
 use crate::error::DiskError;
+use crate::postgres::durable::{self, Owner};
+use crate::postgres::marker;
+use crate::postgres::options::Options;
 
 /// `keep`: the old directory has data that the source lacks.
 pub(super) fn swap(

@@ -25,14 +25,15 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
-pub use gates::{Gates, Pulse};
-
 use super::durable::Owner;
+use super::instance::Postgres;
 use super::kept::Kept;
 use super::link::{For, Link, config, get};
+use super::names::{AGENT, REPLICATION};
 use super::options::Options;
-use super::{AGENT, Postgres, REPLICATION};
 use crate::error::{DiskError, SqlError};
+
+pub use gates::{Gates, Pulse};
 
 /// The role with which a site reads from the other one.
 pub const LINK: &str = "regent_link";

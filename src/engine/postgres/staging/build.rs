@@ -7,14 +7,17 @@ use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
+use super::error::{StageError, refused};
 use super::logical::{self, Follower};
+use super::place::Copy;
 use super::sandbox::Reach;
 use super::server::{Server, Settings};
 use super::tally::Tally;
-use super::{Copy, Progress, StageError, Staging, dirs, recover, refused, subscriptions, upgrade};
+use super::{Progress, Staging, dirs, recover, subscriptions, upgrade};
 use crate::engine::Engine as _;
 use crate::orders::{Secrets, Source};
-use crate::postgres::{AGENT, REPLICATION, REWIND, control, history, init, passfile, wal};
+use crate::postgres::names::{AGENT, REPLICATION, REWIND};
+use crate::postgres::{control, history, init, passfile, wal_files};
 
 /// The longest time in which clients wait for the last changes to reach an upgraded copy.
 const DRAIN: Duration = Duration::from_secs(15);
@@ -71,7 +74,8 @@ impl Staging {
             copy.clone_from(source, progress).await?;
             let wal = copy.options.state_dir.join("wal");
             let own = options.data_dir.join("pg_wal");
-            let line = wal::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
+            let line =
+                wal_files::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
             // A standby that has not streamed since a failover lacks the newest WAL. Its slot keeps that
             // here.
             let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
@@ -176,8 +180,10 @@ impl Staging {
         server.psql.run("postgres", "SELECT pg_promote(false)").await?;
         server.until("NOT pg_is_in_recovery()").await?;
         let dir = &copy.options.data_dir;
-        let fork =
-            history::line(dir, wal::newest_timeline(dir, 1)?)?.ancestors.last().map(|it| it.end);
+        let fork = history::line(dir, wal_files::newest_timeline(dir, 1)?)?
+            .ancestors
+            .last()
+            .map(|it| it.end);
         let fork = fork.ok_or_else(|| refused("the promoted copy has no history"))?;
         if let Some(follower) = &self.follower {
             follower.unpublish(&server.psql).await?;
@@ -216,14 +222,14 @@ impl Staging {
     async fn describe(&mut self) -> Result<Staged, StageError> {
         let (copy, server) = self.staged.as_ref().ok_or_else(gone)?;
         let end = logical::position(&server.psql).await?;
-        server.psql.run("postgres", crate::postgres::CANARY).await?;
+        server.psql.run("postgres", crate::postgres::commit::CANARY).await?;
         if self.extensions.is_empty() {
             self.extensions = upgrade::extensions(&server.psql).await?;
         }
         Ok(Staged {
             port: server.psql.port,
             version: copy.programs.version,
-            timeline: wal::newest_timeline(&copy.options.data_dir, 1)?,
+            timeline: wal_files::newest_timeline(&copy.options.data_dir, 1)?,
             end,
             extensions: self.extensions.clone(),
         })

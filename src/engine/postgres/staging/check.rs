@@ -7,14 +7,16 @@ use regent_core::cutover::{CutoverOrder, Goal, History, Way};
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
+use super::error::{StageError, refused};
 use super::sandbox::Kernel;
-use super::{StageError, Staging, dirs, logical, refused, subscriptions, upgrade};
+use super::{Staging, dirs, logical, subscriptions, upgrade};
 use crate::orders::Source;
-use crate::postgres::archive::Archive;
 use crate::postgres::archive::catalog::{Live, Route};
+use crate::postgres::copy::{self, layout, paths};
 use crate::postgres::history::Line;
 use crate::postgres::link::{Link, get};
-use crate::postgres::{control, copy, durable};
+use crate::postgres::options::Archive;
+use crate::postgres::{control, durable};
 
 const QUESTION: Duration = Duration::from_secs(10);
 /// Room that a copy needs beside its files: its WAL, and a tenth for what the instance writes meanwhile.
@@ -70,7 +72,7 @@ impl Staging {
                         "{} removes {} ({} MiB)",
                         self.me,
                         dir.display(),
-                        copy::bytes_below(&dir) >> 20
+                        paths::bytes_below(&dir) >> 20
                     )
                 };
                 return Ok(all.map(one).collect());
@@ -119,7 +121,7 @@ impl Staging {
         let (options, programs) = (&self.live.options, self.live.programs());
         dirs::can_swap(options, order)?;
         let dir = &options.data_dir;
-        if !copy::has_room_beside(dir, programs.owner) {
+        if !layout::has_room_beside(dir, programs.owner) {
             return Err(refused(format!("no directory can be made beside {}", dir.display())));
         }
         Ok(copy::owned::is_replaceable(options, programs, None, true).await?)
@@ -129,7 +131,7 @@ impl Staging {
         let sum = |options: &crate::postgres::Options, _: &_| {
             Ok(["base", "global", "pg_xact"]
                 .iter()
-                .map(|it| copy::bytes_below(&options.data_dir.join(it)))
+                .map(|it| paths::bytes_below(&options.data_dir.join(it)))
                 .sum())
         };
         self.live.disk(sum).await.unwrap_or(0)

@@ -14,8 +14,9 @@ use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::id::Revision;
 
 use crate::error::DiskError;
+use crate::postgres::copy::layout;
 use crate::postgres::copy::owned::{self, BEFORE, STAGED};
-use crate::postgres::copy::{self, beside};
+use crate::postgres::copy::paths::beside;
 use crate::postgres::durable::{self, Owner};
 use crate::postgres::options::Options;
 use crate::postgres::{control, marker};
@@ -52,9 +53,9 @@ pub(super) fn remove_staged(options: &Options, owner: Owner) -> Result<(), DiskE
         owned::forget(options, &dir, owner)?;
     }
     if state(options).exists() {
-        copy::tidy(&Options { state_dir: state(options), ..options.clone() }, owner)?;
+        layout::tidy(&Options { state_dir: state(options), ..options.clone() }, owner)?;
     }
-    copy::remove_tree(&state(options))
+    layout::remove_tree(&state(options))
 }
 
 /// Removes a copy, and follows none of its links. A server that `pg_upgrade` has started outlives that
@@ -65,7 +66,7 @@ pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
         let _ = kill(Pid::from_raw(running.pid), Signal::SIGQUIT);
         std::thread::sleep(Duration::from_millis(20));
     }
-    copy::remove_tree(dir)
+    layout::remove_tree(dir)
 }
 
 /// Fails if [`swap`] is known to fail. After the first host has swapped there is no way back, so each stage
@@ -73,8 +74,8 @@ pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
 pub(super) fn can_swap(options: &Options, order: &CutoverOrder) -> Result<(), DiskError> {
     owned::is_free(options, &staged(options, order.id))?;
     owned::is_free(options, &before(options, order.id))?;
-    let stuck =
-        copy::why_stuck(&options.data_dir).or_else(|| copy::why_stuck(&incoming(options, order)));
+    let stuck = layout::why_stuck(&options.data_dir)
+        .or_else(|| layout::why_stuck(&incoming(options, order)));
     stuck.map_or(Ok(()), |why| Err(DiskError::Setting(why)))
 }
 

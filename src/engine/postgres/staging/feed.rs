@@ -11,12 +11,15 @@ use nix::sys::stat::Mode;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::pipe;
 
-use super::{Copy, StageError, refused};
+use super::error::{StageError, refused};
+use super::place::Copy;
 use crate::error::DiskError;
-use crate::postgres::archive::catalog::{Route, segment_of};
-use crate::postgres::archive::{Archive, word};
-use crate::postgres::options::Options;
-use crate::postgres::{copy, durable};
+use crate::postgres::archive::backup::segment_of;
+use crate::postgres::archive::catalog::Route;
+use crate::postgres::archive::word;
+use crate::postgres::copy::layout;
+use crate::postgres::durable;
+use crate::postgres::options::{Archive, Options};
 
 /// The pauses before further tries for a segment that the archive lists.
 const RETRIES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(3)];
@@ -53,7 +56,7 @@ impl<'f> Feed<'f> {
         recent: Option<PathBuf>,
     ) -> Result<Self, DiskError> {
         let (dir, owner) = (dir(&copy.options), copy.programs.owner);
-        copy::remove_tree(&dir)?;
+        layout::remove_tree(&dir)?;
         durable::make_dir(&copy.options.state_dir, owner)?;
         durable::make_dir(&dir, owner)?;
         let open = || {

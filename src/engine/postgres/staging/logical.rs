@@ -14,9 +14,10 @@ use futures::future::try_join_all;
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
+use super::Progress;
+use super::error::{StageError, refused};
 use super::server::{LOOK, Psql, Server};
-use super::{Progress, StageError, refused};
-use crate::postgres::managed::conn_value;
+use crate::postgres::quoting::conn_value;
 
 /// The copy is near enough for the stop if a mark reaches it within this time.
 const NEAR: Duration = Duration::from_millis(700);

@@ -17,8 +17,10 @@
 mod build;
 mod check;
 mod dirs;
+mod error;
 mod feed;
 mod logical;
+mod place;
 mod recover;
 mod sandbox;
 mod server;
@@ -34,50 +36,28 @@ use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::id::InstanceName;
 use tokio::time::Instant;
 
-use self::sandbox::Reach;
-use self::server::{Psql, Server, Settings};
-pub use self::trial::{Recipe, Trial};
+pub use self::error::StageError;
+use super::copy::{layout, owned};
+use super::instance::Postgres;
 use super::link::get;
-use super::options::Options;
+use super::options::{Options, Purpose};
 use super::programs::Programs;
-use super::{Postgres, copy, durable, hba, managed, own_files};
+use super::{durable, hba, managed, own_files};
 use crate::engine::{Engine as _, Postmaster};
-use crate::error::{DiskError, RebuildError, SqlError};
 use crate::facts::Copied;
 use crate::orders::{MemberName, Source, Upstream};
+use error::refused;
+use place::Copy;
+use sandbox::Reach;
+use server::{Psql, Server, Settings};
+
+pub use self::trial::{Recipe, Trial};
 
 /// A server has read its access rules within this time.
 const RELOAD: Duration = Duration::from_secs(10);
 
 /// Hears what a long stage does.
 pub type Progress<'p> = &'p (dyn Fn(String) + Sync);
-
-/// Why a stage cannot be done.
-#[derive(Debug, thiserror::Error)]
-pub enum StageError {
-    /// Files or programs.
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-    /// A question to a server.
-    #[error(transparent)]
-    Sql(#[from] SqlError),
-    /// A copy of another server.
-    #[error(transparent)]
-    Rebuild(#[from] RebuildError),
-    /// Reasons for people.
-    #[error("{}", .0.join("; "))]
-    Refused(Vec<String>),
-}
-
-fn refused(why: impl Into<String>) -> StageError {
-    StageError::Refused(vec![why.into()])
-}
-
-impl StageError {
-    fn unless(obstacles: Vec<String>) -> Result<(), Self> {
-        if obstacles.is_empty() { Ok(()) } else { Err(Self::Refused(obstacles)) }
-    }
-}
 
 /// How far long work is, and how long the rest will take at its speed so far.
 fn estimate(bytes: u64, total: u64, begun: Instant) -> String {
@@ -88,12 +68,6 @@ fn estimate(bytes: u64, total: u64, begun: Instant) -> String {
         _ => format!(", {} min left", left / 60),
     };
     format!("{} of {} MiB{left}", bytes.min(total) >> 20, total >> 20)
-}
-
-/// A cluster beside the data directory, with the programs of its version.
-struct Copy {
-    options: Options,
-    programs: Programs,
 }
 
 impl Copy {
@@ -170,7 +144,7 @@ impl Staging {
             shared: Arc::default(),
             ..Options::clone(live)
         };
-        copy::owned::claim(live, &options.data_dir, programs.owner)?;
+        owned::claim(live, &options.data_dir, programs.owner)?;
         own_files::lend(live, &options, programs.owner)?;
         Ok(Copy { options, programs })
     }
@@ -198,7 +172,7 @@ impl Staging {
 
     async fn admit(&self, user: Option<String>) -> Result<(), StageError> {
         let change = move |options: &Options, it: &Programs| {
-            hba::admit(options, hba::Purpose::Upgrade, user.as_deref(), it.owner)
+            hba::admit(options, Purpose::Upgrade, user.as_deref(), it.owner)
         };
         if self.live.change(change).await? {
             // A server that does not run reads the rules when it starts.
@@ -332,7 +306,7 @@ impl Staging {
     pub async fn discard_kept(&self) -> Result<(), StageError> {
         let all = |options: &Options, programs: &Programs| {
             let remove =
-                |dir: &std::path::PathBuf| copy::remove_beside(options, dir, programs.owner);
+                |dir: &std::path::PathBuf| layout::remove_beside(options, dir, programs.owner);
             dirs::kept(options)?.iter().try_for_each(remove)
         };
         Ok(self.live.disk(all).await?)

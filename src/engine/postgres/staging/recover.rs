@@ -8,15 +8,20 @@ use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
+use super::error::{StageError, refused};
 use super::feed::Feed;
+use super::place::Copy;
 use super::sandbox::Reach;
 use super::server::{Server, Settings};
-use super::{Copy, Progress, StageError, estimate, refused};
+use super::{Progress, estimate};
 use crate::orders::Source;
-use crate::postgres::archive::catalog::{Route, segment_of};
-use crate::postgres::archive::{Archive, word};
+use crate::postgres::archive::backup::segment_of;
+use crate::postgres::archive::catalog::Route;
+use crate::postgres::archive::word;
+use crate::postgres::copy::{layout, paths};
 use crate::postgres::link::{Link, get};
-use crate::postgres::{control, copy, durable, history, own_files, rewind};
+use crate::postgres::options::Archive;
+use crate::postgres::{control, durable, history, own_files, rewind};
 
 const TELL: Duration = Duration::from_millis(250);
 const QUESTION: Duration = Duration::from_secs(60);
@@ -49,8 +54,8 @@ impl Copy {
             durable::remove(&link)?;
             durable::make_dir(&link, programs.owner)?;
         }
-        if let Some(wal) = copy::first_wal_dir(options, programs.owner)? {
-            copy::remove_tree(&link)?;
+        if let Some(wal) = layout::first_wal_dir(options, programs.owner)? {
+            layout::remove_tree(&link)?;
             std::os::unix::fs::symlink(&wal, &link).map_err(|source| crate::DiskError::Io {
                 what: "link",
                 path: link,
@@ -113,7 +118,7 @@ impl Copy {
         }
         history::unreserve(dir, 0)?;
         let begun = control::read(dir, &self.programs).await?.timeline;
-        let begun = crate::postgres::wal::newest_timeline(dir, begun)?;
+        let begun = crate::postgres::wal_files::newest_timeline(dir, begun)?;
         let fork = history::line(dir, begun)?.ancestors.last().map_or(Lsn(0), |it| it.end);
         Ok((server, (redo, fork)))
     }
@@ -173,7 +178,7 @@ fn replayed(server: &Server, route: &Route, begun: Instant) -> String {
 
 async fn measure(dir: &Path) -> u64 {
     let (dir, begun) = (dir.to_owned(), Instant::now());
-    let bytes = tokio::task::spawn_blocking(move || copy::bytes_below(&dir)).await;
+    let bytes = tokio::task::spawn_blocking(move || paths::bytes_below(&dir)).await;
     // A directory with a million files is looked at less often.
     tokio::time::sleep(TELL.max(begun.elapsed() * 10)).await;
     bytes.unwrap_or(0)

@@ -18,7 +18,7 @@ use landlock::{
 };
 use tokio::process::{Child, Command};
 
-use super::{StageError, refused};
+use super::error::{StageError, refused};
 use crate::error::DiskError;
 use crate::postgres::durable;
 use crate::postgres::programs::Programs;

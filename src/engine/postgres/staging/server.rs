@@ -15,8 +15,9 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::Child;
 
+use super::error::{StageError, refused};
+use super::feed;
 use super::sandbox::{self, Kernel, Parent, Reach, Sandbox};
-use super::{StageError, feed, refused};
 use crate::error::DiskError;
 use crate::postgres::options::Options;
 use crate::postgres::programs::{MAX_OUTPUT, Programs};
@@ -248,7 +249,7 @@ impl Server {
         }
         let mut last = None;
         // The first superuser can have any name.
-        for user in ["postgres", crate::postgres::AGENT] {
+        for user in ["postgres", crate::postgres::names::AGENT] {
             let psql = Psql { user: user.to_owned(), ..self.psql.clone() };
             match psql.run("postgres", "SELECT rolname FROM pg_roles WHERE oid = 10").await {
                 Ok(name) => {

@@ -12,14 +12,15 @@ use std::time::Duration;
 
 use regent_core::role::Lsn;
 
-use super::StageError;
+use super::error::StageError;
 use super::server::Psql;
 use crate::error::DiskError;
 use crate::postgres::archive::catalog::Live;
+use crate::postgres::copy::layout;
+use crate::postgres::durable;
 use crate::postgres::history::Line;
 use crate::postgres::options::Options;
 use crate::postgres::programs::Programs;
-use crate::postgres::{copy, durable};
 
 /// So much WAL is fetched from the archive at a time.
 const CHUNK_BYTES: u64 = 1 << 30;
@@ -193,7 +194,7 @@ impl Tally {
         let mut has_read = self.is_whole;
         loop {
             let (from, first) = (self.next, self.next.0 / size);
-            copy::remove_tree(&dir)?;
+            layout::remove_tree(&dir)?;
             durable::make_dir(&dir, programs.owner)?;
             let mut count = 0;
             while count * size < CHUNK_BYTES.max(3 * size)
@@ -213,7 +214,7 @@ impl Tally {
                 || count * size < CHUNK_BYTES
             {
                 self.is_whole = has_read && self.next > live.checkpoint;
-                return Ok(copy::remove_tree(&dir)?);
+                return Ok(layout::remove_tree(&dir)?);
             }
         }
     }

@@ -7,11 +7,13 @@ use std::path::PathBuf;
 
 use regent_core::time::WallMs;
 
+use super::error::{StageError, refused};
+use super::place::Copy;
 use super::sandbox::{Kernel, Reach};
-use super::{Copy, Progress, StageError, dirs, refused};
-use crate::postgres::archive::Archive;
-use crate::postgres::options::Options;
-use crate::postgres::{copy, durable};
+use super::{Progress, dirs};
+use crate::postgres::copy::{self, layout};
+use crate::postgres::durable;
+use crate::postgres::options::{Archive, Options};
 
 /// How to restore and what to check.
 #[derive(Clone, Debug)]
@@ -45,7 +47,8 @@ struct Scratch(Options);
 impl Drop for Scratch {
     fn drop(&mut self) {
         let home = durable::parent(&self.0.data_dir);
-        if let Err(error) = dirs::remove(&self.0.data_dir).and_then(|()| copy::remove_tree(home)) {
+        if let Err(error) = dirs::remove(&self.0.data_dir).and_then(|()| layout::remove_tree(home))
+        {
             tracing::error!(%error, "the restored copy is still there");
         }
     }

@@ -8,11 +8,14 @@ use std::time::Duration;
 
 use tokio::sync::Mutex;
 
+use super::dirs;
+use super::error::StageError;
+use super::place::Copy;
 use super::sandbox::{self, Kernel, Reach, Sandbox};
 use super::server::{Home, Psql, Server};
-use super::{Copy, StageError, dirs};
+use crate::postgres::copy::{layout, paths};
 use crate::postgres::programs::Programs;
-use crate::postgres::{control, copy, durable, marker, own_files, start};
+use crate::postgres::{control, durable, marker, own_files, start};
 
 /// A million tables take hours; beyond this it hangs.
 const LONG: Duration = Duration::from_secs(24 * 3600);
@@ -41,7 +44,7 @@ impl Copy {
         let (dir, user) = (&self.options.data_dir, server.psql.user.clone());
         let locale = server.psql.run("postgres", LOCALE).await?;
         server.stop().await?;
-        let old = copy::beside(dir, ".old");
+        let old = paths::beside(dir, ".old");
         dirs::rename(dir, &old)?;
         let fields = control::fields(&old, &self.programs).await?;
         let number = |key: &str| fields.get(key).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
@@ -57,7 +60,7 @@ impl Copy {
         } else if new.version >= 18 {
             args.push("--no-data-checksums".into());
         }
-        if let Some(wal) = copy::first_wal_dir(&self.options, new.owner)? {
+        if let Some(wal) = layout::first_wal_dir(&self.options, new.owner)? {
             args.extend(["--waldir".into(), wal.into()]);
         }
         let args: Vec<_> = args.iter().map(OsString::as_os_str).collect();
@@ -70,7 +73,7 @@ impl Copy {
             archive.check(&self.options, new).await?;
         }
         own_files::carry_over(&self.options, new, dir).await?.map_err(|why| {
-            super::refused(format!(
+            crate::postgres::staging::error::refused(format!(
                 "PostgreSQL {} refuses this host's settings: {why}",
                 new.version
             ))
@@ -78,7 +81,7 @@ impl Copy {
         start::lay_closed(&self.options, new)?;
         run(&self.programs, new, (&old, dir), &user).await?;
         dirs::remove(&old)?;
-        copy::tidy(&self.options, new.owner)?;
+        layout::tidy(&self.options, new.owner)?;
         start::after(&self.options)?;
         marker::new_generation(dir, new.owner)?;
         Ok(Self { programs: new.clone(), ..self })

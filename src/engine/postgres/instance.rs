@@ -1,0 +1,168 @@
+//! One PostgreSQL instance: its options, its programs, and the sessions that stay open.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+
+use regent_core::role::Lsn;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::Instant;
+
+use super::commit::Lane;
+use super::kept::Kept;
+use super::link::{For, Link};
+use super::names::{AGENT, REPLICATION};
+use super::options::Options;
+use super::programs::Programs;
+use super::reload_proof::ReloadedFiles;
+use super::{control, declared_file, durable, memory, task};
+use crate::checks::Review;
+use crate::error::{CommitError, DiskError, SqlError};
+
+/// One PostgreSQL instance.
+pub struct Postgres {
+    pub(crate) options: Arc<Options>,
+    pub(crate) programs: Programs,
+    /// Those of the version that the first copy has, if they are others.
+    pub(crate) of_source: OnceLock<Programs>,
+    /// Each operation that changes the directory holds this until it has ended, even if no caller
+    /// waits for it any more.
+    pub(crate) turn: Arc<Mutex<()>>,
+    pub(crate) monitor: Kept,
+    /// The agent's own role may not make slots; the one that streams may.
+    pub(crate) slots: Kept,
+    pub(crate) drafts: Drafts,
+    pub(crate) checkpoints: Kept,
+    pub(crate) canary: Lane,
+    pub(crate) epoch: Lane,
+    pub(crate) probe: Lane,
+    /// How its processes are looked into.
+    pub(crate) eyes: Mutex<Option<memory::Known>>,
+    pub(crate) reviewed: Mutex<Last>,
+    /// The room on the disk of the data, and when it was looked at.
+    pub(crate) room: parking_lot::Mutex<Option<(u64, Instant)>>,
+    /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
+    pub(crate) told_names: Mutex<Option<ReloadedFiles>>,
+}
+
+impl Postgres {
+    /// Finds the programs that fit the data.
+    ///
+    /// # Errors
+    /// Names what is missing and where it was looked for.
+    pub fn new(options: Options) -> Result<Self, DiskError> {
+        let options = Options { data_dir: behind_link(&options.data_dir), ..options };
+        declared_file::load(&options)?;
+        let wanted = control::data_version(&options.data_dir)?;
+        let programs = wanted.map_or_else(|| options.any_programs(), |it| options.programs(it))?;
+        Ok(Self {
+            options: Arc::new(options),
+            programs,
+            of_source: OnceLock::new(),
+            turn: Arc::default(),
+            monitor: Kept::new(AGENT, For::Facts),
+            slots: Kept::new(REPLICATION, For::Facts),
+            drafts: Drafts::default(),
+            checkpoints: Kept::new(AGENT, For::Commits),
+            canary: Lane::default(),
+            epoch: Lane::default(),
+            probe: Lane::default(),
+            eyes: Mutex::default(),
+            reviewed: Mutex::default(),
+            room: parking_lot::Mutex::default(),
+            told_names: Mutex::default(),
+        })
+    }
+
+    /// The programs in use.
+    pub fn programs(&self) -> &Programs {
+        self.of_source.get().unwrap_or(&self.programs)
+    }
+
+    /// A host with several versions and no data yet has chosen one. The source of its first copy decides.
+    pub(crate) fn use_version(&self, of_source: u32) -> Result<(), DiskError> {
+        if self.programs().version != of_source {
+            let found = self.options.programs(of_source)?;
+            tracing::info!(version = of_source, "uses the programs of the source's version");
+            found.untested().inspect(|warning| tracing::warn!("{warning}"));
+            let _ = self.of_source.set(found);
+        }
+        Ok(())
+    }
+
+    /// The right to change what is on disk. An operation whose caller gave it up may still run, in
+    /// a thread or a program that does not stop at once. It keeps this right until it has ended.
+    /// The next operation waits for that, so that its own work is what is on disk afterwards.
+    pub(crate) async fn turn(&self) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.turn).lock_owned().await
+    }
+
+    /// File work that changes something.
+    pub(crate) async fn change<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Options, &Programs) -> Result<T, DiskError> + Send + 'static,
+    ) -> Result<T, DiskError> {
+        let turn = self.turn().await;
+        self.disk(move |options, programs| {
+            let _turn = turn;
+            work(options, programs)
+        })
+        .await
+    }
+
+    /// File work, away from the threads that answer: a disk that hangs must not stop the agent.
+    pub(crate) async fn disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Options, &Programs) -> Result<T, DiskError> + Send + 'static,
+    ) -> Result<T, DiskError> {
+        let (options, programs) = (Arc::clone(&self.options), self.programs().clone());
+        task::beside(move || work(&options, &programs)).await
+    }
+
+    /// The session that stays open, opened again if it ended.
+    pub(crate) async fn monitor(&self, by: Instant) -> Result<Arc<Link>, SqlError> {
+        self.monitor.link(&self.options, by).await
+    }
+}
+
+/// The directory that a link leads to: a copy replaces that one, on its own disk, and not the link.
+pub(crate) fn behind_link(dir: &Path) -> PathBuf {
+    let Ok(target) = std::fs::read_link(dir) else { return dir.to_owned() };
+    let target = durable::parent(dir).join(target);
+    target.canonicalize().unwrap_or(target)
+}
+
+/// Opens what is not open. All are tried: one may be refused by a limit that the others do not meet.
+pub(crate) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError> {
+    let mut outcome = pg.monitor(by).await.map(drop);
+    for kept in [&pg.slots, &pg.checkpoints] {
+        outcome = outcome.and(kept.link(&pg.options, by).await.map(drop));
+    }
+    for lane in [&pg.epoch, &pg.canary, &pg.probe] {
+        let opened = lane.open(&pg.options, by).await;
+        outcome = outcome.and(opened.map_err(|error| match error {
+            CommitError::Sql(error) => error,
+            _ => SqlError::TimedOut("a session for commits"),
+        }));
+    }
+    outcome
+}
+
+/// What the files looked like at the last review, and what it found.
+#[derive(Debug, Default)]
+pub(crate) struct Last {
+    pub(crate) files: Vec<Option<(i64, i64, u64)>>,
+    pub(crate) found: Option<(Instant, Review)>,
+    /// The server answered then: some things only it can tell.
+    pub(crate) ran: bool,
+}
+
+/// Temporary slots, each with the session that has it: it ends with that.
+#[derive(Default)]
+pub(crate) struct Drafts(pub(crate) Mutex<BTreeMap<String, Draft>>);
+
+pub(crate) struct Draft {
+    pub(crate) link: Link,
+    pub(crate) name: String,
+    pub(crate) from: Lsn,
+}
