@@ -8,16 +8,24 @@ use regent_core::id::Epoch;
 use regent_core::role::Position;
 use tokio::time::{Instant, timeout_at};
 
-use super::clients::{self, Doors};
-use super::commit::CANARY;
+use super::auth::hba_rules;
+use super::clients::admission::{self, Doors};
+use super::clients::synchronous_commit;
+use super::config::managed::Managed;
+use super::config::{declared, review, standby_minimums};
+use super::connection::{link, login, observe, ping};
 use super::instance::{self, Postgres};
-use super::managed::Managed;
 use super::names::NAMES;
-use super::{
-    DeclaredSettings, access, checkpoint, control, copy, declared, demands, fork, history, init,
-    knock, link, logical, login, observe, replay, review, rewind, segment, sessions, shutdown,
-    slots, source, standby, start, sync_names, touch, turn, waits, wal,
+use super::pgdata::{initdb, pg_control, pg_rewind, start};
+use super::replication::canary::CANARY;
+use super::replication::{
+    identify_system, logical_slots, replay, restart_lock, slots, standby, synchronous_standbys,
+    timeline_fork, wait_events,
 };
+use super::wal::{
+    checkpoint, disk_probe, shutdown_checkpoint, switch_wal, timeline_history, waldump,
+};
+use super::{DeclaredSettings, basebackup};
 use crate::checks::{Pending, Replay, Review};
 use crate::engine::{Engine, Postmaster, Turn};
 use crate::error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
@@ -38,27 +46,28 @@ impl Engine for Postgres {
     }
 
     async fn check(&self) -> Result<Discovery, DiskError> {
-        control::discover(&self.options, self.programs()).await
+        pg_control::discover(&self.options, self.programs()).await
     }
 
     async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError> {
-        init::init(&self.options, self.programs(), secrets).await
+        initdb::init(&self.options, self.programs(), secrets).await
     }
 
     async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError> {
-        access::settle(&self.options, self.programs()).await;
+        hba_rules::settle(&self.options, self.programs()).await;
         start::prepare_all(self, start.clone()).await
     }
 
     async fn close_on_disk(&self) -> Result<(), DiskError> {
-        access::settle(&self.options, self.programs()).await;
+        hba_rules::settle(&self.options, self.programs()).await;
         let closed = StartAs::Standby { upstream: None };
         self.change(move |options, programs| start::prepare(options, programs, &closed).map(drop))
             .await
     }
 
     async fn fit_start(&self, start: &StartAs, mut command: StartCommand) -> StartCommand {
-        if let Err(error) = demands::fit(&self.options, self.programs(), start, &mut command).await
+        if let Err(error) =
+            standby_minimums::fit(&self.options, self.programs(), start, &mut command).await
         {
             tracing::warn!(%error, "whether the settings suffice for a start is not known");
         }
@@ -97,7 +106,9 @@ impl Engine for Postgres {
     }
 
     async fn turn_to_restart(&self, source: &Source, within: Duration) -> Result<Turn, SqlError> {
-        Ok(Box::new(turn::take(&self.options, self.programs(), source, after(within)).await?))
+        Ok(Box::new(
+            restart_lock::take(&self.options, self.programs(), source, after(within)).await?,
+        ))
     }
 
     async fn after_start(&self) -> Result<(), DiskError> {
@@ -114,7 +125,7 @@ impl Engine for Postgres {
     }
 
     async fn knock(&self, address: &str) -> std::io::Result<()> {
-        knock::knock(address).await
+        ping::knock(address).await
     }
 
     async fn observe(&self, within: Duration) -> Result<Observation, SqlError> {
@@ -128,7 +139,7 @@ impl Engine for Postgres {
     async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError> {
         let by = after(within);
         let link = self.monitor(by).await?;
-        waits::ask(&link, by).await
+        wait_events::ask(&link, by).await
     }
 
     async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError> {
@@ -138,7 +149,7 @@ impl Engine for Postgres {
     }
 
     async fn touch_disk(&self) -> Result<u64, DiskError> {
-        touch::touch(&self.options, self.programs().owner).await
+        disk_probe::touch(&self.options, self.programs().owner).await
     }
 
     async fn write_epoch(
@@ -160,7 +171,7 @@ impl Engine for Postgres {
             })
             .await?;
         if !self.epoch.is_ready(&names, by).await? {
-            sync_names::in_use(self, &names, postmaster, by).await?;
+            synchronous_standbys::in_use(self, &names, postmaster, by).await?;
         }
         Ok(self.epoch.run_under(&self.options, &names, &statement, by).await?)
     }
@@ -175,7 +186,7 @@ impl Engine for Postgres {
     }
 
     async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError> {
-        self.disk(|o, _| history::read_all(&o.data_dir)).await
+        self.disk(|o, _| timeline_history::read_all(&o.data_dir)).await
     }
 
     async fn erase_upstream(&self) -> Result<(), DiskError> {
@@ -206,7 +217,7 @@ impl Engine for Postgres {
         postmaster: &dyn Postmaster,
         within: Duration,
     ) -> Result<bool, ChangeError> {
-        fork::may_follow(self, upstream, postmaster, after(within)).await
+        timeline_fork::may_follow(self, upstream, postmaster, after(within)).await
     }
 
     async fn follow(
@@ -224,7 +235,7 @@ impl Engine for Postgres {
         postmaster: &dyn Postmaster,
     ) -> Result<(), ChangeError> {
         standby::restream(self, upstream, postmaster).await?;
-        super::restore::allow_if_needed(self, line).await
+        crate::postgres::wal::restore_command::allow_if_needed(self, line).await
     }
 
     async fn stay_connected(&self, within: Duration) -> Result<(), SqlError> {
@@ -244,7 +255,7 @@ impl Engine for Postgres {
         source: &Source,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError> {
-        logical::copy(self, source, within).await
+        logical_slots::copy(self, source, within).await
     }
 
     async fn slot_defect(
@@ -271,7 +282,7 @@ impl Engine for Postgres {
         within: Duration,
     ) -> Result<Duration, ChangeError> {
         let began = Instant::now();
-        sync_names::set(self, names, postmaster, began + within).await?;
+        synchronous_standbys::set(self, names, postmaster, began + within).await?;
         Ok(began.elapsed())
     }
 
@@ -281,8 +292,8 @@ impl Engine for Postgres {
         postmaster: &dyn Postmaster,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        access::settle(&self.options, self.programs()).await;
-        clients::open(self, Doors::Open(refused), postmaster, after(within)).await
+        hba_rules::settle(&self.options, self.programs()).await;
+        admission::open(self, Doors::Open(refused), postmaster, after(within)).await
     }
 
     async fn greet_clients(
@@ -290,8 +301,8 @@ impl Engine for Postgres {
         postmaster: &dyn Postmaster,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        access::settle(&self.options, self.programs()).await;
-        clients::open(self, Doors::Greeting, postmaster, after(within)).await
+        hba_rules::settle(&self.options, self.programs()).await;
+        admission::open(self, Doors::Greeting, postmaster, after(within)).await
     }
 
     async fn lowered(
@@ -299,7 +310,7 @@ impl Engine for Postgres {
         postmaster: Option<i32>,
         within: Duration,
     ) -> Result<Lowered, SqlError> {
-        sessions::look(self, postmaster, after(within)).await
+        synchronous_commit::look(self, postmaster, after(within)).await
     }
 
     async fn shut_out(
@@ -309,7 +320,7 @@ impl Engine for Postgres {
         postmaster: &dyn Postmaster,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        sessions::shut_out(self, refused, sessions, postmaster, after(within)).await
+        synchronous_commit::shut_out(self, refused, sessions, postmaster, after(within)).await
     }
 
     async fn close_clients(
@@ -317,8 +328,8 @@ impl Engine for Postgres {
         postmaster: &dyn Postmaster,
         within: Duration,
     ) -> Result<(), ChangeError> {
-        access::settle(&self.options, self.programs()).await;
-        clients::close(self, postmaster, after(within)).await
+        hba_rules::settle(&self.options, self.programs()).await;
+        admission::close(self, postmaster, after(within)).await
     }
 
     async fn checkpoint(&self, within: Duration) -> Result<(), SqlError> {
@@ -330,31 +341,33 @@ impl Engine for Postgres {
     }
 
     async fn clean_stop(&self) -> Result<Option<CleanStop>, DiskError> {
-        if let Some(stop) = self.disk(|options, _| Ok(shutdown::read(&options.data_dir))).await? {
+        if let Some(stop) =
+            self.disk(|options, _| Ok(shutdown_checkpoint::read(&options.data_dir))).await?
+        {
             return Ok(Some(stop));
         }
         let dir = &self.options.data_dir;
-        let cluster = control::read(dir, self.programs()).await?;
-        wal::clean_stop(dir, self.programs(), &cluster).await
+        let cluster = pg_control::read(dir, self.programs()).await?;
+        waldump::clean_stop(dir, self.programs(), &cluster).await
     }
 
     async fn wal_end(&self) -> Result<CleanStop, DiskError> {
         let dir = &self.options.data_dir;
-        let cluster = control::read(dir, self.programs()).await?;
-        let (end, line) = wal::end(dir, self.programs(), &cluster).await?;
+        let cluster = pg_control::read(dir, self.programs()).await?;
+        let (end, line) = waldump::end(dir, self.programs(), &cluster).await?;
         Ok(CleanStop { end, timeline: line.timeline })
     }
 
     async fn source_line(&self, source: &Source, within: Duration) -> Result<SourceLine, SqlError> {
-        source::line(&self.options, source, within).await
+        identify_system::line(&self.options, source, within).await
     }
 
     async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError> {
-        rewind::compare(&self.options, self.programs(), source).await
+        pg_rewind::compare(&self.options, self.programs(), source).await
     }
 
     async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError> {
-        let parting = rewind::parting(&self.options, self.programs(), timeline, history).await?;
+        let parting = pg_rewind::parting(&self.options, self.programs(), timeline, history).await?;
         Ok(parting.from.is_none_or(|from| from < parting.end))
     }
 
@@ -364,11 +377,11 @@ impl Engine for Postgres {
         timeline: u32,
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError> {
-        rewind::rewind(self, source, timeline, history).await
+        pg_rewind::rewind(self, source, timeline, history).await
     }
 
     async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError> {
-        segment::leave(&self.options, primary, None).await
+        switch_wal::leave(&self.options, primary, None).await
     }
 
     async fn clone_from(
@@ -377,7 +390,7 @@ impl Engine for Postgres {
         discard: bool,
         progress: &(dyn Fn(Copied) + Sync),
     ) -> Result<GenerationId, RebuildError> {
-        copy::copy(self, source, discard, progress).await
+        basebackup::copy(self, source, discard, progress).await
     }
 
     async fn make_tablespaces(
@@ -385,6 +398,6 @@ impl Engine for Postgres {
         source: &Source,
         within: Duration,
     ) -> Result<Vec<PathBuf>, SqlError> {
-        copy::make_spaces(self, source, after(within)).await
+        basebackup::make_spaces(self, source, after(within)).await
     }
 }

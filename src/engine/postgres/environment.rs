@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use nix::unistd::{Uid, User};
 
-use super::durable::Owner;
+use super::pgdata::durable::Owner;
 
 /// Beginnings of names that are not inherited. Some are the agent's line to systemd. The language is fixed,
 /// because the agent reads what the programs say.

@@ -8,14 +8,17 @@ use regent_core::role::Lsn;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use super::commit::Lane;
-use super::kept::Kept;
-use super::link::{For, Link};
+use super::clients::backend_memory::VariableAddress;
+use super::config::declared_file;
+use super::config::reload_proof::ReloadedFiles;
+use super::connection::link::{For, Link};
+use super::connection::persistent::PersistentSession;
 use super::names::{AGENT, REPLICATION};
 use super::options::Options;
+use super::pgdata::{durable, pg_control};
 use super::programs::Programs;
-use super::reload_proof::ReloadedFiles;
-use super::{control, declared_file, durable, memory, task};
+use super::replication::canary::Lane;
+use super::task;
 use crate::checks::Review;
 use crate::error::{CommitError, DiskError, SqlError};
 
@@ -28,17 +31,17 @@ pub struct Postgres {
     /// Each operation that changes the directory holds this until it has ended, even if no caller
     /// waits for it any more.
     pub(crate) turn: Arc<Mutex<()>>,
-    pub(crate) monitor: Kept,
+    pub(crate) monitor: PersistentSession,
     /// The agent's own role may not make slots; the one that streams may.
-    pub(crate) slots: Kept,
+    pub(crate) slots: PersistentSession,
     pub(crate) drafts: Drafts,
-    pub(crate) checkpoints: Kept,
+    pub(crate) checkpoints: PersistentSession,
     pub(crate) canary: Lane,
     pub(crate) epoch: Lane,
     pub(crate) probe: Lane,
     /// How its processes are looked into.
-    pub(crate) eyes: Mutex<Option<memory::Known>>,
-    pub(crate) reviewed: Mutex<Last>,
+    pub(crate) eyes: Mutex<Option<VariableAddress>>,
+    pub(crate) reviewed: Mutex<LastReview>,
     /// The room on the disk of the data, and when it was looked at.
     pub(crate) room: parking_lot::Mutex<Option<(u64, Instant)>>,
     /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
@@ -53,17 +56,17 @@ impl Postgres {
     pub fn new(options: Options) -> Result<Self, DiskError> {
         let options = Options { data_dir: behind_link(&options.data_dir), ..options };
         declared_file::load(&options)?;
-        let wanted = control::data_version(&options.data_dir)?;
+        let wanted = pg_control::data_version(&options.data_dir)?;
         let programs = wanted.map_or_else(|| options.any_programs(), |it| options.programs(it))?;
         Ok(Self {
             options: Arc::new(options),
             programs,
             of_source: OnceLock::new(),
             turn: Arc::default(),
-            monitor: Kept::new(AGENT, For::Facts),
-            slots: Kept::new(REPLICATION, For::Facts),
+            monitor: PersistentSession::new(AGENT, For::Facts),
+            slots: PersistentSession::new(REPLICATION, For::Facts),
             drafts: Drafts::default(),
-            checkpoints: Kept::new(AGENT, For::Commits),
+            checkpoints: PersistentSession::new(AGENT, For::Commits),
             canary: Lane::default(),
             epoch: Lane::default(),
             probe: Lane::default(),
@@ -150,7 +153,7 @@ pub(crate) async fn open_all(pg: &Postgres, by: Instant) -> Result<(), SqlError>
 
 /// What the files looked like at the last review, and what it found.
 #[derive(Debug, Default)]
-pub(crate) struct Last {
+pub(crate) struct LastReview {
     pub(crate) files: Vec<Option<(i64, i64, u64)>>,
     pub(crate) found: Option<(Instant, Review)>,
     /// The server answered then: some things only it can tell.

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
+use super::auth::ssl::TlsFiles;
 use super::programs::{NEWEST, Programs};
-use super::secure::TlsFiles;
 use crate::error::DiskError;
 use crate::orders::DeclaredSettings;
 

@@ -1,4 +1,5 @@
-//! D16: a standby whose WAL has left its upstream's history, as `src/engine/postgres/fork.rs` knows it.
+//! D16: a standby whose WAL has left its upstream's history, as
+//! `src/engine/postgres/replication/timeline_fork.rs` knows it.
 
 use regent_core::mutant::{Mutant, leaves_out};
 

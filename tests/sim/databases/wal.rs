@@ -135,7 +135,8 @@ impl Wal {
     }
 
     /// Where this WAL parts from another's line *by the numbers of timelines*, as the engine and
-    /// `pg_rewind` find out (`src/engine/postgres/history.rs`): numbers may repeat, and then lie.
+    /// `pg_rewind` find out (`src/engine/postgres/wal/timeline_history.rs`): numbers may repeat, and then
+    /// lie.
     pub fn parts_from(&self, other: &Self) -> usize {
         let (mine, theirs) = (self.line(self.end()), other.line(other.end()));
         let end_of = |line: &[(u32, usize)], timeline: u32| -> Option<Option<usize>> {

@@ -3,7 +3,7 @@
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
-use crate::postgres::history::Line;
+use crate::postgres::wal::timeline_history::Line;
 
 /// One base backup.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,10 +12,11 @@ use regent_core::time::WallMs;
 use super::backup::{Backup, segment_of, timeline_of};
 use super::histories::Branch;
 use crate::error::DiskError;
-use crate::postgres::history::{self, Line};
 use crate::postgres::options::Options;
+use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::Programs;
-use crate::postgres::{control, durable, wal_files};
+use crate::postgres::wal::pg_wal;
+use crate::postgres::wal::timeline_history::{self, Line};
 
 /// The output of the verb `list`.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +65,7 @@ impl Line {
         let timeline = older.map_or(self.timeline, |it| it.timeline);
         format!(
             "{timeline:08X}{}",
-            wal_files::segment_number(Lsn(number * segment_bytes), segment_bytes)
+            pg_wal::segment_number(Lsn(number * segment_bytes), segment_bytes)
         )
     }
 }
@@ -73,12 +74,12 @@ impl Live {
     /// `None`: the data directory has no cluster that can be read.
     pub async fn read(options: &Options, programs: &Programs) -> Result<Option<Self>, DiskError> {
         let dir = &options.data_dir;
-        let Ok(cluster) = control::read(dir, programs).await else { return Ok(None) };
+        let Ok(cluster) = pg_control::read(dir, programs).await else { return Ok(None) };
         let histories =
-            history::read_all(dir)?.into_iter().map(|it| (it.timeline, it.text)).collect();
+            timeline_history::read_all(dir)?.into_iter().map(|it| (it.timeline, it.text)).collect();
         Ok(Some(Self {
             system: cluster.system_identifier,
-            timeline: wal_files::newest_timeline(dir, cluster.timeline)?,
+            timeline: pg_wal::newest_timeline(dir, cluster.timeline)?,
             segment_bytes: cluster.segment_bytes,
             checkpoint: cluster.checkpoint,
             version: cluster.version,

@@ -11,7 +11,7 @@ use regent_core::cutover::History;
 use regent_core::time::WallMs;
 
 use super::backup::Backup;
-use crate::postgres::history::Line;
+use crate::postgres::wal::timeline_history::Line;
 
 /// The end of a backup is rounded to seconds, and follows the last commit in it.
 const BACKUP_SLACK_MS: u64 = 60_000;

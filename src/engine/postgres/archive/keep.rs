@@ -8,10 +8,10 @@ use super::backup::{Backup, segment_of};
 use super::catalog::Live;
 use super::{LONG, SHORT};
 use crate::error::{ChangeError, DiskError, SqlError};
+use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
-use crate::postgres::link::get;
 use crate::postgres::options::Archive;
-use crate::postgres::{control, durable};
+use crate::postgres::pgdata::{durable, pg_control};
 
 const QUESTION: Duration = Duration::from_secs(5);
 /// A command that hangs counts no failure. An archiver that saves nothing for so long is stuck.
@@ -104,7 +104,7 @@ impl Postgres {
         if self.options.data_dir.join("standby.signal").exists() {
             return Ok(false);
         }
-        if control::pid_file(&self.options.data_dir)?.is_none() {
+        if pg_control::pid_file(&self.options.data_dir)?.is_none() {
             return Ok(false);
         }
         let by = Instant::now() + QUESTION;

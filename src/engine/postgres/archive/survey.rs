@@ -12,9 +12,9 @@ use super::SHORT;
 use super::catalog::{Catalog, Live, Route};
 use super::histories::{self, Branch, Mark, Reader, Time};
 use crate::error::DiskError;
-use crate::postgres::copy::layout;
-use crate::postgres::durable;
+use crate::postgres::basebackup::layout;
 use crate::postgres::options::{Archive, Options};
+use crate::postgres::pgdata::durable;
 use crate::postgres::programs::{OLDEST, Programs};
 use crate::postgres::staging::StageError;
 

@@ -8,8 +8,8 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row};
 
 use crate::error::SqlError;
-use crate::postgres::dsn::Login;
-use crate::postgres::link::get;
+use crate::postgres::connection::dsn::Login;
+use crate::postgres::connection::link::get;
 
 /// Each site draws every 16th number, which leaves room for more sites.
 pub(super) const STRIDE: i64 = 16;

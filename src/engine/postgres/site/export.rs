@@ -16,9 +16,9 @@ use tokio::io::{AsyncWriteExt as _, BufWriter};
 
 use super::{Session, SiteError};
 use crate::error::{DiskError, SqlError};
-use crate::postgres::durable;
-use crate::postgres::history::Line;
-use crate::postgres::link::get;
+use crate::postgres::connection::link::get;
+use crate::postgres::pgdata::durable;
+use crate::postgres::wal::timeline_history::Line;
 
 /// From 1970 to 2000, where PostgreSQL's times begin.
 const EPOCH_OF_POSTGRES_MS: i64 = 946_684_800_000;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 
 use super::{Session, SiteError, WITHIN, literal};
-use crate::postgres::link::get;
+use crate::postgres::connection::link::get;
 
 const OWN: &str = "number = (SELECT number FROM regent.site)";
 const OTHER: &str = "number <> (SELECT number FROM regent.site)";

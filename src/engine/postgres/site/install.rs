@@ -16,10 +16,10 @@ use tokio_postgres::{Client, Row};
 use super::{FORMAT, LINK, SiteError, literal};
 use crate::error::SqlError;
 use crate::orders::Secret;
-use crate::postgres::dsn::{Connection, Login};
-use crate::postgres::link::get;
+use crate::postgres::auth::scram;
+use crate::postgres::connection::dsn::{Connection, Login};
+use crate::postgres::connection::link::get;
 use crate::postgres::partitions::{Catalog, Kind, check};
-use crate::postgres::scram;
 
 /// How often the command looks for a stopped stream, ten times a second.
 const STREAM_LOOKS: u32 = 100;

@@ -25,12 +25,12 @@ use tokio::time::Instant;
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 
-use super::durable::Owner;
+use super::connection::link::{For, Link, config, get};
+use super::connection::persistent::PersistentSession;
 use super::instance::Postgres;
-use super::kept::Kept;
-use super::link::{For, Link, config, get};
 use super::names::{AGENT, REPLICATION};
 use super::options::Options;
+use super::pgdata::durable::Owner;
 use crate::error::{DiskError, SqlError};
 
 pub use gates::{Gates, Pulse};
@@ -106,7 +106,7 @@ impl Lane {
 pub struct Site {
     options: Arc<Options>,
     owner: Owner,
-    slots: Kept,
+    slots: PersistentSession,
 }
 
 /// A session with the application's database, on a primary.
@@ -120,7 +120,7 @@ pub struct Session {
 impl Postgres {
     /// This instance as a member of a site.
     pub fn site(&self) -> Site {
-        let slots = Kept::new(REPLICATION, For::Facts);
+        let slots = PersistentSession::new(REPLICATION, For::Facts);
         Site { options: Arc::clone(&self.options), owner: self.programs().owner, slots }
     }
 }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::stream::{REACH_WITHIN, slot_name};
 use super::{LINK, Session, SiteError, WITHIN, literal};
 use crate::error::SqlError;
-use crate::postgres::link::{Link, get};
+use crate::postgres::connection::link::{Link, get};
 
 /// A new slot waits for all transactions that are open at the other site.
 const SLOT_WITHIN: Duration = Duration::from_secs(3_600);

@@ -16,12 +16,12 @@ use tokio::time::timeout;
 
 use super::{LINK, Lane, PASSFILE, Session, SiteError, TRAILING, WITHIN, literal};
 use crate::orders::{self, Secret};
-use crate::postgres::durable;
-use crate::postgres::history::Line;
-use crate::postgres::link::get;
-use crate::postgres::observe::lsn;
-use crate::postgres::stream::Stream;
+use crate::postgres::connection::link::get;
+use crate::postgres::connection::observe::lsn;
+use crate::postgres::pgdata::durable;
+use crate::postgres::replication::protocol::Stream;
 use crate::postgres::task::beside;
+use crate::postgres::wal::timeline_history::Line;
 
 /// A host that is gone answers nothing.
 pub(super) const REACH_WITHIN: Duration = Duration::from_secs(5);

@@ -16,8 +16,10 @@ use super::tally::Tally;
 use super::{Progress, Staging, dirs, recover, subscriptions, upgrade};
 use crate::engine::Engine as _;
 use crate::orders::{Secrets, Source};
+use crate::postgres::auth::passfile;
 use crate::postgres::names::{AGENT, REPLICATION, REWIND};
-use crate::postgres::{control, history, init, passfile, wal_files};
+use crate::postgres::pgdata::{initdb, pg_control};
+use crate::postgres::wal::{pg_wal, timeline_history};
 
 /// The longest time in which clients wait for the last changes to reach an upgraded copy.
 const DRAIN: Duration = Duration::from_secs(15);
@@ -75,7 +77,7 @@ impl Staging {
             let wal = copy.options.state_dir.join("wal");
             let own = options.data_dir.join("pg_wal");
             let line =
-                wal_files::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
+                pg_wal::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
             // A standby that has not streamed since a failover lacks the newest WAL. Its slot keeps that
             // here.
             let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
@@ -110,7 +112,7 @@ impl Staging {
             notes.extend(tally.summary("after the moment, so far"));
             notes.push(format!("{} lists each transaction in {}", self.me, list.display()));
             self.tally = Some(tally);
-        } else if control::data_version(&options.data_dir)?.is_some() {
+        } else if pg_control::data_version(&options.data_dir)?.is_some() {
             notes.push("the present data is of another system: all of it is put aside".to_owned());
         }
         self.staged = Some((copy, server));
@@ -180,7 +182,7 @@ impl Staging {
         server.psql.run("postgres", "SELECT pg_promote(false)").await?;
         server.until("NOT pg_is_in_recovery()").await?;
         let dir = &copy.options.data_dir;
-        let fork = history::line(dir, wal_files::newest_timeline(dir, 1)?)?
+        let fork = timeline_history::line(dir, pg_wal::newest_timeline(dir, 1)?)?
             .ancestors
             .last()
             .map(|it| it.end);
@@ -210,7 +212,7 @@ impl Staging {
             Secrets { agent: of(AGENT)?, replication: of(REPLICATION)?, rewind: of(REWIND)? };
         let quiet = "SET log_statement = 'none'; SET log_min_duration_statement = -1;
                      SET log_min_error_statement = 'panic';\n";
-        let roles = init::roles(&secrets, server.psql.programs.version);
+        let roles = initdb::roles(&secrets, server.psql.programs.version);
         server
             .psql
             .run("postgres", &format!("{quiet}{roles}DELETE FROM regent.epoch"))
@@ -222,14 +224,14 @@ impl Staging {
     async fn describe(&mut self) -> Result<Staged, StageError> {
         let (copy, server) = self.staged.as_ref().ok_or_else(gone)?;
         let end = logical::position(&server.psql).await?;
-        server.psql.run("postgres", crate::postgres::commit::CANARY).await?;
+        server.psql.run("postgres", crate::postgres::replication::canary::CANARY).await?;
         if self.extensions.is_empty() {
             self.extensions = upgrade::extensions(&server.psql).await?;
         }
         Ok(Staged {
             port: server.psql.port,
             version: copy.programs.version,
-            timeline: wal_files::newest_timeline(&copy.options.data_dir, 1)?,
+            timeline: pg_wal::newest_timeline(&copy.options.data_dir, 1)?,
             end,
             extensions: self.extensions.clone(),
         })

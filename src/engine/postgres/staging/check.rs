@@ -12,11 +12,11 @@ use super::sandbox::Kernel;
 use super::{Staging, dirs, logical, subscriptions, upgrade};
 use crate::orders::Source;
 use crate::postgres::archive::catalog::{Live, Route};
-use crate::postgres::copy::{self, layout, paths};
-use crate::postgres::history::Line;
-use crate::postgres::link::{Link, get};
+use crate::postgres::basebackup::{self, layout, paths};
+use crate::postgres::connection::link::{Link, get};
 use crate::postgres::options::Archive;
-use crate::postgres::{control, durable};
+use crate::postgres::pgdata::{durable, pg_control};
+use crate::postgres::wal::timeline_history::Line;
 
 const QUESTION: Duration = Duration::from_secs(10);
 /// Room that a copy needs beside its files: its WAL, and a tenth for what the instance writes meanwhile.
@@ -124,7 +124,7 @@ impl Staging {
         if !layout::has_room_beside(dir, programs.owner) {
             return Err(refused(format!("no directory can be made beside {}", dir.display())));
         }
-        Ok(copy::owned::is_replaceable(options, programs, None, true).await?)
+        Ok(basebackup::owned::is_replaceable(options, programs, None, true).await?)
     }
 
     async fn size(&self) -> u64 {
@@ -141,7 +141,7 @@ impl Staging {
     fn has_room(&self, bytes: u64) -> Result<(), StageError> {
         self.has_no_tablespace()?;
         let parent = durable::parent(&self.live.options.data_dir);
-        let (needs, (_, free)) = (bytes + bytes / 10 + SPARE_BYTES, copy::free(parent)?);
+        let (needs, (_, free)) = (bytes + bytes / 10 + SPARE_BYTES, basebackup::free(parent)?);
         if needs <= free {
             return Ok(());
         }
@@ -174,7 +174,7 @@ impl Staging {
     fn check_back(&self, order: &CutoverOrder) -> Result<Vec<String>, StageError> {
         let options = &self.live.options;
         let kept = dirs::incoming(options, order);
-        let Some(version) = control::data_version(&kept)? else {
+        let Some(version) = pg_control::data_version(&kept)? else {
             // An instance that came later is cloned.
             return match order.builder == self.me {
                 true => Err(refused(format!("{} has no database", kept.display()))),

@@ -14,12 +14,12 @@ use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::id::Revision;
 
 use crate::error::DiskError;
-use crate::postgres::copy::layout;
-use crate::postgres::copy::owned::{self, BEFORE, STAGED};
-use crate::postgres::copy::paths::beside;
-use crate::postgres::durable::{self, Owner};
+use crate::postgres::basebackup::layout;
+use crate::postgres::basebackup::owned::{self, BEFORE, STAGED};
+use crate::postgres::basebackup::paths::beside;
 use crate::postgres::options::Options;
-use crate::postgres::{control, marker};
+use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::pgdata::{marker, pg_control};
 
 /// A server that was told to quit is gone after so many looks, unless its disk hangs.
 const LOOKS: u32 = 500;
@@ -62,7 +62,7 @@ pub(super) fn remove_staged(options: &Options, owner: Owner) -> Result<(), DiskE
 /// program, so it is ended.
 pub(super) fn remove(dir: &Path) -> Result<(), DiskError> {
     for _ in 0..LOOKS {
-        let Some(running) = control::running(dir)? else { break };
+        let Some(running) = pg_control::running(dir)? else { break };
         let _ = kill(Pid::from_raw(running.pid), Signal::SIGQUIT);
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -17,9 +17,9 @@ use crate::error::DiskError;
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::catalog::Route;
 use crate::postgres::archive::word;
-use crate::postgres::copy::layout;
-use crate::postgres::durable;
+use crate::postgres::basebackup::layout;
 use crate::postgres::options::{Archive, Options};
+use crate::postgres::pgdata::durable;
 
 /// The pauses before further tries for a segment that the archive lists.
 const RETRIES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(3)];

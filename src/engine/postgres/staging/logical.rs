@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::Progress;
 use super::error::{StageError, refused};
 use super::server::{LOOK, Psql, Server};
-use crate::postgres::quoting::conn_value;
+use crate::postgres::config::quoting::conn_value;
 
 /// The copy is near enough for the stop if a mark reaches it within this time.
 const NEAR: Duration = Duration::from_millis(700);

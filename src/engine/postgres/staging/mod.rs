@@ -36,13 +36,14 @@ use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::id::InstanceName;
 use tokio::time::Instant;
 
-pub use self::error::StageError;
-use super::copy::{layout, owned};
+use super::auth::pg_hba;
+use super::basebackup::{layout, owned};
+use super::config::{host_files, managed};
+use super::connection::link::get;
 use super::instance::Postgres;
-use super::link::get;
 use super::options::{Options, Purpose};
+use super::pgdata::durable;
 use super::programs::Programs;
-use super::{durable, hba, managed, own_files};
 use crate::engine::{Engine as _, Postmaster};
 use crate::facts::Copied;
 use crate::orders::{MemberName, Source, Upstream};
@@ -50,6 +51,8 @@ use error::refused;
 use place::Copy;
 use sandbox::Reach;
 use server::{Psql, Server, Settings};
+
+pub use self::error::StageError;
 
 pub use self::trial::{Recipe, Trial};
 
@@ -140,12 +143,12 @@ impl Staging {
         let options = Options {
             data_dir: dirs::staged(live, order.id),
             state_dir: dirs::state(live),
-            wal_dir: own_files::wal_link(live)?.or_else(|| live.wal_dir.clone()),
+            wal_dir: host_files::wal_link(live)?.or_else(|| live.wal_dir.clone()),
             shared: Arc::default(),
             ..Options::clone(live)
         };
         owned::claim(live, &options.data_dir, programs.owner)?;
-        own_files::lend(live, &options, programs.owner)?;
+        host_files::lend(live, &options, programs.owner)?;
         Ok(Copy { options, programs })
     }
 
@@ -172,7 +175,7 @@ impl Staging {
 
     async fn admit(&self, user: Option<String>) -> Result<(), StageError> {
         let change = move |options: &Options, it: &Programs| {
-            hba::admit(options, Purpose::Upgrade, user.as_deref(), it.owner)
+            pg_hba::admit(options, Purpose::Upgrade, user.as_deref(), it.owner)
         };
         if self.live.change(change).await? {
             // A server that does not run reads the rules when it starts.
@@ -233,7 +236,7 @@ impl Staging {
     async fn stop_server(&mut self) -> Result<(), StageError> {
         let Some((copy, server)) = self.staged.take() else { return Ok(()) };
         server.stop().await?;
-        Ok(super::start::after(&copy.options)?)
+        Ok(crate::postgres::pgdata::start::after(&copy.options)?)
     }
 
     /// Fails if a copy that waits for its next stage can no longer be used.

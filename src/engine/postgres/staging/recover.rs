@@ -18,10 +18,12 @@ use crate::orders::Source;
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::catalog::Route;
 use crate::postgres::archive::word;
-use crate::postgres::copy::{layout, paths};
-use crate::postgres::link::{Link, get};
+use crate::postgres::basebackup::{layout, paths};
+use crate::postgres::config::host_files;
+use crate::postgres::connection::link::{Link, get};
 use crate::postgres::options::Archive;
-use crate::postgres::{control, durable, history, own_files, rewind};
+use crate::postgres::pgdata::{durable, pg_control, pg_rewind};
+use crate::postgres::wal::timeline_history;
 
 const TELL: Duration = Duration::from_millis(250);
 const QUESTION: Duration = Duration::from_secs(60);
@@ -63,8 +65,8 @@ impl Copy {
             })?;
         }
         durable::make_dir(&dir.join("pg_wal/archive_status"), programs.owner)?;
-        own_files::put_back(options, programs, dir).await?;
-        rewind::close_copy(options, programs)?;
+        host_files::put_back(options, programs, dir).await?;
+        pg_rewind::close_copy(options, programs)?;
         Ok(())
     }
 
@@ -103,8 +105,8 @@ impl Copy {
         let (dir, owner) = (&self.options.data_dir, self.programs.owner);
         durable::remove(&dir.join("standby.signal"))?;
         durable::write(&dir.join("recovery.signal"), "", owner)?;
-        let redo = control::read(dir, &self.programs).await?.redo;
-        history::reserve(dir, line, timeline, owner)?;
+        let redo = pg_control::read(dir, &self.programs).await?.redo;
+        timeline_history::reserve(dir, line, timeline, owner)?;
         let mut settings = replay_settings(command, line);
         settings.extend(
             to.map(|to| ("recovery_target_time", utc(to).replace('T', " ").replace('Z', "+00"))),
@@ -116,10 +118,10 @@ impl Copy {
             tell(&server);
             tokio::time::sleep(TELL).await;
         }
-        history::unreserve(dir, 0)?;
-        let begun = control::read(dir, &self.programs).await?.timeline;
-        let begun = crate::postgres::wal_files::newest_timeline(dir, begun)?;
-        let fork = history::line(dir, begun)?.ancestors.last().map_or(Lsn(0), |it| it.end);
+        timeline_history::unreserve(dir, 0)?;
+        let begun = pg_control::read(dir, &self.programs).await?.timeline;
+        let begun = crate::postgres::wal::pg_wal::newest_timeline(dir, begun)?;
+        let fork = timeline_history::line(dir, begun)?.ancestors.last().map_or(Lsn(0), |it| it.end);
         Ok((server, (redo, fork)))
     }
 
@@ -127,7 +129,7 @@ impl Copy {
     pub(super) async fn take_wal(&self, source: &Source, into: &Path) -> Result<u32, StageError> {
         let by = || Instant::now() + QUESTION;
         let link = Link::reach(&self.options, source, QUESTION, by()).await?;
-        let cluster = control::read(&self.options.data_dir, &self.programs).await?;
+        let cluster = pg_control::read(&self.options.data_dir, &self.programs).await?;
         let sql = "SELECT name FROM pg_ls_dir('pg_wal', true, false) name
             WHERE name ~ '^([0-9A-F]{24}|[0-9A-F]{8}\\.history)$' ORDER BY name";
         durable::make_dir(into, self.programs.owner)?;

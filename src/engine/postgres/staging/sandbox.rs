@@ -20,7 +20,7 @@ use tokio::process::{Child, Command};
 
 use super::error::{StageError, refused};
 use crate::error::DiskError;
-use crate::postgres::durable;
+use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
 
 /// The network that a step needs. Each server also has its own socket.

@@ -19,9 +19,12 @@ use super::error::{StageError, refused};
 use super::feed;
 use super::sandbox::{self, Kernel, Parent, Reach, Sandbox};
 use crate::error::DiskError;
+use crate::postgres::auth::pg_hba;
+use crate::postgres::config::bypass;
+use crate::postgres::connection::link;
 use crate::postgres::options::Options;
+use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::{MAX_OUTPUT, Programs};
-use crate::postgres::{bypass, control, durable, hba, link};
 
 /// `ANALYZE` of a large database takes hours; beyond this a statement hangs.
 const STATEMENT: Duration = Duration::from_secs(24 * 3600);
@@ -164,7 +167,7 @@ impl Server {
         more: Settings,
     ) -> Result<Self, StageError> {
         let mut writable = sandbox::lock(&options.data_dir)?;
-        let home = Home::new(programs, &hba::closed_rules(options))?;
+        let home = Home::new(programs, &pg_hba::closed_rules(options))?;
         writable.extend([home.0.clone(), feed::dir(options)]);
         let (port, listen) = match reach {
             Reach::Port(port) => (port, options.listen.join(",")),
@@ -308,7 +311,7 @@ impl Drop for Server {
 
 /// The settings that a standby needs at least as high as its primary had them.
 async fn demanded(dir: &Path, programs: &Programs) -> Result<Settings, DiskError> {
-    let fields = control::fields(dir, programs).await?;
+    let fields = pg_control::fields(dir, programs).await?;
     let names = [
         ("max_connections", "max_connections"),
         ("max_worker_processes", "max_worker_processes"),

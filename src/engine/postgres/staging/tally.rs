@@ -16,11 +16,11 @@ use super::error::StageError;
 use super::server::Psql;
 use crate::error::DiskError;
 use crate::postgres::archive::catalog::Live;
-use crate::postgres::copy::layout;
-use crate::postgres::durable;
-use crate::postgres::history::Line;
+use crate::postgres::basebackup::layout;
 use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
+use crate::postgres::wal::timeline_history::Line;
 
 /// So much WAL is fetched from the archive at a time.
 const CHUNK_BYTES: u64 = 1 << 30;

@@ -11,9 +11,9 @@ use super::error::{StageError, refused};
 use super::place::Copy;
 use super::sandbox::{Kernel, Reach};
 use super::{Progress, dirs};
-use crate::postgres::copy::{self, layout};
-use crate::postgres::durable;
+use crate::postgres::basebackup::{self, layout};
 use crate::postgres::options::{Archive, Options};
+use crate::postgres::pgdata::durable;
 
 /// How to restore and what to check.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ impl Recipe {
         durable::make_dir(&home, any.owner)?;
         let _scratch = Scratch(options.clone());
         let (route, _) = self.archive.route((&options, &any), None, (None, None)).await?;
-        let (needs, (_, free)) = (route.backup.bytes + (256 << 20), copy::free(&self.dir)?);
+        let (needs, (_, free)) = (route.backup.bytes + (256 << 20), basebackup::free(&self.dir)?);
         if needs > free {
             let (dir, needs, free) = (self.dir.display(), needs >> 20, free >> 20);
             return Err(refused(format!(

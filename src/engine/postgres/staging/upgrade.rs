@@ -13,9 +13,10 @@ use super::error::StageError;
 use super::place::Copy;
 use super::sandbox::{self, Kernel, Reach, Sandbox};
 use super::server::{Home, Psql, Server};
-use crate::postgres::copy::{layout, paths};
+use crate::postgres::basebackup::{layout, paths};
+use crate::postgres::config::host_files;
+use crate::postgres::pgdata::{durable, marker, pg_control, start};
 use crate::postgres::programs::Programs;
-use crate::postgres::{control, durable, marker, own_files, start};
 
 /// A million tables take hours; beyond this it hangs.
 const LONG: Duration = Duration::from_secs(24 * 3600);
@@ -46,7 +47,7 @@ impl Copy {
         server.stop().await?;
         let old = paths::beside(dir, ".old");
         dirs::rename(dir, &old)?;
-        let fields = control::fields(&old, &self.programs).await?;
+        let fields = pg_control::fields(&old, &self.programs).await?;
         let number = |key: &str| fields.get(key).and_then(|it| it.parse::<u64>().ok()).unwrap_or(0);
         let mut args: Vec<OsString> =
             ["-N", "-A", "reject", "-U", &user, "-D"].map(Into::into).into();
@@ -72,7 +73,7 @@ impl Copy {
         if let Some(archive) = &self.options.archive {
             archive.check(&self.options, new).await?;
         }
-        own_files::carry_over(&self.options, new, dir).await?.map_err(|why| {
+        host_files::carry_over(&self.options, new, dir).await?.map_err(|why| {
             crate::postgres::staging::error::refused(format!(
                 "PostgreSQL {} refuses this host's settings: {why}",
                 new.version

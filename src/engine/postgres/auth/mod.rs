@@ -1,0 +1,9 @@
+//! Who may log in: `pg_hba.conf`, the passwords of Regent's roles, and TLS.
+
+pub(super) mod admit;
+pub(super) mod hba_rules;
+pub(super) mod passfile;
+pub(super) mod pg_hba;
+pub(super) mod scram;
+pub(super) mod served_certificate;
+pub(super) mod ssl;

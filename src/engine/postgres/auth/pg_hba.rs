@@ -1,0 +1,218 @@
+//! The access list: the one in use is either the closed one or the open one.
+//!
+//! The closed list lets in only Regent's own roles, each only from where it has work to do. A
+//! rename replaces the file, so that the server never reads half of one. The file is never synced.
+//! It counts only while a server runs that was told to read it, and the closed list is written
+//! before each start.
+
+use crate::error::DiskError;
+use crate::facts::Override;
+use crate::postgres::names::{IN_USE, STRANGER};
+use crate::postgres::options::{Options, Purpose, Rules};
+use crate::postgres::pgdata::durable::{self, Owner};
+
+impl Purpose {
+    /// The end of the lines that [`admit`] writes.
+    const fn mark(self) -> &'static str {
+        match self {
+            Self::Upgrade => " # for an upgrade by Regent",
+            Self::Repair => " # for a repair by an operator",
+        }
+    }
+}
+
+fn closed_text(options: &Options, rules: &Rules) -> String {
+    let (agent, stream, rewind) = (
+        crate::postgres::names::AGENT,
+        crate::postgres::names::REPLICATION,
+        crate::postgres::names::REWIND,
+    );
+    let mut text = String::from("# Written by Regent; changes are lost.\n");
+    // The agent checks each database as a client meets it.
+    if options.socket_dir.is_some() {
+        text +=
+            &format!("local postgres {stream} scram-sha-256\nlocal all {agent} scram-sha-256\n");
+    }
+    text += &format!("host all {agent} 127.0.0.1/32 scram-sha-256\n");
+    for loopback in ["127.0.0.1/32", "::1/128"] {
+        text += &format!("host postgres {agent},{stream},{rewind} {loopback} scram-sha-256\n");
+        text += &format!("host replication {stream} {loopback} scram-sha-256\n");
+    }
+    if options.logical_wal {
+        // A logical slot belongs to a database, and a standby copies it from there. The agent of a site
+        // sets the gates in the application's database.
+        text += &format!("host all {agent},{stream} 127.0.0.1/32 scram-sha-256\n");
+        if options.socket_dir.is_some() {
+            text += &format!("local all {agent},{stream} scram-sha-256\n");
+        }
+    }
+    // `samehost` has loopback in it, which is the agent's own way in above.
+    let host = if options.tls.is_some() { "hostssl" } else { "host" };
+    for peer in &rules.peers {
+        // The role that streams asks for the logical slots to synchronise, from version 17 on.
+        text += &format!("{host} postgres {rewind},{stream} {peer} scram-sha-256\n");
+        text += &format!("{host} replication {stream} {peer} scram-sha-256\n");
+    }
+    text
+}
+
+/// The closed list, for the server of a staged copy.
+pub(crate) fn closed_rules(options: &Options) -> String {
+    closed_text(options, &Rules::of(options))
+}
+
+fn without(purpose: Purpose, text: &str) -> String {
+    let kept = text.lines().filter(|line| !line.ends_with(purpose.mark()));
+    kept.map(|line| format!("{line}\n")).collect()
+}
+
+/// Lets PostgreSQL's user of this host in as the superuser `user` over the socket, in the open and in the
+/// closed list; `None` ends that. For a repair `user` may also log in on loopback, with its password. Returns
+/// whether the list in use has changed.
+pub(crate) fn admit(
+    options: &Options,
+    purpose: Purpose,
+    user: Option<&str>,
+    owner: Owner,
+) -> Result<bool, DiskError> {
+    let mark = purpose.mark();
+    let uid = owner.map_or_else(nix::unistd::geteuid, |(uid, _)| uid.into());
+    let local =
+        nix::unistd::User::from_uid(uid).ok().flatten().map(|it| it.name).unwrap_or_default();
+    let (mut rule, map) = match user {
+        None => Default::default(),
+        // The rule hides the site's own ones for this role. Root can become PostgreSQL's user anyway.
+        Some(user) => (
+            format!("local all {} peer map=regent{mark}\n", name(user)),
+            [&local, "root"]
+                .map(|it| format!("regent {} {}{mark}\n", name(it), name(user)))
+                .concat(),
+        ),
+    };
+    if let Some(user) = user.filter(|_| purpose == Purpose::Repair) {
+        rule += &format!("host all {} 127.0.0.1/32 scram-sha-256{mark}\n", name(user));
+    }
+    options.shared.admitted.lock().insert(purpose, rule.clone());
+    let mut has_changed = false;
+    for (file, first) in [("pg_ident.conf", map), (IN_USE, rule)] {
+        let path = options.data_dir.join(file);
+        let Some(was) = durable::read(&path)? else { continue };
+        let text = format!("{first}{}", without(purpose, &was));
+        if text != was && (!first.is_empty() || was.contains(mark)) {
+            durable::write_unsynced(&path, &text, owner)?;
+            has_changed = true;
+        }
+    }
+    Ok(has_changed)
+}
+
+/// A name as `pg_hba.conf` wants it. A name that would mean something else there, or end the line,
+/// becomes `all`. These names are refused, so `all` refuses too many logins, but never too few.
+fn name(text: &str) -> String {
+    match text {
+        "" => "all".to_owned(),
+        odd if odd.starts_with(['/', '+', '@']) || odd.contains(char::is_control) => {
+            "all".to_owned()
+        }
+        plain => format!("\"{}\"", plain.replace('"', "\"\"")),
+    }
+}
+
+fn open_text(options: &Options, rules: &Rules, refused: &[Override]) -> String {
+    let mut text = closed_text(options, rules);
+    // A client's line may be as wide as "all": it is not for Regent's roles.
+    let ours = format!(
+        "{},{},{}",
+        crate::postgres::names::AGENT,
+        crate::postgres::names::REPLICATION,
+        crate::postgres::names::REWIND
+    );
+    text += &format!("local all {ours} reject\nhost all {ours} all reject\n");
+    // No role has this name. A login with it tells the agent which list is in use.
+    text += &format!("host postgres {STRANGER} 127.0.0.1/32 scram-sha-256\n");
+    for one in refused {
+        let (database, role) = (name(&one.database), name(&one.role));
+        text += &format!("local {database} {role} reject\nhost {database} {role} all reject\n");
+    }
+    for line in &rules.clients {
+        text += line;
+        text.push('\n');
+    }
+    text
+}
+
+/// The open list with these rules; the clients' ones are its last lines.
+pub(crate) fn text_of(options: &Options, rules: &Rules) -> String {
+    open_text(options, rules, &[])
+}
+
+/// The rules of a cluster that Regent lets go of: the same people get in from the same places, and
+/// the owner of the data by the socket.
+pub(crate) fn plain_text(options: &Options) -> String {
+    let first = "# Left by Regent, which does not manage this cluster any more.\n\
+                 local all postgres peer\n";
+    let open = text_of(options, &Rules::of(options));
+    let lines = open.lines().filter(|line| !line.starts_with('#') && !line.contains(STRANGER));
+    first.to_owned() + &lines.map(|line| format!("{line}\n")).collect::<String>()
+}
+
+/// Puts a list in use: the open one but for some, or the closed one. A line break in an option is
+/// refused.
+pub(crate) fn put(
+    options: &Options,
+    open: Option<&[Override]>,
+    owner: Owner,
+) -> Result<(), DiskError> {
+    let rules = Rules::of(options);
+    let lines = rules.peers.iter().chain(&rules.clients);
+    if let Some(bad) = lines.into_iter().find(|l| l.contains(['\n', '\r'])) {
+        return Err(DiskError::Setting(format!("an access rule has a line break: {bad:?}")));
+    }
+    let text = match open {
+        Some(refused) => open_text(options, &rules, refused),
+        None => closed_text(options, &rules),
+    };
+    let text = options.shared.admitted.lock().values().cloned().collect::<String>() + &text;
+    durable::write_unsynced(&options.data_dir.join(IN_USE), &text, owner)
+}
+
+/// Whether the file in use is the closed list.
+pub(crate) fn is_closed(options: &Options) -> Result<bool, DiskError> {
+    let in_use = durable::read(&options.data_dir.join(IN_USE))?;
+    let plain = |text: &str| without(Purpose::Repair, &without(Purpose::Upgrade, text));
+    Ok(in_use.is_some_and(|text| plain(&text) == closed_rules(options)))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn of(role: &str, database: &str) -> Override {
+        let [role, database, value] = [role, database, "off"].map(str::to_owned);
+        Override { role, database, value }
+    }
+
+    #[test]
+    fn what_is_refused_stands_before_what_is_let_in_and_no_odd_name_lets_more_in() {
+        let mut options = Options::new("data", 5432);
+        options.client_hba = vec!["host all all all scram-sha-256".to_owned()];
+        let refused = [of("app", ""), of("a\"b", "d b"), of("/x\ny", "shop")];
+        let rules = Rules::of(&options);
+        let text = open_text(&options, &rules, &refused);
+        let line = |wanted: &str| text.lines().position(|line| line == wanted);
+        let open = line("host all all all scram-sha-256").unwrap();
+        for wanted in [
+            "host all \"app\" all reject",
+            "host \"d b\" \"a\"\"b\" all reject",
+            "host \"shop\" all all reject",
+            "local all \"app\" reject",
+        ] {
+            assert!(line(wanted).unwrap() < open, "{wanted}: {text}");
+        }
+        // The open list can be told from the closed one even if it refuses every role.
+        let all = open_text(&options, &rules, &[of("", "")]);
+        let at = |text: &str| all.find(text).unwrap();
+        assert!(at(STRANGER) < at("host all all all reject"), "{all}");
+    }
+}

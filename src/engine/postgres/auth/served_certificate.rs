@@ -1,0 +1,153 @@
+//! The certificate that the server really serves. PostgreSQL reads a renewed file only at a reload.
+
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::client::danger::{
+    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
+};
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme, crypto};
+
+use crate::engine::Postmaster;
+use crate::error::{ChangeError, SqlError};
+use crate::postgres::config::reload_proof;
+use crate::postgres::connection::link::get;
+use crate::postgres::instance::Postgres;
+use crate::postgres::replication::protocol::SSL_REQUEST;
+
+const WITHIN: Duration = Duration::from_secs(5);
+/// The certificate comes first.
+const FILES: &str =
+    "SELECT ARRAY[current_setting('ssl_cert_file'), current_setting('ssl_key_file'),
+  current_setting('ssl_ca_file'), current_setting('ssl_crl_file')] AS files,
+  pg_postmaster_start_time()::text AS started WHERE current_setting('ssl') = 'on'";
+
+/// What a server serves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Served {
+    /// The file that it is to serve.
+    pub file: PathBuf,
+    /// The certificate that clients get, in DER.
+    pub certificate: Vec<u8>,
+    /// The file has another certificate, and a reload did not change that.
+    pub is_stale: bool,
+    started: String,
+    stamps: Vec<Option<(u64, i64, i64)>>,
+}
+
+/// Accepts each certificate. The connection only reads the certificate, and never carries a login.
+#[derive(Debug)]
+struct Reader;
+
+impl ServerCertVerifier for Reader {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Ok(HandshakeSignatureValid::assertion())
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+async fn handshake(port: u16) -> io::Result<Vec<u8>> {
+    let mut tcp = TcpStream::connect(("127.0.0.1", port)).await?;
+    tcp.write_all(&SSL_REQUEST).await?;
+    if tcp.read_u8().await? != b'S' {
+        return Err(io::Error::other("the server refuses TLS"));
+    }
+    let config = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(Reader))
+        .with_no_client_auth();
+    let name = tcp.peer_addr()?.ip().into();
+    let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await?;
+    let first = stream.get_ref().1.peer_certificates().and_then(<[_]>::first).map(|it| it.to_vec());
+    // Otherwise the server logs the end of the connection as an error.
+    let _ = stream.shutdown().await;
+    first.ok_or_else(|| io::Error::other("the server shows no certificate"))
+}
+
+impl Postgres {
+    /// The certificate that the server serves, after a reload if one of its files for TLS has changed since
+    /// the `last` look. `None`: the server has no TLS. While nothing changes, this costs one small
+    /// question.
+    ///
+    /// # Errors
+    /// When the server does not answer.
+    pub async fn served(
+        &self,
+        last: Option<&Served>,
+        postmaster: &dyn Postmaster,
+    ) -> Result<Option<Served>, ChangeError> {
+        let by = Instant::now() + WITHIN;
+        let rows = self.monitor(by).await?.rows_again("read the files for TLS", FILES, by).await?;
+        let Some(row) = rows.first() else { return Ok(None) };
+        let (names, started): (Vec<String>, String) = (get(row, "files")?, get(row, "started")?);
+        let (file, stamps, on_disk) = self
+            .disk(move |options, _| {
+                let stamp = |name: &String| {
+                    let meta =
+                        options.data_dir.join(name).metadata().ok().filter(|it| it.is_file())?;
+                    Some((meta.ino(), meta.ctime(), meta.ctime_nsec()))
+                };
+                let file = options.data_dir.join(&names[0]);
+                let stamps: Vec<_> = names.iter().map(stamp).collect();
+                let on_disk = CertificateDer::from_pem_file(&file).ok().map(|it| it.to_vec());
+                Ok((file, stamps, on_disk))
+            })
+            .await?;
+        let last = last.filter(|last| last.started == started);
+        if let Some(last) = last.filter(|last| last.stamps == stamps) {
+            return Ok(Some(last.clone()));
+        }
+        let read = async || {
+            let ended = timeout_at(by, handshake(self.options.port)).await;
+            ended.map_err(|_| SqlError::TimedOut("a handshake"))?.map_err(ChangeError::Upstream)
+        };
+        let mut certificate = read().await?;
+        if last.is_some() || on_disk.as_ref() != Some(&certificate) {
+            tracing::info!(file = %file.display(), "a file for TLS has changed; reloading PostgreSQL");
+            postmaster.reload().await.map_err(ChangeError::Signal)?;
+            reload_proof::signals_are_done(&self.options, by).await?;
+            certificate = read().await?;
+        }
+        let is_stale = on_disk.as_ref() != Some(&certificate);
+        Ok(Some(Served { file, certificate, is_stale, started, stamps }))
+    }
+}

@@ -1,0 +1,136 @@
+//! TLS between instances: the certificate of a server, and the authorities that the others trust.
+//!
+//! There is only one way, the one that proves the server's identity. Each server has a certificate
+//! that names its host. Each instance that connects checks authority and name (`verify-full`).
+//! Sessions of the agent with its own server use loopback and need no TLS.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream as Wrapped;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use crate::error::DiskError;
+
+/// Files of one instance, in PEM.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// The server's certificate chain; it names the host that the instance is declared with.
+    pub cert: PathBuf,
+    /// Its private key, for the server's user alone.
+    pub key: PathBuf,
+    /// Authorities of the other instances' certificates.
+    pub ca: PathBuf,
+}
+
+impl TlsFiles {
+    /// What a connection string says of it, with a blank before it.
+    pub(crate) fn words(&self) -> String {
+        let ca = crate::postgres::config::quoting::conn_value(&self.ca.to_string_lossy());
+        format!(" sslmode=verify-full sslrootcert={ca}")
+    }
+
+    /// Makes sessions that trust these authorities. Each call reads the file: it may be replaced.
+    pub(crate) fn connector(&self) -> Result<Secure, DiskError> {
+        Secure::trusting(&self.ca)
+    }
+}
+
+/// Makes sessions with servers that must prove their identity.
+#[derive(Clone)]
+pub(crate) struct Secure(TlsConnector);
+
+impl Secure {
+    /// Trusts the authorities in this file.
+    pub(crate) fn trusting(ca: &Path) -> Result<Self, DiskError> {
+        let bad = |what: &str| DiskError::Unreadable { what: what.to_owned(), path: ca.to_owned() };
+        let mut roots = RootCertStore::empty();
+        let certificates = CertificateDer::pem_file_iter(ca).map_err(|_| bad("an authority"))?;
+        for certificate in certificates {
+            let certificate = certificate.map_err(|_| bad("an authority"))?;
+            roots.add(certificate).map_err(|_| bad("an authority"))?;
+        }
+        if roots.is_empty() {
+            return Err(bad("any authority"));
+        }
+        let provider = Arc::new(tokio_rustls::rustls::crypto::ring::default_provider());
+        let config = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|_| bad("a protocol for it"))?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        Ok(Self(TlsConnector::from(Arc::new(config))))
+    }
+}
+
+/// A session's bytes.
+pub(crate) struct Wire<S>(Wrapped<S>);
+
+/// One handshake.
+pub(crate) struct Handshake(TlsConnector, ServerName<'static>);
+
+type Shaking<S> = Pin<Box<dyn Future<Output = io::Result<Wire<S>>> + Send>>;
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> MakeTlsConnect<S> for Secure {
+    type Stream = Wire<S>;
+    type TlsConnect = Handshake;
+    type Error = io::Error;
+
+    fn make_tls_connect(&mut self, host: &str) -> io::Result<Handshake> {
+        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+        Ok(Handshake(self.0.clone(), name))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> TlsConnect<S> for Handshake {
+    type Stream = Wire<S>;
+    type Error = io::Error;
+    type Future = Shaking<S>;
+
+    fn connect(self, stream: S) -> Shaking<S> {
+        Box::pin(async move { Ok(Wire(self.0.connect(self.1, stream).await?)) })
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream for Wire<S> {
+    fn channel_binding(&self) -> ChannelBinding {
+        // The certificate is checked against name and authority: that is what ties the session.
+        ChannelBinding::none()
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Wire<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_read(cx, into)
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Wire<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}

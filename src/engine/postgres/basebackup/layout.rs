@@ -1,0 +1,318 @@
+//! Where the parts of a copy go: data directory, WAL, tablespaces.
+//!
+//! The copy is made beside the data directory, and takes its name at the end. A mount point cannot be
+//! renamed, so there the copy is made inside, and its files are moved up. WAL and tablespaces outside of the
+//! data directory keep their disks: a copy gets new directories there, with a number in their names, and the
+//! links lead to these.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+use super::origin::{Origin, Space};
+use super::owned;
+use super::paths::{INSIDE, OUTDATED, beside, failed, is_mount, is_wal};
+use crate::error::{DiskError, RebuildError};
+use crate::postgres::config::host_files;
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::pgdata::pg_control;
+
+/// Between the name of a directory and the number of the copy.
+const NUMBER: &str = ".regent-";
+/// Directories that copies were given outside of the data directory: they are this instance's to remove.
+const RECORD: &str = "directories";
+
+/// The directories of one copy.
+#[derive(Debug, Default)]
+pub(super) struct Layout {
+    pub new: PathBuf,
+    /// The data directory stays, and gets other files.
+    pub inside: bool,
+    pub wal: Option<PathBuf>,
+    /// Where the source has a tablespace, and where this copy has it.
+    pub spaces: Vec<(PathBuf, PathBuf)>,
+}
+
+/// Whether a new directory can be made beside `dir`, on the same disk.
+pub(crate) fn has_room_beside(dir: &Path, owner: Owner) -> bool {
+    let probe = beside(dir, ".regent-probe");
+    let made = !is_mount(dir) && durable::make_dir(&probe, owner).is_ok();
+    if made {
+        let _ = fs::remove_dir(&probe);
+    }
+    made
+}
+
+/// Why the kernel would refuse to rename a directory that exists; `None`: nothing is known against it.
+pub(crate) fn why_stuck(dir: &Path) -> Option<String> {
+    let look = |path| statx(CWD, path, AtFlags::empty(), StatxFlags::BASIC_STATS).ok();
+    let parent = durable::parent(dir);
+    let (own, above, me) = (look(dir)?, look(parent)?, rustix::process::geteuid());
+    let is_fixed = (own.stx_attributes | above.stx_attributes)
+        .intersects(StatxAttributes::IMMUTABLE | StatxAttributes::APPEND);
+    let is_sticky = above.stx_mode & 0o1000 != 0;
+    let why = if is_mount(dir) {
+        "keep the data one directory below its mount point".to_owned()
+    } else if is_fixed {
+        "it or its parent is immutable or append-only (chattr)".to_owned()
+    } else if rustix::fs::access(parent, Access::WRITE_OK).is_err()
+        || is_sticky && !me.is_root() && ![own.stx_uid, above.stx_uid].contains(&me.as_raw())
+    {
+        format!("let the agent's user write to {}", parent.display())
+    } else {
+        return None;
+    };
+    Some(format!("{} cannot be renamed: {why}", dir.display()))
+}
+
+/// A directory without the number of a copy.
+fn plain(dir: &Path) -> PathBuf {
+    let name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    match name.rsplit_once(NUMBER) {
+        Some((first, number)) if !first.is_empty() && number.parse::<u32>().is_ok() => {
+            dir.with_file_name(first)
+        }
+        _ => dir.to_owned(),
+    }
+}
+
+/// The first of `dir`, `dir.regent-1`, ... that has no files.
+fn unused(dir: &Path) -> Result<PathBuf, DiskError> {
+    let plain = plain(dir);
+    let is_free = |dir: &Path| match fs::read_dir(dir) {
+        Ok(mut entries) => Ok(entries.next().is_none() && !is_mount(dir)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+        Err(error) => Err(failed("list", dir)(error)),
+    };
+    let mut dir = plain.clone();
+    for number in 1u32.. {
+        if is_free(&dir)? {
+            break;
+        }
+        dir = beside(&plain, &format!("{NUMBER}{number}"));
+    }
+    Ok(dir)
+}
+
+fn record(options: &Options) -> PathBuf {
+    options.state_dir.join(RECORD)
+}
+
+fn recorded(options: &Options) -> Result<Vec<PathBuf>, DiskError> {
+    let text = durable::read(&record(options))?.unwrap_or_default();
+    Ok(text.lines().map(PathBuf::from).collect())
+}
+
+fn note(options: &Options, all: &[PathBuf], owner: Owner) -> Result<(), DiskError> {
+    let line = |dir: &PathBuf| format!("{}\n", dir.display());
+    durable::make_dir(&options.state_dir, owner)?;
+    durable::write_if_other(&record(options), &all.iter().map(line).collect::<String>(), owner)
+}
+
+/// Where the WAL of a new data directory goes, if that is outside of it.
+fn wal_dir(options: &Options) -> Result<Option<PathBuf>, DiskError> {
+    let Some(dir) = host_files::wal_link(options)?.or_else(|| options.wal_dir.clone()) else {
+        return Ok(None);
+    };
+    let dir = plain(&dir);
+    unused(&if is_mount(&dir) { dir.join("wal") } else { dir }).map(Some)
+}
+
+/// The same for a new cluster: makes the directory, and records it.
+pub(crate) fn first_wal_dir(options: &Options, owner: Owner) -> Result<Option<PathBuf>, DiskError> {
+    let Some(dir) = wal_dir(options)? else { return Ok(None) };
+    let mut outside = recorded(options)?;
+    outside.push(dir.clone());
+    note(options, &outside, owner)?;
+    durable::make_dir(&dir, owner)?;
+    Ok(Some(dir))
+}
+
+impl Layout {
+    /// Chooses and makes the directories. Those outside are recorded before they are made.
+    pub(super) fn make(
+        options: &Options,
+        origin: &Origin,
+        owner: Owner,
+    ) -> Result<Self, RebuildError> {
+        let dir = &options.data_dir;
+        let inside = dir.is_dir() && (why_stuck(dir).is_some() || !has_room_beside(dir, owner));
+        let new = if inside { dir.join(INSIDE) } else { beside(dir, ".regent-copy") };
+        let mut layout = Self { new, inside, ..Self::default() };
+        let mut outside = recorded(options)?;
+        // WAL that this data directory links to belongs to this instance alone.
+        outside.extend(host_files::wal_link(options)?);
+        layout.wal = wal_dir(options)?;
+        for Space { name, at, .. } in &origin.spaces {
+            let here = options.tablespaces.get(&plain(at)).cloned().unwrap_or_else(|| at.clone());
+            let parent = durable::parent(&here);
+            if !parent.is_dir() {
+                return Err(RebuildError::NoPlace { space: name.clone(), dir: parent.to_owned() });
+            }
+            layout.spaces.push((at.clone(), unused(&here)?));
+        }
+        let mine = layout.wal.iter().chain(layout.spaces.iter().map(|(_, here)| here));
+        outside.extend(mine.cloned());
+        outside.sort();
+        outside.dedup();
+        note(options, &outside, owner)?;
+        for (_, here) in &layout.spaces {
+            durable::make_dir(here, owner)?;
+        }
+        if let Some(wal) = &layout.wal {
+            durable::make_dir(wal, owner)?;
+        }
+        if inside {
+            fit_mount(dir, owner)?;
+        }
+        remove_tree(&layout.new)?;
+        durable::make_dir(&layout.new, owner)?;
+        Ok(layout)
+    }
+
+    /// All directories that the copy fills.
+    pub(super) fn dirs(&self) -> Vec<PathBuf> {
+        let spaces = self.spaces.iter().map(|(_, here)| here.clone());
+        [self.new.clone()].into_iter().chain(self.wal.clone()).chain(spaces).collect()
+    }
+}
+
+/// PostgreSQL wants its directory for itself. A new file system belongs to root, and all may read it.
+fn fit_mount(dir: &Path, owner: Owner) -> Result<(), DiskError> {
+    use std::os::unix::fs::PermissionsExt;
+    let meta = fs::metadata(dir).map_err(failed("look at", dir))?;
+    if meta.permissions().mode() & 0o027 != 0 {
+        let private = fs::Permissions::from_mode(0o700);
+        fs::set_permissions(dir, private).map_err(failed("change the mode of", dir))?;
+    }
+    match owner {
+        Some((uid, gid)) => std::os::unix::fs::chown(dir, Some(uid), Some(gid))
+            .map_err(failed("change the owner of", dir)),
+        None => Ok(()),
+    }
+}
+
+pub(crate) fn remove_tree(dir: &Path) -> Result<(), DiskError> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("remove", dir)(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Where the links of a data directory lead: its WAL and its tablespaces.
+fn links(dir: &Path) -> Vec<PathBuf> {
+    let spaces = dir.join("pg_tblspc");
+    let names = durable::names(&spaces).unwrap_or_default();
+    let links = names.into_iter().map(|name| spaces.join(name)).chain([dir.join("pg_wal")]);
+    links.filter_map(|link| durable::link_target(&link)).map(|target| real(&target)).collect()
+}
+
+fn real(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| path.to_owned())
+}
+
+/// The links of all clusters in and beside the data directory, also of those that operators have put there.
+fn linked(options: &Options, except: Option<&Path>) -> Vec<PathBuf> {
+    let (dir, parent) = (&options.data_dir, durable::parent(&options.data_dir));
+    let mut homes = vec![dir.clone(), dir.join(OUTDATED), dir.join(INSIDE)];
+    homes.extend(
+        durable::names(parent).unwrap_or_default().into_iter().map(|name| parent.join(name)),
+    );
+    homes
+        .iter()
+        .filter(|home| Some(home.as_path()) != except)
+        .flat_map(|home| links(home))
+        .collect()
+}
+
+/// Clears the directories outside that copies were given and no copy here links to any more. A tablespace
+/// that PostgreSQL made is left: on a host with several instances it may be another one's.
+pub(crate) fn tidy(options: &Options, owner: Owner) -> Result<(), DiskError> {
+    let live = linked(options, None);
+    let (stay, go): (Vec<_>, Vec<_>) =
+        recorded(options)?.into_iter().partition(|dir| live.contains(&real(dir)));
+    let version = pg_control::data_version(&options.data_dir).ok().flatten();
+    go.iter().try_for_each(|dir| clear(dir, version))?;
+    note(options, &stay, owner)
+}
+
+/// Removes a recorded cluster that lies beside the data directory, and the WAL that it alone links to.
+pub(crate) fn remove_beside(options: &Options, dir: &Path, owner: Owner) -> Result<(), DiskError> {
+    let live = linked(options, Some(dir));
+    if let Some(wal) =
+        durable::link_target(&dir.join("pg_wal")).filter(|it| !live.contains(&real(it)))
+    {
+        clear(&wal, None)?;
+    }
+    owned::remove_cluster(options, dir, owner)
+}
+
+/// Removes the WAL in a directory, and the tablespace of that major version. Then removes the directory if
+/// it is empty.
+fn clear(dir: &Path, version: Option<u32>) -> Result<(), DiskError> {
+    let space = version.map(|version| format!("PG_{version}_"));
+    let is_ours =
+        |name: &String| is_wal(name) || space.as_ref().is_some_and(|it| name.starts_with(it));
+    for name in durable::names(dir)?.into_iter().filter(is_ours) {
+        owned::remove_entry(&dir.join(name))?;
+    }
+    // A mount point stays, and so does a directory with other files.
+    let _ = fs::remove_dir(dir);
+    Ok(())
+}
+
+/// Removes what an interrupted copy left inside of a data directory: other instances would copy it.
+pub(crate) fn remove_unfinished(dir: &Path) -> Result<(), DiskError> {
+    [INSIDE, OUTDATED].iter().try_for_each(|name| remove_tree(&dir.join(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_of_a_copy_has_a_number_and_the_next_copy_does_not_add_another() {
+        let of = |path: &str| plain(Path::new(path)).display().to_string();
+        assert_eq!(of("/disk2/ts.regent-3"), "/disk2/ts");
+        assert_eq!(of("/disk2/ts"), "/disk2/ts");
+        assert_eq!(of("/disk2/ts.regent-x"), "/disk2/ts.regent-x");
+    }
+
+    #[test]
+    fn a_directory_of_outdated_wal_keeps_what_is_no_wal_and_a_relative_link_counts() {
+        let dir = std::env::temp_dir().join(format!("regent-layout-{}", rand::random::<u64>()));
+        let options = Options::new(dir.join("data"), 5432);
+        let (old, live, segment) = (dir.join("old"), dir.join("live"), "000000010000000000000002");
+        for made in [&old.join("archive"), &live, &options.data_dir] {
+            fs::create_dir_all(made).expect("a directory");
+        }
+        let files = [old.join(segment), old.join("archive").join(segment), live.join(segment)];
+        files.iter().for_each(|file| fs::write(file, "").expect("a file"));
+        std::os::unix::fs::symlink("../live/", options.data_dir.join("pg_wal")).expect("a link");
+        note(&options, &[old, live], None).expect("a record");
+        tidy(&options, None).expect("tidy");
+        let left = files.map(|file| file.exists());
+        fs::remove_dir_all(&dir).expect("it is there");
+        assert_eq!(left, [false, true, true]);
+    }
+
+    #[test]
+    fn what_no_copy_links_to_is_removed_and_nothing_else() {
+        let dir = std::env::temp_dir().join(format!("regent-layout-{}", rand::random::<u64>()));
+        let options = Options::new(dir.join("data"), 5432);
+        let (old, new, own) = (dir.join("ts.regent-1"), dir.join("ts.regent-2"), dir.join("ts"));
+        for made in [&old, &new, &own, &options.state_dir, &options.data_dir.join("pg_tblspc")] {
+            fs::create_dir_all(made).expect("a directory");
+        }
+        std::os::unix::fs::symlink(&new, options.data_dir.join("pg_tblspc/1")).expect("a link");
+        note(&options, &[old.clone(), new.clone()], None).expect("a record");
+        tidy(&options, None).expect("tidy");
+        let left = [old.exists(), new.exists(), own.exists()];
+        let known = recorded(&options);
+        fs::remove_dir_all(&dir).expect("it is there");
+        assert_eq!((left, known.expect("a record")), ([false, true, true], vec![new]));
+    }
+}

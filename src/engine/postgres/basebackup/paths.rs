@@ -1,0 +1,63 @@
+//! Names, sizes and kinds of the directories that a clone touches.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+
+use crate::error::DiskError;
+use crate::postgres::wal::disk_probe;
+
+/// In a data directory that is a mount point: the copy while it is made, and what was there before.
+pub(crate) const INSIDE: &str = "regent.copy";
+
+pub(crate) const OUTDATED: &str = "regent.outdated";
+
+/// What a file system has of itself in its first directory.
+pub(crate) const LOST: &str = "lost+found";
+
+/// Names in a data directory that are no data.
+pub(crate) fn is_nothing(name: &str) -> bool {
+    [INSIDE, OUTDATED, LOST].contains(&name)
+}
+
+/// Whether a directory cannot be renamed, because a file system is mounted there.
+pub(crate) fn is_mount(dir: &Path) -> bool {
+    let seen = statx(CWD, dir, AtFlags::empty(), StatxFlags::BASIC_STATS);
+    seen.is_ok_and(|seen| seen.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+pub(crate) fn is_wal(name: &str) -> bool {
+    let digits = name.bytes().take_while(|it| matches!(it, b'0'..=b'9' | b'A'..=b'F')).count();
+    let ending = name[digits..].trim_end_matches(regent_files::TEMPORARY);
+    digits == 24 && (["", ".partial"].contains(&ending) || ending.ends_with(".backup"))
+        || digits == 8 && ending == ".history"
+        || ["archive_status", "summaries", "RECOVERYXLOG", "RECOVERYHISTORY", disk_probe::FILE]
+            .contains(&name)
+        || name.starts_with("xlogtemp.")
+}
+
+pub(crate) fn beside(dir: &Path, ending: &str) -> PathBuf {
+    let mut name = dir.file_name().unwrap_or_default().to_owned();
+    name.push(ending);
+    dir.with_file_name(name)
+}
+
+pub(crate) fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
+    let path = path.to_owned();
+    move |source| DiskError::Io { what, path, source }
+}
+
+/// Bytes of all files below; what vanishes meanwhile counts as nothing. Links are not followed.
+pub(crate) fn bytes_below(dir: &Path) -> u64 {
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
+    entries
+        .flatten()
+        .map(|entry| match entry.metadata() {
+            Ok(meta) if meta.is_dir() => bytes_below(&entry.path()),
+            Ok(meta) => meta.blocks() * 512,
+            Err(_) => 0,
+        })
+        .sum()
+}

@@ -1,0 +1,208 @@
+//! Letting clients in and keeping them out: the access list, a reload, and a proof of each.
+//!
+//! **When no client is in.** The server turns a stranger away: so the postmaster has read the
+//! closed list, and each process that it makes from then on obeys that list. Sessions from before
+//! are ended.
+//!
+//! A process from before may still be logging in. It is in no view, and can take as long as it
+//! likes to send a password. It is found among the postmaster's children, and is ended too. A
+//! promotion depends on that: such a session would write before the epoch does.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use crate::engine::Postmaster;
+use crate::error::ChangeError;
+use crate::facts::Override;
+use crate::postgres::Programs;
+use crate::postgres::auth::pg_hba;
+use crate::postgres::config::managed;
+use crate::postgres::connection::link::{self, Link, get, pause};
+use crate::postgres::instance::Postgres;
+
+/// Sessions that are not Regent's.
+const CLIENTS: &str = "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
+  WHERE a.backend_type = 'client backend'
+    AND coalesce(a.usename, '') NOT IN ('regent_agent', 'regent_replication', 'regent_rewind')";
+/// A session of a superuser is not this role's to end; the process is ended through the fencer.
+const END: &str = "SELECT a.pid, coalesce(r.rolsuper, true) AS by_signal,
+  CASE WHEN coalesce(r.rolsuper, true) THEN false ELSE pg_terminate_backend(a.pid) END AS told";
+
+/// Streams of others, on a standby on which they leave few places. The other instances come to it when it is
+/// promoted, and its first commit waits for them.
+const CROWD: &str = "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
+  WHERE a.backend_type = 'walsender' AND a.usename <> 'regent_replication' AND pg_is_in_recovery()
+    AND (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'walsender')
+      > current_setting('max_wal_senders')::int - 8";
+
+/// Ends all sessions that are not Regent's; how many there were.
+pub(crate) async fn end_sessions(
+    link: &Link,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<usize, ChangeError> {
+    end(link, CLIENTS, postmaster, by).await
+}
+
+async fn end(
+    link: &Link,
+    whose: &str,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<usize, ChangeError> {
+    let rows = link.rows("end the sessions of clients", &format!("{END} {whose}"), by).await?;
+    for row in &rows {
+        if get::<bool>(row, "by_signal")? {
+            let pid = get::<i32>(row, "pid")?;
+            postmaster.terminate(pid).await.map_err(ChangeError::Signal)?;
+        }
+    }
+    Ok(rows.len())
+}
+
+/// Which clients get in.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Doors<'a> {
+    /// None.
+    Closed,
+    /// All that the access rules name, to a standby that refuses their queries.
+    Greeting,
+    /// All that the access rules name, but for these.
+    Open(&'a [Override]),
+}
+
+/// Puts the access list and the settings for `doors` on disk. The server reads both at its next reload.
+pub(crate) async fn put(pg: &Postgres, doors: Doors<'_>) -> Result<(), ChangeError> {
+    let (open, greets) = match doors {
+        Doors::Closed => (None, false),
+        Doors::Greeting => (Some(Vec::new()), true),
+        Doors::Open(refused) => (Some(refused.to_vec()), false),
+    };
+    let work = move |options: &_, programs: &Programs| {
+        managed::refuse_queries(options, greets, programs.owner)?;
+        pg_hba::put(options, open.as_deref(), programs.owner)
+    };
+    Ok(pg.change(work).await?)
+}
+
+/// Puts an open list in use, and waits until a stranger is asked for a password.
+pub(crate) async fn open(
+    pg: &Postgres,
+    doors: Doors<'_>,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<(), ChangeError> {
+    put(pg, doors).await?;
+    postmaster.reload().await.map_err(ChangeError::Signal)?;
+    loop {
+        match link::lets_clients_in(&pg.options, by).await? {
+            Some(true) => return Ok(()),
+            // Full, and of clients: they got in.
+            None if has_clients(pg, by).await? => return Ok(()),
+            _ => pause(by, "the server lets clients in").await?,
+        }
+    }
+}
+
+async fn has_clients(pg: &Postgres, by: Instant) -> Result<bool, ChangeError> {
+    let sql = format!("SELECT EXISTS (SELECT {CLIENTS}) AS are_there");
+    let row = pg.monitor(by).await?.row("look for clients", &sql, by).await?;
+    Ok(get(&row, "are_there")?)
+}
+
+/// Puts the closed list in use, waits until a stranger is turned away, and ends all sessions, also
+/// those that are only logging in.
+pub(crate) async fn close(
+    pg: &Postgres,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<(), ChangeError> {
+    put(pg, Doors::Closed).await?;
+    postmaster.reload().await.map_err(ChangeError::Signal)?;
+    let link = pg.monitor(by).await?;
+    loop {
+        match link::lets_clients_in(&pg.options, by).await? {
+            Some(false) => break,
+            Some(true) => {}
+            // The server is full. Ending the sessions of clients makes room for the question.
+            None => drop(end_sessions(&link, postmaster, by).await?),
+        }
+        pause(by, "the server keeps clients out").await?;
+    }
+    let mut entering = unlisted(&link, postmaster, by).await?;
+    for pid in &entering {
+        postmaster.terminate(*pid).await.map_err(ChangeError::Signal)?;
+    }
+    loop {
+        // A process that logged in after all is in the view now, and leaves `entering`. Each
+        // process from before was in `entering`, or is in every view until it ends. So one empty
+        // view is enough.
+        if !entering.is_empty() {
+            let now = unlisted(&link, postmaster, by).await?;
+            entering.retain(|pid| now.contains(pid));
+        }
+        if end_sessions(&link, postmaster, by).await? == 0 && entering.is_empty() {
+            end(&link, CROWD, postmaster, by).await?;
+            return Ok(());
+        }
+        pause(by, "the sessions of clients end").await?;
+    }
+}
+
+/// Processes of the server that are in no view: they log in, or start, or never are.
+async fn unlisted(
+    link: &Link,
+    postmaster: &dyn Postmaster,
+    by: Instant,
+) -> Result<BTreeSet<i32>, ChangeError> {
+    let children = postmaster.children().await.map_err(ChangeError::Signal)?;
+    let sql = "SELECT pid, current_setting('cluster_name') AS cluster FROM pg_stat_activity";
+    let rows = link.rows("list the processes", sql, by).await?;
+    let mut listed = BTreeSet::new();
+    let mut cluster = String::new();
+    for row in &rows {
+        listed.insert(get::<i32>(row, "pid")?);
+        cluster = get(row, "cluster")?;
+    }
+    let unlisted = children.into_iter().filter(|child| !listed.contains(&child.pid));
+    Ok(unlisted.filter(|it| may_log_in(&it.title, &cluster)).map(|it| it.pid).collect())
+}
+
+/// Whether a process that stands in no view may be one that logs in. Others stand in none either: the
+/// server's own in some versions, and workers of extensions that use no database (`pg_prewarm`'s leader).
+/// A login is told by where it comes from, which its title has: `[local]`, or an address and a port.
+fn may_log_in(title: &str, cluster: &str) -> bool {
+    // A process has its parent's title until it has read which role logs in.
+    let Some(title) = title.strip_prefix("postgres: ") else { return true };
+    let own = format!("{cluster}: ");
+    let title = title.strip_prefix(own.as_str()).unwrap_or(title);
+    let is_port = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    title.split_whitespace().any(|word| {
+        let port = word.strip_suffix(')').and_then(|word| word.rsplit_once('('));
+        word == "[local]" || port.is_some_and(|(host, port)| !host.is_empty() && is_port(port))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::may_log_in;
+
+    #[test]
+    fn who_logs_in_is_told_from_what_has_no_session() {
+        for (title, may) in [
+            ("postgres: logger ", false),
+            ("postgres: main: stats collector", false),
+            ("postgres: archiver last was 000000010000000000000003", false),
+            ("postgres: main: autoprewarm leader ", false),
+            ("postgres: pg_cron launcher (idle)", false),
+            ("postgres: logger app 10.0.0.1(5123) authentication", true),
+            ("postgres: app app [local] authentication", true),
+            ("postgres: main: a b c d ::1(40112) startup", true),
+            ("postgres: app app db-2.example.org(40112) initializing", true),
+            ("/usr/lib/postgresql/15/bin/postgres -D /data", true),
+        ] {
+            assert_eq!(may_log_in(title, "main"), may, "{title}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! What the application would meet on this instance: a login to each database, and the service's own check.
+//!
+//! The standbys have the primary's data, and other hosts. A locale, a library or an extension that only one
+//! host lacks shows at the application's first login, and not in the agent's own database.
+
+use std::time::Duration;
+
+use regent_core::spec::Check;
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::{Config, SimpleQueryMessage};
+
+use crate::checks::Health;
+use crate::error::SqlError;
+use crate::orders::Source;
+use crate::postgres::auth::passfile;
+use crate::postgres::config::{alter_system, libraries};
+use crate::postgres::connection::link::{self, For, Link, get};
+use crate::postgres::instance::Postgres;
+use crate::postgres::names::AGENT;
+
+/// The bound on one database.
+const WITHIN: Duration = Duration::from_secs(10);
+/// The first version that records the version of a database's collation.
+const RECORDS_COLLATION: u32 = 15;
+/// Classes of SQLSTATE that speak of the host: a bad value, a file, the configuration, an internal error. A
+/// missing right, a full server or a database that was just dropped say nothing of the application's login.
+const OF_THE_HOST: [&str; 4] = ["22", "58", "F0", "XX"];
+/// PostgreSQL refuses writes at 2.14 billion, and an emergency vacuum begins at 1.6 billion.
+const OLDEST_AGE: i32 = 1_800_000_000;
+
+const INPUTS: &str = "SELECT concat(pg_postmaster_start_time(),
+  (SELECT hashtext(string_agg(concat(oid, datname, datallowconn), ',' ORDER BY oid)) FROM pg_database),
+  (SELECT hashtext(string_agg(concat(setconfig, rolcanlogin), ',' ORDER BY setdatabase, setrole))
+     FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole)) AS inputs";
+const DATABASES: &str =
+    "SELECT datname::text AS name, datallowconn AND NOT datistemplate AS is_used,
+  greatest(age(datfrozenxid), mxid_age(datminmxid)) AS age FROM pg_database ORDER BY 1";
+const OF_ROLES: &str = "SELECT split_part(it, '=', 1) AS key, split_part(it, '=', 2) AS list,
+    min(concat('role ' || r.rolname || ': ', 'database ' || d.datname || ': ')) AS whose
+  FROM pg_db_role_setting s LEFT JOIN pg_roles r ON r.oid = s.setrole
+    LEFT JOIN pg_database d ON d.oid = s.setdatabase, unnest(setconfig) it
+  WHERE it ~ '^(session|local)_preload_libraries=' AND r.rolcanlogin IS NOT FALSE
+    AND d.datallowconn IS NOT FALSE GROUP BY 1, 2";
+const DIFFERENCES: &str = "WITH used AS MATERIALIZED (SELECT oid, collname, collversion FROM pg_collation
+    WHERE collversion IS NOT NULL
+      AND oid IN (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass))
+  SELECT format('this host lacks the extension %s', extname) AS what FROM pg_extension
+    WHERE extname NOT IN (SELECT name FROM pg_available_extensions)
+  UNION ALL SELECT format('its collation %s has version %s, and this host has %s', collname, collversion,
+      pg_collation_actual_version(oid)) FROM used
+    WHERE collversion <> pg_collation_actual_version(oid)";
+
+/// The server's words, if the error is the host's.
+fn fault_of_host(error: &SqlError) -> Option<String> {
+    let (SqlError::Connect(source) | SqlError::Statement { source, .. }) = error else {
+        return None;
+    };
+    let error = source.as_db_error()?;
+    let detail = error.detail().map(|it| format!(": {it}")).unwrap_or_default();
+    let counts = OF_THE_HOST.iter().any(|class| error.code().code().starts_with(class));
+    counts.then(|| format!("{}{detail}", error.message()))
+}
+
+impl Postgres {
+    /// A text that changes when [`Self::health`] is worth another run.
+    ///
+    /// # Errors
+    /// When the server does not answer.
+    pub async fn health_inputs(&self) -> Result<String, SqlError> {
+        let by = Instant::now() + WITHIN;
+        let row = self.monitor(by).await?.row_again("list the databases", INPUTS, by).await?;
+        let asked = self.disk(|options, _| alter_system::asked(options)).await?;
+        let lists = libraries::AT_LOGIN.map(|key| asked.get(key));
+        Ok(format!("{} {lists:?}", get::<&str>(&row, "inputs")?))
+    }
+
+    /// Logs in to each database that takes connections, and tries the libraries that a login would load.
+    ///
+    /// # Errors
+    /// When the server does not answer the agent.
+    pub async fn health(&self) -> Result<Health, SqlError> {
+        let by = Instant::now() + WITHIN;
+        // A new session, because a process remembers that a locale was missing.
+        let link = Link::open(&self.options, AGENT, For::Facts, by).await?;
+        let databases = link.rows("list the databases", DATABASES, by).await?;
+        let of_roles = link.rows("list the libraries of roles", OF_ROLES, by).await?;
+        let mut health = Health::default();
+        for row in &databases {
+            let (name, age): (&str, i32) = (get(row, "name")?, get(row, "age")?);
+            if age > OLDEST_AGE {
+                health.wraparound.push(format!(
+                    "database {name} must be vacuumed within {} million transactions",
+                    (i32::MAX - age) / 1_000_000
+                ));
+            }
+            if get(row, "is_used")? {
+                let named = |what: String| format!("database {name}: {what}");
+                match self.differences(&link, name).await {
+                    Ok(all) => health.differs.extend(all.into_iter().map(named)),
+                    Err(why) => health.refuses.extend(why.map(named)),
+                }
+            }
+        }
+        let asked = self.disk(|options, _| alter_system::asked(options)).await?;
+        let of_files =
+            libraries::AT_LOGIN.into_iter().filter_map(|key| Some(("", key, &**asked.get(key)?)));
+        let mut lists: Vec<(&str, &str, &str)> = of_files.collect();
+        for row in &of_roles {
+            lists.push((get(row, "whose")?, get(row, "key")?, get(row, "list")?));
+        }
+        for (whose, key, list) in lists {
+            let why =
+                libraries::fault((&self.options, self.programs()), &asked, (key, list)).await?;
+            health.refuses.extend(why.map(|why| format!("{whose}{why}")));
+        }
+        Ok(health)
+    }
+
+    /// What this host has otherwise than the database expects. The error has the words with which the server
+    /// would refuse the application; `None`: the check has found out nothing.
+    async fn differences(&self, own: &Link, name: &str) -> Result<Vec<String>, Option<String>> {
+        let (by, judged) = (Instant::now() + WITHIN, |error: SqlError| fault_of_host(&error));
+        let of_database = |what: &str| {
+            let name = postgres_protocol::escape::escape_literal(name);
+            format!("SELECT {what} AS what FROM pg_database WHERE datname = {name}")
+        };
+        let mut config = link::config(&self.options, AGENT, For::Facts).map_err(judged)?;
+        let mut rows = match Link::connect(config.dbname(name), by).await.map_err(judged) {
+            Ok(link) => {
+                link.rows("compare the collations", DIFFERENCES, by).await.map_err(judged)?
+            }
+            Err(Some(why)) => return Err(Some(why)),
+            // The site may have revoked CONNECT. Any session can still try the locale.
+            Err(None) => {
+                let sql = "set_config('lc_time', datcollate, true) || set_config('lc_time', datctype, true)";
+                let tried = own.rows("try the locale", &of_database(sql), by).await;
+                let lacks = |why: String| {
+                    format!(
+                        "this host lacks the locale {}",
+                        why.rsplit(": ").next().unwrap_or_default()
+                    )
+                };
+                tried.map(|_| Vec::new()).map_err(|error| judged(error).map(lacks))?
+            }
+        };
+        if self.programs().version >= RECORDS_COLLATION {
+            let actual = "pg_database_collation_actual_version(oid)";
+            let what = format!(
+                "CASE WHEN datcollversion <> {actual} THEN format('its collation has version %s, and this \
+                 host has %s', datcollversion, {actual}) END"
+            );
+            rows.extend(
+                own.rows("compare the collation", &of_database(&what), by).await.map_err(judged)?,
+            );
+        }
+        Ok(rows.iter().filter_map(|row| get::<Option<String>>(row, "what").ok()?).collect())
+    }
+
+    /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it
+    /// fails.
+    pub async fn fails(&self, check: &Check, own: &Source) -> Option<String> {
+        let by = Instant::now() + Duration::from_millis(check.timeout_ms);
+        let mut config = Config::new();
+        let options = format!(
+            "-c default_transaction_read_only=on -c statement_timeout={}",
+            check.timeout_ms
+        );
+        config
+            .user(&check.user)
+            .dbname(&check.database)
+            .application_name("regent check")
+            .options(options);
+        let user = check.user.clone();
+        // The site's rules may let the role in without a password.
+        if let Ok(password) = self.disk(move |it, _| passfile::password(&it.passfile, &user)).await
+        {
+            config.password(password.reveal());
+        }
+        let run = async {
+            let link = Link::reach_with(&self.options, own, config, by).await?;
+            let answer = timeout_at(by, link.client().simple_query(&check.query)).await;
+            let answer = answer.map_err(|_| SqlError::TimedOut("the query"))?;
+            answer.map_err(|source| SqlError::Statement { what: "run the check", source })
+        };
+        let is_false = |it: &SimpleQueryMessage| match it {
+            SimpleQueryMessage::Row(row) => matches!(row.try_get(0), Ok(Some("f"))),
+            _ => false,
+        };
+        match run.await {
+            Ok(answer) => answer.iter().any(is_false).then(|| "its query returns false".to_owned()),
+            Err(error) => Some(error.words()),
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! The files of a PostgreSQL that Regent did not make: its settings and its access rules.
+//!
+//! They are read to say what an adoption replaces. Nothing here judges, and nothing is changed.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use crate::error::DiskError;
+use crate::postgres::pgdata::durable;
+
+/// Settings that say where files are, or how the server was reached: wrong for a server that Regent
+/// starts, so they are put out of force in the copy of the configuration.
+const PLACES: [&str; 4] = ["data_directory", "hba_file", "ident_file", "external_pid_file"];
+
+/// Where the configuration lies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Files {
+    pub config: PathBuf,
+    pub hba: PathBuf,
+    pub ident: PathBuf,
+}
+
+/// The key and the value of a line of `postgresql.conf`; comments and blank lines have none.
+pub(crate) fn setting(line: &str) -> Option<(String, String)> {
+    let line = line.trim_start();
+    let end = line.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '.'))?;
+    let (key, rest) = line.split_at(end);
+    if key.is_empty() {
+        return None;
+    }
+    let rest = rest.trim_start();
+    let rest = rest.strip_prefix('=').unwrap_or(rest).trim_start();
+    let value = match rest.strip_prefix('\'') {
+        Some(quoted) => unquoted(quoted),
+        None => rest.split(['#', ' ', '\t']).next().unwrap_or_default().to_owned(),
+    };
+    Some((key.to_ascii_lowercase(), value))
+}
+
+/// Up to the closing quote; a quote is doubled or has a backslash before it.
+fn unquoted(text: &str) -> String {
+    let mut value = String::new();
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next() {
+        match c {
+            '\\' => value.extend(chars.next()),
+            '\'' if chars.peek() == Some(&'\'') => value.extend(chars.next()),
+            '\'' => break,
+            c => value.push(c),
+        }
+    }
+    value
+}
+
+/// The settings of these texts, the last one of each key; what is included is not read.
+pub(crate) fn settings<'a>(texts: impl IntoIterator<Item = &'a str>) -> BTreeMap<String, String> {
+    let lines = texts.into_iter().flat_map(str::lines);
+    lines.filter_map(setting).filter(|(key, _)| !key.starts_with("include")).collect()
+}
+
+/// The rules of a `pg_hba.conf`, one blank between words.
+pub(crate) fn rules(text: &str) -> Vec<String> {
+    let line = |line: &str| {
+        let words: Vec<_> = line.split('#').next()?.split_whitespace().collect();
+        (!words.is_empty()).then(|| words.join(" "))
+    };
+    text.lines().filter_map(line).collect()
+}
+
+/// Where the files are: as the command line of the last start says, which the server keeps in
+/// `postmaster.opts`, and as the configuration says; else in the data directory.
+pub(crate) fn files(data_dir: &Path, config: Option<&Path>) -> Result<Files, DiskError> {
+    let config = match config {
+        Some(given) => given.to_owned(),
+        None => {
+            let opts = durable::read(&data_dir.join("postmaster.opts"))?.unwrap_or_default();
+            let named = opts.split('"').find_map(|word| word.strip_prefix("config_file="));
+            named.map_or_else(|| data_dir.join("postgresql.conf"), PathBuf::from)
+        }
+    };
+    let text = durable::read(&config)?.unwrap_or_default();
+    let settings = settings([text.as_str()]);
+    let at = |key: &str, name: &str| {
+        let named = settings.get(key).filter(|path| !path.is_empty());
+        named.map_or_else(|| data_dir.join(name), |path| data_dir.join(path))
+    };
+    let (hba, ident) = (at("hba_file", "pg_hba.conf"), at("ident_file", "pg_ident.conf"));
+    Ok(Files { config, hba, ident })
+}
+
+/// The configuration as it goes on inside the data directory: places are out of force, and what is
+/// included from beside the old file is named by its whole path.
+pub(crate) fn moved_in(text: &str, from: &Path) -> String {
+    let base = durable::parent(from);
+    let line = |line: &str| match setting(line) {
+        Some((key, _)) if PLACES.contains(&key.as_str()) => format!("# before Regent: {line}"),
+        Some((key, path)) if key.starts_with("include") && Path::new(&path).is_relative() => {
+            format!(
+                "{key} = {}",
+                crate::postgres::config::quoting::quote(&base.join(path).display().to_string())
+            )
+        }
+        _ => line.to_owned(),
+    };
+    text.lines().map(line).map(|line| line + "\n").collect()
+}
+
+/// A configuration without the lines that include what is not there, and those lines. Relative paths are
+/// relative to `dir`.
+pub(crate) fn without_absent(text: &str, dir: &Path) -> (String, Vec<String>) {
+    let mut absent = Vec::new();
+    let mut kept = String::with_capacity(text.len());
+    for line in text.lines() {
+        let named =
+            setting(line).filter(|(key, _)| matches!(key.as_str(), "include" | "include_dir"));
+        if named.is_some_and(|(_, path)| !dir.join(path).exists()) {
+            absent.push(line.to_owned());
+            kept += "# not on this host: ";
+        }
+        kept += line;
+        kept.push('\n');
+    }
+    (kept, absent)
+}
+
+/// The settings of a file and of all that it includes but Regent's own file, the last one of each key.
+pub(crate) fn settings_below(file: &Path) -> Result<BTreeMap<String, String>, DiskError> {
+    let mut found = BTreeMap::new();
+    read_in(file, 0, &mut found)?;
+    Ok(found)
+}
+
+/// PostgreSQL's own limit for files that include each other.
+const MAX_DEPTH: u32 = 10;
+
+fn read_in(file: &Path, depth: u32, found: &mut BTreeMap<String, String>) -> Result<(), DiskError> {
+    let text = durable::read(file)?.unwrap_or_default();
+    for (key, value) in text.lines().filter_map(setting) {
+        let named = durable::parent(file).join(&value);
+        match key.as_str() {
+            _ if depth == MAX_DEPTH || value == crate::postgres::names::FILE => {}
+            "include" | "include_if_exists" => read_in(&named, depth + 1, found)?,
+            "include_dir" => {
+                let files = durable::names(&named)?.into_iter();
+                for name in files.filter(|it| it.ends_with(".conf") && !it.starts_with('.')) {
+                    read_in(&named.join(name), depth + 1, found)?;
+                }
+            }
+            _ => drop(found.insert(key, value)),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_read_as_the_server_reads_them() {
+        let text = "# port = 1\n port = 5433 # mine\nshared_buffers='16MB'\nsearch_path 'it''s'\n\
+                    Port = 5434\ninclude_dir 'conf.d'\n\n";
+        let found = settings([text, "work_mem = 4MB\n"]);
+        let expected = [
+            ("port", "5434"),
+            ("search_path", "it's"),
+            ("shared_buffers", "16MB"),
+            ("work_mem", "4MB"),
+        ];
+        let found: Vec<_> = found.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+        assert_eq!(found, expected);
+    }
+
+    #[test]
+    fn a_configuration_from_elsewhere_goes_on_without_its_places() {
+        let text = "data_directory = '/var/lib/x'\nwork_mem = 4MB\ninclude_dir = 'conf.d'\n\
+                    include '/etc/y.conf'\n";
+        let expected = "# before Regent: data_directory = '/var/lib/x'\nwork_mem = 4MB\n\
+                        include_dir = '/etc/pg/conf.d'\ninclude '/etc/y.conf'\n";
+        assert_eq!(moved_in(text, Path::new("/etc/pg/postgresql.conf")), expected);
+    }
+
+    #[test]
+    fn what_is_included_counts_and_what_is_absent_is_left_out() {
+        let name = format!("regent-foreign-{}", rand::random::<u64>());
+        let dir = std::env::temp_dir().join(name);
+        std::fs::create_dir_all(dir.join("conf.d")).expect("a directory");
+        let put = |name: &str, text: &str| std::fs::write(dir.join(name), text).expect("a file");
+        put("postgresql.conf", "work_mem = 1MB\ninclude_dir 'conf.d'\nport = 1\ninclude 'gone'\n");
+        put("conf.d/a.conf", "work_mem = 2MB\nport = 2\n");
+        put("conf.d/b.conf.off", "work_mem = 3MB\n");
+        let found = settings_below(&dir.join("postgresql.conf"));
+        let text = "include_dir 'conf.d'\ninclude 'gone'\n";
+        let (kept, absent) = without_absent(text, &dir);
+        std::fs::remove_dir_all(&dir).expect("it is there");
+        let found = found.expect("readable");
+        assert_eq!((found["work_mem"].as_str(), found["port"].as_str()), ("2MB", "1"));
+        assert_eq!(kept, "include_dir 'conf.d'\n# not on this host: include 'gone'\n");
+        assert_eq!(absent, ["include 'gone'"]);
+    }
+
+    #[test]
+    fn rules_are_compared_by_their_words() {
+        let text = "# TYPE\nlocal   all all\tpeer # local\n\nhost app app 10.0.0.0/8 md5\n";
+        assert_eq!(rules(text), ["local all all peer", "host app app 10.0.0.0/8 md5"]);
+    }
+}

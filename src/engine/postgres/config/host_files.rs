@@ -1,0 +1,233 @@
+//! The files of this host in the data directory: settings, access rules, maps, certificates.
+//!
+//! A rewind and a clone bring those of the source, and hosts differ in memory, paths and certificates. So
+//! the last valid ones are kept in `state_dir/own`, and put back afterwards. If the server refuses them
+//! there, the source's settings stay in force.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use super::{conf_files, trial_start};
+use crate::error::DiskError;
+use crate::postgres::instance::Postgres;
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::pgdata::marker;
+use crate::postgres::programs::Programs;
+
+const DIR: &str = "own";
+/// In `own`, where the link `pg_wal` leads to.
+const WAL_LINK: &str = ".pg_wal";
+const CONFIG: &str = "postgresql.conf";
+const AUTO: &str = "postgresql.auto.conf";
+/// Files of the database itself. Any other file at the top of the directory is the host's.
+pub(crate) const DATABASE: [&str; 11] = [
+    "PG_VERSION",
+    "backup_label",
+    "backup_label.old",
+    "backup_manifest",
+    "current_logfiles",
+    "postmaster.opts",
+    "postmaster.pid",
+    "recovery.signal",
+    "standby.signal",
+    "tablespace_map",
+    "tablespace_map.old",
+];
+/// Directories of the database, and of its log. Others may hold included settings.
+const DATABASE_DIRS: [&str; 5] = ["base", "global", "log", "lost+found", "pg_log"];
+/// Settings and certificates are small; a larger file is something else.
+const MAX_BYTES: u64 = 1 << 20;
+/// The most files of one directory.
+const MAX_FILES: usize = 200;
+
+fn is_own(name: &str) -> bool {
+    // The link to the WAL belongs to one copy. Another copy that got it would share that WAL.
+    !DATABASE.contains(&name)
+        && name != "pg_wal"
+        && !name.starts_with("regent.")
+        && ![".tmp", regent_files::TEMPORARY].iter().any(|ending| name.ends_with(ending))
+}
+
+fn is_own_dir(name: &str) -> bool {
+    !DATABASE_DIRS.contains(&name)
+        && !["pg_", "pgsql_tmp", "regent."].iter().any(|it| name.starts_with(it))
+}
+
+/// Paths of the host's files, relative to `dir`: those at its top, and one level below.
+fn list(dir: &Path) -> Result<Vec<PathBuf>, DiskError> {
+    let mut found = Vec::new();
+    for name in durable::names(dir)? {
+        let Ok(meta) = fs::symlink_metadata(dir.join(&name)) else { continue };
+        if meta.is_dir() {
+            if !is_own_dir(&name) {
+                continue;
+            }
+            let inside = durable::names(&dir.join(&name))?;
+            let files = inside.into_iter().map(|file| Path::new(&name).join(file));
+            let files = files.filter(|file| is_small(&dir.join(file)));
+            found.extend(files.take(MAX_FILES));
+        } else if is_own(&name) && is_small(&dir.join(&name)) {
+            found.push(name.into());
+        }
+    }
+    Ok(found)
+}
+
+fn is_small(path: &Path) -> bool {
+    let is_file = |meta: &fs::Metadata| meta.is_file() && meta.len() <= MAX_BYTES;
+    fs::symlink_metadata(path).is_ok_and(|meta| meta.is_symlink() || is_file(&meta))
+}
+
+/// Whether the agent has kept a copy of this file of `dir`, or of each file in this directory of `dir`.
+pub(crate) fn is_kept(options: &Options, dir: &Path, name: &str) -> bool {
+    let kept = options.state_dir.join(DIR);
+    let has_copy =
+        |file: &Path| is_small(&dir.join(file)) && fs::symlink_metadata(kept.join(file)).is_ok();
+    if !fs::symlink_metadata(dir.join(name)).is_ok_and(|meta| meta.is_dir()) {
+        return has_copy(Path::new(name));
+    }
+    durable::names(&dir.join(name))
+        .is_ok_and(|files| files.iter().all(|file| has_copy(&Path::new(name).join(file))))
+}
+
+fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
+    let path = path.to_owned();
+    move |source| DiskError::Io { what, path, source }
+}
+
+/// Copies a file or a link, unless the same is there already.
+fn copy(from: &Path, to: &Path, owner: Owner) -> Result<(), DiskError> {
+    durable::make_dir(durable::parent(to), owner)?;
+    if let Ok(target) = fs::read_link(from) {
+        if fs::read_link(to).is_ok_and(|there| there == target) {
+            return Ok(());
+        }
+        let _ = fs::remove_file(to);
+        return symlink(target, to).map_err(failed("link", to));
+    }
+    let bytes = fs::read(from).map_err(failed("read", from))?;
+    if !to.is_symlink() && fs::read(to).is_ok_and(|there| there == bytes) {
+        return Ok(());
+    }
+    durable::replace(to, &bytes, owner, regent_files::Flush::Content)
+}
+
+/// Keeps the host's files as they are now. Call it only while the server takes them.
+pub(crate) fn keep(options: &Options, owner: Owner) -> Result<(), DiskError> {
+    let (dir, kept) = (&options.data_dir, options.state_dir.join(DIR));
+    // From the first write of a rewind until its end, the directory may have the source's files.
+    if !dir.join(CONFIG).is_file() || marker::interrupted(options)?.as_deref() == Some("rewind") {
+        return Ok(());
+    }
+    durable::make_dir(&options.state_dir, owner)?;
+    durable::make_dir(&kept, owner)?;
+    let files = list(dir)?;
+    for file in &files {
+        copy(&dir.join(file), &kept.join(file), owner)?;
+    }
+    if let Some(target) = durable::link_target(&dir.join("pg_wal")) {
+        durable::write_if_other(&kept.join(WAL_LINK), &target.to_string_lossy(), owner)?;
+    }
+    for gone in list(&kept)?.into_iter().filter(|file| !files.contains(file)) {
+        if gone != Path::new(WAL_LINK) {
+            durable::remove(&kept.join(gone))?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps them before a rewind or a clone, if the server takes them; else those of before stay.
+pub(crate) async fn keep_valid(pg: &Postgres) -> Result<(), DiskError> {
+    let (options, programs) = (&pg.options, pg.programs());
+    if !options.data_dir.join(CONFIG).is_file()
+        || trial_start::setting(programs, &options.data_dir, None, "port").await?.is_err()
+    {
+        return Ok(());
+    }
+    pg.change(|options, programs| keep(options, programs.owner)).await
+}
+
+/// Gives the staged copy of `staged` the host's files, as if it had kept them itself. It does not get the
+/// link to the instance's WAL, which its next copy would remove as outdated.
+pub(crate) fn lend(live: &Options, staged: &Options, owner: Owner) -> Result<(), DiskError> {
+    let has_data = live.data_dir.join(CONFIG).is_file();
+    let from = if has_data { live.data_dir.clone() } else { live.state_dir.join(DIR) };
+    durable::make_dir(&staged.state_dir, owner)?;
+    let files = list(&from)?.into_iter().filter(|file| file != Path::new(WAL_LINK));
+    let to = staged.state_dir.join(DIR);
+    files.into_iter().try_for_each(|file| copy(&from.join(&file), &to.join(file), owner))
+}
+
+/// Puts the host's files into a new cluster of another version. The inner error says why that version
+/// refuses them.
+pub(crate) async fn carry_over(
+    options: &Options,
+    programs: &Programs,
+    dir: &Path,
+) -> Result<Result<(), String>, DiskError> {
+    let kept = options.state_dir.join(DIR);
+    for file in list(&kept)? {
+        copy(&kept.join(&file), &dir.join(file), programs.owner)?;
+    }
+    Ok(trial_start::setting(programs, dir, None, "port").await?.map(drop))
+}
+
+/// Where this host's WAL was, if that was outside of the data directory.
+pub(crate) fn wal_link(options: &Options) -> Result<Option<PathBuf>, DiskError> {
+    if let Some(target) = durable::link_target(&options.data_dir.join("pg_wal")) {
+        return Ok(Some(target));
+    }
+    let kept = durable::read(&options.state_dir.join(DIR).join(WAL_LINK))?;
+    Ok(kept.map(|text| PathBuf::from(text.trim())).filter(|path| path.is_absolute()))
+}
+
+/// Puts the host's files into `dir`, whose files came from another instance.
+pub(crate) async fn put_back(
+    options: &Options,
+    programs: &Programs,
+    dir: &Path,
+) -> Result<(), DiskError> {
+    let (kept, owner) = (options.state_dir.join(DIR), programs.owner);
+    let theirs = (durable::read(&dir.join(CONFIG))?, durable::read(&dir.join(AUTO))?);
+    if !kept.join(CONFIG).is_file() {
+        return fit(dir, owner, &theirs.0.unwrap_or_default());
+    }
+    for file in list(&kept)?.iter().filter(|file| *file != Path::new(WAL_LINK)) {
+        copy(&kept.join(file), &dir.join(file), owner)?;
+    }
+    let Err(why) = trial_start::setting(programs, dir, None, "port").await? else { return Ok(()) };
+    let (kept, settings) = (kept.display(), "the settings of the primary are in force");
+    tracing::error!(why, "PostgreSQL refuses this host's own settings: {settings}, see {kept}");
+    durable::write(&dir.join(AUTO), &theirs.1.unwrap_or_default(), owner)?;
+    fit(dir, owner, &theirs.0.unwrap_or_default())
+}
+
+/// Writes the source's settings without the files that they include and this host does not have. With
+/// them the server would not start.
+fn fit(dir: &Path, owner: Owner, theirs: &str) -> Result<(), DiskError> {
+    let (text, absent) = conf_files::without_absent(theirs, dir);
+    for line in &absent {
+        tracing::warn!(line, "left out of postgresql.conf: this host has no such file");
+    }
+    durable::write_if_other(&dir.join(CONFIG), &text, owner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_hosts_files_are_told_from_those_of_the_database() {
+        for name in ["postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "server.key"] {
+            assert!(is_own(name), "{name}");
+        }
+        for name in
+            ["PG_VERSION", "pg_wal", "regent.conf", "standby.signal", "postgresql.auto.conf.tmp"]
+        {
+            assert!(!is_own(name), "{name}");
+        }
+        assert!(is_own_dir("conf.d") && !is_own_dir("pg_wal") && !is_own_dir("log"));
+    }
+}

@@ -1,0 +1,514 @@
+//! The settings that Regent manages: its own file, included last from `postgresql.conf`.
+//!
+//! The server reads `postgresql.auto.conf` last, so that file would override this one. Whenever Regent
+//! writes this file, it puts the lines there out of force that it [needs](crate::postgres::config::required)
+//! to. On disk the server is closed: it listens nowhere, and a start by hand fails (protocol.md E3).
+//! Passwords never stand here: the agent's monitoring role, and every holder of `pg_monitor`, can read
+//! `primary_conninfo`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::spec::{Bypass, Countermeasure, Parameters};
+
+use super::alter_system::{self, Fate};
+use super::quoting::{conn_value, quote};
+use super::required::{self, Need};
+use super::reserved_connections;
+use crate::error::DiskError;
+use crate::orders::{SyncNames, Upstream, names_text};
+use crate::postgres::auth::ssl::TlsFiles;
+use crate::postgres::names::{FILE, INCLUDE, MARK, NAMES, slot_name};
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::pgdata::pg_control;
+use crate::postgres::wal::restore_script;
+
+const HEADER: &str =
+    "# Written by Regent; changes are lost. Put settings of your own into postgresql.conf.\n";
+
+pub(crate) const CONNINFO: &str = "primary_conninfo";
+pub(crate) const SLOT: &str = "primary_slot_name";
+pub(crate) const RESTORE: &str = "restore_command";
+const HOLDS_SUBSCRIBERS: &str = "synchronized_standby_slots";
+const RECEIVER_TIMEOUT: &str = "wal_receiver_timeout";
+/// The first version whose standbys synchronise logical slots.
+const SYNCS_SLOTS: u32 = 17;
+/// The first version whose standbys can have logical slots at all.
+const COPIES_SLOTS: u32 = 16;
+const STREAMING_DELAY: &str = "max_standby_streaming_delay";
+const ARCHIVE_DELAY: &str = "max_standby_archive_delay";
+const APPLY_DELAY: &str = "recovery_min_apply_delay";
+const DELAYS: [&str; 3] = [STREAMING_DELAY, ARCHIVE_DELAY, APPLY_DELAY];
+const FEEDBACK: &str = "hot_standby_feedback";
+const COMMIT: &str = "synchronous_commit";
+const ENCRYPTION: &str = "password_encryption";
+/// The first version that stores new passwords for SCRAM by itself.
+const USES_SCRAM: u32 = 14;
+
+/// A hot standby refuses every query of a session with this default. The session can still log in
+/// and ask whether the server can be written: `SHOW` needs no snapshot.
+const ISOLATION: &str = "default_transaction_isolation";
+const REFUSED_BY_STANDBYS: &str = "serializable";
+
+/// Makes a standby refuse the queries of clients, or no longer. Regent's own sessions set the
+/// isolation that they need. The file is written only if the value changes, because each promotion
+/// waits for this.
+pub(crate) fn refuse_queries(
+    options: &Options,
+    refuse: bool,
+    owner: Owner,
+) -> Result<(), DiskError> {
+    let mut managed = Managed::load(&options.data_dir, owner)?;
+    let before = managed.map.get(ISOLATION).cloned();
+    if refuse {
+        managed.set(ISOLATION, REFUSED_BY_STANDBYS);
+    } else {
+        managed.as_declared(ISOLATION, options);
+    }
+    if managed.map.get(ISOLATION) == before.as_ref() { Ok(()) } else { managed.store_soon() }
+}
+
+/// The managed file as it is, key by key.
+pub(crate) struct Managed {
+    data_dir: PathBuf,
+    version: u32,
+    owner: Owner,
+    map: BTreeMap<String, String>,
+    /// Settings whose declaration has just changed.
+    newer: BTreeSet<String>,
+}
+
+/// A line of `postgresql.conf`.
+pub(crate) fn setting(key: &str, value: &str) -> String {
+    format!("{key} = {}\n", quote(value))
+}
+
+fn unquote(text: &str) -> Option<String> {
+    let inner = text.strip_prefix('\'')?.strip_suffix('\'')?;
+    Some(inner.replace("''", "'").replace("\\\\", "\\"))
+}
+
+/// How to connect for a stream. The password comes from the passfile. The upstream notices within two
+/// seconds that a standby is gone; other receivers of WAL keep the site's own limit. A standby of version 17
+/// or later asks the database named here for its logical slots.
+pub(crate) fn conninfo(upstream: &Upstream, options: &Options) -> String {
+    format!(
+        "host={} port={} user={} dbname=postgres application_name={} passfile={} \
+         connect_timeout=2 keepalives_idle=2 keepalives_interval=1 keepalives_count=2 \
+         tcp_user_timeout=2000 options='-c wal_sender_timeout=2000'{}{}",
+        conn_value(&upstream.host),
+        upstream.port,
+        crate::postgres::names::REPLICATION,
+        conn_value(upstream.me.as_str()),
+        conn_value(&options.passfile.to_string_lossy()),
+        options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),
+        addresses(&upstream.host),
+    )
+}
+
+/// The words by which libpq connects to the last known addresses of `host`, and still verifies that name.
+/// They belong at the end of a connection string. A walreceiver that waits for DNS cannot even be ended.
+pub(crate) fn addresses(host: &str) -> String {
+    let known: Vec<_> = regent_names::known(host).iter().map(ToString::to_string).collect();
+    if known.is_empty() {
+        return String::new();
+    }
+    let hosts = vec![host; known.len()].join(",");
+    format!(" host={} hostaddr={}", conn_value(&hosts), known.join(","))
+}
+
+impl Managed {
+    /// Reads the file; an absent one is empty.
+    pub(crate) fn load(data_dir: &Path, owner: Owner) -> Result<Self, DiskError> {
+        let text = durable::read(&data_dir.join(FILE))?.unwrap_or_default();
+        let map = text
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| line.split_once(" = "))
+            .filter_map(|(key, value)| Some((key.to_owned(), unquote(value)?)))
+            .collect();
+        Ok(Self { map, ..Self::afresh(data_dir, owner) })
+    }
+
+    /// Nothing of what is on disk: another instance's file was copied there.
+    pub(crate) fn afresh(data_dir: &Path, owner: Owner) -> Self {
+        let version = pg_control::data_version(data_dir).ok().flatten().unwrap_or(0);
+        let (map, newer) = Default::default();
+        Self { data_dir: data_dir.to_owned(), version, owner, map, newer }
+    }
+
+    /// A value as it is on disk.
+    pub(crate) fn get(&self, key: &str) -> &str {
+        self.map.get(key).map_or("", String::as_str)
+    }
+
+    /// All of it.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.map.iter().map(|(key, value)| (key.as_str(), value.as_str()))
+    }
+
+    pub(crate) fn set(&mut self, key: &str, value: impl ToString) {
+        self.map.insert(key.to_owned(), value.to_string());
+    }
+
+    /// Ends an override: the setting has the declared value, or else that of the host's own files.
+    fn as_declared(&mut self, key: &str, options: &Options) {
+        let declared = options.declared.now().parameters;
+        match options.settings.get(key).or_else(|| declared.get(key)) {
+            Some(value) => self.set(key, value),
+            None => drop(self.map.remove(key)),
+        }
+    }
+
+    /// Whether Regent needs the value that this file has for `key`.
+    pub(crate) fn need(&self, key: &str) -> Need {
+        let value = self.map.get(key);
+        value.map_or(Need::None, |value| required::of(key, value, self.get("archive_command")))
+    }
+
+    /// Gives way where the site asks for something that no promise forbids. Returns whether anything changed.
+    pub(crate) fn yield_to_site(&mut self, options: &Options) -> bool {
+        let before = self.map.clone();
+        self.follow_site(options);
+        // A primary replays nothing, so it needs none of the values of its promotion.
+        if !self.data_dir.join("standby.signal").exists() {
+            DELAYS.into_iter().for_each(|key| self.as_declared(key, options));
+        }
+        self.map != before
+    }
+
+    fn follow_site(&mut self, options: &Options) {
+        // The review reports a file that cannot be read.
+        let asked = crate::postgres::config::alter_system::asked(options).unwrap_or_default();
+        let waits_longer =
+            asked.get(COMMIT).is_some_and(|it| it.eq_ignore_ascii_case("remote_apply"));
+        self.set(COMMIT, if waits_longer { "remote_apply" } else { "on" });
+        match self.version < USES_SCRAM && !asked.contains_key(ENCRYPTION) {
+            true => self.set(ENCRYPTION, "scram-sha-256"),
+            false => self.as_declared(ENCRYPTION, options),
+        }
+    }
+
+    /// Archives by the site's backup program. Declared settings override these.
+    fn archive(&mut self, options: &Options) {
+        let keys = ["archive_mode", "archive_command", "archive_timeout"];
+        if let Some(archive) = &options.archive {
+            let command = format!("{} archive %p{MARK}", archive.command(options));
+            // The timeout bounds what is lost with all hosts.
+            keys.into_iter()
+                .zip(["on", &command, "60"])
+                .for_each(|(key, value)| self.set(key, value));
+        } else if self.get("archive_command").ends_with(MARK) {
+            self.map.retain(|key, _| !keys.contains(&key.as_str()));
+        }
+    }
+
+    /// Keeps a delayed standby behind although it has no upstream.
+    pub(crate) fn keep_delay(&mut self, options: &Options) {
+        let keeps = options.shared.keeps_delay.load(std::sync::atomic::Ordering::Relaxed);
+        if let Some(delay) = options.declared.now().parameters.get(APPLY_DELAY).filter(|_| keeps) {
+            self.set(APPLY_DELAY, delay);
+        }
+    }
+
+    /// Replaces the declaration `was` by the present one. What a standby needs in its present state stays.
+    pub(crate) fn redeclare(&mut self, was: &Parameters, options: &Options) {
+        let now = options.declared.now().parameters;
+        let is_override = |(key, value): &(&String, &String)| {
+            matches!(self.need(key), Need::ForNow(_)) && was.get(*key) != Some(value)
+        };
+        let needed: Parameters = self
+            .map
+            .iter()
+            .filter(is_override)
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect();
+        self.map.retain(|key, _| !was.contains_key(key) || is_managed(key));
+        self.base(options);
+        self.map.extend(needed);
+        if !self.get(CONNINFO).is_empty() {
+            self.stream_settings();
+        }
+        self.newer =
+            now.into_iter().filter(|(key, it)| was.get(key) != Some(it)).map(|it| it.0).collect();
+    }
+
+    /// What every start needs, whatever the role.
+    pub(crate) fn base(&mut self, options: &Options) {
+        self.as_declared(ISOLATION, options);
+        self.archive(options);
+        // An earlier release wrote such settings of a declaration into this file.
+        self.map.retain(|key, _| Bypass::overridden(key).is_none() || is_managed(key));
+        let declared = options.declared.now().parameters;
+        let all = declared.iter().chain(&options.settings);
+        for (key, value) in all.filter(|(key, _)| Bypass::overridden(key).is_none()) {
+            self.set(key, value);
+        }
+        let fixed: [(&str, &str); 10] = [
+            ("hot_standby", "on"),
+            ("wal_log_hints", "on"),
+            ("fsync", "on"),
+            ("full_page_writes", "on"),
+            ("wal_retrieve_retry_interval", "100ms"),
+            ("wal_receiver_status_interval", "1s"),
+            ("restart_after_crash", "off"),
+            ("recovery_target_timeline", "latest"),
+            ("listen_addresses", ""),
+            ("unix_socket_directories", ""),
+        ];
+        for (key, value) in fixed {
+            self.set(key, value);
+        }
+        self.follow_site(options);
+        if leaves_out(Mutant::ClosedOnDisk) {
+            self.set("listen_addresses", "*");
+            self.set("hba_file", options.data_dir.join(crate::postgres::names::IN_USE).display());
+        }
+        // Earlier releases set it for all receivers, and cut slow subscribers off.
+        self.map.remove("wal_sender_timeout");
+        self.set("wal_level", if options.logical_wal { "logical" } else { "replica" });
+        for key in ["max_wal_senders", "max_replication_slots"] {
+            if !options.settings.contains_key(key) {
+                self.set(key, options.max_senders);
+            }
+        }
+        match &options.tls {
+            Some(files) => {
+                self.set("ssl", "on");
+                self.set("ssl_cert_file", files.cert.display());
+                self.set("ssl_key_file", files.key.display());
+            }
+            // Whatever `postgresql.conf` says.
+            None => ["ssl", "ssl_cert_file", "ssl_key_file"].into_iter().for_each(|key| {
+                self.map.remove(key);
+            }),
+        }
+        // Role changes look at what the server's processes do, and this setting shows it.
+        self.set("track_activities", "on");
+        match reserved_connections::count(&options.data_dir, &options.declared.now().parameters) {
+            Some(count) => self.set(reserved_connections::KEY, count),
+            None => drop(self.map.remove(reserved_connections::KEY)),
+        }
+        self.set("port", options.port);
+        self.set("wal_keep_size", format!("{}MB", options.wal_keep_mib));
+        self.set("max_slot_wal_keep_size", format!("{}MB", options.slot_keep_mib));
+    }
+
+    /// Sets the upstream. Replay waits for queries as long as the server's own settings allow.
+    pub(crate) fn upstream(&mut self, upstream: &Upstream, options: &Options) {
+        self.set(CONNINFO, conninfo(upstream, options));
+        self.set(
+            SLOT,
+            upstream.slot.as_deref().map(crate::postgres::names::slot_name).unwrap_or_default(),
+        );
+        self.set(
+            RESTORE,
+            options.restore_command.as_deref().map(restore_script::setting).unwrap_or_default(),
+        );
+        for key in DELAYS.into_iter().chain([FEEDBACK]) {
+            self.as_declared(key, options);
+        }
+        self.stream_settings();
+    }
+
+    /// What a standby needs while it streams.
+    fn stream_settings(&mut self) {
+        self.set(RECEIVER_TIMEOUT, "2s");
+        if self.syncs_slots() {
+            self.set("sync_replication_slots", "on");
+        }
+        if self.version >= COPIES_SLOTS && self.get("wal_level") == "logical" {
+            // Otherwise the primary removes rows of its catalogue that a copied slot decodes with.
+            self.set(FEEDBACK, "on");
+        }
+    }
+
+    /// No means to receive WAL, and nothing that replay waits for.
+    pub(crate) fn no_upstream(&mut self, options: &Options) {
+        for key in [CONNINFO, SLOT, RESTORE] {
+            self.set(key, "");
+        }
+        self.map.remove("sync_replication_slots");
+        // A primary may subscribe to other servers, and the timeout would count for these, too.
+        for key in [RECEIVER_TIMEOUT, FEEDBACK] {
+            self.as_declared(key, options);
+        }
+        for key in DELAYS {
+            self.set(key, 0);
+        }
+    }
+
+    /// Whether standbys keep copies of logical slots: PostgreSQL does that itself from version 17 on, for
+    /// slots that were made with `failover`.
+    fn syncs_slots(&self) -> bool {
+        self.version >= SYNCS_SLOTS && self.get("wal_level") == "logical"
+    }
+
+    /// Sets the standbys whose acknowledgements commits wait for. Logical subscribers wait for them, too:
+    /// otherwise they could have changes that a new primary does not have.
+    pub(crate) fn names(&mut self, names: &SyncNames) {
+        self.set(NAMES, names_text(names));
+        self.hold_subscribers_for(names);
+    }
+
+    /// Makes logical subscribers wait for a set. An empty list would let them pass every standby, so blocked
+    /// names keep the former list. Early releases of version 17 refuse the name of a slot that does not
+    /// exist.
+    pub(crate) fn hold_subscribers_for(&mut self, names: &SyncNames) {
+        let members = match names {
+            SyncNames::Any { members, .. } => members.as_slice(),
+            SyncNames::Unprotected => &[],
+            SyncNames::Blocked => return,
+        };
+        if self.syncs_slots() {
+            let slots: Vec<_> = members.iter().map(|it| slot_name(it.instance())).collect();
+            self.set(HOLDS_SUBSCRIBERS, slots.join(","));
+        }
+    }
+
+    /// The names of a standby: no stream releases a commit, and no slot of another primary is listed.
+    pub(crate) fn names_of_standby(&mut self) {
+        self.hold_subscribers_for(&SyncNames::Unprotected);
+        self.names(&SyncNames::Blocked);
+    }
+
+    /// Writes the file, synced, and makes sure that nothing overrides it.
+    pub(crate) fn store(&self) -> Result<(), DiskError> {
+        durable::write_if_other(&self.path(), &self.text()?, self.owner)?;
+        self.overrides_all()
+    }
+
+    /// As [`Self::store`], for a standby. The server may read the file before it is synced. Nothing
+    /// relies on the file until [`sync`]: after a power cut it may be the old one, or empty. The
+    /// directory comes up as a standby all the same.
+    pub(crate) fn store_soon(&self) -> Result<(), DiskError> {
+        durable::write_unsynced(&self.path(), &self.text()?, self.owner)?;
+        self.overrides_all()
+    }
+
+    /// As [`Self::store`], but until [`sync`] a power cut may leave the old file.
+    pub(crate) fn store_whole(&self) -> Result<(), DiskError> {
+        durable::write_whole(&self.path(), &self.text()?, self.owner)?;
+        self.overrides_all()
+    }
+
+    fn path(&self) -> PathBuf {
+        self.data_dir.join(FILE)
+    }
+
+    fn overrides_all(&self) -> Result<(), DiskError> {
+        match self.get(RESTORE) {
+            "" => restore_script::forbid(&self.data_dir)?,
+            _ => restore_script::lay_script(&self.data_dir, self.owner)?,
+        }
+        self.include()?;
+        self.strip_auto_conf()
+    }
+
+    fn text(&self) -> Result<String, DiskError> {
+        let mut text = HEADER.to_owned();
+        // A declared `include` comes first, so that its file overrides nothing of Regent's.
+        let (includes, others): (Vec<_>, Vec<_>) =
+            self.map.iter().partition(|(key, _)| key.starts_with("include"));
+        for (key, value) in includes.into_iter().chain(others) {
+            if value.contains(['\n', '\r', '\0'])
+                || !key.chars().all(|c| c.is_ascii_alphanumeric() || "._".contains(c))
+            {
+                return Err(DiskError::Setting(format!("the setting {key:?} cannot be written")));
+            }
+            text += &setting(key, value);
+        }
+        Ok(text)
+    }
+
+    /// Includes the file as the last line of `postgresql.conf`: the last one wins.
+    fn include(&self) -> Result<(), DiskError> {
+        let path = self.data_dir.join("postgresql.conf");
+        let text = durable::read(&path)?.unwrap_or_default();
+        let last = text.lines().rev().find(|l| !l.trim().is_empty() && !l.starts_with('#'));
+        if last == Some(INCLUDE) {
+            return Ok(());
+        }
+        let kept: Vec<_> = text.lines().filter(|line| *line != INCLUDE).collect();
+        durable::write(&path, &format!("{}\n\n{INCLUDE}\n", kept.join("\n")), self.owner)
+    }
+
+    /// What becomes of a line of `ALTER SYSTEM`.
+    fn fate(&self, key: &str, value: &str) -> Fate {
+        match self.need(key) {
+            Need::Always(_) if key == NAMES || required::OF_THE_ROLE.contains(&key) => {
+                Fate::Dropped
+            }
+            _ if self.map.get(key).is_none_or(|ours| ours == value) => Fate::Stays,
+            _ if self.newer.contains(key) => Fate::Removed,
+            Need::Always(_) => Fate::Removed,
+            Need::ForNow(_) => Fate::Suspended,
+            Need::None => Fate::Stays,
+        }
+    }
+
+    fn auto_conf(&self) -> Result<String, DiskError> {
+        Ok(durable::read(&self.data_dir.join(alter_system::FILE))?.unwrap_or_default())
+    }
+
+    /// Whether `ALTER SYSTEM` has overridden a value that Regent needs. What commits wait for is left out:
+    /// the agent reports such a change as tampering, and then corrects it.
+    pub(crate) fn is_overridden(&self) -> Result<bool, DiskError> {
+        let all = crate::postgres::config::conf_files::settings([self.auto_conf()?.as_str()]);
+        let mut others = all.iter().filter(|(key, _)| ![NAMES, COMMIT].contains(&key.as_str()));
+        Ok(others.any(|(key, value)| self.fate(key, value) != Fate::Stays))
+    }
+
+    fn strip_auto_conf(&self) -> Result<(), DiskError> {
+        let was = self.auto_conf()?;
+        let now = alter_system::rewritten(&was, |key, value| self.fate(key, value));
+        if now.lines().eq(was.lines()) {
+            return Ok(());
+        }
+        let (before, after) = (alter_system::wanted(&was), alter_system::wanted(&now));
+        for setting in before.keys().filter(|key| !after.contains_key(*key)) {
+            tracing::warn!(
+                setting,
+                "ALTER SYSTEM overrides a setting of Regent; removing that value"
+            );
+        }
+        durable::write(&self.data_dir.join(alter_system::FILE), &now, self.owner)
+    }
+}
+
+/// Whether a setting is in the file for the server's role, whatever a declaration says.
+fn is_managed(key: &str) -> bool {
+    Bypass::overridden(key).is_some_and(|it| it.countermeasure == Countermeasure::Managed)
+}
+
+/// What was stored soon is on disk from here on.
+pub(crate) fn sync(data_dir: &Path) -> Result<(), DiskError> {
+    durable::sync(&data_dir.join(FILE))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::orders::MemberName;
+
+    #[test]
+    fn names_are_written_as_the_server_reads_them() {
+        let members =
+            ["a", "zone-1/b.2"].iter().map(|n| MemberName::parse(n).unwrap()).collect::<Vec<_>>();
+        assert_eq!(names_text(&SyncNames::Any { k: 1, members }), "ANY 1 (\"a\",\"zone-1/b.2\")");
+        assert_eq!(names_text(&SyncNames::Unprotected), "");
+        assert!(MemberName::parse("Regent_Nobody").is_err());
+        assert!(MemberName::parse(&"x".repeat(64)).is_err());
+        assert!(MemberName::parse("a\"b").is_err());
+    }
+
+    #[test]
+    fn a_value_survives_writing_and_reading() {
+        for value in ["", "it's", r"C:\x", "host='a\\'b'"] {
+            assert_eq!(unquote(&quote(value)).unwrap(), value);
+        }
+    }
+}

@@ -1,0 +1,19 @@
+//! `postgresql.conf` and the files beside it: what Regent sets, what the site sets, and reloads.
+
+pub(super) mod alter_system;
+pub(super) mod bypass;
+pub(super) mod conf_files;
+pub(super) mod declared;
+pub(super) mod declared_file;
+pub(super) mod host_files;
+pub(super) mod libraries;
+pub(super) mod managed;
+pub(super) mod overridden;
+pub(super) mod quoting;
+pub(super) mod reload;
+pub(super) mod reload_proof;
+pub(super) mod required;
+pub(super) mod reserved_connections;
+pub(super) mod review;
+pub(super) mod standby_minimums;
+pub(super) mod trial_start;

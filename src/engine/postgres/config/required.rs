@@ -1,0 +1,80 @@
+//! The settings that Regent overrides, each with its reason. Every other setting is the site's.
+
+use crate::postgres::names::MARK;
+
+const CLOSED: &str = "the server is closed on disk, and each start takes the agent's file";
+const DURABLE: &str = "a crash could lose acknowledged commits otherwise";
+const ROLE: &str = "the role of the instance decides it";
+const TLS: &str = "[postgres.tls] in the agent's file sets it";
+const SENDERS: &str = "postgres.max_senders in the agent's file sets it";
+const TIMES: &str = "a role change needs this value to be quick";
+
+/// Settings with which Regent steers replication. Other tools leave them behind, and none is worth a report.
+pub(crate) const OF_THE_ROLE: [&str; 5] = [
+    "primary_conninfo",
+    "primary_slot_name",
+    "recovery_target_timeline",
+    "sync_replication_slots",
+    "synchronized_standby_slots",
+];
+
+/// Regent needs its own value of these for as long as it manages the server.
+const ALWAYS: [(&str, &str); 22] = [
+    ("fsync", DURABLE),
+    ("full_page_writes", DURABLE),
+    ("hot_standby", "the agent must be able to ask a standby"),
+    ("listen_addresses", CLOSED),
+    ("max_replication_slots", SENDERS),
+    ("max_slot_wal_keep_size", "postgres.slot_keep_mib in the agent's file sets it"),
+    ("max_wal_senders", SENDERS),
+    ("port", "postgres.port in the agent's file sets it"),
+    ("restart_after_crash", "a primary may start only with a lease"),
+    ("restore_command", "only postgres.restore_command in the agent's file may set it"),
+    ("ssl", TLS),
+    ("ssl_cert_file", TLS),
+    ("ssl_key_file", TLS),
+    ("synchronous_commit", "a failover could lose acknowledged commits otherwise"),
+    ("synchronous_standby_names", "the sync set decides it"),
+    ("track_activities", "a role change looks at what the server's processes do"),
+    ("unix_socket_directories", CLOSED),
+    ("wal_keep_size", "postgres.wal_keep_mib in the agent's file sets it"),
+    ("wal_level", "postgres.wal_level in the agent's file sets it"),
+    ("wal_log_hints", "a rewind needs it"),
+    ("wal_receiver_status_interval", TIMES),
+    ("wal_retrieve_retry_interval", TIMES),
+];
+
+/// Regent needs these values in some states of a standby. Only the first two last beyond a role change.
+const AT_TIMES: [(&str, &str, Option<&str>); 6] = [
+    ("hot_standby_feedback", "on", Some("the standby's copies of logical slots need it")),
+    ("wal_receiver_timeout", "2s", Some("a standby must notice a dead primary")),
+    ("default_transaction_isolation", "serializable", None),
+    ("max_standby_archive_delay", "0", None),
+    ("max_standby_streaming_delay", "0", None),
+    ("recovery_min_apply_delay", "0", None),
+];
+
+/// Whether Regent needs a value that stands in its file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Need {
+    /// No: the value is the declaration's, or only a default.
+    None,
+    /// Yes, for this reason.
+    Always(&'static str),
+    /// For now. Without a reason, it lasts only as long as a role change.
+    ForNow(Option<&'static str>),
+}
+
+/// What Regent needs of `key`, which has `value` in a file with this `archive_command`.
+pub(crate) fn of(key: &str, value: &str, archive_command: &str) -> Need {
+    if OF_THE_ROLE.contains(&key) {
+        Need::Always(ROLE)
+    } else if matches!(key, "archive_mode" | "archive_command") && archive_command.ends_with(MARK) {
+        Need::Always("[backup] in the agent's file sets it")
+    } else if let Some((_, why)) = ALWAYS.iter().find(|(name, _)| *name == key) {
+        Need::Always(why)
+    } else {
+        let found = AT_TIMES.iter().find(|(name, needed, _)| (*name, *needed) == (key, value));
+        found.map_or(Need::None, |(.., why)| Need::ForNow(*why))
+    }
+}

@@ -1,0 +1,245 @@
+//! Everything that PostgreSQL reads only at a start, a reload or a login, looked at before that.
+//!
+//! Nothing here changes what runs: it reports. What can be judged by the server's own program is
+//! ([`trial_start`](crate::postgres::config::trial_start)); the rest are facts of this host: files, owners,
+//! addresses.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::net::TcpListener;
+use tokio::time::{Instant, timeout};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+
+use super::{bypass, host_files, standby_minimums, trial_start};
+use crate::checks::Review;
+use crate::error::DiskError;
+use crate::postgres::auth::hba_rules::{self, Verdict};
+use crate::postgres::auth::passfile;
+use crate::postgres::connection::link::Link;
+use crate::postgres::connection::ping;
+use crate::postgres::instance::{LastReview, Postgres};
+use crate::postgres::names::{AGENT, REPLICATION, REWIND};
+use crate::postgres::options::Options;
+use crate::postgres::programs::Programs;
+
+/// How often to look again at what no file tells: the time, addresses, files that others name.
+const AGAIN: Duration = Duration::from_secs(300);
+/// Replay lowers what the WAL demands, and changes none of those files.
+const AGAIN_IF_LOW: Duration = Duration::from_secs(15);
+/// A server on this host answers at once.
+const ANSWER: Duration = Duration::from_secs(1);
+/// Questions to the server that runs.
+const QUESTIONS: Duration = Duration::from_secs(2);
+
+/// Files whose change is worth another look.
+fn files(options: &Options) -> Vec<PathBuf> {
+    let in_data = ["PG_VERSION", "postgresql.conf", "postgresql.auto.conf", "pg_ident.conf"];
+    let mut files: Vec<_> = in_data.map(|name| options.data_dir.join(name)).into();
+    files.push(options.data_dir.join("standby.signal"));
+    files.extend([options.passfile.clone(), crate::postgres::config::declared_file::file(options)]);
+    if let Some(tls) = &options.tls {
+        files.extend([tls.cert.clone(), tls.key.clone(), tls.ca.clone()]);
+    }
+    files
+}
+
+fn print(path: &Path) -> Option<(i64, i64, u64)> {
+    let meta = std::fs::metadata(path).ok()?;
+    Some((meta.ctime(), meta.ctime_nsec(), meta.ino()))
+}
+
+/// What is wrong with the configuration of a directory with data; without data nothing is wrong
+/// yet. What has not changed is not looked at again, unless `anew`.
+pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskError> {
+    if !pg.disk(|options, _| Ok(has_data(options))).await? {
+        return Ok(Review::default());
+    }
+    // A start listens at the last addresses of these names.
+    for listen in pg.options.listen.iter().filter(|it| *it != "*") {
+        regent_names::learn(&format!("{listen}:0"));
+    }
+    let mut last = pg.reviewed.lock().await;
+    let prints = pg.disk(|o, _| Ok(files(o).iter().map(|it| print(it)).collect())).await?;
+    let runs = pg.monitor(Instant::now() + QUESTIONS).await.is_ok();
+    let is_known = !anew && last.files == prints && (last.ran || !runs);
+    if let Some((at, found)) = last.found.as_ref().filter(|_| is_known)
+        && at.elapsed() < if found.low.is_empty() { AGAIN } else { AGAIN_IF_LOW }
+    {
+        return Ok(found.clone());
+    }
+    hba_rules::settle(&pg.options, pg.programs()).await;
+    let found = look(pg).await?;
+    let by = Instant::now() + QUESTIONS;
+    if !found.is_deaf
+        && let Err(error) = pg.change(|o, programs| host_files::keep(o, programs.owner)).await
+    {
+        tracing::warn!(%error, "this host's own settings cannot be kept: a clone would lose them");
+    }
+    if !found.is_deaf
+        && let Ok(link) = pg.monitor(by).await
+        && let Err(error) = standby_minimums::keep(&pg.options, pg.programs(), &link, by).await
+    {
+        tracing::debug!(%error, "the settings of this run were not kept");
+    }
+    *last = LastReview { files: prints, found: Some((Instant::now(), found.clone())), ran: runs };
+    Ok(found)
+}
+
+fn has_data(options: &Options) -> bool {
+    options.data_dir.join("PG_VERSION").is_file()
+}
+
+/// The whole review, now. It writes nothing that an agent relies on: it may be only a try.
+pub(crate) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
+    let (options, programs) = (&*pg.options, pg.programs());
+    let has_data = has_data(options);
+    let by = Instant::now() + QUESTIONS;
+    let link = if has_data { pg.monitor(by).await.ok() } else { None };
+    let mut review = Review { untested: programs.untested(), ..Review::default() };
+    if has_data {
+        match standby_minimums::review(options, programs, link.as_deref(), by).await? {
+            Ok(low) => review.low = low,
+            Err(why) => {
+                review.is_deaf = true;
+                let what = "PostgreSQL refuses its configuration, and with it every change";
+                review.faults.push(format!("{what}: {why}"));
+            }
+        }
+    }
+    if has_data
+        && let Ok(Some(why)) =
+            crate::postgres::config::libraries::fault_of_start(options, programs).await
+    {
+        review.faults.push(format!("{why}; a start uses the libraries of the last run"));
+    }
+    let verdict = hba_rules::judge(options, programs).await?;
+    let is_on = |setting: Result<String, String>| setting.is_ok_and(|value| value == "on");
+    let has_tls = options.tls.is_some()
+        || !has_data
+        || is_on(trial_start::setting(programs, &options.data_dir, None, "ssl").await?);
+    rules(&mut review, options, &verdict, has_tls);
+    certificates(&mut review, options, &verdict);
+    if has_data {
+        passwords(&mut review, options, programs);
+        // A file that cannot be read is among the faults already.
+        review.ignored = pg.disk(|options, _| bypass::ignored(options)).await.unwrap_or_default();
+    }
+    addresses(&mut review, options, link.as_deref()).await;
+    sockets(&mut review, options);
+    Ok(review)
+}
+
+fn rules(review: &mut Review, options: &Options, verdict: &Verdict, has_tls: bool) {
+    let refused = verdict.refused();
+    if !refused.is_empty() && hba_rules::shuts_out(options) {
+        let why = "there are no valid access rules, and never were any: clients are kept out";
+        review.shuts_out.push(why.to_owned());
+    }
+    if !refused.is_empty() && hba_rules::is_replaced(options) && !hba_rules::shuts_out(options) {
+        let first = &refused[0];
+        review.access.push(format!("{first}; the last valid rules stay in force"));
+        review.access.extend(refused.into_iter().skip(1));
+    } else {
+        review.access.extend(refused);
+    }
+    if !has_tls {
+        review.access.extend(verdict.idle());
+    }
+    review.access.extend(verdict.maps.iter().map(|why| format!("pg_ident.conf: {why}")));
+}
+
+/// Certificate and key as the server reads them, the authorities as its clients do, and the time.
+fn certificates(review: &mut Review, options: &Options, verdict: &Verdict) {
+    let Some(files) = &options.tls else { return };
+    review.faults.extend(verdict.tls.iter().map(|why| format!("postgres.tls: {why}")));
+    if let Err(error) = files.connector() {
+        review.faults.push(format!("postgres.tls.ca: {error}"));
+    }
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = i64::try_from(now).unwrap_or(i64::MAX);
+    let certificates = CertificateDer::pem_file_iter(&files.cert).into_iter().flatten().flatten();
+    for certificate in certificates {
+        let Ok((_, read)) = x509_parser::parse_x509_certificate(&certificate) else { continue };
+        let valid = read.validity();
+        if now > valid.not_after.timestamp() || now < valid.not_before.timestamp() {
+            let (from, to) = (valid.not_before, valid.not_after);
+            let path = files.cert.display();
+            let why =
+                format!("{path} is valid from {from} to {to} only: other instances refuse it");
+            review.faults.push(format!("postgres.tls.cert: {why}"));
+        }
+    }
+}
+
+/// libpq ignores a passfile that others may read, and says so in the server's log alone.
+fn passwords(review: &mut Review, options: &Options, programs: &Programs) {
+    let path = &options.passfile;
+    let mut fault = |why: String| review.faults.push(format!("postgres.passfile: {why}"));
+    for role in [AGENT, REPLICATION, REWIND] {
+        if let Err(error) = passfile::password(path, role) {
+            return fault(error.to_string());
+        }
+    }
+    let Ok(meta) = std::fs::metadata(path) else { return };
+    let uid = programs.owner.map_or_else(|| rustix::process::geteuid().as_raw(), |(uid, _)| uid);
+    if meta.mode() & 0o077 != 0 {
+        let mode = meta.mode() & 0o777;
+        fault(format!("{} has mode {mode:o} and is ignored: it must be 600", path.display()));
+    } else if meta.uid() != uid {
+        fault(format!("{} belongs to user {}, not {uid}", path.display(), meta.uid()));
+    }
+}
+
+/// Finds listen addresses that do not work. The server starts without an address that this host
+/// does not have, and no client can reach the server there.
+async fn addresses(review: &mut Review, options: &Options, link: Option<&Link>) {
+    for listen in options.listen.iter().filter(|it| *it != "*") {
+        let found: Vec<SocketAddr> = match regent_names::resolve(listen).await {
+            Ok(found) => found.into_iter().map(|address| (address, 0).into()).collect(),
+            Err(error) => {
+                let why = format!("postgres.listen_host: {listen} is not known here: {error}");
+                review.shuts_out.push(why);
+                continue;
+            }
+        };
+        for address in found {
+            if let Err(error) = TcpListener::bind(address).await
+                && error.kind() == ErrorKind::AddrNotAvailable
+            {
+                let why = format!("postgres.listen_host: this host has no address {listen}");
+                review.shuts_out.push(why);
+                continue;
+            }
+            if let Some(link) = link.filter(|_| !address.ip().is_unspecified()) {
+                let at = SocketAddr::new(address.ip(), options.port).to_string();
+                if is_deaf(&at, link).await {
+                    let why = format!("PostgreSQL does not listen at {at}: it needs a new start");
+                    review.shuts_out.push(why);
+                }
+            }
+        }
+    }
+}
+
+/// Whether the server runs, but does not listen there. The server may have stopped, so whether it
+/// runs is asked last.
+async fn is_deaf(address: &str, link: &Link) -> bool {
+    let answer = timeout(ANSWER, ping::knock(address)).await;
+    let refused = |error: &std::io::Error| error.kind() == ErrorKind::ConnectionRefused;
+    matches!(&answer, Ok(Err(error)) if refused(error))
+        && link.row("ask anything", "SELECT 1", Instant::now() + ANSWER).await.is_ok()
+}
+
+/// A server with a socket directory that it cannot use does not start.
+fn sockets(review: &mut Review, options: &Options) {
+    let Some(dir) = &options.socket_dir else { return };
+    if !dir.is_dir() {
+        let why = format!("postgres.socket_dir: {} is no directory", dir.display());
+        review.faults.push(why);
+    }
+}

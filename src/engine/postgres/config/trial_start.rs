@@ -1,0 +1,454 @@
+//! The server's own judgement of access rules and certificates, without a server that runs.
+//!
+//! A parser of our own would refuse what the next version allows. So the program that will read the
+//! rules reads them now, in a directory that holds nothing but a control file: it loads certificates,
+//! rules and maps, and ends because there is no WAL. It listens nowhere but on a socket inside that
+//! directory, and never touches the data. It takes some 30 ms.
+
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use regent_core::spec::Parameters;
+
+use crate::error::DiskError;
+use crate::postgres::auth::ssl::TlsFiles;
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::Owner;
+use crate::postgres::programs::Programs;
+use crate::postgres::task::beside;
+
+/// The server ends by itself within milliseconds.
+const WITHIN: Duration = Duration::from_secs(10);
+/// A directory without data needs a cluster of its own first.
+const INIT: Duration = Duration::from_secs(60);
+/// The directories that a server needs before it reads the rules. `pg_wal` is left out, so the
+/// server ends after that.
+const DIRS: [&str; 16] = [
+    "global",
+    "base",
+    "pg_commit_ts",
+    "pg_dynshmem",
+    "pg_logical",
+    "pg_multixact",
+    "pg_multixact/members",
+    "pg_multixact/offsets",
+    "pg_notify",
+    "pg_replslot",
+    "pg_serial",
+    "pg_stat",
+    "pg_stat_tmp",
+    "pg_subtrans",
+    "pg_twophase",
+    "pg_xact",
+];
+/// The longest directory in which a socket can be made: 107 bytes less its name.
+const MAX_DIR_BYTES: usize = 80;
+
+/// The server needs no more to judge its rules.
+const SMALL: [(&str, &str); 3] =
+    [("max_connections", "5"), ("max_worker_processes", "0"), ("max_wal_senders", "0")];
+/// The instance itself may run, and has the memory that a second server would need.
+const MEMORY: [(&str, &str); 2] = [("shared_buffers", "16"), ("huge_pages", "off")];
+/// Its log goes to the standard error, in English.
+const LOG: [(&str, &str); 6] = [
+    ("listen_addresses", ""),
+    ("logging_collector", "off"),
+    ("log_destination", "stderr"),
+    ("log_line_prefix", ""),
+    ("log_min_messages", "warning"),
+    ("lc_messages", "C"),
+];
+
+/// One line of the server's log, with the lines that belong to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Line {
+    pub level: String,
+    pub text: String,
+    pub hint: String,
+    pub context: String,
+}
+
+impl Line {
+    fn said(&self) -> String {
+        match self.hint.as_str() {
+            "" => self.text.clone(),
+            hint => format!("{} ({hint})", self.text),
+        }
+    }
+}
+
+/// What the server says of rules, maps and certificates.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Judgement {
+    /// Lines of the rules with which it would not start, and why. Line 0: the server does not say
+    /// which.
+    pub refused: Vec<(usize, String)>,
+    /// Lines that it takes and never applies.
+    pub idle: Vec<(usize, String)>,
+    /// Why it does not take the maps of user names.
+    pub maps: Vec<String>,
+    /// Why it does not take certificate or key.
+    pub tls: Option<String>,
+}
+
+/// The lines of a log.
+pub(crate) fn lines(log: &str) -> Vec<Line> {
+    let mut found: Vec<Line> = Vec::new();
+    for line in log.lines() {
+        let Some((before, text)) = line.split_once(":  ") else { continue };
+        let level = before.rsplit(' ').next().unwrap_or_default();
+        match (level, found.last_mut()) {
+            ("HINT", Some(last)) => last.hint = text.to_owned(),
+            ("CONTEXT", Some(last)) => last.context = text.to_owned(),
+            ("DETAIL" | "STATEMENT" | "LOCATION", _) => {}
+            _ => found.push(Line {
+                level: level.to_owned(),
+                text: text.to_owned(),
+                ..Line::default()
+            }),
+        }
+    }
+    found
+}
+
+/// Removes the file or the directory, whatever became of the check.
+struct Scratch(PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0).or_else(|_| fs::remove_dir_all(&self.0));
+    }
+}
+
+fn failed(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
+    let path = path.to_owned();
+    move |source| DiskError::Io { what, path, source }
+}
+
+fn give(path: &Path, owner: Owner) -> Result<(), DiskError> {
+    let Some((uid, gid)) = owner else { return Ok(()) };
+    std::os::unix::fs::chown(path, Some(uid), Some(gid)).map_err(failed("give away", path))
+}
+
+fn make_dir(path: &Path, owner: Owner) -> Result<(), DiskError> {
+    fs::DirBuilder::new().mode(0o700).create(path).map_err(failed("create", path))?;
+    give(path, owner)
+}
+
+/// Makes a new file. If another process has put a file or a link there, this fails: it follows no
+/// link and writes to no file that exists.
+fn put(path: &Path, text: &[u8], owner: Owner) -> Result<(), DiskError> {
+    let make = || {
+        let mut file =
+            fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+        if let Some((uid, gid)) = owner {
+            std::os::unix::fs::fchown(&file, Some(uid), Some(gid))?;
+        }
+        file.write_all(text)
+    };
+    make().map_err(failed("write", path))
+}
+
+/// Makes a directory in which the server gets as far as its rules. It has a copy of the data's
+/// control file.
+fn lay(data_dir: &Path, programs: &Programs) -> Result<(Scratch, bool), DiskError> {
+    let temp = std::env::temp_dir();
+    let temp = if temp.as_os_str().len() > MAX_DIR_BYTES - 30 { "/tmp".into() } else { temp };
+    let dir = temp.join(format!("regent-{:016x}", rand::random::<u64>()));
+    let owner = programs.owner;
+    make_dir(&dir, owner)?;
+    let scratch = Scratch(dir.clone());
+    put(&dir.join("postgresql.conf"), b"", owner)?;
+    let Ok(control) = fs::read(data_dir.join("global/pg_control")) else {
+        return Ok((scratch, false));
+    };
+    for name in DIRS {
+        make_dir(&dir.join(name), owner)?;
+    }
+    put(&dir.join("global/pg_control"), &control, owner)?;
+    put(&dir.join("PG_VERSION"), format!("{}\n", programs.version).as_bytes(), owner)?;
+    Ok((scratch, true))
+}
+
+/// The same without data: a whole cluster, which takes a second.
+async fn init(dir: &Path, programs: &Programs) -> Result<(), DiskError> {
+    let args = ["-N", "-A", "reject", "--locale=C", "-D"].map(OsStr::new);
+    let args = [&args[..], &[dir.as_os_str()]].concat();
+    let ended = programs.run("initdb", &args, &[], "", INIT).await?;
+    if !ended.ok {
+        return Err(ended.failure("initdb"));
+    }
+    fs::remove_dir_all(dir.join("pg_wal")).map_err(failed("remove", dir))
+}
+
+/// Where the rules have to lie: files that they name are looked for beside them.
+fn place(options: &Options, scratch: &Path, rules: &str) -> (PathBuf, Option<Scratch>) {
+    let names_files = rules.contains('@') || rules.contains("include");
+    if names_files && options.data_dir.join("PG_VERSION").is_file() {
+        let name = format!("regent.hba.check-{:08x}", rand::random::<u32>());
+        let path = options.data_dir.join(name);
+        return (path.clone(), Some(Scratch(path)));
+    }
+    (scratch.join("rules"), None)
+}
+
+/// Has the server read these rules, the maps of the data directory, and certificate and key.
+///
+/// # Errors
+/// When it could not be asked, or said nothing of them.
+pub(crate) async fn judge(
+    options: &Options,
+    programs: &Programs,
+    rules: &str,
+) -> Result<Judgement, DiskError> {
+    let (data_dir, known) = (options.data_dir.clone(), programs.clone());
+    let (scratch, is_laid) = beside(move || lay(&data_dir, &known)).await?;
+    if !is_laid {
+        let dir = scratch.0.join("postgresql.conf");
+        fs::remove_file(&dir).map_err(failed("remove", &dir))?;
+        init(&scratch.0, programs).await?;
+    }
+    let (o, text, dir, owner) =
+        (options.clone(), rules.to_owned(), scratch.0.clone(), programs.owner);
+    let (path, maps, _removed) = beside(move || {
+        let (path, removed) = place(&o, &dir, &text);
+        put(&path, text.as_bytes(), owner)?;
+        let maps = o.data_dir.join("pg_ident.conf");
+        if maps.is_file() {
+            return Ok((path, maps, removed));
+        }
+        let maps = dir.join("maps");
+        put(&maps, b"", owner)?;
+        Ok((path, maps, removed))
+    })
+    .await?;
+    let mut tls = None;
+    if let Some(files) = &options.tls {
+        let log = run(programs, &scratch.0, &path, &maps, Some(files)).await?;
+        match read(&log, &path, &maps) {
+            Some(judgement) => return Ok(judgement),
+            None => tls = Some(first_fault(&log)),
+        }
+    }
+    let log = run(programs, &scratch.0, &path, &maps, None).await?;
+    let judgement = read(&log, &path, &maps).ok_or_else(|| DiskError::Program {
+        program: "postgres".to_owned(),
+        status: "no word of its rules".to_owned(),
+        last_lines: first_fault(&log),
+    })?;
+    Ok(Judgement { tls, ..judgement })
+}
+
+/// Whether the server starts with these parameters, or why not. Without data, its program only says
+/// whether it knows them and takes each value.
+///
+/// # Errors
+/// When it could not be asked.
+pub(crate) async fn starts(
+    options: &Options,
+    programs: &Programs,
+    parameters: &Parameters,
+) -> Result<Result<(), String>, DiskError> {
+    let (data_dir, known) = (options.data_dir.clone(), programs.clone());
+    let (scratch, is_laid) = beside(move || lay(&data_dir, &known)).await?;
+    let dir = &scratch.0;
+    let mut settings: Vec<(&str, OsString)> =
+        parameters.iter().map(|(key, value)| (key.as_str(), value.into())).collect();
+    let said = if is_laid {
+        settings.extend(MEMORY.iter().chain(&LOG).map(|&(key, value)| (key, value.into())));
+        settings.push(("unix_socket_directories", dir.into()));
+        let rules = dir.join("pg_hba.conf");
+        let owner = programs.owner;
+        beside(move || put(&rules, b"local all all reject\n", owner)).await?;
+        let ended =
+            programs.run("postgres", &refs(&words(dir, &settings)), &[], "", WITHIN).await?;
+        if lines(&ended.err).iter().any(is_past) {
+            return Ok(Ok(()));
+        }
+        ended.err
+    } else {
+        let question = ["-C", "port"].map(OsString::from);
+        let args = [&question[..], &words(dir, &settings)].concat();
+        let ended = programs.run("postgres", &refs(&args), &[], "", WITHIN).await?;
+        if ended.ok {
+            return Ok(Ok(()));
+        }
+        ended.err
+    };
+    let all = lines(&said);
+    // It says before its log begins which settings do not fit together.
+    let plain = || said.lines().last().unwrap_or_default().trim_start_matches("postgres: ");
+    let fault = all.iter().find(|line| line.level == "FATAL");
+    Ok(Err(fault.map_or_else(|| plain().to_owned(), Line::said)))
+}
+
+/// The server had read everything, and found no WAL.
+fn is_past(line: &Line) -> bool {
+    line.text.contains("pg_wal") || line.text.contains("database system was")
+}
+
+/// The arguments of a server in `dir` with these settings.
+fn words(dir: &Path, settings: &[(&str, OsString)]) -> Vec<OsString> {
+    let mut args: Vec<OsString> = vec!["-D".into(), dir.into()];
+    for (key, value) in settings {
+        let mut word = OsString::from(format!("{key}="));
+        word.push(value);
+        args.extend(["-c".into(), word]);
+    }
+    args
+}
+
+fn refs(words: &[OsString]) -> Vec<&OsStr> {
+    words.iter().map(OsString::as_os_str).collect()
+}
+
+/// What ended the server before it read its rules.
+fn first_fault(log: &str) -> String {
+    let fatal = lines(log).into_iter().find(|line| line.level == "FATAL");
+    fatal.map_or_else(|| log.lines().last().unwrap_or_default().to_owned(), |line| line.text)
+}
+
+async fn run(
+    programs: &Programs,
+    dir: &Path,
+    rules: &Path,
+    maps: &Path,
+    tls: Option<&TlsFiles>,
+) -> Result<String, DiskError> {
+    let mut settings: Vec<(&str, OsString)> =
+        SMALL.iter().chain(&MEMORY).chain(&LOG).map(|&(key, value)| (key, value.into())).collect();
+    settings.extend([
+        ("unix_socket_directories", dir.into()),
+        ("hba_file", rules.into()),
+        ("ident_file", maps.into()),
+    ]);
+    if let Some(files) = tls {
+        settings.extend([
+            ("ssl", "on".into()),
+            ("ssl_cert_file", files.cert.clone().into()),
+            ("ssl_key_file", files.key.clone().into()),
+        ]);
+    }
+    Ok(programs.run("postgres", &refs(&words(dir, &settings)), &[], "", WITHIN).await?.err)
+}
+
+/// What a log says; none when the server ended before it had read its rules.
+fn read(log: &str, rules: &Path, maps: &Path) -> Option<Judgement> {
+    let all = lines(log);
+    let (rules, maps) = (rules.display().to_string(), maps.display().to_string());
+    // It does not load certificates in the same words.
+    let is_refused = |line: &Line| {
+        let what = line.text.strip_prefix("could not load ").filter(|_| line.level == "FATAL");
+        what.is_some_and(|what| what == "pg_hba.conf" || what == rules)
+    };
+    let refused = all.iter().any(is_refused);
+    if !refused && !all.iter().any(is_past) {
+        return None;
+    }
+    let mut judgement = Judgement::default();
+    for line in all.iter().filter(|line| line.level == "LOG") {
+        let said = line.said();
+        let number = number(&line.context);
+        if line.context.contains(&maps) || line.text.contains(&maps) {
+            let at = number.map_or_else(String::new, |number| format!("line {number}: "));
+            judgement.maps.push(format!("{at}{said}"));
+        } else if line.context.contains(&rules) {
+            let number = number.unwrap_or(0);
+            // It goes on without such a line, and says so in the same way.
+            let idle = line.text.contains("record cannot match");
+            if idle { &mut judgement.idle } else { &mut judgement.refused }.push((number, said));
+        } else if line.text.contains("authentication file") {
+            judgement.refused.push((0, said));
+        } else if !refused && line.text.starts_with("invalid regular expression") {
+            // Below version 16 it does not say where. The rules are in order, so it is a map's.
+            judgement.maps.push(said);
+        }
+    }
+    if refused && judgement.refused.is_empty() {
+        judgement.refused.push((0, "the server does not load them".to_owned()));
+    }
+    Some(judgement)
+}
+
+/// `line 3 of configuration file "..."`
+fn number(context: &str) -> Option<usize> {
+    context.strip_prefix("line ")?.split(' ').next()?.parse().ok()
+}
+
+/// Whether the server takes `postgresql.conf` with all that it includes, and what `key` is by it.
+/// `config`: another file in its place.
+///
+/// # Errors
+/// When the program cannot be run.
+pub(crate) async fn setting(
+    programs: &Programs,
+    data_dir: &Path,
+    config: Option<&Path>,
+    key: &str,
+) -> Result<Result<String, String>, DiskError> {
+    let mut args: Vec<OsString> = vec!["-C".into(), key.into(), "-D".into(), data_dir.into()];
+    if let Some(config) = config {
+        let mut word = OsString::from("config_file=");
+        word.push(config);
+        args.extend(["-c".into(), word]);
+    }
+    let ended = programs.run("postgres", &refs(&args), &[], "", WITHIN).await?;
+    if ended.ok {
+        return Ok(Ok(ended.out.trim().to_owned()));
+    }
+    let all = lines(&ended.err);
+    let why = all.first().map_or_else(|| ended.err.trim().to_owned(), |line| line.text.clone());
+    Ok(Err(why))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn judged(log: &str) -> Option<Judgement> {
+        read(log, Path::new("/s/rules"), Path::new("/d/pg_ident.conf"))
+    }
+
+    #[test]
+    fn the_log_of_each_version_says_which_rule_is_refused_and_which_is_idle() {
+        let log = "LOG:  invalid CIDR mask in address \"10.0.0.0/33\"\n\
+            CONTEXT:  line 2 of configuration file \"/s/rules\"\n\
+            LOG:  hostssl record cannot match because SSL is disabled\n\
+            HINT:  Set ssl = on in postgresql.conf.\n\
+            CONTEXT:  line 3 of configuration file \"/s/rules\"\n";
+        for fatal in ["FATAL:  could not load pg_hba.conf\n", "FATAL:  could not load /s/rules\n"] {
+            let judged = judged(&format!("{log}{fatal}")).unwrap();
+            let mask = "invalid CIDR mask in address \"10.0.0.0/33\"".to_owned();
+            assert_eq!(judged.refused, [(2, mask)]);
+            assert_eq!((judged.idle[0].0, judged.idle.len()), (3, 1));
+        }
+        let old = "LOG:  could not open secondary authentication file \"@adm\" as \"/s/adm\": No such\n\
+            FATAL:  could not load pg_hba.conf\n";
+        assert_eq!(judged(old).unwrap().refused[0].0, 0);
+    }
+
+    #[test]
+    fn maps_are_told_from_rules_and_a_server_that_came_to_neither_says_nothing() {
+        let end = "FATAL:  required WAL directory \"pg_wal\" does not exist\n";
+        let old = "LOG:  missing entry in file \"/d/pg_ident.conf\" at end of line 1\n\
+            LOG:  invalid regular expression \"^(x\": parentheses () not balanced\n";
+        assert_eq!(judged(&format!("{old}{end}")).unwrap().maps.len(), 2);
+        let new = "LOG:  missing entry at end of line\n\
+            CONTEXT:  line 4 of configuration file \"/d/pg_ident.conf\"\n";
+        let maps = judged(&format!("{new}{end}")).unwrap().maps;
+        assert_eq!(maps, ["line 4: missing entry at end of line"]);
+        assert_eq!(judged(end), Some(Judgement::default()));
+        for tls in [
+            "private key file \"/k\" has group or world access",
+            "could not load server \
+            certificate file \"/c\": No such file or directory",
+        ] {
+            assert_eq!(judged(&format!("FATAL:  {tls}\n")), None);
+        }
+    }
+}

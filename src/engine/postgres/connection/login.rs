@@ -1,0 +1,48 @@
+//! A fresh login, as a client makes it: whether the server lives, and what it lets new sessions do.
+
+use tokio::time::{Instant, timeout_at};
+
+use super::link::{self, For, Link, get};
+use super::ping;
+use crate::error::SqlError;
+use crate::facts::Login;
+use crate::postgres::names::AGENT;
+use crate::postgres::options::Options;
+use crate::scarce::could_not_ask;
+
+/// Logs in and asks something.
+pub(crate) async fn probe(options: &Options, by: Instant) -> Result<Login, SqlError> {
+    const ASK: &str =
+        "SELECT pg_catalog.current_setting('default_transaction_read_only') AS read_only";
+    let began = Instant::now();
+    let config = match link::config(options, AGENT, For::Login) {
+        Ok(config) => config,
+        Err(SqlError::Disk(error)) if could_not_ask(&error) => return Err(SqlError::Disk(error)),
+        // The agent's own trouble: whether the server lives is asked without a session.
+        Err(SqlError::Disk(error)) => {
+            let own = format!("127.0.0.1:{}", options.port);
+            return Err(match timeout_at(by, ping::knock(&own)).await {
+                Ok(Ok(())) => SqlError::NoPassword(error),
+                _ => SqlError::TimedOut("knocking at the server"),
+            });
+        }
+        Err(error) => return Err(error),
+    };
+    let link = Link::connect(&config, by).await?;
+    let row = link.row("ask anything", ASK, by).await?;
+    let read_only = get::<String>(&row, "read_only")? == "on";
+    Ok(Login { took: began.elapsed(), read_only })
+}
+
+/// A setting that delays each login, or else the wait that holds most sessions up.
+pub(crate) async fn why_slow(link: &Link, by: Instant) -> Result<Option<String>, SqlError> {
+    const ASK: &str = "SELECT coalesce(
+      (SELECT string_agg(name || ' is ' || current_setting(name), ', ') FROM pg_settings
+         WHERE name IN ('pre_auth_delay', 'post_auth_delay') AND setting <> '0'),
+      (SELECT format('%s of %s sessions wait in %s', count(*), min(total), wait_event)
+         FROM (SELECT *, count(*) OVER () AS total FROM pg_stat_activity
+                 WHERE backend_type = 'client backend') it
+         WHERE wait_event_type IN ('Lock', 'LWLock', 'IO')
+         GROUP BY wait_event ORDER BY count(*) DESC LIMIT 1)) AS why";
+    get(&link.row("ask why logins wait", ASK, by).await?, "why")
+}

@@ -1,0 +1,72 @@
+//! Sessions that stay open, so that no change of a role has to wait for a free connection.
+//!
+//! Clients may fill the server at any time, and PostgreSQL below 16 reserves nothing for a role that is
+//! no superuser. So each session that a role change needs is opened while all is well, on standbys as on
+//! primaries, and opened again as soon as it has ended.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+
+use super::link::{self, For, Link};
+use crate::error::SqlError;
+use crate::postgres::options::Options;
+
+/// A login goes on for so long, although its caller has given up: on a slow server no caller would see one
+/// end.
+const LOGIN: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct Held {
+    link: Option<Arc<Link>>,
+    login: Option<JoinHandle<Result<Link, SqlError>>>,
+}
+
+/// One session that is opened again when it ended.
+pub(crate) struct PersistentSession {
+    role: &'static str,
+    purpose: For,
+    held: Mutex<Held>,
+}
+
+impl PersistentSession {
+    pub(crate) fn new(role: &'static str, purpose: For) -> Self {
+        Self { role, purpose, held: Mutex::default() }
+    }
+
+    /// The session.
+    pub(crate) async fn link(&self, options: &Options, by: Instant) -> Result<Arc<Link>, SqlError> {
+        let mut held = timeout_at(by, self.held.lock())
+            .await
+            .map_err(|_| SqlError::TimedOut("another session is being opened"))?;
+        // The failure of an earlier caller's login says nothing of the server as it is now.
+        if let Some(login) = held.login.take_if(|login| login.is_finished()) {
+            held.link = crate::postgres::task::joined(login.await).await.ok().map(Arc::new);
+        }
+        if let Some(link) = held.link.as_ref().filter(|link| !link.is_closed()) {
+            return Ok(Arc::clone(link));
+        }
+        let login = match &mut held.login {
+            Some(login) => login,
+            none => {
+                let config = link::config(options, self.role, self.purpose)?;
+                let by = by.max(Instant::now() + LOGIN);
+                none.insert(tokio::spawn(async move { Link::connect(&config, by).await }))
+            }
+        };
+        let ended =
+            timeout_at(by, login).await.map_err(|_| SqlError::TimedOut("opening a session"))?;
+        held.login = None;
+        let link = Arc::new(crate::postgres::task::joined(ended).await?);
+        held.link = Some(Arc::clone(&link));
+        Ok(link)
+    }
+
+    /// Drops a session that did not answer: its next answer would be to an old question.
+    pub(crate) async fn forget(&self, link: &Arc<Link>) {
+        self.held.lock().await.link.take_if(|now| Arc::ptr_eq(now, link));
+    }
+}

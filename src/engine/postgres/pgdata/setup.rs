@@ -1,0 +1,90 @@
+//! What only an operator's verb does to a data directory.
+
+use super::{adopt, initdb, pg_control, release};
+use crate::checks::Review;
+use crate::error::{DiskError, RebuildError};
+use crate::facts::GenerationId;
+use crate::orders::Secret;
+use crate::postgres::config::review;
+use crate::postgres::instance::Postgres;
+use crate::postgres::{Ask, Running, Survey};
+
+impl Postgres {
+    /// Makes a role that may log in, and a database that it owns. Only while no server runs on the
+    /// directory, and only where it would come up as a primary.
+    ///
+    /// # Errors
+    /// When the directory may be in use, or the server's program refuses.
+    pub async fn create_app(
+        &self,
+        user: &str,
+        password: &Secret,
+        database: &str,
+    ) -> Result<(), RebuildError> {
+        initdb::create_app(&self.options, self.programs(), user, password, database).await
+    }
+
+    /// Makes a superuser for administrators. The conditions are those of [`Postgres::create_app`].
+    ///
+    /// # Errors
+    /// When the directory may be in use, or the server's program refuses.
+    pub async fn create_admin(&self, user: &str, password: &Secret) -> Result<(), RebuildError> {
+        initdb::create_admin(&self.options, self.programs(), user, password).await
+    }
+
+    /// What an adoption of the directory would replace, and what speaks against it. Changes nothing.
+    ///
+    /// # Errors
+    /// When what is there cannot be read.
+    pub async fn survey(&self, ask: &Ask) -> Result<Survey, DiskError> {
+        adopt::survey(&self.options, self.programs(), ask).await
+    }
+
+    /// Makes Regent's roles in the server that runs, and writes a checkpoint, so that it stops fast.
+    ///
+    /// # Errors
+    /// When the superuser cannot log in, or the server refuses.
+    pub async fn adopt_running(&self, survey: &Survey, ask: &Ask) -> Result<(), RebuildError> {
+        adopt::make_ready(&self.options, self.programs(), survey, ask).await
+    }
+
+    /// Makes a cluster that was stopped in order one of Regent's: roles, settings, access; closed on
+    /// disk. What is replaced is kept aside. May be repeated after a failure.
+    ///
+    /// # Errors
+    /// What speaks against it, or what failed.
+    pub async fn adopt(&self, ask: &Ask) -> Result<GenerationId, RebuildError> {
+        let _turn = self.turn().await;
+        adopt::adopt(&self.options, self.programs(), ask).await
+    }
+
+    /// Makes a closed directory an ordinary one, which starts with its own settings. Call it only
+    /// when no instance of the service can be granted the primary's role any more.
+    ///
+    /// # Errors
+    /// When a server runs, or a file cannot be written.
+    pub async fn release(&self) -> Result<(), RebuildError> {
+        let _turn = self.turn().await;
+        release::release(&self.options, self.programs())
+    }
+
+    /// What is wrong with the configuration, on a host that may have no data yet.
+    ///
+    /// # Errors
+    /// When the server's programs cannot be asked.
+    pub async fn check_configuration(&self) -> Result<Review, DiskError> {
+        let mut review = review::look(self).await?;
+        // Only a server that runs has values in force.
+        let overridden = self.overridden().await.unwrap_or_default();
+        review.ignored.extend(overridden.into_iter().map(|(_, sentence)| sentence));
+        Ok(review)
+    }
+
+    /// The server that runs on the directory, whether Regent or an operator started it.
+    ///
+    /// # Errors
+    /// When its file cannot be read.
+    pub async fn running(&self) -> Result<Option<Running>, DiskError> {
+        self.disk(|options, _| pg_control::running(&options.data_dir)).await
+    }
+}

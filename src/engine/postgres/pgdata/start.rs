@@ -1,0 +1,177 @@
+//! What must lie on disk before a start, and the command that opens what disk keeps closed.
+
+use std::ffi::OsString;
+
+use super::{durable, marker, pg_control};
+use crate::error::DiskError;
+use crate::facts::Cluster;
+use crate::orders::{StartAs, StartCommand};
+use crate::postgres::auth::pg_hba;
+use crate::postgres::basebackup::{layout, owned};
+use crate::postgres::config::bypass;
+use crate::postgres::config::managed::Managed;
+use crate::postgres::instance::Postgres;
+use crate::postgres::names::IN_USE;
+use crate::postgres::options::Options;
+use crate::postgres::programs::Programs;
+use crate::postgres::site;
+use crate::postgres::wal::{interrupted_promotion, pg_wal, timeline_history, waldump};
+
+/// Prepares the directory and its WAL for a start.
+pub(crate) async fn prepare_all(pg: &Postgres, start: StartAs) -> Result<StartCommand, DiskError> {
+    let is_standby = matches!(start, StartAs::Standby { .. });
+    pg.disk(|options, _| check_usable(options)).await?;
+    let cluster = pg_control::read(&pg.options.data_dir, pg.programs()).await?;
+    // D17: PostgreSQL would recover as after a crash, and then write on the timeline of another primary.
+    if !is_standby && cluster.state.is_in_recovery() {
+        return Err(DiskError::NotPromoted);
+    }
+    let command = pg.change(move |options, programs| prepare(options, programs, &start)).await?;
+    lay_histories(pg, cluster, is_standby).await?;
+    Ok(command)
+}
+
+fn check_usable(options: &Options) -> Result<(), DiskError> {
+    if let Some(what) = marker::interrupted(options)? {
+        return Err(DiskError::Quarantined(what));
+    }
+    match marker::generation(&options.data_dir)? {
+        Some(_) => Ok(()),
+        None => Err(DiskError::NotAdopted(options.data_dir.clone())),
+    }
+}
+
+/// Writes role, settings and access rules, synced, and yields the command.
+pub(crate) fn prepare(
+    options: &Options,
+    programs: &Programs,
+    start: &StartAs,
+) -> Result<StartCommand, DiskError> {
+    check_usable(options)?;
+    let dir = &options.data_dir;
+    let signal = dir.join("standby.signal");
+    // D1: the agent takes a standby that is down and has no upstream on disk for detached. A server that runs
+    // reads none of these files, and would go on acknowledging.
+    if let Some(running) = pg_control::running(dir)?.filter(|_| signal.exists()) {
+        return Err(DiskError::ForeignStandby(running.pid));
+    }
+    layout::remove_unfinished(dir)?;
+    owned::begin(options, programs.owner)?;
+    let mut managed = Managed::load(dir, programs.owner)?;
+    managed.base(options);
+    match start {
+        StartAs::Standby { upstream } => {
+            // The signal first: at no moment may this directory come up as a primary.
+            durable::write_if_other(&signal, "", programs.owner)?;
+            match upstream {
+                Some(upstream) => managed.upstream(upstream, options),
+                None => managed.no_upstream(options),
+            }
+            managed.keep_delay(options);
+            managed.names_of_standby();
+            managed.store()?;
+        }
+        StartAs::Primary { names } => {
+            managed.no_upstream(options);
+            managed.names(names);
+            managed.store()?;
+        }
+    }
+    pg_hba::put(options, None, programs.owner)?;
+    durable::remove(&dir.join("recovery.signal"))?;
+    durable::remove(&dir.join(site::PASSFILE))?;
+    if matches!(start, StartAs::Primary { .. }) {
+        durable::remove(&signal)?;
+    }
+    // Options of an earlier start would let `pg_ctl restart` come up open.
+    after(options)?;
+    Ok(command(options, programs))
+}
+
+/// Lays the history files that this server and its standbys need ([`timeline_history::lay`]).
+///
+/// D15: a standby that starts must replay all the WAL that it has, also without an upstream. Its control file
+/// names a new timeline only after a restartpoint or a written page. Until then the server must find that
+/// timeline by its history file. Otherwise it ends its recovery at the old timeline's end, and a promotion
+/// would drop commits that it has acknowledged.
+async fn lay_histories(pg: &Postgres, cluster: Cluster, is_standby: bool) -> Result<(), DiskError> {
+    let dir = &pg.options.data_dir;
+    let known = cluster.known_timeline();
+    if is_standby {
+        let cluster = cluster.clone();
+        pg.change(move |options, _| interrupted_promotion::remove(&options.data_dir, &cluster))
+            .await?;
+    }
+    let look = pg.disk(move |options, _| {
+        let dir = &options.data_dir;
+        let newest = timeline_history::newest_made(dir, pg_wal::newest_timeline(dir, known)?)?;
+        Ok((newest, timeline_history::newest_made(dir, u32::MAX)?))
+    });
+    let (mut newest, highest) = if is_standby { look.await? } else { (known, known) };
+    // If the WAL cannot be read, each timeline counts.
+    let own = match highest > known {
+        true => waldump::end(dir, pg.programs(), &cluster).await.ok(),
+        false => None,
+    };
+    // A timeline without a record holds nothing, and a server on it could follow no other.
+    if let Some((end, line)) = &own
+        && let Some(parent) = line.ancestors.last().filter(|parent| *end <= parent.end)
+    {
+        newest = newest.min(parent.timeline);
+    }
+    let timeline = newest.max(known);
+    pg.change(move |options, programs| {
+        if let Some((end, line)) = &own {
+            timeline_history::remove_forks(&options.data_dir, line, *end)?;
+        }
+        timeline_history::lay(&options.data_dir, timeline, programs.owner)
+    })
+    .await
+}
+
+/// Writes closed settings into a directory whose files came from somewhere else. With them the
+/// server has no upstream, and no standby can acknowledge a commit.
+pub(crate) fn lay_closed(options: &Options, programs: &Programs) -> Result<(), DiskError> {
+    let mut managed = Managed::afresh(&options.data_dir, programs.owner);
+    managed.base(options);
+    managed.no_upstream(options);
+    managed.names_of_standby();
+    managed.store()?;
+    pg_hba::put(options, None, programs.owner)
+}
+
+/// Forgets how the server was started.
+pub(crate) fn after(options: &Options) -> Result<(), DiskError> {
+    durable::remove(&options.data_dir.join("postmaster.opts"))
+}
+
+fn command(options: &Options, programs: &Programs) -> StartCommand {
+    let (program, mut args) = match options.starter_changes_user {
+        true => (programs.path("postgres"), Vec::new()),
+        false => programs.line("postgres"),
+    };
+    args.extend([OsString::from("-D"), options.data_dir.clone().into()]);
+    // PostgreSQL would wait for DNS, and then start without the address.
+    let addresses = |name: &String| match regent_names::known(name) {
+        known if known.is_empty() || name == "localhost" => vec![name.clone()],
+        known => known.iter().map(ToString::to_string).collect(),
+    };
+    let mut listen: Vec<_> = options.listen.iter().flat_map(addresses).collect();
+    if !listen.iter().any(|a| matches!(a.as_str(), "*" | "0.0.0.0" | "127.0.0.1" | "localhost")) {
+        listen.push("127.0.0.1".to_owned());
+    }
+    let sockets = options.socket_dir.as_deref().map(|d| d.display().to_string());
+    let settings = [
+        ("listen_addresses", listen.join(",")),
+        ("unix_socket_directories", sockets.unwrap_or_default()),
+        ("port", options.port.to_string()),
+        ("restart_after_crash", "off".to_owned()),
+        ("hba_file", options.data_dir.join(IN_USE).display().to_string()),
+    ];
+    let emptied = bypass::emptied(&options.data_dir).map(|key| (key, String::new()));
+    for (key, value) in settings.into_iter().chain(emptied) {
+        args.extend([OsString::from("-c"), format!("{key}={value}").into()]);
+    }
+    let env = programs.environment.all().map(|(name, it)| (name.clone(), it.clone())).collect();
+    StartCommand { program, args, env }
+}

@@ -1,0 +1,116 @@
+//! What another instance is: which cluster, its timeline and that timeline's history, and how far
+//! back its WAL reaches. Asked before a rewind or a start as its standby.
+
+use std::io;
+use std::time::Duration;
+
+use regent_core::role::Lsn;
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::error::SqlState;
+
+use super::protocol::Stream;
+use crate::error::SqlError;
+use crate::facts::{HistoryFile, SourceLine};
+use crate::orders::Source;
+use crate::postgres::connection::link::{Link, get};
+use crate::postgres::options::Options;
+
+/// What `source`, a primary, writes; the history of the first timeline is empty.
+pub(crate) async fn line(
+    options: &Options,
+    source: &Source,
+    within: Duration,
+) -> Result<SourceLine, SqlError> {
+    let by = Instant::now() + within;
+    let link = match Link::reach(options, source, within, by).await {
+        Err(SqlError::Connect(error)) if error.code() == Some(&SqlState::TOO_MANY_CONNECTIONS) => {
+            let line = timeout_at(by, line_by_stream(options, source)).await;
+            let line = line.map_err(|_| SqlError::TimedOut("the source's timeline"))?;
+            return line.map_err(|error| {
+                tracing::debug!(%error, "a source without a free connection cannot be asked");
+                SqlError::Hidden("the source's timeline")
+            });
+        }
+        link => link?,
+    };
+    // The name of the WAL file at work begins with the timeline; the control file lags behind.
+    let sql = "SELECT pg_is_in_recovery() AS in_recovery, CASE WHEN pg_is_in_recovery() THEN '' \
+               ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline";
+    let row = link.row("read the source's timeline", sql, by).await?;
+    if get::<bool>(&row, "in_recovery")? {
+        return Err(SqlError::NoPrimaryYet);
+    }
+    let timeline = u32::from_str_radix(get::<&str>(&row, "timeline")?, 16)
+        .map_err(|_| SqlError::Hidden("the source's timeline"))?;
+    let sql = "SELECT (SELECT system_identifier FROM pg_control_system()) AS system, \
+               coalesce(min(right(name, 16) COLLATE \"C\"), '') AS oldest \
+               FROM pg_ls_dir('pg_wal', true, false) AS name WHERE name ~ '^[0-9A-F]{24}$'";
+    let row = link.row("read the source's WAL", sql, by).await?;
+    let system_identifier = get::<i64>(&row, "system")?.cast_unsigned();
+    let oldest_segment = get::<&str>(&row, "oldest")?.to_owned();
+    let text = match timeline {
+        0 | 1 => String::new(),
+        _ => {
+            let sql = format!(
+                "SELECT convert_from(pg_read_binary_file('pg_wal/{timeline:08X}.history'), 'UTF8') \
+                 AS text"
+            );
+            let row = link.row("read the source's history", &sql, by).await?;
+            get::<&str>(&row, "text")?.to_owned()
+        }
+    };
+    let history = HistoryFile { timeline, text };
+    Ok(SourceLine { system_identifier, history, oldest_segment })
+}
+
+/// The same, if the clients of the source have all its connections: perhaps they wait for the very
+/// standby that asks here. This way cannot tell how far back the source's WAL reaches. A stream
+/// that needs older WAL will say so.
+async fn line_by_stream(options: &Options, source: &Source) -> io::Result<SourceLine> {
+    let mut stream = Stream::open(options, source).await?;
+    if !is_primary(&mut stream).await? {
+        return Err(io::Error::other("it is no primary yet"));
+    }
+    let Identity { system_identifier, timeline, .. } = identify(&mut stream).await?;
+    let history = HistoryFile { timeline, text: history(&mut stream, timeline).await? };
+    Ok(SourceLine { system_identifier, history, oldest_segment: String::new() })
+}
+
+/// What a server says of itself on a stream.
+pub(crate) struct Identity {
+    pub system_identifier: u64,
+    pub timeline: u32,
+    /// How far it could send WAL.
+    pub end: Lsn,
+}
+
+fn unreadable() -> io::Error {
+    io::Error::other("an answer that cannot be read")
+}
+
+pub(crate) async fn is_primary(stream: &mut Stream) -> io::Result<bool> {
+    let read_only = stream.row("SHOW transaction_read_only").await?;
+    Ok(read_only.first().is_some_and(|value| value == "off"))
+}
+
+pub(crate) async fn identify(stream: &mut Stream) -> io::Result<Identity> {
+    let row = stream.row("IDENTIFY_SYSTEM").await?;
+    let read = || {
+        let [system, timeline, end, ..] = row.as_slice() else { return None };
+        Some(Identity {
+            system_identifier: system.parse().ok()?,
+            timeline: timeline.parse().ok()?,
+            end: end.parse().ok()?,
+        })
+    };
+    read().ok_or_else(unreadable)
+}
+
+/// The history of the first timeline is empty.
+pub(crate) async fn history(stream: &mut Stream, timeline: u32) -> io::Result<String> {
+    if timeline <= 1 {
+        return Ok(String::new());
+    }
+    let file = stream.row(&format!("TIMELINE_HISTORY {timeline}")).await?;
+    file.into_iter().nth(1).ok_or_else(unreadable)
+}

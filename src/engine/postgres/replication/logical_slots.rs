@@ -1,0 +1,280 @@
+//! Logical replication slots on standbys, so that subscribers go on at the next primary.
+//!
+//! From version 17 on PostgreSQL copies slots to standbys itself, if they were made with `failover`. Regent
+//! copies them for version 16, the first one whose standbys can decode WAL:
+//!
+//! 1. A temporary slot finds a point from which this standby can decode. That takes until the primary
+//!    writes the list of its running transactions.
+//! 2. When the subscriber has confirmed everything before this point, a permanent slot takes the place of
+//!    the temporary one, under the name that the slot has at the primary. Before that, changes would be
+//!    missing.
+//! 3. From then on the copy follows what the subscriber confirms at the primary, and never passes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_literal;
+use regent_core::role::Lsn;
+use tokio::time::{Instant, sleep};
+use tokio_postgres::types::PgLsn;
+
+use crate::error::{ChangeError, DiskError, SqlError};
+use crate::orders::Source;
+use crate::postgres::connection::link::{For, Link, config, get};
+use crate::postgres::connection::observe::lsn;
+use crate::postgres::instance::{Draft, Postgres};
+use crate::postgres::names::REPLICATION;
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable;
+
+/// The version for which Regent copies slots.
+const COPIED: u32 = 16;
+/// The primary is asked this often for a list of its transactions, until a standby can decode.
+const ASK_AGAIN: Duration = Duration::from_millis(500);
+
+/// A slot at the primary.
+struct Wanted {
+    name: String,
+    plugin: String,
+    database: String,
+    confirmed: Lsn,
+}
+
+/// A slot here.
+struct Here {
+    confirmed: Lsn,
+    is_active: bool,
+    is_lost: bool,
+}
+
+fn record(options: &Options) -> PathBuf {
+    options.state_dir.join("logical-slots")
+}
+
+fn recorded(options: &Options) -> Result<BTreeSet<String>, DiskError> {
+    let text = durable::read(&record(options))?.unwrap_or_default();
+    Ok(text.lines().map(str::to_owned).collect())
+}
+
+async fn note(pg: &Postgres, copies: BTreeSet<String>) -> Result<(), DiskError> {
+    pg.change(move |options, programs| {
+        durable::make_dir(&options.state_dir, programs.owner)?;
+        let text: String = copies.iter().map(|name| format!("{name}\n")).collect();
+        durable::write_if_other(&record(options), &text, programs.owner)
+    })
+    .await
+}
+
+/// The slots of the primary. Those that PostgreSQL makes for the first copy of a table last for moments. A
+/// copy of a slot cannot say that it decodes prepared transactions.
+async fn at_primary(there: &Link, by: Instant) -> Result<Vec<Wanted>, SqlError> {
+    let sql = "SELECT slot_name::text, plugin::text, database::text, confirmed_flush_lsn
+      FROM pg_replication_slots
+      WHERE slot_type = 'logical' AND NOT temporary AND NOT two_phase
+        AND confirmed_flush_lsn IS NOT NULL AND wal_status IS DISTINCT FROM 'lost'
+        AND slot_name !~ '^pg_[0-9]+_sync_'";
+    let rows = there.rows("read the logical slots", sql, by).await?;
+    let read = |row| {
+        Ok(Wanted {
+            name: get(row, "slot_name")?,
+            plugin: get(row, "plugin")?,
+            database: get(row, "database")?,
+            confirmed: lsn(get::<PgLsn>(row, "confirmed_flush_lsn")?),
+        })
+    };
+    rows.iter().map(read).collect()
+}
+
+async fn here(link: &Link, by: Instant) -> Result<BTreeMap<String, Here>, SqlError> {
+    let sql = "SELECT slot_name::text, coalesce(confirmed_flush_lsn, '0/0') AS confirmed, active,
+        coalesce(wal_status = 'lost', false) OR coalesce(conflicting, false) AS is_lost
+      FROM pg_replication_slots WHERE slot_type = 'logical' AND NOT temporary";
+    let rows = link.rows("read the copies of logical slots", sql, by).await?;
+    let read = |row| {
+        let confirmed = lsn(get::<PgLsn>(row, "confirmed")?);
+        let (is_active, is_lost) = (get(row, "active")?, get(row, "is_lost")?);
+        Ok((get(row, "slot_name")?, Here { confirmed, is_active, is_lost }))
+    };
+    rows.iter().map(read).collect()
+}
+
+/// A session with a database of this server: a logical slot belongs to one.
+async fn session(
+    options: &Options,
+    database: &str,
+    within: Duration,
+    by: Instant,
+) -> Result<Link, SqlError> {
+    let mut config = config(options, REPLICATION, For::Commits)?;
+    let link = Link::connect(config.dbname(database), by).await?;
+    // A server that still looks for a beginning does not notice that its client has gone.
+    let sql = format!("SET statement_timeout = {}", within.as_millis());
+    link.execute("bound a session", &sql).await?;
+    Ok(link)
+}
+
+/// On a standby of version 16: one step further with the copies of the primary's logical slots. Returns
+/// the slots that have no copy yet.
+pub(crate) async fn copy(
+    pg: &Postgres,
+    source: &Source,
+    within: Duration,
+) -> Result<Vec<String>, ChangeError> {
+    if pg.programs().version != COPIED || !pg.options.logical_wal {
+        return Ok(Vec::new());
+    }
+    let by = Instant::now() + within;
+    let there = Link::reach(&pg.options, source, within, by).await?;
+    let wanted = at_primary(&there, by).await?;
+    let link = pg.slots.link(&pg.options, by).await?;
+    let mut copies = here(&link, by).await?;
+    let was = pg.disk(|options, _| recorded(options)).await?;
+    let names: BTreeSet<String> = wanted.iter().map(|slot| slot.name.clone()).collect();
+    // Recorded before it is made, so that no copy is forgotten and keeps WAL for ever.
+    note(pg, was.union(&names).cloned().collect()).await?;
+    let mut gone = BTreeSet::new();
+    for (name, copy) in &copies {
+        let is_over = was.contains(name) && !names.contains(name);
+        if !copy.is_active && (is_over || copy.is_lost && names.contains(name)) {
+            tracing::info!(slot = name, "the copy of a logical slot goes");
+            let sql = format!("SELECT pg_drop_replication_slot({})::text", escape_literal(name));
+            link.rows("drop the copy of a slot", &sql, by).await?;
+            gone.insert(name.clone());
+        }
+    }
+    copies.retain(|name, _| !gone.contains(name));
+    let mut drafts = pg.drafts.0.lock().await;
+    drafts.retain(|name, draft| names.contains(name) && !draft.link.is_closed());
+    let mut missing = Vec::new();
+    for slot in wanted {
+        match copies.get(&slot.name) {
+            Some(copy) if copy.is_active || copy.confirmed >= slot.confirmed => {}
+            Some(_) => {
+                let link = session(&pg.options, &slot.database, within, by).await?;
+                let sql = format!(
+                    "SELECT end_lsn::text FROM pg_replication_slot_advance({}, '{}')",
+                    escape_literal(&slot.name),
+                    slot.confirmed
+                );
+                link.rows("advance the copy of a slot", &sql, by).await?;
+            }
+            None => {
+                if !drafts.contains_key(&slot.name) {
+                    let draft = begin(pg, &there, &slot, within, by).await?;
+                    drafts.insert(slot.name.clone(), draft);
+                }
+                let is_ready = drafts.get(&slot.name).is_some_and(|it| slot.confirmed >= it.from);
+                match drafts.remove(&slot.name) {
+                    Some(draft) if is_ready => finish(&draft, &slot, by).await?,
+                    Some(draft) => {
+                        missing.push(slot.name.clone());
+                        drafts.insert(slot.name, draft);
+                    }
+                    None => {}
+                }
+            }
+        }
+    }
+    // The names of slots that are gone at both places.
+    note(pg, names).await?;
+    Ok(missing)
+}
+
+/// Finds a point from which this standby can decode.
+async fn begin(
+    pg: &Postgres,
+    there: &Link,
+    slot: &Wanted,
+    within: Duration,
+    by: Instant,
+) -> Result<Draft, SqlError> {
+    let link = session(&pg.options, &slot.database, within, by).await?;
+    let name = format!("regent_draft_{:016x}", rand::random::<u64>());
+    let sql = format!(
+        "SELECT lsn FROM pg_create_logical_replication_slot('{name}', {}, true, false)",
+        escape_literal(&slot.plugin)
+    );
+    let from = {
+        let made = link.row("create the copy of a slot", &sql, by);
+        tokio::pin!(made);
+        loop {
+            tokio::select! {
+                row = &mut made => break lsn(get::<PgLsn>(&row?, "lsn")?),
+                () = sleep(ASK_AGAIN) => {
+                    // Without the right to ask, it comes by itself within 15 s.
+                    let sql = "SELECT pg_log_standby_snapshot()::text";
+                    let _ = there.rows("ask for a list of transactions", sql, by).await;
+                }
+            }
+        }
+    };
+    Ok(Draft { link, name, from })
+}
+
+/// The subscriber has everything before the draft begins: it becomes the copy.
+async fn finish(draft: &Draft, slot: &Wanted, by: Instant) -> Result<(), SqlError> {
+    let sql = format!(
+        "SELECT lsn::text FROM pg_copy_logical_replication_slot('{}', {}, false)",
+        draft.name,
+        escape_literal(&slot.name)
+    );
+    draft.link.rows("keep the copy of a slot", &sql, by).await?;
+    tracing::info!(slot = slot.name, "this standby has a copy of the logical slot");
+    Ok(())
+}
+
+/// The logical slots of a standby that need no care by people.
+///
+/// From version 17 on, PostgreSQL refuses to copy a slot to a standby that has one of this name already, as
+/// every former primary has. Such a slot is dropped if the primary has it, too.
+pub(crate) async fn cared_for(
+    pg: &Postgres,
+    source: &Source,
+    link: &Link,
+    by: Instant,
+) -> Result<BTreeSet<String>, ChangeError> {
+    if pg.programs().version < COPIED || !pg.options.logical_wal {
+        return Ok(BTreeSet::new());
+    }
+    if pg.programs().version == COPIED {
+        let mut cared = pg.disk(|options, _| recorded(options)).await?;
+        if here(link, by).await?.keys().any(|name| !cared.contains(name)) {
+            // The slots of a former primary become copies.
+            let patience = by.saturating_duration_since(Instant::now());
+            let there = Link::reach(&pg.options, source, patience, by).await?;
+            cared.extend(at_primary(&there, by).await?.into_iter().map(|slot| slot.name));
+        }
+        return Ok(cared);
+    }
+    let sql = "SELECT slot_name::text, synced FROM pg_replication_slots
+      WHERE slot_type = 'logical' AND failover AND (synced OR NOT active)";
+    let (mut cared, mut former) = (BTreeSet::new(), Vec::new());
+    for row in link.rows("read the logical slots of a standby", sql, by).await? {
+        let name: String = get(&row, "slot_name")?;
+        if get(&row, "synced")? {
+            cared.insert(name);
+        } else {
+            former.push(name);
+        }
+    }
+    if !former.is_empty() {
+        let patience = by.saturating_duration_since(Instant::now());
+        let there = Link::reach(&pg.options, source, patience, by).await?;
+        let sql = "SELECT slot_name::text FROM pg_replication_slots
+          WHERE slot_type = 'logical' AND failover AND NOT pg_is_in_recovery()";
+        let rows = there.rows("read the logical slots", sql, by).await?;
+        let theirs: BTreeSet<String> =
+            rows.iter().map(|row| get(row, "slot_name")).collect::<Result<_, _>>()?;
+        for name in former.into_iter().filter(|name| theirs.contains(name)) {
+            tracing::info!(
+                slot = name,
+                "the primary has this logical slot: it is copied from there"
+            );
+            let sql = format!("SELECT pg_drop_replication_slot({})::text", escape_literal(&name));
+            link.rows("drop a logical slot", &sql, by).await?;
+            cared.insert(name);
+        }
+    }
+    Ok(cared)
+}

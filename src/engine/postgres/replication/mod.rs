@@ -1,0 +1,13 @@
+//! Streaming replication: standbys, promotion, `synchronous_standby_names`, and slots.
+
+pub(super) mod canary;
+pub(super) mod identify_system;
+pub(super) mod logical_slots;
+pub(super) mod protocol;
+pub(super) mod replay;
+pub(super) mod restart_lock;
+pub(super) mod slots;
+pub(super) mod standby;
+pub(super) mod synchronous_standbys;
+pub(super) mod timeline_fork;
+pub(super) mod wait_events;

@@ -1,0 +1,210 @@
+//! A session in the streaming protocol, as a standby has one: for what SQL cannot say.
+//!
+//! SQL can make a slot only at the server's present position. A stream can: a slot keeps WAL from where its
+//! user says that it has flushed, whatever that is. The driver does not speak this protocol; the little
+//! that is needed here is written out (PostgreSQL's documentation, "Streaming Replication Protocol").
+//!
+//! Such a session takes one of `max_wal_senders` and none of `max_connections`.
+
+use std::io;
+
+use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use regent_core::role::Lsn;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+
+use crate::orders::{Secret, Source};
+use crate::postgres::auth::passfile;
+use crate::postgres::connection::link;
+use crate::postgres::names::REPLICATION;
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::pg_control;
+
+const PROTOCOL: i32 = 3 << 16;
+pub(crate) const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
+/// Longer than any answer here; WAL comes in messages of 128 KiB.
+const LONGEST: usize = 1 << 20;
+
+trait Bytes: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Bytes for T {}
+
+/// One session.
+pub(crate) struct Stream(Box<dyn Bytes>);
+
+fn refused(what: &str) -> io::Error {
+    io::Error::other(what.to_owned())
+}
+
+/// The text of an error message: fields, each a letter and a text that ends with a zero.
+fn text(body: &[u8]) -> String {
+    let fields = body.split(|byte| *byte == 0);
+    let message = fields.filter(|field| field.first() == Some(&b'M')).map(|field| &field[1..]);
+    message.map(String::from_utf8_lossy).collect()
+}
+
+/// The columns of a row: how many, and of each its length and its text; a null has none.
+fn columns(body: &[u8]) -> Option<Vec<String>> {
+    let (_, mut rest) = body.split_first_chunk::<2>()?;
+    let mut columns = Vec::new();
+    while let Some((length, after)) = rest.split_first_chunk::<4>() {
+        let length = usize::try_from(i32::from_be_bytes(*length)).unwrap_or(0);
+        let (text, after) = after.split_at_checked(length)?;
+        columns.push(String::from_utf8_lossy(text).into_owned());
+        rest = after;
+    }
+    Some(columns)
+}
+
+impl Stream {
+    /// Logs in at another instance. Where TLS is configured, that instance has to prove its
+    /// identity.
+    pub(crate) async fn open(options: &Options, source: &Source) -> io::Result<Self> {
+        let password =
+            passfile::password(&options.passfile, REPLICATION).map_err(io::Error::other)?;
+        let words = ["replication", "true", "options", "-c default_transaction_read_only=off"];
+        Self::log_in(options, source, (REPLICATION, &password), &words).await
+    }
+
+    /// The same for one database: such a session takes SQL too, and the commands for logical slots.
+    pub(crate) async fn open_database(
+        options: &Options,
+        source: &Source,
+        login: (&str, &Secret),
+        database: &str,
+    ) -> io::Result<Self> {
+        let version = pg_control::data_version(&options.data_dir).map_err(io::Error::other)?;
+        let settings = link::settings(version.unwrap_or(0)) + "-c statement_timeout=0";
+        let words = ["replication", "database", "database", database, "options", &settings];
+        Self::log_in(options, source, login, &words).await
+    }
+
+    async fn log_in(
+        options: &Options,
+        source: &Source,
+        (role, password): (&str, &Secret),
+        words: &[&str],
+    ) -> io::Result<Self> {
+        let mut tcp = regent_names::connect(&format!("{}:{}", source.host, source.port)).await?;
+        tcp.set_nodelay(true)?;
+        let mut stream = match &options.tls {
+            None => Self(Box::new(tcp)),
+            Some(files) => {
+                tcp.write_all(&SSL_REQUEST).await?;
+                if tcp.read_u8().await? != b'S' {
+                    return Err(refused("the server does not speak TLS"));
+                }
+                let mut secure = files.connector().map_err(io::Error::other)?;
+                let shake =
+                    MakeTlsConnect::<TcpStream>::make_tls_connect(&mut secure, &source.host)?;
+                Self(Box::new(shake.connect(tcp).await?))
+            }
+        };
+        let words = [&["user", role, "application_name", "regent"], words, &[""]].concat();
+        let words: Vec<u8> = words.iter().flat_map(|word| word.bytes().chain([0])).collect();
+        let length = i32::try_from(8 + words.len()).map_err(io::Error::other)?;
+        let head = [length.to_be_bytes(), PROTOCOL.to_be_bytes()].concat();
+        stream.0.write_all(&[head, words].concat()).await?;
+        stream.authenticate(password.reveal()).await?;
+        Ok(stream)
+    }
+
+    async fn send(&mut self, tag: u8, body: &[u8]) -> io::Result<()> {
+        let length = i32::try_from(4 + body.len()).map_err(io::Error::other)?;
+        self.0.write_all(&[&[tag], &length.to_be_bytes()[..], body].concat()).await?;
+        self.0.flush().await
+    }
+
+    /// Says goodbye: the server logs an error for each session that just ends.
+    pub(crate) async fn leave(mut self) {
+        // The session is over in either case.
+        let _ = self.send(b'X', &[]).await;
+    }
+
+    /// The next message; an error of the server is one here.
+    async fn next(&mut self) -> io::Result<(u8, Vec<u8>)> {
+        let tag = self.0.read_u8().await?;
+        let length = usize::try_from(self.0.read_i32().await?).unwrap_or(0);
+        if !(4..=LONGEST).contains(&length) {
+            return Err(refused("an answer that is no PostgreSQL's"));
+        }
+        let mut body = vec![0; length - 4];
+        self.0.read_exact(&mut body).await?;
+        if tag == b'E' { Err(refused(&text(&body))) } else { Ok((tag, body)) }
+    }
+
+    async fn authenticate(&mut self, password: &str) -> io::Result<()> {
+        let mut scram = ScramSha256::new(password.as_bytes(), ChannelBinding::unsupported());
+        loop {
+            let (tag, body) = self.next().await?;
+            let (kind, data) = body.split_at(body.len().min(4));
+            match (tag, kind) {
+                (b'Z', _) => return Ok(()),
+                (b'R', [0, 0, 0, 10]) => {
+                    let first = scram.message();
+                    let length = i32::try_from(first.len()).map_err(io::Error::other)?;
+                    let name = [SCRAM_SHA_256.as_bytes(), &[0]].concat();
+                    let answer = [&name, &length.to_be_bytes()[..], first].concat();
+                    self.send(b'p', &answer).await?;
+                }
+                (b'R', [0, 0, 0, 11]) => {
+                    scram.update(data)?;
+                    let answer = scram.message().to_vec();
+                    self.send(b'p', &answer).await?;
+                }
+                (b'R', [0, 0, 0, 12]) => scram.finish(data)?,
+                (b'R', [0, 0, 0, 0]) => {}
+                (b'R', _) => return Err(refused("it asks for another proof than SCRAM")),
+                _ => {}
+            }
+        }
+    }
+
+    /// One command, to its end.
+    pub(crate) async fn command(&mut self, text: &str) -> io::Result<()> {
+        self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
+        while self.next().await?.0 != b'Z' {}
+        Ok(())
+    }
+
+    /// The first row that a command answers with.
+    pub(crate) async fn row(&mut self, text: &str) -> io::Result<Vec<String>> {
+        self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
+        let mut row = Vec::new();
+        loop {
+            match self.next().await? {
+                (b'D', body) if row.is_empty() => row = columns(&body).unwrap_or_default(),
+                (b'Z', _) => return Ok(row),
+                _ => {}
+            }
+        }
+    }
+
+    /// Begins a command, and returns at its first row. The session is of no further use.
+    pub(crate) async fn until_first_row(&mut self, text: &str) -> io::Result<()> {
+        self.send(b'Q', &[text.as_bytes(), &[0]].concat()).await?;
+        while self.next().await?.0 != b'D' {}
+        Ok(())
+    }
+
+    /// Makes a slot keep WAL from `at` on, which lies on `timeline`. An error if that WAL is gone.
+    pub(crate) async fn hold(&mut self, slot: &str, at: Lsn, timeline: u32) -> io::Result<()> {
+        let begin = format!("START_REPLICATION SLOT \"{slot}\" PHYSICAL {at} TIMELINE {timeline}");
+        self.send(b'Q', &[begin.as_bytes(), &[0]].concat()).await?;
+        loop {
+            match self.next().await?.0 {
+                b'W' => break,
+                // That timeline ends there: nothing is streamed, and nothing confirmed.
+                b'Z' => return Err(refused("there is nothing to stream from there")),
+                _ => {}
+            }
+        }
+        // Written, flushed, applied; the time and whether an answer is wanted do not matter.
+        let position = at.0.to_be_bytes();
+        let status = [&b"r"[..], &position, &position, &position, &[0; 9]].concat();
+        self.send(b'd', &status).await?;
+        self.send(b'c', &[]).await?;
+        while self.next().await?.0 != b'Z' {}
+        Ok(())
+    }
+}

@@ -1,0 +1,63 @@
+//! Why a standby does not replay what it receives.
+//!
+//! From version 14 on the server itself pauses replay when a setting is lower than on its primary
+//! ([`crate::postgres::config::standby_minimums`]). An operator can pause replay too, and the two must not be
+//! mixed up: if the server's own pause is resumed, the server ends.
+//!
+//! Before its own pause the server writes the primary's value into the control file. So the agent
+//! first sees that replay is paused, and then reads the control file.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::checks::Replay;
+use crate::error::SqlError;
+use crate::postgres::config::standby_minimums;
+use crate::postgres::connection::link::{Link, get};
+use crate::postgres::instance::Postgres;
+
+const PAUSED: &str = "SELECT CASE WHEN pg_is_in_recovery()
+  THEN pg_get_wal_replay_pause_state() = 'paused' ELSE false END AS paused";
+/// Below version 14 only an operator pauses replay.
+const PAUSED_BELOW_14: &str = "SELECT CASE WHEN pg_is_in_recovery()
+  THEN pg_is_wal_replay_paused() ELSE false END AS paused";
+
+pub(crate) async fn state(pg: &Postgres, link: &Link, by: Instant) -> Result<Replay, SqlError> {
+    let old = pg.programs().version < 14;
+    let sql = if old { PAUSED_BELOW_14 } else { PAUSED };
+    let row = link.row_again("ask whether replay is paused", sql, by).await?;
+    if !get::<bool>(&row, "paused")? {
+        return Ok(Replay::GoesOn);
+    }
+    if old {
+        return Ok(Replay::Paused);
+    }
+    let low = standby_minimums::lacking(&pg.options, pg.programs(), link, by).await?;
+    Ok(if low.is_empty() { Replay::Paused } else { Replay::TooLow(low) })
+}
+
+impl Postgres {
+    /// Says whether this is a delayed standby that no role change needs. Its replay then stays behind during
+    /// a failover.
+    pub fn keep_delay(&self, keeps: bool) {
+        self.options.shared.keeps_delay.store(keeps, Ordering::Relaxed);
+    }
+
+    /// Whether this is such a standby, and its replay waits for the delay now.
+    pub async fn waits_for_delay(&self, within: Duration) -> bool {
+        let is_declared =
+            self.options.declared.now().parameters.contains_key("recovery_min_apply_delay");
+        if !is_declared || !self.options.shared.keeps_delay.load(Ordering::Relaxed) {
+            return false;
+        }
+        let (sql, by) = (
+            "SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'",
+            Instant::now() + within,
+        );
+        let rows =
+            async { self.monitor(by).await?.rows("ask whether replay is delayed", sql, by).await };
+        rows.await.is_ok_and(|rows| !rows.is_empty())
+    }
+}

@@ -1,0 +1,54 @@
+//! Standbys of one primary are restarted one after the other, so that commits always have a standby
+//! to wait for.
+//!
+//! An agent that restarts its standby holds a lock in the primary. It needs no answer of the nodes
+//! for that, and if it dies, the lock ends with its session.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::error::SqlError;
+use crate::orders::Source;
+use crate::postgres::config::standby_minimums;
+use crate::postgres::connection::link::{Link, get};
+use crate::postgres::options::Options;
+use crate::postgres::programs::Programs;
+
+/// A primary that does not answer is not waited for.
+const REACH: Duration = Duration::from_secs(2);
+/// A standby can start with a lowered setting only after it has replayed the primary's start with it. A
+/// standby that needs longer for that restarts with the old value.
+const REPLAYS_WITHIN: Duration = Duration::from_secs(10);
+const AGAIN: Duration = Duration::from_millis(100);
+/// No application's lock: "regent" in ASCII, and a number.
+const SQL: &str = "SELECT pg_try_advisory_lock(x'726567656e740001'::bigint) AS mine";
+
+/// The right to restart, for as long as it is kept.
+pub struct Turn {
+    _session: Link,
+}
+
+/// Waits for it until `by`.
+pub(crate) async fn take(
+    options: &Options,
+    programs: &Programs,
+    source: &Source,
+    by: Instant,
+) -> Result<Turn, SqlError> {
+    let link = Link::reach(options, source, REACH, by.min(Instant::now() + REACH)).await?;
+    let replayed_by = by.min(Instant::now() + REPLAYS_WITHIN);
+    while Instant::now() < replayed_by
+        && standby_minimums::are_outdated(options, programs, &link, by).await
+    {
+        sleep(AGAIN).await;
+    }
+    loop {
+        let row = link.row("ask for the turn to restart", SQL, by).await?;
+        if get::<bool>(&row, "mine")? {
+            return Ok(Turn { _session: link });
+        }
+        let waited = timeout_at(by, sleep(AGAIN)).await;
+        waited.map_err(|_| SqlError::TimedOut("another standby restarts first"))?;
+    }
+}

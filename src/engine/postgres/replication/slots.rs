@@ -1,0 +1,278 @@
+//! Replication slots: one for each other instance, so that WAL is kept until that instance has it.
+//! And the slots that operators made while this instance was the primary.
+//!
+//! [`regent_core::agent::slots`] decides what is made and dropped. Regent's slots are those in its
+//! record, a file beside the data directory. A name alone does not tell: an operator may have
+//! chosen it.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use regent_core::agent::slots::{Slot, changes};
+use regent_core::role::Lsn;
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::PgLsn;
+
+use super::protocol::Stream;
+use super::{identify_system, logical_slots};
+use crate::error::{ChangeError, DiskError, SqlError};
+use crate::orders::Source;
+use crate::postgres::connection::link::{Link, get};
+use crate::postgres::connection::observe::lsn;
+use crate::postgres::instance::Postgres;
+use crate::postgres::names::{PREFIX, slot_name};
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::{self, Owner};
+use crate::postgres::wal::timeline_history::Line;
+
+/// PostgreSQL 19 keeps this slot for `retain_dead_tuples`. The name is reserved, so the slot cannot move.
+const OF_CONFLICTS: &str = "pg_conflict_detection";
+
+fn record(options: &Options) -> PathBuf {
+    options.state_dir.join("slots")
+}
+
+/// The slots that Regent made here; `None`: there is no record.
+fn recorded(options: &Options) -> Result<Option<BTreeSet<String>>, DiskError> {
+    let text = durable::read(&record(options))?;
+    Ok(text.map(|text| text.lines().map(str::to_owned).collect()))
+}
+
+/// Writes the record. A slot is recorded before it is made, so that none is ever forgotten.
+pub(crate) fn note(
+    options: &Options,
+    made: &BTreeSet<String>,
+    owner: Owner,
+) -> Result<(), DiskError> {
+    durable::make_dir(&options.state_dir, owner)?;
+    let text: String = made.iter().map(|name| format!("{name}\n")).collect();
+    durable::write_if_other(&record(options), &text, owner)
+}
+
+/// A slot, and from where on it keeps WAL.
+struct Seen {
+    slot: Slot,
+    from: Option<Lsn>,
+}
+
+/// The slots of a server, and whether it is a standby.
+async fn look(link: &Link, by: Instant) -> Result<(bool, Vec<Seen>), SqlError> {
+    let sql = "SELECT r.in_recovery, s.slot_name::text AS slot_name,
+        s.slot_type = 'physical' AS is_physical, s.active,
+        coalesce(s.wal_status = 'lost', false) AS is_lost, s.restart_lsn
+      FROM (SELECT pg_is_in_recovery() AS in_recovery) r LEFT JOIN pg_replication_slots s ON true";
+    let (mut in_recovery, mut slots) = (false, Vec::new());
+    for row in link.rows("read the slots", sql, by).await? {
+        in_recovery = get(&row, "in_recovery")?;
+        let Some(name) = get::<Option<String>>(&row, "slot_name")? else { continue };
+        let from = get::<Option<PgLsn>>(&row, "restart_lsn")?.map(lsn);
+        let slot = Slot {
+            name,
+            is_physical: get(&row, "is_physical")?,
+            is_active: get(&row, "active")?,
+            is_lost: get(&row, "is_lost")?,
+            holds_wal: from.is_some(),
+        };
+        slots.push(Seen { slot, from });
+    }
+    Ok((in_recovery, slots))
+}
+
+/// Makes one change. It is no error if another process was faster, or uses the slot again.
+async fn change(
+    link: &Link,
+    what: &'static str,
+    sql: &str,
+    by: Instant,
+) -> Result<(), ChangeError> {
+    let overtaken =
+        [SqlState::DUPLICATE_OBJECT, SqlState::UNDEFINED_OBJECT, SqlState::OBJECT_IN_USE];
+    match link.rows(what, sql, by).await {
+        Err(SqlError::Statement { source, .. })
+            if source.code().is_some_and(|code| overtaken.contains(code)) =>
+        {
+            Ok(())
+        }
+        other => Ok(other.map(drop)?),
+    }
+}
+
+/// Makes and drops slots until there is one for each of `instances`.
+pub(crate) async fn ensure(
+    pg: &Postgres,
+    instances: &[String],
+    by: Instant,
+) -> Result<(), ChangeError> {
+    let wanted: BTreeSet<_> = instances.iter().map(|instance| slot_name(instance)).collect();
+    let link = pg.slots.link(&pg.options, by).await?;
+    let (in_recovery, seen) = look(&link, by).await?;
+    let slots: Vec<_> = seen.into_iter().map(|it| it.slot).collect();
+    let recorded = pg.disk(|options, _| recorded(options)).await?;
+    // An earlier release kept no record. It surely made those slots that are wanted now.
+    let is_there = |name: &String| slots.iter().any(|slot| slot.is_physical && slot.name == *name);
+    let mut made = recorded.clone().unwrap_or_else(|| wanted.clone());
+    made.retain(is_there);
+    let changes = changes(&wanted, &made, in_recovery, &slots);
+    made.extend(changes.make.iter().cloned());
+    if recorded.as_ref() != Some(&made) {
+        pg.change(move |options, programs| note(options, &made, programs.owner)).await?;
+    }
+    for name in &changes.drop {
+        tracing::info!(slot = name, "a replication slot goes, or is made anew");
+        let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
+        change(&link, "drop a slot", &sql, by).await?;
+    }
+    for name in &changes.make {
+        let sql = format!("SELECT pg_create_physical_replication_slot('{name}')::text");
+        change(&link, "create a slot", &sql, by).await?;
+    }
+    match changes.taken.first() {
+        None => Ok(()),
+        Some(name) => {
+            let why =
+                format!("the slot {name} is a logical one: a standby needs that name; drop it");
+            Err(DiskError::Setting(why).into())
+        }
+    }
+}
+
+/// Why the slot of the instance `me` at `source` is of no use to it; `None`: it is.
+pub(crate) async fn defect(
+    pg: &Postgres,
+    source: &Source,
+    me: &str,
+    by: Instant,
+) -> Result<Option<String>, ChangeError> {
+    let name = slot_name(me);
+    let patience = by.saturating_duration_since(Instant::now());
+    let link = Link::reach(&pg.options, source, patience, by).await?;
+    let (_, slots) = look(&link, by).await?;
+    Ok(match slots.iter().find(|seen| seen.slot.name == name) {
+        None => Some(format!("the upstream has no slot {name}")),
+        Some(seen) if seen.slot.is_lost => {
+            Some(format!("the upstream's slot {name} is invalidated"))
+        }
+        Some(seen) if !seen.slot.is_physical => {
+            Some(format!("the upstream's slot {name} is a logical one: drop it"))
+        }
+        Some(_) => None,
+    })
+}
+
+/// The timeline on which a position lies.
+fn timeline_of(line: &Line, at: Lsn) -> u32 {
+    let older = line.ancestors.iter().find(|ancestor| at < ancestor.end);
+    older.map_or(line.timeline, |ancestor| ancestor.timeline)
+}
+
+/// On a standby that was the primary: gives the slots that operators made there to `source`, the
+/// present primary. Each slot gets the position that it has here. Once `source` has it, it is
+/// dropped here. Returns the names of the slots that still keep WAL here.
+///
+/// The clients of these slots come back to the primary, so no client would ever release the WAL
+/// that is kept here. A slot that the primary has at a later position stays here: perhaps no other
+/// instance has the WAL between the two positions.
+pub(crate) async fn hand_over(
+    pg: &Postgres,
+    source: &Source,
+    by: Instant,
+) -> Result<Vec<String>, ChangeError> {
+    let link = pg.slots.link(&pg.options, by).await?;
+    let (in_recovery, seen) = look(&link, by).await?;
+    // Without a record it is not known yet which slots are Regent's.
+    let Some(made) = pg.disk(|options, _| recorded(options)).await? else { return Ok(Vec::new()) };
+    let has_logical = in_recovery && seen.iter().any(|it| !it.slot.is_physical);
+    let cared = match has_logical {
+        true => logical_slots::cared_for(pg, source, &link, by).await?,
+        false => BTreeSet::new(),
+    };
+    let is_ours = |name: &String| made.contains(name) || cared.contains(name);
+    let is_foreign =
+        |it: &Seen| !is_ours(&it.slot.name) && !it.slot.is_active && it.slot.name != OF_CONFLICTS;
+    // An earlier release may have made a slot with such a name, for an instance that was taken out.
+    let may_move = |it: &Seen| it.slot.is_physical && !it.slot.name.starts_with(PREFIX);
+    let (physical, mut left): (Vec<_>, Vec<_>) = seen
+        .into_iter()
+        .filter(|it| in_recovery && is_foreign(it) && !it.slot.is_lost && it.from.is_some())
+        .partition(may_move);
+    if !physical.is_empty() {
+        let patience = by.saturating_duration_since(Instant::now());
+        let now = identify_system::line(&pg.options, source, patience).await?.history;
+        let line = Line::parse(now.timeline, &now.text);
+        let there = Link::reach(&pg.options, source, patience, by).await?;
+        for slot in physical {
+            let Some(from) = slot.from else { continue };
+            let name = &slot.slot.name;
+            if is_held(pg, source, &there, (name, from, timeline_of(&line, from)), by).await? {
+                tracing::info!(slot = name, %from, "the primary has this slot now: it goes here");
+                let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
+                change(&link, "drop a slot", &sql, by).await?;
+            } else {
+                left.push(slot);
+            }
+        }
+    }
+    Ok(left.into_iter().map(|it| it.slot.name).collect())
+}
+
+/// Whether `source` keeps WAL for a slot from this position on; it is made there if it is not there.
+async fn is_held(
+    pg: &Postgres,
+    source: &Source,
+    there: &Link,
+    (name, from, timeline): (&str, Lsn, u32),
+    by: Instant,
+) -> Result<bool, ChangeError> {
+    let find = async || {
+        let (_, slots) = look(there, by).await?;
+        Ok::<_, ChangeError>(slots.into_iter().find(|it| it.slot.name == name))
+    };
+    let keeps = |it: &Seen| {
+        it.slot.is_physical && !it.slot.is_lost && it.from.is_some_and(|there| there <= from)
+    };
+    if let Some(found) = find().await? {
+        return Ok(keeps(&found));
+    }
+    let make = async {
+        let mut stream = Stream::open(&pg.options, source).await?;
+        stream.command(&format!("CREATE_REPLICATION_SLOT \"{name}\" PHYSICAL")).await?;
+        stream.hold(name, from, timeline).await
+    };
+    let made =
+        timeout_at(by, make).await.map_err(|_| ChangeError::TimedOut("a slot is handed over"))?;
+    let is_held = made.is_ok() && find().await?.is_some_and(|it| keeps(&it));
+    if !is_held {
+        let why = made.err().map(|error| error.to_string());
+        tracing::warn!(slot = name, %from, why, "the primary cannot keep WAL for this slot");
+        // One at another position would hide that something is missing.
+        let drop = async {
+            let mut stream = Stream::open(&pg.options, source).await?;
+            stream.command(&format!("DROP_REPLICATION_SLOT \"{name}\"")).await
+        };
+        let _ = timeout_at(by, drop).await;
+    }
+    Ok(is_held)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_instances_never_share_a_slot() {
+        assert_eq!(slot_name("pg1"), "regent_pg1");
+        assert_ne!(slot_name("a-b"), slot_name("a.b"));
+        let (x, y) = ("x".repeat(100), "x".repeat(99));
+        assert_ne!(slot_name(&x), slot_name(&y));
+        assert!(slot_name(&x).len() <= 63);
+    }
+
+    #[test]
+    fn a_position_lies_on_the_timeline_that_had_not_ended_there() {
+        let line = Line::parse(4, "1\t0/5000000\tx\n3\t0/7000000\tx\n");
+        for (at, timeline) in [(0x4ff_ffff, 1), (0x500_0000, 3), (0x700_0000, 4)] {
+            assert_eq!(timeline_of(&line, Lsn(at)), timeline);
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! Checkpoints before a planned stop and at the source of a rewind.
+//!
+//! Below version 15 only a superuser may write a checkpoint, and Regent's roles are no superusers.
+//! So init and adoption make a function there that does it with the superuser's rights. A cluster
+//! of an earlier release of Regent has no such function. Then the checkpoint is left out, and the
+//! stop itself writes what is dirty.
+
+use tokio_postgres::error::SqlState;
+
+use crate::error::SqlError;
+use crate::postgres::connection::link::Link;
+use crate::postgres::names::{AGENT, REWIND};
+
+/// The first version with a role for it, `pg_checkpoint`.
+const SINCE: u32 = 15;
+
+/// SQL that allows Regent's roles to write checkpoints at a server of this version, one statement a
+/// line. A superuser runs it once the schema `regent` exists.
+pub(crate) fn right(version: u32) -> String {
+    if version >= SINCE {
+        return format!("GRANT pg_checkpoint TO {AGENT}, {REWIND};\n");
+    }
+    format!(
+        "CREATE OR REPLACE FUNCTION regent.checkpoint() RETURNS void LANGUAGE sql \
+         SECURITY DEFINER SET search_path = pg_catalog AS 'CHECKPOINT';\n\
+         REVOKE ALL ON FUNCTION regent.checkpoint() FROM PUBLIC;\n\
+         GRANT USAGE ON SCHEMA regent TO {REWIND};\n\
+         GRANT EXECUTE ON FUNCTION regent.checkpoint() TO {AGENT}, {REWIND};\n"
+    )
+}
+
+/// Writes a checkpoint, if this role may.
+pub(crate) async fn write(link: &Link, version: u32) -> Result<(), SqlError> {
+    let sql = if version >= SINCE { "CHECKPOINT" } else { "SELECT regent.checkpoint()" };
+    let refused = |code: &SqlState| {
+        [
+            SqlState::INSUFFICIENT_PRIVILEGE,
+            SqlState::UNDEFINED_FUNCTION,
+            SqlState::INVALID_SCHEMA_NAME,
+        ]
+        .contains(code)
+    };
+    match link.execute("write a checkpoint", sql).await {
+        Err(SqlError::Statement { source, .. }) if source.code().is_some_and(refused) => {
+            tracing::warn!(%source, "no checkpoint is written: this role may not");
+            Ok(())
+        }
+        other => other,
+    }
+}

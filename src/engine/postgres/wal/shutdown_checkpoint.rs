@@ -1,0 +1,145 @@
+//! Where the WAL of a primary ends that was stopped in order, read from two files. Clients wait meanwhile,
+//! and `pg_controldata` and `pg_waldump` would cost them a tenth of a switchover.
+//!
+//! The versions 13 to 18 lay out the bytes that are read here in one way. This module must never guess: it
+//! answers `None` for all that it does not recognise, and the programs are asked then.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use regent_core::role::Lsn;
+
+use super::pg_wal::{PAGE, end_of_record, segment_number};
+use crate::facts::CleanStop;
+use crate::postgres::pgdata::durable;
+
+/// The server writes the control file in one sector.
+const CONTROL_BYTES: usize = 512;
+/// `DB_SHUTDOWNED`. A standby that was stopped has another state.
+const SHUT_DOWN: u32 = 1;
+
+/// The end of the orderly stop that the control file names.
+pub(crate) fn read(dir: &Path) -> Option<CleanStop> {
+    let mut control = [0; CONTROL_BYTES];
+    File::open(dir.join("global/pg_control")).ok()?.read_exact_at(&mut control, 0).ok()?;
+    let (at, timeline) = last_checkpoint(&control)?;
+    let end = end_of_shutdown(dir, at, timeline, segment_bytes(dir, timeline)?)?;
+    Some(CleanStop { end, timeline })
+}
+
+fn word<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..at + N)?.try_into().ok()
+}
+
+/// Position and timeline of the last checkpoint, if the control file is whole and says "shut down".
+///
+/// The file has the state at byte 16, the position at 32, the position from which a recovery would start at
+/// 40, and the timeline at 48. Its checksum follows the last field, whose place differs between versions, and
+/// only zeros follow the checksum.
+fn last_checkpoint(control: &[u8]) -> Option<(Lsn, u32)> {
+    let sum_at = control.iter().rposition(|byte| *byte != 0)? / 4 * 4;
+    let is_whole = crc32c::crc32c(&control[..sum_at]).to_ne_bytes() == word(control, sum_at)?;
+    let (at, redo) = (word::<8>(control, 32)?, word::<8>(control, 40)?);
+    let is_stopped = word(control, 16)? == SHUT_DOWN.to_ne_bytes() && at == redo;
+    let timeline = u32::from_ne_bytes(word(control, 48)?);
+    (is_whole && is_stopped).then(|| (Lsn(u64::from_ne_bytes(at)), timeline))
+}
+
+/// Each segment has its full size from the start.
+fn segment_bytes(dir: &Path, timeline: u32) -> Option<u64> {
+    let (wal, prefix) = (dir.join("pg_wal"), format!("{timeline:08X}"));
+    let names = durable::names(&wal).ok()?;
+    let segment = names.iter().find(|name| name.len() == 24 && name.starts_with(&prefix))?;
+    let bytes = std::fs::metadata(wal.join(segment)).ok()?.len();
+    (bytes.is_power_of_two() && (1 << 20..=1 << 30).contains(&bytes)).then_some(bytes)
+}
+
+/// Where the record of an orderly stop ends that begins `at`. `None`: the first bytes are not those of such a
+/// record, or they cross a page.
+///
+/// The record has length (4 bytes), transaction (4), predecessor (8), kind (1), manager (1), 2 unused, and a
+/// checksum (4). Then come a mark and the length of the data (1 each). The data begins with the position from
+/// which a recovery would start, which is the record itself.
+fn end_of_shutdown(dir: &Path, at: Lsn, timeline: u32, segment_bytes: u64) -> Option<Lsn> {
+    const KIND_OF_SHUTDOWN: u8 = 0;
+    const MANAGER_OF_WAL: u8 = 0;
+    const SHORT_DATA: u8 = 255;
+    const BEFORE_DATA: u32 = 26;
+    let segment = format!("{timeline:08X}{}", segment_number(at, segment_bytes));
+    let mut head = [0; 34];
+    if at.0 % PAGE + head.len() as u64 > PAGE {
+        return None;
+    }
+    let file = File::open(dir.join("pg_wal").join(segment)).ok()?;
+    file.read_exact_at(&mut head, at.0 % segment_bytes).ok()?;
+    let bytes = u32::from_ne_bytes(word(&head, 0)?);
+    let is_shutdown = head[16] & 0xF0 == KIND_OF_SHUTDOWN
+        && head[17] == MANAGER_OF_WAL
+        && head[24] == SHORT_DATA
+        && bytes == BEFORE_DATA + u32::from(head[25])
+        && head[26..34] == at.0.to_ne_bytes();
+    is_shutdown.then(|| end_of_record(at, bytes.into(), segment_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn control(state: u32) -> [u8; CONTROL_BYTES] {
+        let mut bytes = [0; CONTROL_BYTES];
+        bytes[16..20].copy_from_slice(&state.to_ne_bytes());
+        bytes[32..40].copy_from_slice(&0x0300_0028_u64.to_ne_bytes());
+        bytes[40..48].copy_from_slice(&0x0300_0028_u64.to_ne_bytes());
+        bytes[48..52].copy_from_slice(&7_u32.to_ne_bytes());
+        let sum = crc32c::crc32c(&bytes[..288]);
+        bytes[288..292].copy_from_slice(&sum.to_ne_bytes());
+        bytes
+    }
+
+    #[test]
+    fn only_a_whole_control_file_of_a_stopped_primary_is_believed() {
+        assert_eq!(last_checkpoint(&control(SHUT_DOWN)), Some((Lsn(0x0300_0028), 7)));
+        for state in [0, 2, 3, 4, 5, 6] {
+            assert_eq!(last_checkpoint(&control(state)), None, "{state}");
+        }
+        for at in 0..CONTROL_BYTES {
+            let mut torn = control(SHUT_DOWN);
+            torn[at] ^= 0x10;
+            assert_eq!(last_checkpoint(&torn), None, "{at}");
+        }
+        assert_eq!(last_checkpoint(&[0; CONTROL_BYTES]), None);
+    }
+
+    /// A wrong end would let a standby lead that lacks commits, or none at all.
+    #[test]
+    fn only_the_record_of_an_orderly_stop_is_read_without_a_program() {
+        let dir = std::env::temp_dir().join(format!("regent-wal-{}", std::process::id()));
+        std::fs::create_dir_all(dir.join("pg_wal")).unwrap();
+        let at: u64 = (16 << 20) + 0x100;
+        let mut record = vec![0; 114];
+        record[..4].copy_from_slice(&114_u32.to_ne_bytes());
+        (record[24], record[25]) = (255, 88);
+        record[26..34].copy_from_slice(&at.to_ne_bytes());
+        let read = |record: &[u8]| {
+            let segment = [&[0; 0x100], record].concat();
+            std::fs::write(dir.join("pg_wal/000000010000000000000001"), segment).unwrap();
+            end_of_shutdown(&dir, Lsn(at), 1, 16 << 20)
+        };
+        assert_eq!(read(&record), Some(Lsn(at + 120)));
+        // Another length, kind, manager or position.
+        for byte in [0, 16, 17, 24, 25, 26] {
+            let mut other = record.clone();
+            other[byte] ^= 0x10;
+            assert_eq!(read(&other), None, "byte {byte}");
+        }
+        assert_eq!(read(&record[..20]), None, "the file ends too soon");
+        assert_eq!(
+            end_of_shutdown(&dir, Lsn((17 << 20) - 16), 1, 16 << 20),
+            None,
+            "it crosses a page"
+        );
+        std::fs::remove_dir_all(&dir).unwrap();
+    }
+}
