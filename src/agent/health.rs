@@ -40,6 +40,8 @@ struct Checker {
     ran: Option<(String, Instant)>,
     /// Why the service's check fails.
     failure: Option<String>,
+    /// The databases could not be checked, and the log has said so.
+    is_unchecked: bool,
 }
 
 impl Checker {
@@ -50,8 +52,15 @@ impl Checker {
             return;
         }
         match self.postgres.health().await {
-            Ok(health) => (self.health, self.ran) = (health, Some((inputs, Instant::now()))),
-            Err(error) => tracing::debug!(%error, "the databases cannot be checked"),
+            Ok(health) => {
+                (self.health, self.ran) = (health, Some((inputs, Instant::now())));
+                self.is_unchecked = false;
+            }
+            Err(error) => {
+                if !std::mem::replace(&mut self.is_unchecked, true) {
+                    tracing::warn!(%error, "cannot check the databases; keeping the last result");
+                }
+            }
         }
     }
 
@@ -106,8 +115,14 @@ pub(crate) async fn watch(
     mut wanted: watch::Receiver<Option<Wanted>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
-    let mut checker =
-        Checker { postgres, reports, health: Health::default(), ran: None, failure: None };
+    let mut checker = Checker {
+        postgres,
+        reports,
+        health: Health::default(),
+        ran: None,
+        failure: None,
+        is_unchecked: false,
+    };
     loop {
         let now = wanted.borrow_and_update().clone();
         tokio::select! {

@@ -54,12 +54,12 @@ impl Postgres {
             return refused("cannot stand in an access rule");
         }
         let sql = format!(
-            "SELECT EXISTS (SELECT FROM pg_roles WHERE rolsuper AND rolname = {}) AS is",
+            "SELECT EXISTS (SELECT FROM pg_roles WHERE rolsuper AND rolcanlogin AND rolname = {}) AS is",
             escape_literal(role)
         );
         match self.monitor(by).await {
             Ok(link) if get(&link.row("look the role up", &sql, by).await?, "is")? => Ok(()),
-            Ok(_) => refused("is no superuser"),
+            Ok(_) => refused("is no superuser that may log in"),
             // The repair may be that of the agent's own login. The operator's word must do then.
             Err(error) if error.answer().is_some() => Ok(()),
             Err(error) => Err(error.into()),
