@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_engine::postgres::{Postgres, Served};
+use regent_engine::{Served, Settings};
 use regent_rpc::tls::{Tls, expiry_of_der, expiry_of_file};
 use tokio::sync::mpsc;
 
@@ -19,7 +19,7 @@ const EVERY: Duration = Duration::from_secs(5);
 /// Reports until the agent ends. `configured` is the certificate that PostgreSQL will serve when it starts.
 pub async fn watch(
     tls: Arc<Tls>,
-    (postgres, guard): (Arc<Postgres>, Guard),
+    (engine, guard): (Arc<dyn Settings>, Guard),
     configured: Option<PathBuf>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -27,7 +27,7 @@ pub async fn watch(
     while !reports.is_closed() {
         if !guard.is_running() {
             served = None;
-        } else if let Ok(now) = postgres.served(served.as_ref(), &guard).await {
+        } else if let Ok(now) = engine.served(served.as_ref(), &guard).await {
             served = now;
         }
         let stale = served.as_ref().filter(|it| it.is_stale).map(|it| {

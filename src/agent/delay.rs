@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_engine::postgres::Postgres;
+use regent_engine::Probes;
 use tokio::sync::mpsc;
 
 use crate::report::Report;
@@ -15,11 +15,11 @@ const LOOK: Duration = Duration::from_secs(1);
 const LOOKS: u32 = 10;
 
 /// Reports the condition while the agent runs.
-pub(crate) async fn watch(postgres: Arc<Postgres>, reports: mpsc::UnboundedSender<Report>) {
+pub(crate) async fn watch(engine: Arc<dyn Probes>, reports: mpsc::UnboundedSender<Report>) {
     let mut left = 0_u32;
     loop {
         tokio::time::sleep(LOOK).await;
-        let (was, delay) = (left, postgres.waits_for_delay(LOOK).await);
+        let (was, delay) = (left, engine.waits_for_delay(LOOK).await);
         left = if delay { LOOKS } else { left.saturating_sub(1) };
         if delay || (was, left) == (1, 0) {
             let detail = delay.then(|| "it replays late, as declared".to_owned());

@@ -7,7 +7,7 @@ use regent_core::agent::{Hold, LogView, Naming, Right, Step};
 use regent_core::id::{Nonce, RenewalNumber, Revision};
 use regent_core::role::WorkKind;
 use regent_core::time::Reading;
-use regent_engine::postgres::DeclaredSettings;
+use regent_engine::DeclaredSettings;
 use regent_rpc::client::{AgentSender, SessionLease};
 use regent_rpc::convert::agent::{Ask, Instruction};
 use tokio::sync::{Notify, mpsc, watch};

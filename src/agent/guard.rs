@@ -7,8 +7,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::mpsc as channel;
+use std::sync::{Arc, mpsc as channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -24,6 +23,7 @@ use regent_fencer::{
 };
 use tokio::sync::{mpsc, oneshot};
 
+use crate::config::AgentConfig;
 use crate::fences::{By, Fences};
 use crate::silence::Silence;
 
@@ -539,6 +539,25 @@ fn stopped(receipt: &Receipt) -> News {
             && receipt.exit == Some(ExitStatus::Code(0)),
         fired: matches!(receipt.reason, Reason::Deadline | Reason::NamespaceKilled),
         sequence: receipt.sequence,
+    }
+}
+
+/// How the fencer of a configuration is found or launched.
+pub(crate) fn guard_options(
+    config: &AgentConfig,
+    program: std::path::PathBuf,
+    agent: AgentId,
+) -> GuardOptions {
+    GuardOptions {
+        program,
+        state_dir: config.state_dir.join("fencer"),
+        user: config.postgres.run_as.clone().filter(|_| rustix::process::getuid().is_root()),
+        agent,
+        answer_within: Duration::from_millis(config.fence_budget_ms),
+        watchdog: config.watchdog.as_ref().map(|watchdog| WatchdogOptions {
+            path: watchdog.device.clone(),
+            timeout_ms: watchdog.timeout_ms,
+        }),
     }
 }
 

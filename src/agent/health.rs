@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::Check;
-use regent_engine::postgres::Postgres;
-use regent_engine::{Health, Source};
+use regent_engine::{Health, Probes, Source};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -33,7 +32,7 @@ pub(crate) struct Wanted {
 }
 
 struct Checker {
-    postgres: Arc<Postgres>,
+    engine: Arc<dyn Probes>,
     reports: mpsc::UnboundedSender<Report>,
     health: Health,
     /// The inputs of the last run over the databases, and when it ended.
@@ -46,12 +45,12 @@ struct Checker {
 
 impl Checker {
     async fn databases(&mut self) {
-        let Ok(inputs) = self.postgres.health_inputs().await else { return };
+        let Ok(inputs) = self.engine.health_inputs().await else { return };
         let every = DATABASES[usize::from(self.health != Health::default())];
         if self.ran.as_ref().is_some_and(|(was, at)| *was == inputs && at.elapsed() < every) {
             return;
         }
-        match self.postgres.health().await {
+        match self.engine.health().await {
             Ok(health) => {
                 (self.health, self.ran) = (health, Some((inputs, Instant::now())));
                 self.is_unchecked = false;
@@ -67,12 +66,12 @@ impl Checker {
     /// One failure may be a conflict with replay, or the first moment of a role change.
     async fn check(&mut self, check: &Check, at: &Source) {
         if self.failure.is_none() {
-            if self.postgres.fails(check, at).await.is_none() {
+            if self.engine.fails(check, at).await.is_none() {
                 return;
             }
             sleep(SETTLE).await;
         }
-        let why = self.postgres.fails(check, at).await;
+        let why = self.engine.fails(check, at).await;
         self.failure = why.map(|why| format!("policy.check fails: {why}"));
     }
 
@@ -111,12 +110,12 @@ impl Checker {
 
 /// Checks while the agent runs. A check that is under way ends when the instance changes its state.
 pub(crate) async fn watch(
-    postgres: Arc<Postgres>,
+    engine: Arc<dyn Probes>,
     mut wanted: watch::Receiver<Option<Wanted>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     let mut checker = Checker {
-        postgres,
+        engine,
         reports,
         health: Health::default(),
         ran: None,

@@ -13,11 +13,9 @@
 //! The agent may be restarted at any time: what runs goes on under the fencer, and what was
 //! promised lies in `notes`.
 
-mod adopt;
 mod backups;
 mod beat;
 mod certificates;
-mod check;
 mod children;
 mod config;
 mod copying;
@@ -34,7 +32,6 @@ mod guard;
 mod hang_up;
 mod health;
 mod http;
-mod init;
 mod lease;
 mod leave;
 mod link;
@@ -44,10 +41,10 @@ mod news;
 mod notes;
 mod outbox;
 mod peer_probe;
+mod postgres;
 mod prepare;
 mod probes;
 mod refusals;
-mod release;
 mod repair;
 mod report;
 mod rights;
@@ -70,14 +67,14 @@ mod streams;
 mod unnoted;
 mod upkeep;
 
-pub use adopt::{AdoptError, AdoptOptions, Adoption, adopt};
-pub use backups::{Taken, back_up, backups};
-pub use check::check;
 pub use config::{AgentConfig, ConfigError};
-pub use init::{InitError, InitOptions, init};
 pub use notes::Notes;
+pub use postgres::adopt::{AdoptError, AdoptOptions, Adoption, adopt};
+pub use postgres::backup::{Taken, back_up, backups};
+pub use postgres::check::check;
+pub use postgres::init::{InitError, InitOptions, init};
+pub use postgres::release::{Release, ReleaseError, release};
 pub use regent_engine::postgres::Ask;
-pub use release::{Release, ReleaseError, release};
 pub use repair::admit;
 pub use start::run;
 pub use start_error::StartError;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use regent_core::agent::Feeling;
 use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{Answer, Engine, Login, SqlError, could_not_ask};
+use regent_engine::{Answer, Login, Probes, SqlError, could_not_ask};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -87,7 +87,7 @@ fn pressure() -> Option<String> {
 }
 
 struct Prober {
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Probes>,
     every: Duration,
     suspect: Arc<Notify>,
     reports: mpsc::UnboundedSender<Report>,
@@ -145,7 +145,7 @@ impl Prober {
 /// Logs in at the agent's short interval on a primary, even when the agent is calm: only this sense notices a
 /// frozen server.
 pub async fn probe(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Probes>,
     guard: Guard,
     beat: Beat,
     mut leads: watch::Receiver<Option<Revision>>,

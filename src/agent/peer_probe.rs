@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use regent_core::id::InstanceName;
 use regent_core::role::observe::Sight;
-use regent_engine::{Engine, could_not_ask};
+use regent_engine::{Database, Probes, could_not_ask};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::timeout_at;
@@ -47,7 +47,7 @@ impl Sights {
     /// Looks at these from now on, at each beat.
     pub fn aim(
         &mut self,
-        engine: &Arc<dyn Engine>,
+        engine: &Arc<dyn Database>,
         neighbours: &BTreeMap<InstanceName, String>,
         beat: &Beat,
     ) {
@@ -112,7 +112,7 @@ impl Drop for Sights {
 }
 
 async fn look(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Probes>,
     seen: Arc<Mutex<BTreeMap<InstanceName, Seen>>>,
     name: InstanceName,
     address: String,

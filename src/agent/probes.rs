@@ -7,7 +7,7 @@ use std::time::Duration;
 use regent_core::agent::{Cause, Feeling};
 use regent_core::id::Revision;
 use regent_core::time::Reading;
-use regent_engine::{CommitError, Engine};
+use regent_engine::{CommitError, Database};
 use tokio::net::unix::pipe;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -22,7 +22,7 @@ use crate::report::Report;
 /// A standby is the first to notice that its primary is gone, by the end of its walreceiver. While that
 /// streams, the kernel tells of its end. At all other times a standby is looked at more often.
 pub async fn observe(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Database>,
     guard: Guard,
     beat: Beat,
     look: Arc<Notify>,
@@ -75,7 +75,7 @@ pub async fn observe(
 /// Makes commits of the agent's own while there is a set to certify. If one does not return, the
 /// agent reports what the server says that it waits for.
 pub async fn certify(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Database>,
     beat: Beat,
     mut wanted: watch::Receiver<Option<Revision>>,
     suspect: Arc<Notify>,
@@ -126,7 +126,7 @@ pub async fn certify(
 /// Reports again and again what a commit waits for that began at `since`. Ends when the agent stops
 /// listening to `reports`.
 async fn explain(
-    engine: &dyn Engine,
+    engine: &dyn Database,
     since: Reading,
     suspect: &Notify,
     reports: &mpsc::UnboundedSender<Report>,
@@ -151,7 +151,7 @@ async fn explain(
 /// Small writes to the disk of the WAL, while the server runs: now and then, and at once when another
 /// sense is in doubt.
 pub async fn touch(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Database>,
     guard: Guard,
     beat: Beat,
     suspect: Arc<Notify>,
@@ -184,7 +184,7 @@ pub async fn touch(
 
 /// Sessions of clients whose commits wait for less than they should, while there are such commits.
 pub async fn sessions(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Database>,
     guard: Guard,
     beat: Beat,
     mut wanted: watch::Receiver<Option<Revision>>,

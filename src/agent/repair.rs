@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::postgres::Postgres;
+use regent_engine::Settings;
 use regent_files::{Atomic, Flush};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -62,7 +62,7 @@ pub async fn admit(config: &AgentConfig, role: &str) -> Result<(), String> {
 /// Answers requests while the agent runs, and ends an admission when the primary opens or loses its role.
 pub(crate) async fn serve(
     state_dir: PathBuf,
-    (postgres, guard): (Arc<Postgres>, Guard),
+    (engine, guard): (Arc<dyn Settings>, Guard),
     page: Arc<Mutex<Page>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -78,7 +78,7 @@ pub(crate) async fn serve(
         };
         let is_closed = run == "primary" && !open;
         if until.is_some_and(|at| !is_closed || at <= Instant::now())
-            && postgres.admit(None, &guard).await.is_ok()
+            && engine.admit(None, &guard).await.is_ok()
         {
             until = None;
             tell(None);
@@ -87,7 +87,7 @@ pub(crate) async fn serve(
         let outcome = match (is_closed, open) {
             (true, _) => {
                 until = Some(Instant::now() + LASTS);
-                postgres.admit(Some(&role), &guard).await.map_err(|error| failed("")(error).why)
+                engine.admit(Some(&role), &guard).await.map_err(|error| failed("")(error).why)
             }
             (false, true) => Err("this primary is open: log in as usual".to_owned()),
             (false, false) => Err(format!("this instance is no primary: it is {run}")),

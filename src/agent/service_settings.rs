@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_engine::postgres::{DeclaredSettings, Postgres};
-use regent_engine::{Engine, Pending, Postmaster};
+use regent_engine::{DeclaredSettings, Pending, Postmaster, Settings};
 use regent_rpc::client::AgentSender;
 use regent_rpc::convert::upkeep::{SettingsCheck, SettingsChecked};
 use tokio::sync::{mpsc, watch};
@@ -23,7 +22,7 @@ const WITHIN: Duration = Duration::from_secs(2);
 
 /// Keeps the declared settings in force while the agent runs.
 pub async fn keep(
-    engine: Arc<Postgres>,
+    engine: Arc<dyn Settings>,
     guard: Guard,
     mut wanted: watch::Receiver<Option<DeclaredSettings>>,
     reports: mpsc::UnboundedSender<Report>,
@@ -69,7 +68,11 @@ pub async fn keep(
 }
 
 /// Why the declared settings are not in force; `None`: they are.
-async fn declare(engine: &dyn Engine, guard: &Guard, settings: DeclaredSettings) -> Option<String> {
+async fn declare(
+    engine: &dyn Settings,
+    guard: &Guard,
+    settings: DeclaredSettings,
+) -> Option<String> {
     let postmaster: Option<&dyn Postmaster> = if guard.is_running() { Some(guard) } else { None };
     match engine.declare(settings, postmaster).await {
         Ok(refused) if refused.is_empty() => None,
@@ -102,7 +105,7 @@ pub fn pending_text(pending: &[Pending]) -> Option<String> {
 }
 
 /// Asks PostgreSQL about settings, and answers.
-pub async fn answer(engine: Arc<dyn Engine>, sender: AgentSender, check: SettingsCheck) {
+pub async fn answer(engine: Arc<dyn Settings>, sender: AgentSender, check: SettingsCheck) {
     let SettingsCheck { number, parameters, access } = check;
     let answer = match engine.judge_settings(&DeclaredSettings { parameters, access }).await {
         Ok(problems) => SettingsChecked { number, problems, unchecked: String::new() },

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use regent_core::agent::Local;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{ChangeError, Engine, Replay, Review, Turn, demands_text};
+use regent_engine::{ChangeError, Database, Replay, Review, Turn, demands_text};
 use regent_fencer::wire::StopMode;
 use tokio::sync::{mpsc, watch};
 
@@ -31,7 +31,7 @@ const STREAMS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Looks at replay and configuration while the agent runs. `is_paused` says whether replay may be paused.
 pub async fn watch(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Database>,
     beat: Beat,
     mut is_paused: watch::Receiver<bool>,
     reports: mpsc::UnboundedSender<Report>,
@@ -152,7 +152,7 @@ impl Tools {
 }
 
 /// Keeps the turn until the standby is back, so that the next one does not go before.
-async fn until_it_streams(engine: Arc<dyn Engine>, turn: Turn) {
+async fn until_it_streams(engine: Arc<dyn Database>, turn: Turn) {
     let begun = Instant::now();
     while begun.elapsed() < STREAMS_WITHIN {
         tokio::time::sleep(LOOK).await;

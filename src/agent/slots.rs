@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{Engine, Source};
+use regent_engine::{Database, Source};
 use regent_rpc::backoff::Backoff;
 use tokio::sync::{mpsc, watch};
 
@@ -46,7 +46,7 @@ pub struct Wanted {
 
 /// Looks after it until the agent ends.
 pub async fn keep(
-    engine: Arc<dyn Engine>,
+    engine: Arc<dyn Database>,
     beat: Beat,
     mut wanted: watch::Receiver<Option<Wanted>>,
     reports: mpsc::UnboundedSender<Report>,
@@ -89,7 +89,7 @@ pub async fn keep(
 }
 
 /// Copies the logical slots of the primary to a standby until the agent ends, where PostgreSQL does not.
-pub async fn copy(engine: Arc<dyn Engine>, mut wanted: watch::Receiver<Option<Wanted>>) {
+pub async fn copy(engine: Arc<dyn Database>, mut wanted: watch::Receiver<Option<Wanted>>) {
     let mut said = String::new();
     loop {
         let now = wanted.borrow_and_update().clone();
@@ -120,7 +120,7 @@ pub async fn copy(engine: Arc<dyn Engine>, mut wanted: watch::Receiver<Option<Wa
 }
 
 /// What this server needs by itself.
-async fn own(engine: &dyn Engine, now: &Wanted, problems: &mut Vec<String>) {
+async fn own(engine: &dyn Database, now: &Wanted, problems: &mut Vec<String>) {
     if let Err(error) = engine.stay_connected(WITHIN).await {
         problems.push(chain("a session that is kept open", &error));
     }
@@ -146,7 +146,7 @@ impl Asks {
     /// Hands slots over, and says why the upstream's slot for this standby is of no use, if it is not.
     async fn upstream(
         &mut self,
-        engine: &dyn Engine,
+        engine: &dyn Database,
         now: &Wanted,
         problems: &mut Vec<String>,
     ) -> Option<String> {

@@ -8,39 +8,33 @@ use parking_lot::Mutex;
 use regent_core::agent::{Feeling, Local, Notebook, Wanted};
 use regent_core::id::Nonce;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::Engine;
+use regent_engine::postgres::Postgres;
 use regent_engine::postgres::staging::Staging;
-use regent_engine::postgres::{Archive, Options, Postgres};
+use regent_engine::{Database, Engine};
 use regent_fencer::AgentId;
-use regent_fencer::options::WatchdogOptions;
 use regent_rpc::client::Client;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::beat::Beat;
-use crate::certificates;
 use crate::config::AgentConfig;
 use crate::cutover::work::{Voice, Worker};
 use crate::cutover::{Cutovers, Situation};
 use crate::groups::{Cluster, Identity, Lease, Outbox, Tasks, Work};
-use crate::guard::{Guard, GuardOptions};
-use crate::http;
+use crate::guard::{Guard, guard_options};
 use crate::link::{self, Speaker};
-use crate::local;
 use crate::notes::Notes;
 use crate::peer_probe::Sights;
-use crate::prepare;
-use crate::probes;
+use crate::postgres::options::engine_options;
 use crate::report::Report;
 use crate::roster::Roster;
 use crate::run::Agent;
-use crate::service_settings;
-use crate::settings;
 use crate::site::Member;
 use crate::start_error::StartError;
 use crate::status::{Page, Status};
 use crate::steady::Steady;
 use crate::steps::Tools;
+use crate::{certificates, http, local, prepare, probes, service_settings, settings};
 
 /// Messages from the coordinators that wait for the loop: a handful are ever under way.
 const HEARD: usize = 64;
@@ -50,64 +44,6 @@ const ENOUGH_FILES: u64 = 16_384;
 
 /// A server that runs is asked for this long what it is.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
-
-/// The engine's settings of a configuration.
-pub(crate) fn engine_options(config: &AgentConfig) -> Options {
-    let postgres = &config.postgres;
-    let mut options = Options::new(&postgres.data_dir, postgres.port);
-    options.state_dir = config.state_dir.join("engine");
-    options.passfile.clone_from(&postgres.passfile);
-    options.bin_dir.clone_from(&postgres.bin_dir);
-    options.allow_untested_version = postgres.allow_untested_version;
-    options.run_as.clone_from(&postgres.run_as);
-    options.starter_changes_user = true;
-    options.environment = postgres.environment.clone();
-    options.listen = vec![postgres.listen_host.clone()];
-    options.peers.clone_from(&postgres.peers);
-    options.client_hba.clone_from(&postgres.client_hba);
-    options.tls = postgres.tls.as_ref().map(|it| regent_engine::postgres::TlsFiles {
-        cert: it.cert.clone(),
-        key: it.key.clone(),
-        ca: it.ca.clone(),
-    });
-    options.socket_dir.clone_from(&postgres.socket_dir);
-    options.restore_command.clone_from(&postgres.restore_command);
-    options.wal_keep_mib = postgres.wal_keep_mib;
-    options.slot_keep_mib = postgres.slot_keep_mib;
-    options.logical_wal = postgres.wal_level == crate::config::WalLevel::Logical;
-    options.max_senders = postgres.max_senders;
-    options.wal_dir.clone_from(&postgres.wal_dir);
-    options.tablespaces = postgres.tablespaces.clone().into_iter().collect();
-    options.copy_max_mib_s = postgres.copy_max_mib_s;
-    options.copy_stall = Duration::from_secs(postgres.copy_stall_s);
-    options.other_bin_dirs.clone_from(&postgres.other_bin_dirs);
-    options.staging_port = postgres.staging_port;
-    let archive = |it: &crate::config::Backup| Archive {
-        program: it.program.clone(),
-        service: config.service.to_string(),
-    };
-    options.archive = config.backup.as_ref().map(archive);
-    options
-}
-
-/// How the fencer of a configuration is found or launched.
-pub(crate) fn guard_options(
-    config: &AgentConfig,
-    program: std::path::PathBuf,
-    agent: AgentId,
-) -> GuardOptions {
-    GuardOptions {
-        program,
-        state_dir: config.state_dir.join("fencer"),
-        user: config.postgres.run_as.clone().filter(|_| rustix::process::getuid().is_root()),
-        agent,
-        answer_within: Duration::from_millis(config.fence_budget_ms),
-        watchdog: config.watchdog.as_ref().map(|watchdog| WatchdogOptions {
-            path: watchdog.device.clone(),
-            timeout_ms: watchdog.timeout_ms,
-        }),
-    }
-}
 
 /// Runs the agent until `stop`. What runs then goes on under the fencer.
 ///
@@ -161,7 +97,7 @@ async fn assemble(
     }
     let site = postgres.site();
     let postgres = Arc::new(postgres);
-    let engine: Arc<dyn Engine> = postgres.clone();
+    let engine: Arc<dyn Database> = postgres.clone();
     let mut known = Local::new(config.instance.clone());
     known.discovered(local::found(&engine.check().await?));
     adopt(&mut known, &guard, &notes.book, engine.as_ref()).await;
@@ -192,7 +128,7 @@ async fn assemble(
     let (cut, cuts) = watch::channel(tokio::time::Instant::now());
     tasks.spawn(link::run(client, speaker, heard_tx, cuts));
     tasks.spawn(probes::observe(
-        Arc::clone(&engine),
+        engine.clone(),
         guard.clone(),
         beat.clone(),
         Arc::clone(&look),
@@ -200,7 +136,7 @@ async fn assemble(
         reports.clone(),
     ));
     tasks.spawn(crate::logins::probe(
-        Arc::clone(&engine),
+        engine.clone(),
         guard.clone(),
         beat.clone(),
         wanted.clone(),
@@ -208,50 +144,35 @@ async fn assemble(
         reports.clone(),
     ));
     let sessions = probes::sessions(
-        Arc::clone(&engine),
+        engine.clone(),
         guard.clone(),
         beat.clone(),
         wanted.clone(),
         reports.clone(),
     );
     tasks.spawn(sessions);
-    tasks.spawn(service_settings::keep(
-        Arc::clone(&postgres),
-        guard.clone(),
-        declared,
-        reports.clone(),
-    ));
-    tasks.spawn(settings::watch(Arc::clone(&engine), beat.clone(), is_paused, reports.clone()));
-    let server = (Arc::clone(&postgres), guard.clone());
+    tasks.spawn(service_settings::keep(engine.clone(), guard.clone(), declared, reports.clone()));
+    tasks.spawn(settings::watch(engine.clone(), beat.clone(), is_paused, reports.clone()));
+    let server = (engine.clone() as Arc<dyn regent_engine::Settings>, guard.clone());
     let configured = config.postgres.tls.as_ref().map(|files| files.cert.clone());
     tasks.spawn(certificates::watch(tls, server.clone(), configured, reports.clone()));
     let (health, checked) = watch::channel(None);
-    tasks.spawn(crate::health::watch(Arc::clone(&postgres), checked, reports.clone()));
+    tasks.spawn(crate::health::watch(engine.clone(), checked, reports.clone()));
     let doubts = Arc::clone(&suspect);
-    tasks.spawn(probes::certify(
-        Arc::clone(&engine),
-        beat.clone(),
-        wanted,
-        doubts,
-        reports.clone(),
-    ));
+    tasks.spawn(probes::certify(engine.clone(), beat.clone(), wanted, doubts, reports.clone()));
     tasks.spawn(probes::touch(
-        Arc::clone(&engine),
+        engine.clone(),
         guard.clone(),
         beat.clone(),
         suspect,
         reports.clone(),
     ));
-    tasks.spawn(prepare::checkpoint(Arc::clone(&engine), announced, reports.clone()));
-    tasks.spawn(crate::slots::copy(Arc::clone(&engine), looked_after.clone()));
-    tasks.spawn(crate::slots::keep(
-        Arc::clone(&engine),
-        beat.clone(),
-        looked_after,
-        reports.clone(),
-    ));
+    tasks.spawn(prepare::checkpoint(engine.clone(), announced, reports.clone()));
+    tasks.spawn(crate::slots::copy(engine.clone(), looked_after.clone()));
+    tasks.spawn(crate::slots::keep(engine.clone(), beat.clone(), looked_after, reports.clone()));
     let log = config.postgres.data_dir.with_extension("log");
-    let member = Arc::new(Member::new(site, config.service.clone(), log.clone(), reports.clone()));
+    let member =
+        Arc::new(Member::new(Box::new(site), config.service.clone(), log.clone(), reports.clone()));
     tasks.spawn(Arc::clone(&member).work());
     let state_dir = config.state_dir.clone();
     tasks.spawn(crate::repair::serve(state_dir, server, Arc::clone(&page), reports.clone()));
@@ -352,13 +273,17 @@ fn cutovers(
     tasks.spawn(crate::delay::watch(postgres.clone(), reports.clone()));
     let outcome = Arc::default();
     let worker = Worker {
-        staging: Staging::new(postgres.clone(), Arc::new(guard.clone()), config.instance.clone()),
+        staging: Box::new(Staging::new(
+            postgres.clone(),
+            Arc::new(guard.clone()),
+            config.instance.clone(),
+        )),
         situation: heard,
         voice: Voice { outcome: Arc::clone(&outcome), reports: reports.clone() },
         unpublished: config.state_dir.join("unpublished"),
     };
     tasks.spawn(worker.run());
-    Cutovers { postgres, situation, outcome, order: None }
+    Cutovers { engine: postgres, situation, outcome, order: None }
 }
 
 /// What a former start of the agent left running is taken over (E2): the fencer never stopped.

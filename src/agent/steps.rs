@@ -15,7 +15,7 @@ use regent_core::site::SiteOrder;
 use regent_core::spec::InstanceSpec;
 use regent_core::time::{Micros, Reading};
 use regent_engine::{
-    Discovery, Engine, MemberName, Postmaster, Source, StartAs, SyncNames, Upstream,
+    Database, Discovery, MemberName, Postmaster, Source, StartAs, SyncNames, Upstream,
 };
 use regent_fencer::Arm;
 use regent_fencer::wire::{Bound, Notice, StartCommand, StopMode, Target};
@@ -68,7 +68,7 @@ pub struct StepError {
 #[derive(Clone)]
 pub struct Tools {
     /// The database.
-    pub engine: Arc<dyn Engine>,
+    pub engine: Arc<dyn Database>,
     /// The fencer.
     pub guard: Guard,
     /// This instance.

@@ -14,8 +14,6 @@
 
 use std::time::Duration;
 
-use regent_engine::postgres::REPLICATION;
-use regent_engine::postgres::site::LINK;
 use regent_engine::{Child, Postmaster, Sender};
 use regent_fencer::wire::StopMode;
 
@@ -73,7 +71,8 @@ impl Tools {
 /// The processes that stream to an instance which is far behind the best one. A stream that has not answered
 /// yet is the furthest behind.
 pub(crate) fn laggards(senders: &[Sender]) -> Vec<i32> {
-    let streams = || senders.iter().filter(|one| one.user == REPLICATION && one.state != "backup");
+    let streams =
+        || senders.iter().filter(|one| one.has_role_of_instances() && one.state != "backup");
     let flushed = |one: &Sender| one.flushed.map_or(0, |at| at.0);
     let best = streams().map(flushed).max().unwrap_or(0);
     streams().filter(|one| best - flushed(one) > NEAR_BYTES).map(|one| one.pid).collect()
@@ -102,10 +101,9 @@ async fn end_links(is_site: bool, server: &dyn Postmaster) {
     if !is_site {
         return;
     }
-    let title = format!("walsender {LINK} ");
     loop {
         for child in server.children().await.unwrap_or_default() {
-            if child.title.contains(&title) {
+            if child.streams_to_site() {
                 let _ = server.terminate(child.pid).await;
             }
         }
@@ -121,11 +119,11 @@ fn waits_for_archiver(children: &[Child]) -> bool {
 /// Ends the streams of receivers that are no instances, if they have not confirmed the last WAL soon.
 async fn end_other_receivers(server: &dyn Postmaster) {
     tokio::time::sleep(OTHERS_WITHIN).await;
-    let (own, mut told) = (format!(": walsender {REPLICATION} "), Vec::new());
+    let mut told = Vec::new();
     loop {
         let children = server.children().await.unwrap_or_default().into_iter();
         for Child { pid, title } in
-            children.filter(|it| it.title.contains(": walsender ") && !it.title.contains(&own))
+            children.filter(|it| it.title.contains(": walsender ") && !it.streams_to_instance())
         {
             if !told.contains(&pid) {
                 tracing::warn!(title, "a receiver of WAL holds up the stop; ending its stream");
@@ -169,6 +167,7 @@ fn latecomers(children: &[Child]) -> Vec<i32> {
 #[cfg(test)]
 mod tests {
     use regent_core::role::Lsn;
+    use regent_engine::postgres::REPLICATION;
 
     use super::*;
 

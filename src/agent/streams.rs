@@ -10,7 +10,6 @@ use regent_core::role::observe::{Run, Sender};
 use regent_core::spec::{InstanceSpec, Mode};
 use regent_core::time::Reading;
 use regent_engine::Postmaster;
-use regent_engine::postgres::{REPLICATION, slot_name};
 
 use crate::run::Agent;
 
@@ -40,8 +39,8 @@ pub(crate) fn sort(
         let stream = Stream {
             pid: sender.pid,
             name: sender.name.clone(),
-            has_own_role: sender.user == REPLICATION,
-            slot_of: candidates.find(|it| sender.slot == Some(slot_name(it.as_str()))),
+            has_own_role: sender.has_role_of_instances(),
+            slot_of: candidates.find(|it| sender.uses_slot_of(it.as_str())),
             origin: format!("role {} from {address}", sender.user),
         };
         match names.owner(&stream, &instances) {

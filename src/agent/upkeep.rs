@@ -4,8 +4,7 @@
 use regent_core::id::{InstanceName, Revision};
 use regent_core::role::WorkKind;
 use regent_core::role::observe::Run;
-use regent_engine::Postmaster;
-use regent_engine::postgres::DeclaredSettings;
+use regent_engine::{DeclaredSettings, Postmaster};
 use regent_rpc::convert::agent::Instruction;
 
 use crate::report::Report;

@@ -8,7 +8,8 @@
 //!
 //! | file | what it has |
 //! |---|---|
-//! | `engine` | the traits [`Engine`] and [`Postmaster`] |
+//! | `engine` | the trait [`Engine`], for role changes, and [`Postmaster`] |
+//! | `capability` | one trait each for probes, settings, slots, rebuilds, the archive, staging and sites |
 //! | `facts` | what an engine reports |
 //! | `checks` | what it finds wrong before that does harm |
 //! | `orders` | what an engine is told: roles, upstreams, names of the synchronous set |
@@ -17,6 +18,7 @@
 //! | `postgres` | the implementation for PostgreSQL 13 to 18 |
 
 mod answer;
+mod capability;
 mod checks;
 mod engine;
 mod error;
@@ -26,6 +28,10 @@ pub mod postgres;
 mod scarce;
 
 pub use answer::Answer;
+pub use capability::{
+    Archiver, Built, Database, Gates, Lane, Probes, Progress, Pulse, Rebuilds, Served, Settings,
+    SiteError, SiteSession, Sites, Slots, StageError, Stager,
+};
 pub use checks::{Demand, Health, Pending, Replay, Review, list as demands_text};
 pub use engine::{Child, Engine, Postmaster, Turn};
 pub use error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
@@ -35,6 +41,7 @@ pub use facts::{
     Override, Receiver, Relation, Sender, Slot, SourceLine, Switch,
 };
 pub use orders::{
-    MemberName, NotAMemberName, Secret, Secrets, Source, StartAs, StartCommand, SyncNames, Upstream,
+    DeclaredSettings, MemberName, NotAMemberName, Secret, Secrets, Source, StartAs, StartCommand,
+    SyncNames, Upstream,
 };
 pub use scarce::could_not_ask;

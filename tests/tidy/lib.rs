@@ -63,6 +63,10 @@ const ONLY_IN: &[(&str, &str)] = &[
     ("hickory_proto::", "src/dns"),
 ];
 
+/// The only sources of the agent that may name the engine's PostgreSQL.
+const CHOOSE_POSTGRES: [&str; 4] =
+    ["src/agent/start.rs", "src/agent/config.rs", "src/agent/lib.rs", "src/agent/postgres/"];
+
 const BANNED_NAMES: &[&str] = &["Manager", "Helper", "Util", "Misc"];
 
 fn root() -> PathBuf {
@@ -357,4 +361,17 @@ fn every_file_that_the_protocol_names_exists() {
         }
     }
     report("files that docs/internals/protocol.md names and nobody has", &found);
+}
+
+#[test]
+fn the_agent_reaches_its_database_through_traits() {
+    let is_bound = |it: &Source| {
+        it.path.starts_with("src/agent/")
+            && !CHOOSE_POSTGRES.iter().any(|path| it.path.starts_with(path))
+    };
+    let names_postgres =
+        |it: &Source| it.product().any(|(_, line)| line.contains("regent_engine::postgres"));
+    let found: Vec<_> =
+        sources().into_iter().filter(is_bound).filter(names_postgres).map(|it| it.path).collect();
+    report("sources of the agent that go round the engine's traits", &found);
 }

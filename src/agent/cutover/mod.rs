@@ -13,8 +13,7 @@ use regent_core::agent::Halt;
 use regent_core::cutover::{CutoverOrder, CutoverReport, Goal, Said, Stage, Way};
 use regent_core::id::Revision;
 use regent_core::role::observe::Run;
-use regent_engine::Source;
-use regent_engine::postgres::Postgres;
+use regent_engine::{Settings, Source};
 use regent_rpc::convert::agent::{Ask, Instruction};
 use tokio::sync::watch;
 
@@ -50,7 +49,7 @@ pub(crate) struct Outcome {
 
 /// The loop's side.
 pub(crate) struct Cutovers {
-    pub postgres: Arc<Postgres>,
+    pub engine: Arc<dyn Settings>,
     pub situation: watch::Sender<Situation>,
     pub outcome: Arc<Mutex<Outcome>>,
     pub order: Option<CutoverOrder>,
@@ -73,7 +72,7 @@ impl Agent {
         let me = &self.tools.me;
         let counts = told.set.as_ref().is_some_and(|set| set.members.contains(me));
         let may_lead = told.declared(me).is_none_or(|one| one.electable());
-        self.cutovers.postgres.keep_delay(!counts && !may_lead);
+        self.cutovers.engine.keep_delay(!counts && !may_lead);
     }
 
     /// Puts the halt in force for the next step.

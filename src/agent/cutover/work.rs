@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use regent_core::agent::Halt;
 use regent_core::cutover::{CutoverOrder, Depth, Goal, Said, Stage, Way};
 use regent_core::id::Revision;
-use regent_engine::postgres::staging::{StageError, Staging};
+use regent_engine::{StageError, Stager};
 use tokio::sync::{mpsc, watch};
 
 use super::{Outcome, Situation};
@@ -25,7 +25,7 @@ const AGAIN: Duration = Duration::from_secs(1);
 
 /// The worker of one agent.
 pub(crate) struct Worker {
-    pub staging: Staging,
+    pub staging: Box<dyn Stager>,
     pub situation: watch::Receiver<Situation>,
     pub voice: Voice,
     /// Names the last logical upgrade whose slots and publications are gone from this instance.
@@ -199,7 +199,7 @@ impl Worker {
             }
             Stage::Swap => {
                 halted(Halt::Server).await;
-                swap(staging, order, voice).await;
+                swap(staging.as_mut(), order, voice).await;
             }
         }
         Ok(Said::Done { notes, staged })
@@ -208,7 +208,7 @@ impl Worker {
 
 /// Returns only in a start of the agent that has found the new data, so that the log knows of that data
 /// first.
-async fn swap(staging: &mut Staging, order: &CutoverOrder, voice: &Voice) {
+async fn swap(staging: &mut dyn Stager, order: &CutoverOrder, voice: &Voice) {
     let mut has_failed = false;
     loop {
         match staging.swap(order).await {

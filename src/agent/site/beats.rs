@@ -8,7 +8,7 @@ use std::time::Duration;
 use regent_core::role::{HolderInstant, MachineBoot};
 use regent_core::site::judge::{BEAT_EVERY_MS, is_stalled, reportable};
 use regent_core::site::{Beat, Hearing, Stream};
-use regent_engine::postgres::site::{Lane, SiteError};
+use regent_engine::{Lane, SiteError};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::Member;

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use regent_core::id::{Epoch, PartitionName, ServiceName};
 use regent_core::role::observe::Run;
 use regent_core::site::{Fact, Hearing, SiteOrder, SiteReport, Stream, Task};
-use regent_engine::postgres::site::{Lane, Pulse, Site, SiteError};
+use regent_engine::{Lane, Pulse, SiteError, Sites};
 use regent_rpc::convert::agent::Ask;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -69,7 +69,7 @@ struct Known {
 
 /// What the loops and the agent share.
 pub(crate) struct Member {
-    site: Site,
+    site: Box<dyn Sites>,
     /// The service.
     me: ServiceName,
     /// PostgreSQL's own log.
@@ -90,7 +90,7 @@ pub struct Partitions {
 
 impl Member {
     pub(crate) fn new(
-        site: Site,
+        site: Box<dyn Sites>,
         me: ServiceName,
         log: PathBuf,
         reports: mpsc::UnboundedSender<Report>,

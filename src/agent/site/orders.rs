@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use regent_core::site::judge::{BeforeShut, may_shut, reportable};
 use regent_core::site::{Fact, Hearing, SiteOrder, Task};
-use regent_engine::postgres::site::{Gates, Lane, Session, SiteError};
+use regent_engine::{Gates, Lane, SiteError, SiteSession};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -66,7 +66,7 @@ impl Member {
         &self,
         database: &str,
         order: &SiteOrder,
-        (kept, failing): (&mut Option<Session>, &mut Option<Instant>),
+        (kept, failing): (&mut Option<Box<dyn SiteSession>>, &mut Option<Instant>),
         hearing: &watch::Sender<Hearing>,
     ) -> Result<std::convert::Infallible, SiteError> {
         let session = match kept {
@@ -76,6 +76,7 @@ impl Member {
                 kept.insert(self.open(database).await?)
             }
         };
+        let session = &**session;
         let is_obeyed = self.known.lock().obeyed == order.epoch;
         let gates = if is_obeyed { Gates::Set } else { self.set(session, order).await? };
         hearing
@@ -117,7 +118,7 @@ impl Member {
         }
     }
 
-    async fn open(&self, database: &str) -> Result<Session, SiteError> {
+    async fn open(&self, database: &str) -> Result<Box<dyn SiteSession>, SiteError> {
         self.site.open(database, Lane::Orders).await?.ok_or_else(|| {
             SiteError::Unfit(match self.site.is_logical() {
                 true => format!("database {database} is no site yet: run `regent partitions add`"),
@@ -129,7 +130,7 @@ impl Member {
         })
     }
 
-    async fn set(&self, session: &Session, order: &SiteOrder) -> Result<Gates, SiteError> {
+    async fn set(&self, session: &dyn SiteSession, order: &SiteOrder) -> Result<Gates, SiteError> {
         if let Task::Shut { routers_ms: ms @ 1.., .. } = order.task {
             sleep(Duration::from_millis(ms)).await;
         }
@@ -144,7 +145,11 @@ impl Member {
         Ok(gates)
     }
 
-    async fn task(&self, session: &Session, order: &SiteOrder) -> Result<Option<Fact>, SiteError> {
+    async fn task(
+        &self,
+        session: &dyn SiteSession,
+        order: &SiteOrder,
+    ) -> Result<Option<Fact>, SiteError> {
         Ok(Some(match order.task {
             Task::Rest => return Ok(None),
             Task::Confirm => Fact::Confirmed,
@@ -195,7 +200,12 @@ impl Member {
         }))
     }
 
-    async fn check(&self, session: &Session, value: u32, drain_ms: u64) -> Result<Fact, SiteError> {
+    async fn check(
+        &self,
+        session: &dyn SiteSession,
+        value: u32,
+        drain_ms: u64,
+    ) -> Result<Fact, SiteError> {
         let until = Instant::now() + CHECK_FOR;
         loop {
             let found = session.before_shut(value).await?;
@@ -211,7 +221,7 @@ impl Member {
     }
 }
 
-async fn drain(session: &Session, value: u32, ms: u64) -> Result<(), SiteError> {
+async fn drain(session: &dyn SiteSession, value: u32, ms: u64) -> Result<(), SiteError> {
     let count = session.drain(value, ms).await?;
     if count > 0 {
         tracing::warn!(

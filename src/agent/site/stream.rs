@@ -5,7 +5,7 @@ use std::time::Duration;
 use regent_core::id::Epoch;
 use regent_core::site::judge::reportable;
 use regent_core::site::{Fact, Hearing, Source};
-use regent_engine::postgres::site::{Lane, Session, SiteError};
+use regent_engine::{Lane, SiteError, SiteSession};
 use regent_rpc::backoff::Backoff;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -78,7 +78,7 @@ impl Member {
         };
         match hearing {
             Hearing::Nothing => Ok(None),
-            Hearing::From(source) => self.listen(&open.await?, role, source).await.map(Some),
+            Hearing::From(source) => self.listen(&*open.await?, role, source).await.map(Some),
             Hearing::Refill { id, source, values } => {
                 let progress = |table: &str, row_count: u64| {
                     tracing::info!(table, row_count, "the refill goes on");
@@ -96,7 +96,7 @@ impl Member {
     /// Returns when only a refill helps.
     async fn listen(
         &self,
-        session: &Session,
+        session: &dyn SiteSession,
         role: Epoch,
         source: &Source,
     ) -> Result<Fact, SiteError> {

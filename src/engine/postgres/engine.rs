@@ -1,9 +1,11 @@
-//! [`Postgres`] as an [`Engine`]: each method leads to the file that does the work.
+//! [`Postgres`] as an [`Engine`], and the methods behind its capabilities. Each method leads
+//! to the file that does the work.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use regent_core::id::Epoch;
 use regent_core::role::Position;
 use tokio::time::{Instant, timeout_at};
@@ -49,10 +51,6 @@ impl Engine for Postgres {
         pg_control::discover(&self.options, self.programs()).await
     }
 
-    async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError> {
-        initdb::init(&self.options, self.programs(), secrets).await
-    }
-
     async fn prepare_start(&self, start: &StartAs) -> Result<StartCommand, DiskError> {
         hba_rules::settle(&self.options, self.programs()).await;
         start::prepare_all(self, start.clone()).await
@@ -74,58 +72,13 @@ impl Engine for Postgres {
         command
     }
 
-    async fn review(&self, anew: bool) -> Result<Review, DiskError> {
-        review::review(self, anew).await
-    }
-
-    async fn judge_settings(
-        &self,
-        wanted: &DeclaredSettings,
-    ) -> Result<Vec<(String, String)>, DiskError> {
-        declared::judge(&self.options, self.programs(), wanted).await
-    }
-
-    async fn declare(
-        &self,
-        wanted: DeclaredSettings,
-        postmaster: Option<&dyn Postmaster>,
-    ) -> Result<Vec<(String, String)>, ChangeError> {
-        declared::apply(self, wanted, postmaster).await
-    }
-
-    async fn pending(&self, within: Duration) -> Result<Vec<Pending>, SqlError> {
-        let by = after(within);
-        let link = self.monitor(by).await?;
-        declared::pending(self, &link, by).await
-    }
-
-    async fn replay(&self, within: Duration) -> Result<Replay, SqlError> {
-        let by = after(within);
-        let link = self.monitor(by).await?;
-        replay::state(self, &link, by).await
-    }
-
-    async fn turn_to_restart(&self, source: &Source, within: Duration) -> Result<Turn, SqlError> {
-        Ok(Box::new(
-            restart_lock::take(&self.options, self.programs(), source, after(within)).await?,
-        ))
-    }
-
     async fn after_start(&self) -> Result<(), DiskError> {
         self.change(|options, _| start::after(options)).await
-    }
-
-    async fn probe(&self, within: Duration) -> Result<Login, SqlError> {
-        login::probe(&self.options, Instant::now() + within).await
     }
 
     async fn is_open(&self, within: Duration) -> Result<bool, SqlError> {
         // A server without a free connection is full of clients: the closed list ends all of them.
         Ok(link::lets_clients_in(&self.options, after(within)).await? != Some(false))
-    }
-
-    async fn knock(&self, address: &str) -> std::io::Result<()> {
-        ping::knock(address).await
     }
 
     async fn observe(&self, within: Duration) -> Result<Observation, SqlError> {
@@ -134,22 +87,6 @@ impl Engine for Postgres {
 
     async fn canary(&self, within: Duration) -> Result<Duration, CommitError> {
         self.canary.run(&self.options, CANARY, after(within)).await
-    }
-
-    async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError> {
-        let by = after(within);
-        let link = self.monitor(by).await?;
-        wait_events::ask(&link, by).await
-    }
-
-    async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError> {
-        let by = after(within);
-        let link = self.monitor(by).await?;
-        login::why_slow(&link, by).await
-    }
-
-    async fn touch_disk(&self) -> Result<u64, DiskError> {
-        disk_probe::touch(&self.options, self.programs().owner).await
     }
 
     async fn write_epoch(
@@ -183,10 +120,6 @@ impl Engine for Postgres {
         within: Duration,
     ) -> Result<Switch, ChangeError> {
         standby::promote(self, timeline, postmaster, after(within)).await
-    }
-
-    async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError> {
-        self.disk(|o, _| timeline_history::read_all(&o.data_dir)).await
     }
 
     async fn erase_upstream(&self) -> Result<(), DiskError> {
@@ -228,51 +161,8 @@ impl Engine for Postgres {
         standby::follow(self, upstream, postmaster).await
     }
 
-    async fn restream(
-        &self,
-        upstream: &Upstream,
-        line: &SourceLine,
-        postmaster: &dyn Postmaster,
-    ) -> Result<(), ChangeError> {
-        standby::restream(self, upstream, postmaster).await?;
-        crate::postgres::wal::restore_command::allow_if_needed(self, line).await
-    }
-
     async fn stay_connected(&self, within: Duration) -> Result<(), SqlError> {
         instance::open_all(self, after(within)).await
-    }
-
-    async fn hand_over_slots(
-        &self,
-        upstream: &Source,
-        within: Duration,
-    ) -> Result<Vec<String>, ChangeError> {
-        slots::hand_over(self, upstream, after(within)).await
-    }
-
-    async fn copy_logical_slots(
-        &self,
-        source: &Source,
-        within: Duration,
-    ) -> Result<Vec<String>, ChangeError> {
-        logical_slots::copy(self, source, within).await
-    }
-
-    async fn slot_defect(
-        &self,
-        upstream: &Source,
-        me: &str,
-        within: Duration,
-    ) -> Result<Option<String>, ChangeError> {
-        slots::defect(self, upstream, me, after(within)).await
-    }
-
-    async fn ensure_slots(
-        &self,
-        instances: &[String],
-        within: Duration,
-    ) -> Result<(), ChangeError> {
-        slots::ensure(self, instances, after(within)).await
     }
 
     async fn set_sync_names(
@@ -303,24 +193,6 @@ impl Engine for Postgres {
     ) -> Result<(), ChangeError> {
         hba_rules::settle(&self.options, self.programs()).await;
         admission::open(self, Doors::Greeting, postmaster, after(within)).await
-    }
-
-    async fn lowered(
-        &self,
-        postmaster: Option<i32>,
-        within: Duration,
-    ) -> Result<Lowered, SqlError> {
-        synchronous_commit::look(self, postmaster, after(within)).await
-    }
-
-    async fn shut_out(
-        &self,
-        refused: &[Override],
-        sessions: &[LoweredSession],
-        postmaster: &dyn Postmaster,
-        within: Duration,
-    ) -> Result<(), ChangeError> {
-        synchronous_commit::shut_out(self, refused, sessions, postmaster, after(within)).await
     }
 
     async fn close_clients(
@@ -357,21 +229,186 @@ impl Engine for Postgres {
         let (end, line) = waldump::end(dir, self.programs(), &cluster).await?;
         Ok(CleanStop { end, timeline: line.timeline })
     }
+}
 
-    async fn source_line(&self, source: &Source, within: Duration) -> Result<SourceLine, SqlError> {
+impl Postgres {
+    /// See [`crate::Rebuilds::init`].
+    pub async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError> {
+        initdb::init(&self.options, self.programs(), secrets).await
+    }
+
+    /// See [`crate::Settings::review`].
+    pub async fn review(&self, anew: bool) -> Result<Review, DiskError> {
+        review::review(self, anew).await
+    }
+
+    /// See [`crate::Settings::judge_settings`].
+    pub async fn judge_settings(
+        &self,
+        wanted: &DeclaredSettings,
+    ) -> Result<Vec<(String, String)>, DiskError> {
+        declared::judge(&self.options, self.programs(), wanted).await
+    }
+
+    /// See [`crate::Settings::declare`].
+    pub async fn declare(
+        &self,
+        wanted: DeclaredSettings,
+        postmaster: Option<&dyn Postmaster>,
+    ) -> Result<Vec<(String, String)>, ChangeError> {
+        declared::apply(self, wanted, postmaster).await
+    }
+
+    /// See [`crate::Settings::pending`].
+    pub async fn pending(&self, within: Duration) -> Result<Vec<Pending>, SqlError> {
+        let by = after(within);
+        let link = self.monitor(by).await?;
+        declared::pending(self, &link, by).await
+    }
+
+    /// See [`crate::Probes::replay`].
+    pub async fn replay(&self, within: Duration) -> Result<Replay, SqlError> {
+        let by = after(within);
+        let link = self.monitor(by).await?;
+        replay::state(self, &link, by).await
+    }
+
+    /// See [`crate::Settings::turn_to_restart`].
+    pub fn turn_to_restart<'a>(
+        &'a self,
+        source: &'a Source,
+        within: Duration,
+    ) -> BoxFuture<'a, Result<Turn, SqlError>> {
+        Box::pin(async move {
+            let lock = restart_lock::take(&self.options, self.programs(), source, after(within));
+            Ok(Box::new(lock.await?) as Turn)
+        })
+    }
+
+    /// See [`crate::Probes::probe`].
+    pub async fn probe(&self, within: Duration) -> Result<Login, SqlError> {
+        login::probe(&self.options, Instant::now() + within).await
+    }
+
+    /// See [`crate::Probes::knock`].
+    pub async fn knock(&self, address: &str) -> std::io::Result<()> {
+        ping::knock(address).await
+    }
+
+    /// See [`crate::Probes::waits`].
+    pub async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError> {
+        let by = after(within);
+        let link = self.monitor(by).await?;
+        wait_events::ask(&link, by).await
+    }
+
+    /// See [`crate::Probes::why_logins_wait`].
+    pub async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError> {
+        let by = after(within);
+        let link = self.monitor(by).await?;
+        login::why_slow(&link, by).await
+    }
+
+    /// See [`crate::Probes::touch_disk`].
+    pub async fn touch_disk(&self) -> Result<u64, DiskError> {
+        disk_probe::touch(&self.options, self.programs().owner).await
+    }
+
+    /// See [`crate::Rebuilds::read_history`].
+    pub async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError> {
+        self.disk(|o, _| timeline_history::read_all(&o.data_dir)).await
+    }
+
+    /// See [`crate::Rebuilds::restream`].
+    pub async fn restream(
+        &self,
+        upstream: &Upstream,
+        line: &SourceLine,
+        postmaster: &dyn Postmaster,
+    ) -> Result<(), ChangeError> {
+        standby::restream(self, upstream, postmaster).await?;
+        crate::postgres::wal::restore_command::allow_if_needed(self, line).await
+    }
+
+    /// See [`crate::Slots::ensure_slots`].
+    pub async fn ensure_slots(
+        &self,
+        instances: &[String],
+        within: Duration,
+    ) -> Result<(), ChangeError> {
+        slots::ensure(self, instances, after(within)).await
+    }
+
+    /// See [`crate::Slots::hand_over_slots`].
+    pub async fn hand_over_slots(
+        &self,
+        upstream: &Source,
+        within: Duration,
+    ) -> Result<Vec<String>, ChangeError> {
+        slots::hand_over(self, upstream, after(within)).await
+    }
+
+    /// See [`crate::Slots::copy_logical_slots`].
+    pub async fn copy_logical_slots(
+        &self,
+        source: &Source,
+        within: Duration,
+    ) -> Result<Vec<String>, ChangeError> {
+        logical_slots::copy(self, source, within).await
+    }
+
+    /// See [`crate::Slots::slot_defect`].
+    pub async fn slot_defect(
+        &self,
+        upstream: &Source,
+        me: &str,
+        within: Duration,
+    ) -> Result<Option<String>, ChangeError> {
+        slots::defect(self, upstream, me, after(within)).await
+    }
+
+    /// See [`crate::Probes::lowered`].
+    pub async fn lowered(
+        &self,
+        postmaster: Option<i32>,
+        within: Duration,
+    ) -> Result<Lowered, SqlError> {
+        synchronous_commit::look(self, postmaster, after(within)).await
+    }
+
+    /// See [`crate::Settings::shut_out`].
+    pub async fn shut_out(
+        &self,
+        refused: &[Override],
+        sessions: &[LoweredSession],
+        postmaster: &dyn Postmaster,
+        within: Duration,
+    ) -> Result<(), ChangeError> {
+        synchronous_commit::shut_out(self, refused, sessions, postmaster, after(within)).await
+    }
+
+    /// See [`crate::Rebuilds::source_line`].
+    pub async fn source_line(
+        &self,
+        source: &Source,
+        within: Duration,
+    ) -> Result<SourceLine, SqlError> {
         identify_system::line(&self.options, source, within).await
     }
 
-    async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError> {
+    /// See [`crate::Rebuilds::compare`].
+    pub async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError> {
         pg_rewind::compare(&self.options, self.programs(), source).await
     }
 
-    async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError> {
+    /// See [`crate::Rebuilds::needs_rewind`].
+    pub async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError> {
         let parting = pg_rewind::parting(&self.options, self.programs(), timeline, history).await?;
         Ok(parting.from.is_none_or(|from| from < parting.end))
     }
 
-    async fn rewind(
+    /// See [`crate::Rebuilds::rewind`].
+    pub async fn rewind(
         &self,
         source: &Source,
         timeline: u32,
@@ -380,11 +417,13 @@ impl Engine for Postgres {
         pg_rewind::rewind(self, source, timeline, history).await
     }
 
-    async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError> {
+    /// See [`crate::Rebuilds::leave_fork`].
+    pub async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError> {
         switch_wal::leave(&self.options, primary, None).await
     }
 
-    async fn clone_from(
+    /// See [`crate::Rebuilds::clone_from`].
+    pub async fn clone_from(
         &self,
         source: &Source,
         discard: bool,
@@ -393,7 +432,8 @@ impl Engine for Postgres {
         basebackup::copy(self, source, discard, progress).await
     }
 
-    async fn make_tablespaces(
+    /// See [`crate::Rebuilds::make_tablespaces`].
+    pub async fn make_tablespaces(
         &self,
         source: &Source,
         within: Duration,

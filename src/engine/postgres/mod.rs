@@ -21,6 +21,7 @@
 mod archive;
 mod auth;
 mod basebackup;
+mod capabilities;
 mod clients;
 mod config;
 mod connection;
@@ -38,9 +39,9 @@ pub mod staging;
 mod task;
 mod wal;
 
+pub use crate::capability::Served;
 pub use crate::orders::DeclaredSettings;
 pub use archive::Backup;
-pub use auth::served_certificate::Served;
 pub use auth::ssl::TlsFiles;
 pub use connection::{dsn, probe_table};
 pub use environment::Environment;

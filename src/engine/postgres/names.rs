@@ -1,5 +1,8 @@
 //! The names of Regent's roles, slots and files in PostgreSQL. They are stored, so none may change.
 
+use crate::engine::Child;
+use crate::facts::Sender;
+
 pub(crate) const AGENT: &str = "regent_agent";
 
 /// The role with which instances stream from each other.
@@ -42,3 +45,30 @@ pub fn slot_name(instance: &str) -> String {
         .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     format!("{PREFIX}{kept}_{hash:08x}")
 }
+
+impl Sender {
+    /// Whether the receiver has logged in as an instance does.
+    pub fn has_role_of_instances(&self) -> bool {
+        self.user == REPLICATION
+    }
+
+    /// Whether the receiver uses the slot of this instance.
+    pub fn uses_slot_of(&self, instance: &str) -> bool {
+        self.slot == Some(slot_name(instance))
+    }
+}
+
+impl Child {
+    /// Whether the process streams to a receiver that has logged in as an instance does.
+    pub fn streams_to_instance(&self) -> bool {
+        self.title.contains(&format!(": walsender {REPLICATION} "))
+    }
+
+    /// Whether the process streams to the other site of a pair.
+    pub fn streams_to_site(&self) -> bool {
+        self.title.contains(&format!("walsender {LINK} "))
+    }
+}
+
+/// The role with which a site reads from the other one.
+pub const LINK: &str = "regent_link";

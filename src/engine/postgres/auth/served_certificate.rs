@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme, crypto};
 
+use crate::capability::Served;
 use crate::engine::Postmaster;
 use crate::error::{ChangeError, SqlError};
 use crate::postgres::config::reload_proof;
@@ -30,19 +30,6 @@ const FILES: &str =
     "SELECT ARRAY[current_setting('ssl_cert_file'), current_setting('ssl_key_file'),
   current_setting('ssl_ca_file'), current_setting('ssl_crl_file')] AS files,
   pg_postmaster_start_time()::text AS started WHERE current_setting('ssl') = 'on'";
-
-/// What a server serves.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Served {
-    /// The file that it is to serve.
-    pub file: PathBuf,
-    /// The certificate that clients get, in DER.
-    pub certificate: Vec<u8>,
-    /// The file has another certificate, and a reload did not change that.
-    pub is_stale: bool,
-    started: String,
-    stamps: Vec<Option<(u64, i64, i64)>>,
-}
 
 /// Accepts each certificate. The connection only reads the certificate, and never carries a login.
 #[derive(Debug)]

@@ -14,7 +14,8 @@ use regent_core::site::{Export, Heard};
 use serde_json::{Map, Value, json};
 use tokio::io::{AsyncWriteExt as _, BufWriter};
 
-use super::{Session, SiteError};
+use super::Session;
+use crate::capability::SiteError;
 use crate::error::{DiskError, SqlError};
 use crate::postgres::connection::link::get;
 use crate::postgres::pgdata::durable;

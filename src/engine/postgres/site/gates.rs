@@ -7,31 +7,12 @@ use regent_core::site::{Beat, Gate, Heard, Recorded, SiteOrder, Survey};
 use tokio::time::Instant;
 use tokio_postgres::Row;
 
-use super::{Session, SiteError, WITHIN, literal};
+use super::{Session, WITHIN, literal};
+use crate::capability::{Gates, Pulse, SiteError};
 use crate::postgres::connection::link::get;
 
 const OWN: &str = "number = (SELECT number FROM regent.site)";
 const OTHER: &str = "number <> (SELECT number FROM regent.site)";
-
-/// How the gates are after an order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gates {
-    /// As ordered.
-    Set,
-    /// Some stay shut until a refill: the site has lost the barrier of their hand-over.
-    Lacking,
-    /// All stay shut: the database is not whole, or is another site's.
-    Unfit,
-}
-
-/// What a site has of the other one's beats.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pulse {
-    /// The newest beat of the other site.
-    pub beat: Option<Beat>,
-    /// The newest beat of this site that the other one had then.
-    pub echo: Option<Beat>,
-}
 
 /// `bigint` holds the bits of an unsigned number.
 fn beat_in(row: &Row, boot: &'static str, at: &'static str) -> Result<Option<Beat>, SiteError> {

@@ -13,12 +13,14 @@ use regent_core::spec::PairSpec;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
-use super::{FORMAT, LINK, SiteError, literal};
+use super::{FORMAT, literal};
+use crate::capability::SiteError;
 use crate::error::SqlError;
 use crate::orders::Secret;
 use crate::postgres::auth::scram;
 use crate::postgres::connection::dsn::{Connection, Login};
 use crate::postgres::connection::link::get;
+use crate::postgres::names::LINK;
 use crate::postgres::partitions::{Catalog, Kind, check};
 
 /// How often the command looks for a stopped stream, ten times a second.

@@ -10,13 +10,13 @@
 //!
 //! A function that backs a report returns only after a commit under the sync set.
 
+mod capability;
 mod export;
 mod gates;
 pub mod install;
 mod refill;
 mod stream;
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,15 +28,16 @@ use tokio_postgres::error::SqlState;
 use super::connection::link::{For, Link, config, get};
 use super::connection::persistent::PersistentSession;
 use super::instance::Postgres;
+pub use super::names::LINK;
 use super::names::{AGENT, REPLICATION};
 use super::options::Options;
 use super::pgdata::durable::Owner;
-use crate::error::{DiskError, SqlError};
+use crate::error::SqlError;
 
-pub use gates::{Gates, Pulse};
+pub use crate::capability::{Lane, SiteError};
 
-/// The role with which a site reads from the other one.
-pub const LINK: &str = "regent_link";
+pub use crate::capability::{Gates, Pulse};
+
 /// The file in the data directory with the password of [`LINK`]. Each start removes it.
 pub(super) const PASSFILE: &str = "regent.link";
 /// The slot that keeps what the other site's sync set may lack.
@@ -45,51 +46,6 @@ const TRAILING: &str = "regent_site_trailing";
 const FORMAT: i32 = 1;
 /// Bounds each step but a refill and an export. It is longer than any `drain_ms`.
 const WITHIN: Duration = Duration::from_secs(15);
-
-/// Why work of a site failed.
-#[derive(Debug, thiserror::Error)]
-pub enum SiteError {
-    /// The site's own server, or a session with the other site.
-    #[error("{}", with_words(.0))]
-    Sql(#[from] SqlError),
-    /// A file.
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-    /// The other site's primary.
-    #[error("the other site, at {address}: {why}")]
-    Source {
-        /// Where it is.
-        address: String,
-        /// What it said, or why it said nothing.
-        why: io::Error,
-    },
-    /// The wait for the sync set was cut short, so the commit proves nothing.
-    #[error("a commit returned with a warning: {0}")]
-    Warned(String),
-    /// People have to mend something first.
-    #[error("{0}")]
-    Unfit(String),
-}
-
-fn with_words(error: &SqlError) -> String {
-    match error {
-        SqlError::Connect(_) | SqlError::Statement { .. } => format!("{error}: {}", error.words()),
-        other => other.words(),
-    }
-}
-
-/// What a session is for. Each has its own, so that none waits for another's statement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lane {
-    /// The gates, before clients are let in.
-    Start,
-    /// Orders and their tasks.
-    Orders,
-    /// Beats.
-    Beats,
-    /// The stream and its refills.
-    Stream,
-}
 
 impl Lane {
     const fn application(self) -> &'static str {

@@ -13,9 +13,11 @@ use regent_core::site::Source;
 use tokio::time::Instant;
 
 use super::stream::{REACH_WITHIN, slot_name};
-use super::{LINK, Session, SiteError, WITHIN, literal};
+use super::{Session, WITHIN, literal};
+use crate::capability::SiteError;
 use crate::error::SqlError;
 use crate::postgres::connection::link::{Link, get};
+use crate::postgres::names::LINK;
 
 /// A new slot waits for all transactions that are open at the other site.
 const SLOT_WITHIN: Duration = Duration::from_secs(3_600);

@@ -14,10 +14,12 @@ use regent_core::site::judge::{Offered, may_resume};
 use regent_core::site::{Fact, Heard, Source};
 use tokio::time::timeout;
 
-use super::{LINK, Lane, PASSFILE, Session, SiteError, TRAILING, WITHIN, literal};
+use super::{PASSFILE, Session, TRAILING, WITHIN, literal};
+use crate::capability::{Lane, SiteError};
 use crate::orders::{self, Secret};
 use crate::postgres::connection::link::get;
 use crate::postgres::connection::observe::lsn;
+use crate::postgres::names::LINK;
 use crate::postgres::pgdata::durable;
 use crate::postgres::replication::protocol::Stream;
 use crate::postgres::task::beside;

@@ -7,13 +7,14 @@ use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
-use super::error::{StageError, refused};
+use super::error::refused;
 use super::logical::{self, Follower};
 use super::place::Copy;
 use super::sandbox::Reach;
 use super::server::{Server, Settings};
 use super::tally::Tally;
-use super::{Progress, Staging, dirs, recover, subscriptions, upgrade};
+use super::{Staging, dirs, recover, subscriptions, upgrade};
+use crate::capability::{Built, Progress, StageError};
 use crate::engine::Engine as _;
 use crate::orders::{Secrets, Source};
 use crate::postgres::auth::passfile;
@@ -26,9 +27,6 @@ const DRAIN: Duration = Duration::from_secs(15);
 /// The longest wait for a standby to replay what a stopped primary has written.
 const REPLAY: Duration = Duration::from_secs(120);
 const CHECKPOINT: Duration = Duration::from_secs(600);
-
-/// What a stage has made: notes for people, and the copy for the other agents.
-type Built = (Vec<String>, Staged);
 
 impl Staging {
     /// Makes the staged copy while the service goes on.

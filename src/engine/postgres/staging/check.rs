@@ -7,9 +7,10 @@ use regent_core::cutover::{CutoverOrder, Goal, History, Way};
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
-use super::error::{StageError, refused};
+use super::error::refused;
 use super::sandbox::Kernel;
 use super::{Staging, dirs, logical, subscriptions, upgrade};
+use crate::capability::StageError;
 use crate::orders::Source;
 use crate::postgres::archive::catalog::{Live, Route};
 use crate::postgres::basebackup::{self, layout, paths};

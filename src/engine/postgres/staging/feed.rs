@@ -11,8 +11,9 @@ use nix::sys::stat::Mode;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::pipe;
 
-use super::error::{StageError, refused};
+use super::error::refused;
 use super::place::Copy;
+use crate::capability::StageError;
 use crate::error::DiskError;
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::catalog::Route;

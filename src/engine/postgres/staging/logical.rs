@@ -14,9 +14,9 @@ use futures::future::try_join_all;
 use regent_core::role::Lsn;
 use tokio::time::Instant;
 
-use super::Progress;
-use super::error::{StageError, refused};
+use super::error::refused;
 use super::server::{LOOK, Psql, Server};
+use crate::capability::{Progress, StageError};
 use crate::postgres::config::quoting::conn_value;
 
 /// The copy is near enough for the stop if a mark reaches it within this time.

@@ -15,6 +15,7 @@
 //! the schema `regent_upgrade` of a logical upgrade.
 
 mod build;
+mod capability;
 mod check;
 mod dirs;
 mod error;
@@ -44,7 +45,8 @@ use super::instance::Postgres;
 use super::options::{Options, Purpose};
 use super::pgdata::durable;
 use super::programs::Programs;
-use crate::engine::{Engine as _, Postmaster};
+pub use crate::capability::Progress;
+use crate::engine::Postmaster;
 use crate::facts::Copied;
 use crate::orders::{MemberName, Source, Upstream};
 use error::refused;
@@ -52,15 +54,12 @@ use place::Copy;
 use sandbox::Reach;
 use server::{Psql, Server, Settings};
 
-pub use self::error::StageError;
+pub use crate::capability::StageError;
 
 pub use self::trial::{Recipe, Trial};
 
 /// A server has read its access rules within this time.
 const RELOAD: Duration = Duration::from_secs(10);
-
-/// Hears what a long stage does.
-pub type Progress<'p> = &'p (dyn Fn(String) + Sync);
 
 /// How far long work is, and how long the rest will take at its speed so far.
 fn estimate(bytes: u64, total: u64, begun: Instant) -> String {

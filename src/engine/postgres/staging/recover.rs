@@ -8,12 +8,13 @@ use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
-use super::error::{StageError, refused};
+use super::error::refused;
+use super::estimate;
 use super::feed::Feed;
 use super::place::Copy;
 use super::sandbox::Reach;
 use super::server::{Server, Settings};
-use super::{Progress, estimate};
+use crate::capability::{Progress, StageError};
 use crate::orders::Source;
 use crate::postgres::archive::backup::segment_of;
 use crate::postgres::archive::catalog::Route;

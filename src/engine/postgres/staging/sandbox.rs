@@ -18,7 +18,8 @@ use landlock::{
 };
 use tokio::process::{Child, Command};
 
-use super::error::{StageError, refused};
+use super::error::refused;
+use crate::capability::StageError;
 use crate::error::DiskError;
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;

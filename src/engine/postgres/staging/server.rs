@@ -15,9 +15,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::process::Child;
 
-use super::error::{StageError, refused};
+use super::error::refused;
 use super::feed;
 use super::sandbox::{self, Kernel, Parent, Reach, Sandbox};
+use crate::capability::StageError;
 use crate::error::DiskError;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::config::bypass;

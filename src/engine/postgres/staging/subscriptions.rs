@@ -3,8 +3,8 @@
 //! From a version before 17, `pg_upgrade` keeps neither the tables of a subscription nor its position. A
 //! worker would then confirm each change to the publisher, and drop it. So both are carried over here.
 
-use super::error::StageError;
 use super::server::Psql;
+use crate::capability::StageError;
 
 /// The first version from which `pg_upgrade` carries subscriptions over.
 const CARRIED_FROM: u32 = 17;

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use regent_core::role::Lsn;
 
-use super::error::StageError;
 use super::server::Psql;
+use crate::capability::StageError;
 use crate::error::DiskError;
 use crate::postgres::archive::catalog::Live;
 use crate::postgres::basebackup::layout;

@@ -7,10 +7,11 @@ use std::path::PathBuf;
 
 use regent_core::time::WallMs;
 
-use super::error::{StageError, refused};
+use super::dirs;
+use super::error::refused;
 use super::place::Copy;
 use super::sandbox::{Kernel, Reach};
-use super::{Progress, dirs};
+use crate::capability::{Progress, StageError};
 use crate::postgres::basebackup::{self, layout};
 use crate::postgres::options::{Archive, Options};
 use crate::postgres::pgdata::durable;

@@ -9,10 +9,10 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 use super::dirs;
-use super::error::StageError;
 use super::place::Copy;
 use super::sandbox::{self, Kernel, Reach, Sandbox};
 use super::server::{Home, Psql, Server};
+use crate::capability::StageError;
 use crate::postgres::basebackup::{layout, paths};
 use crate::postgres::config::host_files;
 use crate::postgres::pgdata::{durable, marker, pg_control, start};

@@ -3,7 +3,7 @@
 use std::fs;
 
 use regent_core::spec::Check;
-use regent_engine::{Engine, Health, StartAs, SyncNames};
+use regent_engine::{Health, StartAs, SyncNames};
 
 use crate::rig::{LONG, Rig};
 use crate::secure::files;

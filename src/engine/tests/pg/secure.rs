@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use regent_engine::StartAs;
 use regent_engine::postgres::{Postgres, TlsFiles};
-use regent_engine::{Engine, StartAs};
 
 use super::rig::{LONG, Rig, give};
 

@@ -13,9 +13,9 @@ use regent_engine::{DiskError, RebuildError};
 use regent_rpc::tls::Tls;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
+use super::options::engine_options;
 use crate::config::AgentConfig;
 use crate::declared::{self, Declared};
-use crate::start::engine_options;
 
 /// Programs that would start what Regent stopped, by the names of their processes.
 const RIVALS: [&str; 4] = ["patroni", "repmgrd", "pg_autoctl", "stolon-keeper"];

@@ -4,8 +4,8 @@
 use regent_engine::postgres::Postgres;
 use regent_engine::{DiskError, Review};
 
+use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::start::engine_options;
 
 /// Looks at everything that PostgreSQL reads later, and changes nothing of the data.
 ///

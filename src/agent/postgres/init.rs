@@ -1,10 +1,10 @@
 //! `regent agent init`: the first data directory of a service, made and left closed.
 
 use regent_engine::postgres::Postgres;
-use regent_engine::{DiskError, Engine, RebuildError, Secret, Secrets};
+use regent_engine::{DiskError, RebuildError, Secret, Secrets};
 
+use super::options::engine_options;
 use crate::config::AgentConfig;
-use crate::start::engine_options;
 
 /// An application's own user and database, made beside Regent's roles.
 #[derive(Clone, Debug)]

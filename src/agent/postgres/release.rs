@@ -18,11 +18,11 @@ use regent_fencer::wire::StopMode;
 use regent_rpc::tls::Tls;
 use tokio::sync::mpsc;
 
+use super::options::engine_options;
 use crate::config::AgentConfig;
 use crate::declared;
-use crate::guard::{Guard, GuardError};
+use crate::guard::{Guard, GuardError, guard_options};
 use crate::notes::Notes;
-use crate::start::{engine_options, guard_options};
 
 /// In `state_dir`: the first step is done.
 const MARK: &str = "released";

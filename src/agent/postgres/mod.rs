@@ -1,0 +1,9 @@
+//! PostgreSQL's options, and the verbs that work on an instance without the agent's loop. Beside this folder,
+//! only the start and the configuration name PostgreSQL.
+
+pub(crate) mod adopt;
+pub(crate) mod backup;
+pub(crate) mod check;
+pub(crate) mod init;
+pub(crate) mod options;
+pub(crate) mod release;

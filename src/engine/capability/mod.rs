@@ -1,0 +1,24 @@
+//! What a database can do beside a role change. Each capability is a trait of its own, so that a task of the
+//! agent names only the one that it needs. Every call may be repeated.
+
+mod archiver;
+mod probes;
+mod rebuilds;
+mod settings;
+mod sites;
+mod slots;
+mod stager;
+
+pub use self::archiver::Archiver;
+pub use self::probes::{Probes, Served};
+pub use self::rebuilds::Rebuilds;
+pub use self::settings::Settings;
+pub use self::sites::{Gates, Lane, Pulse, SiteError, SiteSession, Sites};
+pub use self::slots::Slots;
+pub use self::stager::{Built, Progress, StageError, Stager};
+use crate::engine::Engine;
+
+/// An engine with each capability that belongs to its one server.
+pub trait Database: Engine + Probes + Settings + Slots + Rebuilds + Archiver {}
+
+impl<T: Engine + Probes + Settings + Slots + Rebuilds + Archiver> Database for T {}

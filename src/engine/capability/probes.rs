@@ -1,0 +1,97 @@
+//! Questions to a server that change nothing in it.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use regent_core::spec::Check;
+
+use crate::checks::{Health, Replay};
+use crate::error::{DiskError, SqlError};
+use crate::facts::{Cause, Login, Lowered};
+use crate::orders::Source;
+
+/// What a server serves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Served {
+    /// The file that it is to serve.
+    pub file: PathBuf,
+    /// The certificate that clients get, in DER.
+    pub certificate: Vec<u8>,
+    /// The file has another certificate, and a reload did not change that.
+    pub is_stale: bool,
+    pub(crate) started: String,
+    pub(crate) stamps: Vec<Option<(u64, i64, i64)>>,
+}
+
+/// Facts about a server that say whether it works for the application.
+#[async_trait]
+pub trait Probes: Send + Sync {
+    /// Opens a new session and asks something: whether clients could get in.
+    ///
+    /// # Errors
+    /// No session or no answer within `within`. [`SqlError::answer`] tells a server that refuses the
+    /// agent from one that is not there.
+    async fn probe(&self, within: Duration) -> Result<Login, SqlError>;
+
+    /// Returns when the server of another instance answers at `address` (`host:port`). The question
+    /// opens no session and leaves no line in that server's log. It has no time limit: the caller
+    /// sets one.
+    ///
+    /// # Errors
+    /// The connection's.
+    async fn knock(&self, address: &str) -> io::Result<()>;
+
+    /// What the canary that has not returned waits for, as the server says; `None`: none waits there.
+    ///
+    /// # Errors
+    /// No answer within `within`.
+    async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError>;
+
+    /// What the server itself says of slow logins; `None`: nothing.
+    ///
+    /// # Errors
+    /// When it does not answer in time.
+    async fn why_logins_wait(&self, within: Duration) -> Result<Option<String>, SqlError>;
+
+    /// Writes to the disk of the WAL, and returns when that is there, with the room that is left for the
+    /// database, bytes. Takes as long as the disk does. Only while the server runs.
+    ///
+    /// # Errors
+    /// The disk's.
+    async fn touch_disk(&self) -> Result<u64, DiskError>;
+
+    /// Whether a standby replays what it receives, and if not, why.
+    ///
+    /// # Errors
+    /// No answer within `within`.
+    async fn replay(&self, within: Duration) -> Result<Replay, SqlError>;
+
+    /// Whether this is such a standby, and its replay waits for the delay now.
+    async fn waits_for_delay(&self, within: Duration) -> bool;
+
+    /// A text that changes when [`Self::health`] is worth another run.
+    ///
+    /// # Errors
+    /// When the server does not answer.
+    async fn health_inputs(&self) -> Result<String, SqlError>;
+
+    /// Logs in to each database that takes connections, and tries the libraries that a login would load.
+    ///
+    /// # Errors
+    /// When the server does not answer the agent.
+    async fn health(&self) -> Result<Health, SqlError>;
+
+    /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it
+    /// fails.
+    async fn fails(&self, check: &Check, own: &Source) -> Option<String>;
+
+    /// Sessions of clients whose commits wait for less than the names ask for, as far as that can be
+    /// seen. `postmaster` is the first process as this host numbers it.
+    ///
+    /// # Errors
+    /// No answer within `within`.
+    async fn lowered(&self, postmaster: Option<i32>, within: Duration)
+    -> Result<Lowered, SqlError>;
+}

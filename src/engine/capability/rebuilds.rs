@@ -1,0 +1,104 @@
+//! The first data of an instance, rewinds and clones.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use crate::engine::Postmaster;
+use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
+use crate::facts::{Copied, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine};
+use crate::orders::{Secrets, Source, Upstream};
+
+/// Makes the data of an instance, or makes it fit to follow a primary again.
+#[async_trait]
+pub trait Rebuilds: Send + Sync {
+    /// Makes the first copy of a new cluster and writes `secrets` to the passfile. The server is
+    /// not started.
+    ///
+    /// # Errors
+    /// When the directory is not empty, or a program fails.
+    async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError>;
+
+    /// The histories that this instance knows.
+    ///
+    /// # Errors
+    /// When a file cannot be read.
+    async fn read_history(&self) -> Result<Vec<HistoryFile>, DiskError>;
+
+    /// What `source`, a primary, writes.
+    ///
+    /// # Errors
+    /// It cannot be reached within `within`, or is no primary yet.
+    async fn source_line(&self, source: &Source, within: Duration) -> Result<SourceLine, SqlError>;
+
+    /// How this directory relates to that line. Only for a server that is down.
+    ///
+    /// # Errors
+    /// When the control file or the WAL cannot be read.
+    async fn compare(&self, source: &SourceLine) -> Result<Relation, DiskError>;
+
+    /// Whether this directory has WAL that the timeline `timeline` of the source, with its history,
+    /// does not have. Only for a server that is down.
+    ///
+    /// # Errors
+    /// When the control file or the WAL cannot be read.
+    async fn needs_rewind(&self, timeline: u32, history: &str) -> Result<bool, DiskError>;
+
+    /// Helps a standby that follows `upstream` and gets no stream. It takes the upstream's present addresses,
+    /// and reads the archive if `line` says that the upstream has removed the WAL that it needs.
+    ///
+    /// # Errors
+    /// When the server does not answer, or a file cannot be written.
+    async fn restream(
+        &self,
+        upstream: &Upstream,
+        line: &SourceLine,
+        postmaster: &dyn Postmaster,
+    ) -> Result<(), ChangeError>;
+
+    /// Keeps a copy of what only this instance has, says which commits that were, and makes the
+    /// directory a copy of `source` that can follow it. Only for a server that is down.
+    ///
+    /// # Errors
+    /// When it is not possible; unless the error came before any write, the directory is
+    /// quarantined then and needs a clone.
+    async fn rewind(
+        &self,
+        source: &Source,
+        timeline: u32,
+        history: &str,
+    ) -> Result<(GenerationId, LostTransactions), RebuildError>;
+
+    /// Before a clone from a standby: lets `primary` begin a new WAL segment, if it still writes in the
+    /// segment of its promotion (D16). A rewind and a clone from the primary do that by themselves.
+    ///
+    /// # Errors
+    /// When `primary` does not answer, or is no primary yet.
+    async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError>;
+
+    /// Copies `source` anew. The old directory is kept if it may have data that the source lacks, the
+    /// newest only. `discard`: an operator allows its removal before the copy, if the disk has no room for
+    /// both.
+    ///
+    /// # Errors
+    /// When there is no room, or a program fails. The old directory is untouched then, unless it had to go
+    /// first.
+    async fn clone_from(
+        &self,
+        source: &Source,
+        discard: bool,
+        progress: &(dyn Fn(Copied) + Sync),
+    ) -> Result<GenerationId, RebuildError>;
+
+    /// Makes the directories of tablespaces that `source` has and this host has not: a standby cannot replay
+    /// their creation without them. Returns those that cannot be made.
+    ///
+    /// # Errors
+    /// When `source` does not answer within `within`.
+    async fn make_tablespaces(
+        &self,
+        source: &Source,
+        within: Duration,
+    ) -> Result<Vec<PathBuf>, SqlError>;
+}

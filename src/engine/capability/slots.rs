@@ -1,0 +1,53 @@
+//! Replication slots.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use crate::error::ChangeError;
+use crate::orders::Source;
+
+/// Replication slots, which keep the log for standbys and subscribers.
+#[async_trait]
+pub trait Slots: Send + Sync {
+    /// Keeps one usable slot for each of `instances`, and drops those that Regent made for others, once
+    /// they are not used. On a standby they keep no WAL.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    async fn ensure_slots(&self, instances: &[String], within: Duration)
+    -> Result<(), ChangeError>;
+
+    /// Standby: gives `upstream`, a primary, the slots that people made here while this was the primary,
+    /// each at its position, and drops here what is there. Returns those that still keep WAL here.
+    ///
+    /// # Errors
+    /// When one of the two does not answer, or `upstream` is no primary yet.
+    async fn hand_over_slots(
+        &self,
+        upstream: &Source,
+        within: Duration,
+    ) -> Result<Vec<String>, ChangeError>;
+
+    /// Standby: takes the copies of the logical slots of `upstream`, a primary, one step further, where
+    /// PostgreSQL does not do that itself. Returns those that have no copy yet.
+    ///
+    /// # Errors
+    /// When one of the two does not answer, or refuses.
+    async fn copy_logical_slots(
+        &self,
+        upstream: &Source,
+        within: Duration,
+    ) -> Result<Vec<String>, ChangeError>;
+
+    /// Standby: why the slot that `upstream` has for the instance `me` is of no use; `None`: it is.
+    ///
+    /// # Errors
+    /// When `upstream` does not answer.
+    async fn slot_defect(
+        &self,
+        upstream: &Source,
+        me: &str,
+        within: Duration,
+    ) -> Result<Option<String>, ChangeError>;
+}
