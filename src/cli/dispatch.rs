@@ -1,8 +1,9 @@
 //! From the command line to the verb.
 
+use clap::Parser as _;
 use futures::future::BoxFuture;
 
-use crate::args::Command;
+use crate::args::{Cli, Command};
 use crate::command::{
     agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill, election,
     evacuate, explain, haproxy_sync, instances, internal, lab, members, operations, partitions,
@@ -10,7 +11,7 @@ use crate::command::{
     wait, windows, work,
 };
 use crate::context::Context;
-use crate::error::Outcome;
+use crate::error::{CliError, Context as _, Outcome};
 
 /// Runs a verb. Boxed because `lab exec` runs a verb inside a verb.
 pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
@@ -57,10 +58,31 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Pki(verb) => pki::run(context, verb).await,
             Command::Bench(verb) => bench::run(context, verb).await,
             Command::Selftest(args) => crate::command::selftest::run(context, args).await,
-            Command::Lab(verb) => lab::run(context, verb).await,
+            Command::Lab(verb) => lab::run(context, verb, exec).await,
             Command::Demo(args) => demo::run(context, args).await,
             Command::Completions(args) => completions::run(context, &args),
             Command::Internal(verb) => internal::run(context, &verb),
         }
+    })
+}
+
+/// `regent lab exec`.
+fn exec(context: &Context, args: lab::Exec) -> BoxFuture<'_, Outcome> {
+    Box::pin(async move {
+        // A lab that is not there is the first thing to hear of.
+        lab::open(&args.dir)?;
+        let words = std::iter::once("regent".to_owned()).chain(args.verb.clone());
+        let cli = match Cli::try_parse_from(words) {
+            Ok(cli) => cli,
+            // Help and version are answers; clap knows.
+            Err(answer) if !answer.use_stderr() => {
+                return answer.print().or_internal(|| "cannot print the help".to_owned());
+            }
+            Err(error) => {
+                let why = error.to_string().trim().to_owned();
+                return Err(CliError::usage("cannot run this verb").because(why));
+            }
+        };
+        dispatch(&Context::new(args.globals(context, cli.globals)?), cli.command).await
     })
 }

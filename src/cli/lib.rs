@@ -13,6 +13,7 @@
 //! - [`render`]: tables and JSON.
 
 pub mod args;
+mod audit;
 pub mod command;
 pub mod config;
 pub mod connect;

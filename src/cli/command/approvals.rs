@@ -9,7 +9,7 @@ use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
 
 use super::election::Read;
-use super::{explain, partitions, services};
+use super::{declaration, explain, explanation, partitions};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -112,7 +112,7 @@ async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
     if let [pair] = &partitions::find(cluster, service, None).await[..] {
         return partitions::show::question(context, pair);
     }
-    let seen = explain::ask(cluster, service).await?;
+    let seen = explanation::ask(cluster, service).await?;
     let open = seen.operation.as_ref().filter(|row| !row.over && row.to.is_empty());
     let Some(asked) = open.and_then(|row| row.approval.clone()) else {
         return Err(CliError::refused(format!("nothing is asked about {service}"))
@@ -127,7 +127,7 @@ async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
 pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, operation: u64) {
     const LOOKS: u32 = 40;
     for _ in 0..LOOKS {
-        let Ok(seen) = explain::ask(cluster, service).await else { return };
+        let Ok(seen) = explanation::ask(cluster, service).await else { return };
         let Some(row) =
             seen.operation.as_ref().filter(|row| row.id == operation && row.phase == "prepare")
         else {
@@ -156,7 +156,7 @@ fn table(rows: &[v1::Operation]) -> Table {
             approval.id.to_string(),
             row.id.to_string(),
             approval.candidate.clone(),
-            role::loss_text(approval.loss.as_ref()),
+            question::loss_text(approval.loss.as_ref()),
             approval.question.clone(),
             answer.unwrap_or_default(),
         ]);
@@ -235,7 +235,7 @@ async fn withdraw(context: &Context, cluster: &Cluster, args: Answer) -> Outcome
 }
 
 async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String) -> Outcome {
-    let spec = services::declaration(file)?.spec;
+    let spec = declaration::declaration(file)?.spec;
     let request =
         v1::AllowPolicyRequest { request: cluster.request(), spec: Some(spec_out(&spec)), reason };
     let answer = cluster

@@ -11,10 +11,10 @@ use regent_core::state::audit::{Anchor, AuditHash, AuditRecord, verify as verify
 use regent_core::time::WallMs;
 use regent_rpc::convert::audit;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::audit_service_client::AuditServiceClient;
 use serde_json::{Value, json};
 
-use crate::connect::{Cluster, from_status};
+use crate::audit::{head, stream};
+use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
 use crate::private::Draft;
@@ -199,36 +199,6 @@ fn named(gaps: &[(u64, u64)]) -> String {
         false => format!("records {first} to {last}"),
     };
     gaps.iter().map(one).collect::<Vec<_>>().join(", ")
-}
-
-/// Hands every record to `each`, in order.
-pub(super) async fn stream(
-    cluster: &Cluster,
-    request: v1::ListAuditRequest,
-    mut each: impl FnMut(v1::AuditRecord) -> Outcome,
-) -> Outcome {
-    let what = "read the audit chain";
-    let mut records = cluster
-        .ask(
-            what,
-            |channel| async move { AuditServiceClient::new(channel).list_audit(request).await },
-        )
-        .await?;
-    loop {
-        match records.message().await {
-            Ok(Some(record)) => each(record)?,
-            Ok(None) => return Ok(()),
-            Err(status) => return Err(from_status(what, "the node", &status)),
-        }
-    }
-}
-
-pub(super) async fn head(cluster: &Cluster) -> Outcome<v1::AuditHeadResponse> {
-    cluster
-        .ask("read the head of the audit chain", |channel| async move {
-            AuditServiceClient::new(channel).audit_head(v1::AuditHeadRequest {}).await
-        })
-        .await
 }
 
 async fn verify(context: &Context, cluster: &Cluster, from: u64) -> Outcome {

@@ -1,9 +1,9 @@
 //! `regent explain`: what the leader knows of a service, what it would do, and what prevents it.
 
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::{Value, json};
 
+use super::explanation::ask;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::Outcome;
@@ -20,20 +20,6 @@ Examples:
 pub struct Args {
     /// The service
     pub service: String,
-}
-
-/// Asks the leader.
-///
-/// # Errors
-/// No node answered, or there is no such service.
-pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
-    let request = v1::ExplainRequest { service: service.to_owned() };
-    let what = format!("explain {service:?}");
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { OperationServiceClient::new(channel).explain(request).await }
-    });
-    answer.await
 }
 
 /// Runs it.

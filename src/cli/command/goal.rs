@@ -9,7 +9,7 @@ use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::{explain, simulate};
+use super::{explanation, simulate};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::duration;
@@ -76,7 +76,7 @@ async fn look(cluster: &Cluster, service: &str, operation: u64) -> Outcome<(v1::
         async move { OperationServiceClient::new(channel).show_operation(request).await }
     });
     let row = answer.await?.operation.unwrap_or_default();
-    let role = explain::ask(cluster, service).await?.role.unwrap_or_default();
+    let role = explanation::ask(cluster, service).await?.role.unwrap_or_default();
     let takes_writes = role.epoch == row.epoch && role.holder_live && role.routes_open;
     Ok((row, takes_writes))
 }

@@ -9,7 +9,8 @@ use serde_json::json;
 
 use super::election::Read;
 use super::goal::{self, Follow};
-use super::{windows, work};
+use super::windows;
+use super::work::{self, UNLOGGED};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -19,8 +20,6 @@ use crate::render::{json, role};
 
 /// The reason of a dry run that names none.
 const DRY_RUN: &str = "a dry run";
-/// Each verb that moves a primary says this before it acts.
-pub const UNLOGGED: &str = "note: unlogged tables are empty after a change of the primary";
 
 /// Options of `switchover`.
 #[derive(Debug, clap::Args)]

@@ -1,6 +1,5 @@
 //! `regent services ...`: declare, show, watch and delete services.
 
-use std::io::Read as _;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
@@ -14,12 +13,13 @@ use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
 use regent_rpc::pb::v1::watch_services_response::Event;
 use serde_json::{Value, json};
 
+use super::declaration::text_of;
 use super::election::Read;
 use super::{operations, partitions};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::{self, Declaration};
-use crate::error::{CliError, Context as _, Outcome};
+use crate::error::{CliError, Outcome};
 use crate::follow::{Mark, Step, follow};
 use crate::render::diff::{self, Difference};
 use crate::render::table::Table;
@@ -122,23 +122,6 @@ fn expect(revision: Option<u64>) -> Option<v1::Expect> {
         revision => Condition::Revision(revision),
     };
     Some(v1::Expect { condition: Some(condition) })
-}
-
-/// Reads a declaration from a file, or with `-` from the standard input.
-pub fn declaration(file: &std::path::Path) -> Outcome<Declaration> {
-    declare::parse(&file.display().to_string(), &text_of(file)?)
-}
-
-fn text_of(file: &std::path::Path) -> Outcome<String> {
-    let name = file.display();
-    if file.as_os_str() == "-" {
-        let mut bytes = Vec::new();
-        let read = std::io::stdin().read_to_end(&mut bytes);
-        read.and_then(|_| regent_rpc::text::decode(bytes))
-            .or_usage(|| "cannot read stdin".to_owned())
-    } else {
-        regent_rpc::text::read(file).or_usage(|| format!("cannot read {name}"))
-    }
 }
 
 async fn apply(context: &Context, args: Apply) -> Outcome {

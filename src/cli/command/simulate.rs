@@ -8,8 +8,8 @@ use crate::context::Context;
 use crate::duration;
 use crate::error::Outcome;
 use crate::level::with_drills;
+use crate::render::question;
 use crate::render::table::Table;
-use crate::render::{question, role};
 
 /// Options of `simulate`.
 #[derive(Debug, clap::Args)]
@@ -129,8 +129,11 @@ fn cells(it: &v1::Forecast) -> [String; 6] {
     let approvals = terms.map(|terms| {
         format!("{}, overriding {}", question::approvers(terms), terms.overrides.join(", "))
     });
-    let loss =
-        if it.candidates.is_empty() { String::new() } else { role::loss_text(it.loss.as_ref()) };
+    let loss = if it.candidates.is_empty() {
+        String::new()
+    } else {
+        question::loss_text(it.loss.as_ref())
+    };
     let writes = if it.takes_writes { "go on" } else { "stop" };
     [
         it.service.clone(),

@@ -11,7 +11,7 @@ use regent_rpc::pb::v1::observation::Run;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::explain;
+use super::explanation;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::duration;
@@ -50,7 +50,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         let mut missing = of_nodes(&cluster, &mut goal).await;
         for service in args.services.iter().filter(|_| goal.is_some()) {
             let waited = began.elapsed();
-            match explain::ask(&cluster, service).await {
+            match explanation::ask(&cluster, service).await {
                 Ok(answer) => missing.extend(of_service(service, &answer, waited)),
                 Err(error) if error.kind == Kind::Unreachable => missing.push(error.what),
                 Err(error) => return Err(error),
@@ -77,7 +77,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 pub(super) async fn for_primary(cluster: &Cluster, service: &str, within: Duration) -> Outcome {
     let began = Instant::now();
     while began.elapsed() < within {
-        let role = explain::ask(cluster, service).await.ok().and_then(|answer| answer.role);
+        let role = explanation::ask(cluster, service).await.ok().and_then(|answer| answer.role);
         if role.is_some_and(|role| role.holder_live && role.routes_open) {
             return Ok(());
         }

@@ -91,7 +91,7 @@ pub struct Common {
 /// Runs `restart`.
 pub async fn restart(context: &Context, args: Restart) -> Outcome {
     if !args.in_place {
-        context.out.note(&format!("{}; --in-place keeps them", super::operations::UNLOGGED));
+        context.out.note(&format!("{}; --in-place keeps them", crate::command::work::UNLOGGED));
     }
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Restart.into(),
@@ -263,3 +263,6 @@ async fn news(cluster: &Cluster, service: &str, work: &v1::Work) -> Outcome<Vec<
     }
     Ok(lines)
 }
+
+/// Each verb that moves a primary says this before it acts.
+pub const UNLOGGED: &str = "note: unlogged tables are empty after a change of the primary";

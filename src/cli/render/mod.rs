@@ -2,6 +2,7 @@
 
 pub mod diff;
 pub mod drill;
+pub mod ids;
 pub mod json;
 pub mod progress;
 pub mod question;

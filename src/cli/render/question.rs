@@ -5,7 +5,6 @@ use regent_core::role::Lsn;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::role;
 use super::table::Table;
 use super::text;
 use crate::duration;
@@ -38,7 +37,7 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
         head.pair("evidence", evidence);
     }
     if terms.overrides.iter().any(|rule| rule == "freeze") {
-        head.pair("lost at most", role::loss_text(asked.loss.as_ref()));
+        head.pair("lost at most", loss_text(asked.loss.as_ref()));
         head.pair("held back", missing.join("; "));
         head.pair("needs", needs(&terms));
         return format!(
@@ -51,7 +50,7 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
     for (at, what) in missing.iter().enumerate() {
         head.pair(if at == 0 { "missing proof" } else { " " }, what);
     }
-    head.pair("lost at most", role::loss_text(asked.loss.as_ref()));
+    head.pair("lost at most", loss_text(asked.loss.as_ref()));
     if !likely.is_empty() {
         head.pair("lost likely", likely);
     }
@@ -238,6 +237,15 @@ fn parts(question: &str) -> (Vec<String>, String) {
     let (question, likely) = question.split_once('?').unwrap_or((question, ""));
     let missing = question.split_once(", though ").map_or(question, |(_, missing)| missing);
     (missing.split("; ").map(str::to_owned).collect(), likely.trim().to_owned())
+}
+
+/// What could be lost, as one phrase.
+pub fn loss_text(loss: Option<&v1::Loss>) -> String {
+    let loss = loss.copied().unwrap_or_default();
+    let part = |what: Option<u64>, unit: &str| {
+        what.map_or_else(|| format!("unknown {unit}"), |what| format!("{what} {unit}"))
+    };
+    format!("{}, {} (estimate)", part(loss.ms, "ms"), part(loss.bytes, "bytes"))
 }
 
 #[cfg(test)]

@@ -3,7 +3,8 @@
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::json::{epoch, locality};
+use super::ids::{epoch, locality};
+use super::question::loss_text;
 use super::table::Table;
 use super::text;
 use crate::duration;
@@ -346,15 +347,6 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
         head.pair("policy", why);
     }
     head.to_string()
-}
-
-/// What could be lost, as one phrase.
-pub fn loss_text(loss: Option<&v1::Loss>) -> String {
-    let loss = loss.copied().unwrap_or_default();
-    let part = |what: Option<u64>, unit: &str| {
-        what.map_or_else(|| format!("unknown {unit}"), |what| format!("{what} {unit}"))
-    };
-    format!("{}, {} (estimate)", part(loss.ms, "ms"), part(loss.bytes, "bytes"))
 }
 
 /// Instances with what is known of them, for people.

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
 use regent_core::spec::Mode;
 use regent_lab::databases::{
@@ -15,7 +15,7 @@ use regent_lab::{Lab, Plan, Profile};
 use regent_rpc::pb::v1;
 use tokio::task::JoinSet;
 
-use super::report::{Report, RoleChange};
+use super::report::{Kill, Report, RoleChange};
 use super::timeline::Timeline;
 use crate::command::lab::{NO_HAPROXY, Operator, from_lab, own_binary};
 use crate::error::{CliError, Context as _, Outcome};
@@ -30,26 +30,6 @@ const SETTLED: Duration = Duration::from_secs(2);
 const LOOK: Duration = Duration::from_millis(10);
 /// An agent on loopback answers at once, or is dead.
 const ANSWER: Duration = Duration::from_millis(500);
-
-/// The kill: both clocks, for what is measured here and what the nodes wrote down.
-#[derive(Clone, Copy)]
-pub(super) struct Kill {
-    at: Instant,
-    wall: SystemTime,
-}
-
-impl Kill {
-    /// Milliseconds from the kill to `at`.
-    fn ms(&self, at: Instant) -> u128 {
-        at.saturating_duration_since(self.at).as_millis()
-    }
-
-    /// The same, for an instant of the machine's wall clock; negative: before the kill.
-    pub(super) fn wall_ms(&self, at_ms: u64) -> i128 {
-        let kill = self.wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
-        i128::from(at_ms) - i128::try_from(kill).unwrap_or_default()
-    }
-}
 
 /// What there is to look at.
 struct Scene {

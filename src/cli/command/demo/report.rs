@@ -2,12 +2,11 @@
 //! client's rows.
 
 use std::fmt;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use regent_lab::writer::Summary;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
-
-use super::failover::Kill;
 
 /// All of it; times are milliseconds after the kill.
 pub struct Report {
@@ -120,6 +119,26 @@ impl fmt::Display for Report {
         let there = format!("no answer came; {} are there", self.unknown_and_there);
         writeln!(to, "  {:<20}{:>6}      {there}", "unknown", self.rows.unknown)?;
         write!(to, "  {:<20}{:>6} ms", "longest pause", self.pause_ms)
+    }
+}
+
+/// The kill: both clocks, for what is measured here and what the nodes wrote down.
+#[derive(Clone, Copy)]
+pub(crate) struct Kill {
+    pub(crate) at: Instant,
+    pub(crate) wall: SystemTime,
+}
+
+impl Kill {
+    /// Milliseconds from the kill to `at`.
+    pub(crate) fn ms(&self, at: Instant) -> u128 {
+        at.saturating_duration_since(self.at).as_millis()
+    }
+
+    /// The same, for an instant of the machine's wall clock; negative: before the kill.
+    pub(crate) fn wall_ms(&self, at_ms: u64) -> i128 {
+        let kill = self.wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        i128::from(at_ms) - i128::try_from(kill).unwrap_or_default()
     }
 }
 

@@ -87,7 +87,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             .or_usage(|| unwritable(file))?;
     }
     if plan.steps.iter().any(|step| step.action != "restore") {
-        context.out.note(crate::command::operations::UNLOGGED);
+        context.out.note(crate::command::work::UNLOGGED);
     }
     let (cluster, service) = (with_drills(context, "drill").await?, plan.service.clone());
     if recipe.is_some() {

@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use crate::connect::{Cluster, from_call, from_status};
 use crate::context::{Context, Stop};
 use crate::error::{CliError, Context as _, Outcome};
-use crate::render::{json, text};
+use crate::render::{ids, text};
 
 /// Options of `election campaign`.
 #[derive(Debug, clap::Args)]
@@ -149,7 +149,7 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
             json!({
                 "event": "held",
                 "election": args.election,
-                "epoch": json::epoch(&Some(epoch)),
+                "epoch": ids::epoch(&Some(epoch)),
                 "session": session,
                 "nonce": format!("{nonce:016x}"),
                 "ttl_ms": opened.ttl_ms,

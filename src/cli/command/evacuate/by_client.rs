@@ -10,7 +10,6 @@ use regent_rpc::convert::moves::step_out;
 use regent_rpc::convert::topology::service_in;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 
 use super::run;
 use crate::command::election::Read;
@@ -141,11 +140,4 @@ pub async fn voters(cluster: &Cluster) -> Outcome<Vec<Voter>> {
         }
     });
     Ok(voters.collect())
-}
-
-/// A client of the service that runs operations.
-pub fn api(
-    channel: tonic::transport::Channel,
-) -> OperationServiceClient<tonic::transport::Channel> {
-    OperationServiceClient::new(channel)
 }

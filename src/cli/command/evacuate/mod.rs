@@ -112,7 +112,7 @@ impl How {
 
 /// Runs `evacuate`.
 pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
-    context.out.note(super::operations::UNLOGGED);
+    context.out.note(crate::command::work::UNLOGGED);
     let kind = if args.forced { MoveKind::Forced } else { MoveKind::Planned };
     go(context, &args.how.wish(kind, args.area, args.to), args.how.dry_run, args.override_freeze)
         .await
@@ -120,7 +120,7 @@ pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
 
 /// Runs `failback`.
 pub async fn failback(context: &Context, args: Failback) -> Outcome {
-    context.out.note(super::operations::UNLOGGED);
+    context.out.note(crate::command::work::UNLOGGED);
     go(
         context,
         &args.how.wish(MoveKind::Failback, args.area, String::new()),

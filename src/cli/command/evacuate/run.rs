@@ -7,9 +7,9 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use regent_core::decide::moves::plan::Step;
 use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use tokio::time::sleep;
 
-use super::by_client::api;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -118,4 +118,11 @@ pub async fn operation(
         async move { api(channel).show_operation(request).await }
     });
     Ok(answer.await?.operation)
+}
+
+/// A client of the service that runs operations.
+pub fn api(
+    channel: tonic::transport::Channel,
+) -> OperationServiceClient<tonic::transport::Channel> {
+    OperationServiceClient::new(channel)
 }

@@ -8,7 +8,7 @@ mod slow;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Parser as _;
+use futures::future::BoxFuture;
 use regent_core::spec::Mode;
 use regent_lab::databases::ground::GroundError;
 use regent_lab::databases::{DatabaseError, Front, Wanted};
@@ -17,9 +17,7 @@ use regent_lab::regions::{Counts, Delay};
 use regent_lab::{Connections, Lab, LabError, Plan, Profile};
 use serde_json::json;
 
-use crate::args::Cli;
 use crate::context::{Context, Globals};
-use crate::dispatch::dispatch;
 use crate::error::{CliError, Context as _, Outcome};
 use crate::render::progress;
 pub use operator::Operator;
@@ -219,7 +217,12 @@ pub enum Identity {
 }
 
 /// Runs one of them.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
+/// `exec` runs any verb of `regent`, which this crate does not know.
+pub async fn run(
+    context: &Context,
+    verb: Verb,
+    exec: for<'c> fn(&'c Context, Exec) -> BoxFuture<'c, Outcome>,
+) -> Outcome {
     match verb {
         Verb::Up(args) => up(context, args).await,
         Verb::Status(args) => status(context, args).await,
@@ -301,39 +304,28 @@ async fn status(context: &Context, args: Dir) -> Outcome {
     Ok(())
 }
 
-async fn exec(context: &Context, args: Exec) -> Outcome {
-    let lab = open(&args.dir)?;
-    let words = std::iter::once("regent".to_owned()).chain(args.verb);
-    let cli = match Cli::try_parse_from(words) {
-        Ok(cli) => cli,
-        // Help and version are answers; clap knows.
-        Err(answer) if !answer.use_stderr() => {
-            return answer.print().or_internal(|| "cannot print the help".to_owned());
-        }
-        Err(error) => {
-            let why = error.to_string().trim().to_owned();
-            return Err(CliError::usage("cannot run this verb").because(why));
-        }
-    };
-    let identity = Identity::pair(args.identity, &lab);
-    let given = cli.globals;
-    // The lab's settings, all of them: an environment variable meant for another cluster must not
-    // reach this one. What the verb itself was told about output and time stays.
-    let globals = Globals {
-        endpoints: lab.endpoints(),
-        cert: Some(identity.cert),
-        key: Some(identity.key),
-        ca: Some(lab.certificates().ca),
-        trust_domain: Some(lab.trust_domain.clone()),
-        config: None,
-        output: match context.out.is_json() {
-            true => context.globals.output.clone(),
-            false => given.output,
-        },
-        timeout: given.timeout,
-        verbose: given.verbose.max(context.globals.verbose),
-    };
-    dispatch(&Context::new(globals), cli.command).await
+impl Exec {
+    /// The settings for the verb. `given` are those of its own command line.
+    pub fn globals(&self, context: &Context, given: Globals) -> Outcome<Globals> {
+        let lab = open(&self.dir)?;
+        let identity = Identity::pair(self.identity, &lab);
+        // The lab's settings, all of them: an environment variable meant for another cluster must not
+        // reach this one. What the verb itself was told about output and time stays.
+        Ok(Globals {
+            endpoints: lab.endpoints(),
+            cert: Some(identity.cert),
+            key: Some(identity.key),
+            ca: Some(lab.certificates().ca),
+            trust_domain: Some(lab.trust_domain.clone()),
+            config: None,
+            output: match context.out.is_json() {
+                true => context.globals.output.clone(),
+                false => given.output,
+            },
+            timeout: given.timeout,
+            verbose: given.verbose.max(context.globals.verbose),
+        })
+    }
 }
 
 impl Identity {

@@ -11,12 +11,12 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use serde_json::{Value, json};
 
-use self::follow::{Follower, Wanted};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::Outcome;
 use crate::render::table::Table;
-use crate::render::{json, text};
+use crate::render::{ids, json, text};
+use follow::{Follower, Wanted};
 
 /// Options of `routes`.
 #[derive(Debug, clap::Args)]
@@ -135,7 +135,7 @@ fn as_json(routes: &v1::Routes) -> Value {
     };
     json!({
         "service": routes.service,
-        "epoch": json::epoch(&routes.epoch),
+        "epoch": ids::epoch(&routes.epoch),
         "revision": routes.revision,
         "write": routes.write.as_ref().map(endpoint),
         "closed": (!routes.closed.is_empty()).then_some(&routes.closed),
@@ -150,7 +150,7 @@ fn endpoint(one: &v1::RouteEndpoint) -> Value {
         "instance": one.instance,
         "address": one.address,
         "check": (!one.check.is_empty()).then_some(&one.check),
-        "locality": json::locality(&one.locality),
+        "locality": ids::locality(&one.locality),
         "lag_bytes": one.lag_bytes,
         "weight": one.weight,
     })
@@ -162,7 +162,7 @@ fn router(one: &v1::Router) -> Value {
         "name": one.name,
         "node": one.node,
         "protocol": one.protocol,
-        "epoch": json::epoch(&one.epoch),
+        "epoch": ids::epoch(&one.epoch),
         "revision": one.revision,
         "applied_ms": one.epoch.map(|_| one.applied_ms),
         "refused": (!one.refused.is_empty()).then_some(&one.refused),

@@ -16,7 +16,7 @@ use regent_rpc::convert::common::Freshness;
 use regent_rpc::pb::v1;
 
 use super::session::Clients;
-use crate::command::audit;
+use crate::audit;
 use crate::connect::{Cluster, from_call};
 use crate::error::{Context as _, Outcome};
 use crate::render::json;

@@ -10,12 +10,10 @@ use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::Args;
-use super::side::{Side, SideReport, span};
+use super::side::{LONGEST, Side, SideReport, ms, span};
 use crate::command::lab::{Operator, from_lab};
 use crate::error::{CliError, Context as _, Outcome};
 
-/// A run in which no row is acknowledged for so long has failed.
-pub const LONGEST: Duration = Duration::from_secs(60);
 /// Writes go on for so long before the fault.
 const WARM: Duration = Duration::from_secs(1);
 /// And after the first acknowledgement, before anything is mended: a second silence may follow.
@@ -81,11 +79,6 @@ impl Run {
             "broken": self.broken,
         })
     }
-}
-
-/// In milliseconds.
-pub fn ms(time: Duration) -> f64 {
-    super::super::report::ms(u64::try_from(time.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// Does it once. The lab is well before and after.

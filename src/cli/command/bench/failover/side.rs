@@ -10,7 +10,6 @@ use regent_lab::writer::{Access, Fate, Ledger, Locals, Summary, Table, Verdict, 
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::run::{LONGEST, ms};
 use crate::error::{Context as _, Outcome};
 
 /// The phase that begins with the grant of the new epoch.
@@ -114,4 +113,12 @@ impl SideReport {
             "unknown_and_there": self.verdict.unknown_and_there,
         })
     }
+}
+
+/// A run in which no row is acknowledged for so long has failed.
+pub const LONGEST: Duration = Duration::from_secs(60);
+
+/// In milliseconds.
+pub fn ms(time: Duration) -> f64 {
+    super::super::report::ms(u64::try_from(time.as_micros()).unwrap_or(u64::MAX))
 }
