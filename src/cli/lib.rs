@@ -11,29 +11,25 @@
 //! - [`error`]: what failed, why, one hint, exit code.
 //! - [`follow`]: watches without gaps.
 //! - [`render`]: tables and JSON.
+//!
+//! `regent-cli-base` has what every verb is given, and `regent-lab-cli` the verbs that try Regent out.
 
 pub mod args;
-mod audit;
 pub mod command;
-pub mod config;
-pub mod connect;
-pub mod context;
 pub mod declare;
 pub mod dispatch;
-pub mod duration;
-pub mod error;
 pub mod follow;
 mod instant;
 mod level;
-mod private;
 pub mod reference;
-pub mod render;
 pub mod sealed;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use regent_cli_base::{audit, private};
+pub use regent_cli_base::{config, connect, context, duration, error, render};
 pub use regent_rpc::release::set_commit;
 
 use crate::args::Cli;

@@ -9,7 +9,7 @@ const FILES: &[(&str, &str, usize)] = &[
     ("src/node/config/", "The node's file", 40),
     ("src/agent/config.rs", "The agent's file", 25),
     ("src/cli/declare/", "The service's declaration", 25),
-    ("src/cli/config.rs", "The client's file", 5),
+    ("src/cli-base/config.rs", "The client's file", 5),
 ];
 
 /// The keys that a source file reads: fields of structs, by their names in TOML, and lists of words.

@@ -17,9 +17,9 @@ use serde_json::json;
 
 use super::candidate::Candidate;
 use super::timeline::Timeline;
-use crate::command::lab::{connect, from_lab, own_binary};
 use crate::connect::from_status;
 use crate::error::{CliError, Context as _, Outcome};
+use crate::lab::{connect, from_lab, own_binary};
 use crate::render::text;
 
 /// The election of the demo.

@@ -13,10 +13,10 @@ use super::Args;
 use super::applied::{Applied, Logs};
 use super::probe::{self, Prober};
 use super::watchers::Watchers;
-use crate::command::lab::from_lab;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
+use crate::lab::from_lab;
 
 /// A flip that takes longer has failed.
 const LONGEST: Duration = Duration::from_secs(60);

@@ -17,8 +17,8 @@ use tokio::task::JoinSet;
 
 use super::report::{Kill, Report, RoleChange};
 use super::timeline::Timeline;
-use crate::command::lab::{NO_HAPROXY, Operator, from_lab, own_binary};
 use crate::error::{CliError, Context as _, Outcome};
+use crate::lab::{NO_HAPROXY, Operator, from_lab, own_binary};
 
 /// Nothing in the demo takes longer, but for the start and the way back.
 const PATIENCE: Duration = Duration::from_secs(30);

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use tonic::transport::Channel;
 
 use super::Common;
-use crate::command::lab;
 use crate::connect::{Cluster, Settings};
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
+use crate::lab;
 
 /// A cluster to be measured.
 pub struct Target {

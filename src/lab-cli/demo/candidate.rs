@@ -10,8 +10,8 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-use crate::command::lab::Identity;
 use crate::error::{CliError, Context as _, Outcome};
+use crate::lab::Identity;
 
 /// The process, and what it says.
 pub struct Candidate {

@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 
 use super::Args;
 use super::side::{LONGEST, Side, SideReport, ms, span};
-use crate::command::lab::{Operator, from_lab};
 use crate::error::{CliError, Context as _, Outcome};
+use crate::lab::{Operator, from_lab};
 
 /// Writes go on for so long before the fault.
 const WARM: Duration = Duration::from_secs(1);

@@ -7,8 +7,8 @@ use regent_lab::databases::{DatabaseError, LabInstance, owned, signal_host};
 use regent_lab::network::{CLIENT_NAME, Cut, NetworkError};
 use regent_lab::process::Fault as Signal;
 
-use crate::command::lab::{Operator, connect, from_lab};
 use crate::error::{CliError, Context as _, Outcome};
+use crate::lab::{Operator, connect, from_lab};
 
 /// What is done to the primary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]

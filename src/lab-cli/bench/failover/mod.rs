@@ -23,9 +23,9 @@ use regent_lab::writer::Access;
 use serde_json::{Map, Value, json};
 
 use super::report::{Report, latencies, note};
-use crate::command::lab;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
+use crate::lab;
 use crate::render::progress;
 use fault::Fault;
 use run::Run;

@@ -26,10 +26,10 @@ use super::renewer::Renewer;
 use super::report::{Report, latencies, ms, note};
 use super::setup::{self, Holder};
 use super::target::{Target, connections};
-use crate::command::lab::from_lab;
 use crate::connect::from_call;
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
+use crate::lab::from_lab;
 use crate::render::progress;
 
 /// One try of a writer.
@@ -151,7 +151,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         value_bytes: 8,
     };
     let target = Target::open(context, &common).await?;
-    let mut lab = crate::command::lab::open(&args.dir)?;
+    let mut lab = crate::lab::open(&args.dir)?;
     if lab.nodes.len() < 3 && args.fault != Fault::Transfer {
         return Err(CliError::usage("cannot take a node away from this lab")
             .because("what is left would be no majority")

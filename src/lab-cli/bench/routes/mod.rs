@@ -18,9 +18,9 @@ use serde_json::{Map, Value, json};
 
 use super::failover::fault::Fault;
 use super::report::{Report, latencies, ms, note};
-use crate::command::lab;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
+use crate::lab;
 use crate::render::progress;
 
 /// Options of `bench routes`.
