@@ -1,5 +1,7 @@
 //! A node must keep what the cluster promised its leases (protocol.md C6).
 
+use std::time::Instant;
+
 use regent_core::authz::Role;
 use regent_core::timing::Timing;
 use regent_rpc::client::Client;
@@ -47,8 +49,15 @@ async fn a_node_that_is_slower_than_the_cluster_promised_stops_until_the_promise
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains(&format!("node {slow}: election_max_ms")), "{refused}");
     rig.kill(slow).await;
-    let refused = set(&admin, Timing::LAN).await.expect_err("one member is silent");
-    assert!(refused.message().contains("did not say"), "{refused}");
+    // A node that is killed inside this process answers on its open connections for a moment.
+    let by = Instant::now() + PATIENCE;
+    loop {
+        let refused = set(&admin, Timing::LAN).await.expect_err("one member is slower or silent");
+        if refused.message().contains("did not say") {
+            break;
+        }
+        assert!(Instant::now() < by, "{refused}");
+    }
     rig.reconfigure(slow, |config| config.profile = Profile::Lan);
     rig.restart(slow).await.unwrap();
     rig.node(slow).ready(PATIENCE).await.unwrap();
