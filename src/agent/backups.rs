@@ -1,4 +1,4 @@
-//! The archive of a service: the primary's agent keeps it whole, and `regent agent backup` adds to it.
+//! The archive of a service: the primary's agent keeps it whole, and a standby's reports when it reads it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,22 +3,28 @@
 use crate::engine::Child;
 use crate::facts::Sender;
 
+/// The role with which the agent observes, promotes, and writes Regent's own tables.
 pub(crate) const AGENT: &str = "regent_agent";
 
 /// The role with which instances stream from each other.
 pub const REPLICATION: &str = "regent_replication";
 
+/// The role that reads files for `pg_rewind`.
 pub(crate) const REWIND: &str = "regent_rewind";
 
+/// Regent's own settings, in the data directory.
 pub(crate) const FILE: &str = "regent.conf";
 
+/// The last line of `postgresql.conf`.
 pub(crate) const INCLUDE: &str = "include_if_exists = 'regent.conf'";
 
+/// The setting that holds the sync set.
 pub(crate) const NAMES: &str = "synchronous_standby_names";
 
 /// The end of an `archive_command` that Regent has written.
 pub(crate) const MARK: &str = " # regent";
 
+/// The server's `hba_file`, in the data directory.
 pub(crate) const IN_USE: &str = "regent.hba";
 
 /// A name that no role has.

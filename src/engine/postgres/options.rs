@@ -207,7 +207,7 @@ impl Access {
     }
 }
 
-/// Those in force; shared by all copies of an instance's options.
+/// The declared settings in force; shared by all copies of an instance's options.
 #[derive(Clone, Debug, Default)]
 pub struct Declared(pub(crate) Arc<RwLock<DeclaredSettings>>);
 

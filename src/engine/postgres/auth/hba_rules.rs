@@ -2,7 +2,7 @@
 //!
 //! A rule with a typing error does its harm at the next start or promotion, when no operator looks.
 //! The server then refuses the whole file, and either does not start or lets no client in. So the
-//! agent asks the server about the rules before it writes the first list ([`scratch`]).
+//! agent asks the server about the rules before it writes the first list ([`trial_start`]).
 //!
 //! Rules that the server takes are kept as the last valid ones. If it refuses a rule, the last
 //! valid rules are in force. Without those, the rules before the first refused one are in force.
