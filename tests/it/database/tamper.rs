@@ -118,11 +118,9 @@ async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out(
     quiet().await;
 
     // The names of the sync set are changed: no client is let in until they are restored.
-    change_names(&rig, old).await;
+    change_names_until_noticed(&rig, old).await;
     until("clients to be shut out", async || rig.log(old).contains("step=Close")).await;
-    let shut = Instant::now();
-    until("the names to be put back", async || rig.log(old).contains("put back")).await;
-    load.resumed(shut, None).await;
+    load.resumed(Instant::now(), None).await;
     quiet().await;
     assert_eq!(rig.redundant().await, old);
     load.progress(100).await;
@@ -134,14 +132,22 @@ async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out(
     load.all_kept(&rig).await;
 }
 
-/// As `ALTER SYSTEM` by a superuser does it.
-async fn change_names(rig: &Rig, at: usize) {
+/// Changes the names as `ALTER SYSTEM` does, until the agent reports the change. Any write of the agent's
+/// settings also removes the line, and the agent reports no change that is over within half a second.
+async fn change_names_until_noticed(rig: &Rig, at: usize) {
     let auto = rig.instances()[at].data_dir().join("postgresql.auto.conf");
-    let text = std::fs::read_to_string(&auto).unwrap_or_default();
-    std::fs::write(&auto, format!("{text}synchronous_standby_names = ''\n")).unwrap();
-    let postmaster = rig.postmaster(at).await;
-    let told = Command::new("kill").args(["-HUP", &postmaster.pid.to_string()]).status();
-    assert!(told.unwrap().success());
+    let postmaster = rig.postmaster(at).await.pid.to_string();
+    until("the agent to notice the names", async || {
+        // The agent logs the change before it removes the line, so the file is read first.
+        let text = std::fs::read_to_string(&auto).unwrap_or_default();
+        let is_noticed = rig.log(at).contains("put back");
+        if !is_noticed && !text.contains("synchronous_standby_names") {
+            std::fs::write(&auto, format!("{text}synchronous_standby_names = ''\n")).unwrap();
+            assert!(Command::new("kill").args(["-HUP", &postmaster]).status().unwrap().success());
+        }
+        is_noticed
+    })
+    .await;
 }
 
 /// Hole 5: the names themselves, as `ALTER SYSTEM` leaves them.
@@ -151,9 +157,7 @@ async fn names_changed_by_hand_are_put_back_and_no_promised_row_is_lost_afterwar
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
     let auto = rig.instances()[old].data_dir().join("postgresql.auto.conf");
-    change_names(&rig, old).await;
-
-    until("the names to be put back", async || rig.log(old).contains("put back")).await;
+    change_names_until_noticed(&rig, old).await;
     until("the file to be clean", async || {
         !std::fs::read_to_string(&auto).unwrap().contains("synchronous_standby_names")
     })
