@@ -132,8 +132,10 @@ impl World {
         let overrides = |it: &Forecast| {
             it.question.clone().and_then(|asked| asked.terms).map(|terms| terms.overrides)
         };
-        let agrees = (real.fate, real.takes_writes, overrides(&real))
-            == (said.fate, said.takes_writes, overrides(said))
+        // Of equal candidates, the forecast speaks of the one with the fewest standbys.
+        let is_luckier = real.takes_writes && !said.equals.is_empty();
+        let agrees = (real.fate, overrides(&real)) == (said.fate, overrides(said))
+            && (real.takes_writes == said.takes_writes || is_luckier)
             && (real.candidate == said.candidate
                 || real.candidate.as_ref().is_some_and(|it| said.equals.contains(it)))
             && is_near;

@@ -113,7 +113,11 @@ impl fmt::Display for Forecast {
         let names: Vec<_> =
             self.candidate.iter().chain(&self.equals).map(InstanceName::as_str).collect();
         let (names, last) = (names.join(" or "), self.plan.last().map_or("", |(_, text)| text));
-        let but = if self.takes_writes { "" } else { ", but its commits wait for a standby" };
+        let but = match (self.takes_writes, self.equals.is_empty()) {
+            (true, _) => "",
+            (false, true) => ", but its commits wait for a standby",
+            (false, false) => ", but its commits may wait for a standby",
+        };
         match self.fate {
             Fate::Stays => write!(f, "{names} stays primary{but}"),
             Fate::Changes if self.loss == Loss::NOTHING => {
@@ -200,10 +204,12 @@ impl<'f> Forecaster<'f> {
         }
         let degrades =
             self.has_majority && health.spec.policy.on_too_few_sync == TooFewSync::Degrade;
-        forecast.takes_writes = matches!(forecast.fate, Fate::Stays | Fate::Changes)
-            && forecast.candidate.as_ref().is_some_and(|primary| {
-                degrades || health.has_standbys(primary, |name| played.is_up(name))
-            });
+        forecast.takes_writes =
+            matches!(forecast.fate, Fate::Stays | Fate::Changes)
+                && forecast.candidate.is_some()
+                && forecast.candidate.iter().chain(&forecast.equals).all(|primary| {
+                    degrades || health.has_standbys(primary, |name| played.is_up(name))
+                });
         forecast
     }
 
