@@ -12,7 +12,6 @@
 //! old directive; the agent refuses whatever is below what it has obeyed (S4).
 
 pub mod checks;
-pub mod instruct;
 pub mod observations;
 pub mod relay;
 pub mod report;
@@ -23,6 +22,7 @@ pub(crate) mod tests;
 
 pub use checks::SettingsChecks;
 pub use observations::ObservationStore;
+pub use regent_core::agent::instruct;
 pub use relay::Relay;
 pub use report::Reports;
 pub use service_rows::ServiceRows;

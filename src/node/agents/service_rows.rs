@@ -9,47 +9,16 @@ use std::collections::HashMap;
 
 use parking_lot::Mutex;
 use regent_core::effect::{Applied, Change};
-use regent_core::id::{Incarnation, Revision, ServiceName};
-use regent_core::site::SiteOrder;
+use regent_core::id::ServiceName;
 use regent_core::state::State;
-use regent_core::state::annex::Annex;
-use regent_core::state::cutover::row::Cutover;
-use regent_core::state::drills::Drill;
-use regent_core::state::role::row::{Operation, ServiceRole};
-use regent_core::state::service::Service;
-use regent_core::state::upkeep::Upkeep;
-use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
+
+pub use regent_core::agent::instruct::Rows;
 
 /// Watches of rows on one node at most: one for each instance of every service that the cluster may
 /// have, were all of them attached here.
 const MAX_FOLLOWERS: usize = 65_536;
-
-/// What is known of one service.
-#[derive(Clone, Debug, Default)]
-pub struct Rows {
-    /// Which life of the cluster, and the revision that last changed one of the rows.
-    pub at: (Incarnation, Revision),
-    /// Its declaration; `None`: there is no such service.
-    pub service: Option<Arc<Service>>,
-    /// Its role; `None`: no agent of it was ever started.
-    pub role: Option<Arc<ServiceRole>>,
-    /// The level of the cluster.
-    pub feature_level: u32,
-    /// Its newest operation.
-    pub operation: Option<(Revision, Arc<Operation>)>,
-    /// Its settings, and the work on its instances.
-    pub upkeep: Option<Arc<Upkeep>>,
-    /// The drill whose step has begun or ended last.
-    pub drill: Option<Arc<Drill>>,
-    /// Its order as a site of a pair.
-    pub site: Option<SiteOrder>,
-    /// Its newest cutover.
-    pub cutover: Option<Arc<Cutover>>,
-    /// The levels of its agents, and the goals of its operations.
-    pub annex: Option<Arc<Annex>>,
-}
 
 /// The rows that are followed on this node.
 #[derive(Debug, Default)]
@@ -65,31 +34,6 @@ pub struct ServiceRows {
 struct Inner {
     rows: HashMap<ServiceName, watch::Sender<Rows>>,
     closed: bool,
-}
-
-fn rows_of(state: &State, service: &ServiceName) -> Rows {
-    let role = state.roles().get(service).cloned();
-    let newest = role.as_ref().and_then(|role| role.operation);
-    let operation = newest.and_then(|id| {
-        let row = state.operations().get(&(service.clone(), id))?;
-        Some((id, row.clone()))
-    });
-    Rows {
-        at: (state.incarnation(), state.revision()),
-        service: state.services().get(service).cloned(),
-        role,
-        feature_level: state.cluster().feature_level,
-        operation,
-        site: state.site_order(service),
-        cutover: state.cutovers().get(service).cloned(),
-        annex: state.annexes().get(service).cloned(),
-        upkeep: state.upkeep().get(service).cloned(),
-        drill: state
-            .drills()
-            .values()
-            .find(|row| row.is_active() && row.plan.service == *service)
-            .cloned(),
-    }
 }
 
 /// The service whose rows a change touches.
@@ -122,7 +66,7 @@ impl ServiceRows {
             state.pairs_touched(&applied.changes).into_iter().flat_map(|pair| &pair.spec.sites);
         for site in sites {
             self.inner.lock().change(site, |rows| {
-                *rows = Rows { drill: rows.drill.take(), ..rows_of(state, site) }
+                *rows = Rows { drill: rows.drill.take(), ..Rows::of(state, site) }
             });
         }
         if !applied.changes.iter().any(|change| service_of(change).is_some()) {
@@ -146,7 +90,7 @@ impl ServiceRows {
         let mut inner = self.inner.lock();
         let followed: Vec<ServiceName> = inner.rows.keys().cloned().collect();
         for service in &followed {
-            inner.change(service, |rows| *rows = rows_of(state, service));
+            inner.change(service, |rows| *rows = Rows::of(state, service));
         }
     }
 
@@ -173,7 +117,7 @@ impl ServiceRows {
         let sender = inner.rows.entry(service.clone());
         // Rows that are here are as new as the state, even if their last follower has gone: the next
         // change takes them away.
-        let sender = sender.or_insert_with(|| watch::Sender::new(rows_of(state, service)));
+        let sender = sender.or_insert_with(|| watch::Sender::new(Rows::of(state, service)));
         Ok(sender.subscribe())
     }
 
@@ -192,33 +136,6 @@ impl ServiceRows {
         let mut inner = self.inner.lock();
         inner.closed = true;
         inner.rows.clear();
-    }
-}
-
-impl Rows {
-    fn take(&mut self, at: (Incarnation, Revision), change: &Change) {
-        self.at = at;
-        match change {
-            Change::Service(_, row) => self.service.clone_from(row),
-            Change::Role(_, row) => self.role.clone_from(row),
-            Change::Upkeep(_, row) => self.upkeep.clone_from(row),
-            Change::Cutover(_, row) => self.cutover.clone_from(row),
-            Change::Annex(_, row) => self.annex.clone_from(row),
-            Change::Drill(_, row) => self.drill = Some(row.clone()),
-            Change::Operation(_, id, row) => {
-                let newest = self.operation.as_ref().map(|(newest, _)| *newest);
-                match row {
-                    Some(row) if newest <= Some(*id) => self.operation = Some((*id, row.clone())),
-                    None if newest == Some(*id) => self.operation = None,
-                    Some(_) | None => {}
-                }
-            }
-            Change::Pair(..)
-            | Change::Partition(..)
-            | Change::Election(..)
-            | Change::Cluster
-            | Change::Incarnation => {}
-        }
     }
 }
 

@@ -11,16 +11,7 @@ use super::Invalid;
 use super::common::instance_name;
 use crate::pb::v1;
 
-/// What an agent is told of the settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct InstructedSettings {
-    /// The parameters of this instance.
-    pub parameters: Parameters,
-    /// Lines of `pg_hba.conf` for clients; `None`: those of the agent's file.
-    pub access: Option<Vec<String>>,
-    /// The instances from which a new copy is made, if one of them streams.
-    pub clone_sources: Vec<InstanceName>,
-}
+pub use regent_core::agent::messages::InstructedSettings;
 
 /// A question to an agent: whether PostgreSQL would take these settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

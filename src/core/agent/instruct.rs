@@ -1,0 +1,167 @@
+//! The instruction that a node sends to an agent: the agent's row, and the facts that it needs to obey it.
+
+use std::sync::Arc;
+
+use super::messages::{InstructedSettings, Instruction};
+use crate::cutover::CutoverOrder;
+use crate::decide::roles::expected;
+use crate::effect::Change;
+use crate::id::{Incarnation, InstanceName, Revision, ServiceName, SessionId};
+use crate::site::SiteOrder;
+use crate::state::State;
+use crate::state::annex::Annex;
+use crate::state::cutover::row::Cutover;
+use crate::state::drills::Drill;
+use crate::state::role::plan::is_prepared;
+use crate::state::role::row::{Operation, ServiceRole};
+use crate::state::service::Service;
+use crate::state::upkeep::Upkeep;
+use crate::state::version::ANNEX_LEVEL;
+
+/// The rows of one service.
+#[derive(Clone, Debug, Default)]
+pub struct Rows {
+    /// Which life of the cluster, and the revision that last changed one of the rows.
+    pub at: (Incarnation, Revision),
+    /// Its declaration; `None`: there is no such service.
+    pub service: Option<Arc<Service>>,
+    /// Its role; `None`: no agent of it was ever started.
+    pub role: Option<Arc<ServiceRole>>,
+    /// The level of the cluster.
+    pub feature_level: u32,
+    /// Its newest operation.
+    pub operation: Option<(Revision, Arc<Operation>)>,
+    /// Its settings, and the work on its instances.
+    pub upkeep: Option<Arc<Upkeep>>,
+    /// The drill whose step has begun or ended last.
+    pub drill: Option<Arc<Drill>>,
+    /// Its order as a site of a pair.
+    pub site: Option<SiteOrder>,
+    /// Its newest cutover.
+    pub cutover: Option<Arc<Cutover>>,
+    /// The levels of its agents, and the goals of its operations.
+    pub annex: Option<Arc<Annex>>,
+}
+
+impl Rows {
+    /// The rows of `service` in `state`.
+    pub fn of(state: &State, service: &ServiceName) -> Self {
+        let role = state.roles().get(service).cloned();
+        let newest = role.as_ref().and_then(|role| role.operation);
+        let operation = newest.and_then(|id| {
+            let row = state.operations().get(&(service.clone(), id))?;
+            Some((id, row.clone()))
+        });
+        Self {
+            at: (state.incarnation(), state.revision()),
+            service: state.services().get(service).cloned(),
+            role,
+            feature_level: state.cluster().feature_level,
+            operation,
+            site: state.site_order(service),
+            cutover: state.cutovers().get(service).cloned(),
+            annex: state.annexes().get(service).cloned(),
+            upkeep: state.upkeep().get(service).cloned(),
+            drill: state
+                .drills()
+                .values()
+                .find(|row| row.is_active() && row.plan.service == *service)
+                .cloned(),
+        }
+    }
+
+    pub fn take(&mut self, at: (Incarnation, Revision), change: &Change) {
+        self.at = at;
+        match change {
+            Change::Service(_, row) => self.service.clone_from(row),
+            Change::Role(_, row) => self.role.clone_from(row),
+            Change::Upkeep(_, row) => self.upkeep.clone_from(row),
+            Change::Cutover(_, row) => self.cutover.clone_from(row),
+            Change::Annex(_, row) => self.annex.clone_from(row),
+            Change::Drill(_, row) => self.drill = Some(row.clone()),
+            Change::Operation(_, id, row) => {
+                let newest = self.operation.as_ref().map(|(newest, _)| *newest);
+                match row {
+                    Some(row) if newest <= Some(*id) => self.operation = Some((*id, row.clone())),
+                    None if newest == Some(*id) => self.operation = None,
+                    Some(_) | None => {}
+                }
+            }
+            Change::Pair(..)
+            | Change::Partition(..)
+            | Change::Election(..)
+            | Change::Cluster
+            | Change::Incarnation => {}
+        }
+    }
+}
+
+/// The instruction for `instance`, whose agent speaks over `session`; `None`: the log knows of no
+/// start of it, or it is declared no more.
+pub fn instruction(
+    rows: &Rows,
+    instance: &InstanceName,
+    session: SessionId,
+) -> Option<Instruction> {
+    let (service, role) = (rows.service.as_ref()?, rows.role.as_ref()?);
+    let declared = service.spec.instances.iter().any(|one| one.name == *instance);
+    let row = role.instances.get(instance).filter(|_| declared)?;
+    // Another session's mark would be named in vain, and one that is over must not be named.
+    let lease = role.lease.as_ref().filter(|lease| lease.session == session);
+    let holds = role.holder.as_ref() == Some(instance);
+    let newest = rows.operation.as_ref().filter(|(_, row)| is_prepared(row, role));
+    let upkeep = rows.upkeep.as_deref();
+    let work = upkeep.and_then(|row| row.work.as_ref());
+    let work = work.filter(|work| work.is_for(instance, role.holder.as_ref()));
+    let mut settings = upkeep.map(|row| &row.settings).map(|settings| InstructedSettings {
+        parameters: settings.parameters_of(instance),
+        access: settings.access.clone(),
+        clone_sources: settings.clone_sources().filter(|one| *one != instance).cloned().collect(),
+    });
+    let cutover = rows.cutover.as_deref();
+    if let Some(settings) =
+        settings.as_mut().filter(|_| cutover.is_some_and(|it| it.holds_back(instance)))
+    {
+        // PostgreSQL's highest value: the standby must not pass the moment while it is copied.
+        settings.parameters.insert("recovery_min_apply_delay".to_owned(), i32::MAX.to_string());
+    }
+    let annex = (rows.feature_level >= ANNEX_LEVEL).then(|| rows.annex.clone().unwrap_or_default());
+    let names = annex.as_ref().map(|annex| annex.stream_names(rows.at.0, &service.spec, role));
+    let history = |id| annex.as_ref()?.history_of(id);
+    Some(Instruction {
+        cutover: cutover
+            .map(|row| CutoverOrder { history: history(row.id), ..row.order_for(instance) }),
+        stream_names: names.unwrap_or_default(),
+        repeat_start: annex.as_ref().is_some_and(|annex| !annex.is_current(instance)),
+        at: rows.at,
+        directive: row.directive.clone(),
+        epoch: role.epoch,
+        holder: role.holder.clone(),
+        set: role.set.clone(),
+        covered: role.is_covered(),
+        mark: lease.filter(|_| holds).map_or(Revision(0), |lease| lease.lease_revision),
+        paused: role.pause_to_obey(rows.feature_level),
+        fence: role.fence.as_ref().map(|fence| fence.fence),
+        prepare: newest.filter(|_| holds).map(|(id, _)| *id),
+        expected: expected(&service.spec, role) == Some(instance),
+        promoted: role.promoted.is_some(),
+        routes_open: role.routes_open,
+        timeline: role.timeline,
+        spec: service.spec.clone(),
+        policy: service.changed,
+        settings,
+        work: work.map(|work| (work.id, work.kind)),
+        site: rows.site.clone(),
+        fault: rows
+            .drill
+            .as_ref()
+            .filter(|_| role.fence.is_none())
+            .and_then(|row| row.fault_for(instance, role.epoch)),
+    })
+}
+
+/// Whether two instructions say the same, whatever revision they were read from.
+pub fn same(one: &Instruction, other: &Instruction) -> bool {
+    let at = one.at;
+    *one == Instruction { at, ..other.clone() }
+}

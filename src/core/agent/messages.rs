@@ -1,0 +1,142 @@
+//! The messages between an agent and a node that the agent's decisions depend on.
+
+use std::collections::BTreeMap;
+
+use crate::cutover::{CutoverOrder, CutoverReport};
+use crate::drill::Fault;
+use crate::id::{Epoch, Incarnation, InstanceName, Revision};
+use crate::role::{AgentStart, Directive, Lsn, Order, Receipt, StopInstant, SyncSet, WorkKind};
+use crate::site::{SiteOrder, SiteReport};
+use crate::spec::{InstanceSpec, Parameters, ServiceSpec};
+
+/// The number under which a `hello` is answered.
+pub const HELLO: u64 = 0;
+
+/// What an agent wants to have in the log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ask {
+    /// A new session of the same start.
+    Start(Box<AgentStart>),
+    /// What the instance has proved about itself. The agent writes it to disk before it sends it.
+    /// If everything has stopped, it comes with the moment at which no process was left.
+    Receipt(Box<Receipt>, Option<StopInstant>),
+    /// A transaction began after the names of `set` were in force, and it returned under this set.
+    Covered {
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// The set's revision.
+        set: Revision,
+    },
+    /// The promotion is verified: a commit of the agent's own returned.
+    Promoted {
+        /// The holder's epoch.
+        epoch: Epoch,
+        /// The timeline that the promotion began.
+        timeline: u32,
+        /// Where that timeline left the one before.
+        switch: Lsn,
+    },
+    /// What the primary of a site has done or found.
+    Site(Box<SiteReport>),
+    /// What the instance has done in a cutover.
+    Cutover(Box<CutoverReport>),
+}
+
+/// What an instance must be, and what its agent needs to know for that.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Instruction {
+    /// The incarnation and revision of the state it was read from.
+    pub at: (Incarnation, Revision),
+    /// The order, and its number.
+    pub directive: Directive,
+    /// The epoch of the service's role.
+    pub epoch: Epoch,
+    /// The instance that was granted that epoch.
+    pub holder: Option<InstanceName>,
+    /// The sync set that the holder must use.
+    pub set: Option<SyncSet>,
+    /// Everything that was acknowledged under earlier sync sets is covered.
+    pub covered: bool,
+    /// The lease mark of this agent's session; 0: it holds nothing.
+    pub mark: Revision,
+    /// The revision of the pause; `None`: the service is not paused.
+    pub paused: Option<Revision>,
+    /// The open fence.
+    pub fence: Option<Revision>,
+    /// The announced switchover for which the primary makes a checkpoint while it serves.
+    pub prepare: Option<Revision>,
+    /// This instance is likely to be the next primary. It may end the sessions of its readers
+    /// early. This is only a guess, and no decision depends on it.
+    pub expected: bool,
+    /// The promotion under `epoch` is in the log.
+    pub promoted: bool,
+    /// Whether the write route is open.
+    pub routes_open: bool,
+    /// The first timeline that a promotion under `epoch` may begin.
+    pub timeline: u32,
+    /// The service as declared: addresses, localities, policy.
+    pub spec: ServiceSpec,
+    /// The revision of `spec`. A holder names it in its renewals once it acts by it (C7).
+    pub policy: Revision,
+    /// What is declared for the service's PostgreSQL servers; `None`: nothing.
+    pub settings: Option<InstructedSettings>,
+    /// The work that this instance must do now.
+    pub work: Option<(Revision, WorkKind)>,
+    /// The fault of a drill that the agent must cause once.
+    pub fault: Option<(Revision, Fault)>,
+    /// The order for the service as a site; `None`: it is none.
+    pub site: Option<SiteOrder>,
+    /// The order of the newest cutover.
+    pub cutover: Option<CutoverOrder>,
+    /// The name under which each instance streams (D18). An instance that is not listed uses its own name.
+    pub stream_names: BTreeMap<InstanceName, String>,
+    /// The log lacks the agent's feature level, so the agent must say its start again.
+    pub repeat_start: bool,
+}
+
+/// What an agent is told of the settings.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct InstructedSettings {
+    /// The parameters of this instance.
+    pub parameters: Parameters,
+    /// Lines of `pg_hba.conf` for clients; `None`: those of the agent's file.
+    pub access: Option<Vec<String>>,
+    /// The instances from which a new copy is made, if one of them streams.
+    pub clone_sources: Vec<InstanceName>,
+}
+
+impl Instruction {
+    /// An instance as declared.
+    pub fn declared(&self, name: &InstanceName) -> Option<&InstanceSpec> {
+        self.spec.instances.iter().find(|instance| instance.name == *name)
+    }
+
+    /// The declared instance from which this one must stream, if it must stream at all.
+    pub fn upstream(&self) -> Option<&InstanceSpec> {
+        match &self.directive.order {
+            Order::Follow { upstream: from } | Order::Fetch { from, .. } => self.declared(from),
+            _ => None,
+        }
+    }
+
+    /// Whether commits wait for this instance, among others.
+    pub fn counts(&self, name: &InstanceName) -> bool {
+        self.set.as_ref().is_some_and(|set| set.members.contains(name))
+    }
+
+    /// The standbys that `me` may clone. A clone of a standby may lack commits that `me` alone has
+    /// acknowledged, so a member of the sync set clones the primary.
+    pub fn clone_sources(&self, me: &InstanceName) -> &[InstanceName] {
+        let settings = self.settings.as_ref().filter(|_| self.covered && !self.counts(me));
+        settings.map_or(&[], |settings| &settings.clone_sources)
+    }
+
+    /// The instances whose silence matters to `me`: the primary and its upstream. Each probe costs the other
+    /// host a process, so the agent probes no others.
+    pub fn neighbours(&self, me: &InstanceName) -> impl Iterator<Item = &InstanceSpec> {
+        let upstream = self.upstream().map(|one| &one.name);
+        self.spec.instances.iter().filter(move |one| {
+            one.name != *me && [self.holder.as_ref(), upstream].contains(&Some(&one.name))
+        })
+    }
+}
