@@ -164,6 +164,8 @@ pub enum Mutant {
     FailureStopsMove,
     /// D16: a running standby follows another instance without comparing their histories.
     FollowCompares,
+    /// R2: an agent obeys an older order of a cutover. The simulator leaves it out with `--omit`.
+    OrdersRise,
     /// S10: the log acknowledges an entry before its fdatasync.
     LogSynced,
     /// S11: a leader answers a read without asking a quorum.

@@ -40,6 +40,7 @@
 pub mod capability;
 pub mod client;
 pub mod clock;
+mod facts;
 pub mod lease;
 pub mod options;
 pub mod receipt;
@@ -63,6 +64,7 @@ use std::process::ExitCode;
 pub use client::{ClientError, Events, Fencer, LaunchOptions};
 pub use disk::replace;
 pub use exec::ExecError;
+pub use facts::machine_boot;
 pub use init::InitError;
 pub use launch::LaunchError;
 pub use options::{Options, OptionsError, Stage};

@@ -21,6 +21,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::receipt::{ExitStatus, Receipt};
 
+pub use regent_core::agent::right::Arm;
+
 /// Most bytes of one line. Below the 64 KiB of a pipe, so that handing a start command to the exec
 /// stage can never block the init.
 pub const MAX_LINE_BYTES: usize = 48 * 1024;
@@ -33,18 +35,6 @@ pub struct AgentId {
     pub boot_count: u64,
     /// Its session nonce.
     pub nonce: Nonce,
-}
-
-/// A deadline with what it stems from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Arm {
-    /// Epoch of the lease.
-    pub epoch: Epoch,
-    /// The renewal that was acknowledged, or the agent's number of the certificate; never falls
-    /// inside an epoch.
-    pub number: RenewalNumber,
-    /// Absolute, on both clocks of this machine; whichever is reached first counts.
-    pub until: Reading,
 }
 
 /// Bytes of an argument or path: mostly text, kept whole when they are not.

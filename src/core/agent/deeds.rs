@@ -149,6 +149,12 @@ impl Local {
         self.running = true;
     }
 
+    /// E2: a server runs that an earlier start of the agent began. Clients may be in.
+    pub fn adopted(&mut self) {
+        self.started(0);
+        self.shut = false;
+    }
+
     /// It was started as a standby of this instance, or without an upstream.
     pub fn started_standby(&mut self, after: u64, upstream: Option<InstanceName>) {
         self.started(after);

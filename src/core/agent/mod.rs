@@ -4,6 +4,8 @@
 //!
 //! It must never act as a primary on its own authority, only stop (protocol.md C, E, K).
 //!
+//! - [`machine`]: the loop, which turns events into effects. It calls the modules below.
+//! - [`messages`], [`instruct`]: the words between agent and node, and how a node makes an instruction.
 //! - [`notebook`]: what the agent itself keeps on disk, and which directives it takes (B, S4).
 //! - [`local`]: what it knows of its database between looks; [`deeds`]: what its own steps change in that;
 //!   [`lowered`]: commits that wait for less than they should.
@@ -22,11 +24,13 @@
 pub mod calm;
 pub mod conditions;
 pub mod deeds;
+mod done;
 pub mod hold;
 pub mod instruct;
 pub mod leave;
 pub mod local;
 pub mod lowered;
+pub mod machine;
 pub mod messages;
 pub mod notebook;
 pub mod ownership;
@@ -38,6 +42,7 @@ pub mod right;
 pub mod room;
 pub mod slots;
 mod starved;
+pub mod steady;
 pub mod step;
 pub mod streams;
 #[cfg(test)]
@@ -45,6 +50,7 @@ pub(crate) mod tests;
 pub mod world;
 
 pub use conditions::{Cause, Conditions, Feeling};
+pub use done::Done;
 pub use hold::Hold;
 pub use local::{Found, Local, LogView, SILENT_MS, Seen, SeenReceiver};
 pub use lowered::{Lowered, LoweredSession, Override, Wanted};

@@ -130,16 +130,17 @@ impl Notebook {
         Taken::New
     }
 
-    /// The log knows that `set` is covered: what was acknowledged under those before it does not
-    /// matter any more.
+    /// The log knows that `set` is covered, so the sets before it do not matter any more.
     pub fn covered(&mut self, set: Revision) {
-        if let Some(crate::role::Order::Lead { set: present }) =
-            self.directive.as_ref().map(|directive| &directive.order)
-            && present.revision == set
-            && !present.is_degraded()
-        {
-            self.unprotected = false;
-        }
+        self.unprotected &= !self.awaits_cover(set);
+    }
+
+    /// Whether [`Self::covered`] changes the notebook.
+    pub fn awaits_cover(&self, set: Revision) -> bool {
+        let order = self.directive.as_ref().map(|directive| &directive.order);
+        self.unprotected
+            && matches!(order, Some(crate::role::Order::Lead { set: present })
+                if present.revision == set && !present.is_degraded())
     }
 
     /// A renewal was refused, or something else said that another may be primary: certificates are

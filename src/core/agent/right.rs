@@ -4,7 +4,9 @@
 //! It must never let a certificate be renewed after the knowledge of a fence or a refusal: the notebook's
 //! latch says so, and what was certified before ends in its time.
 
-use crate::id::Revision;
+use serde::{Deserialize, Serialize};
+
+use crate::id::{Epoch, RenewalNumber, Revision};
 use crate::lease::Rules;
 use crate::mutant::{Mutant, leaves_out};
 use crate::spec::{CoordinatorLoss, Mode, Policy};
@@ -13,6 +15,18 @@ use crate::time::{Micros, Reading};
 /// How long before the end of its right an instance begins to shut its clients out: its fencer ends
 /// everything at that end.
 pub const CLOSE_LEAD: Micros = Micros::from_ms(400);
+
+/// A deadline for the fencer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Arm {
+    /// Epoch of the lease.
+    pub epoch: Epoch,
+    /// The renewal that was acknowledged, or the agent's number of the certificate; never falls
+    /// inside an epoch.
+    pub number: RenewalNumber,
+    /// Absolute, on both clocks of this machine; whichever is reached first counts.
+    pub until: Reading,
+}
 
 /// The rights of an instance that leads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

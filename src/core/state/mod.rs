@@ -53,7 +53,7 @@ pub mod snapshot;
 mod table;
 mod tables;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub mod upkeep;
 pub mod version;
 pub mod windows;

@@ -8,6 +8,7 @@
 use std::sync::atomic::Ordering;
 
 use regent_core::agent::Hold;
+use regent_core::agent::machine::SessionFacts;
 use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
 use regent_core::lease::holder::{Pace, Standing, VoidReason};
 use regent_core::role::HolderReport;
@@ -148,6 +149,14 @@ impl SessionLease {
         if let Some(sent) = clock.renewed_at() {
             hold.renewed(sent, kept.reports().promised());
         }
+    }
+
+    /// The session as the agent's loop needs it, read under one lock.
+    pub fn facts(&self, mark: Revision) -> SessionFacts {
+        let kept = self.session.kept();
+        let mut clock = kept.clock();
+        let extended = RenewalNumber(kept.extended.load(Ordering::Acquire));
+        SessionFacts::read(&mut clock, &kept.reports(), extended, mark, self.session.now())
     }
 
     /// The highest grant that an acknowledgement has named; 0: none.

@@ -103,7 +103,7 @@ fn campaign(election: &str, session: SessionId, nonce: u64, priority: i32) -> Co
     )
 }
 
-fn service(name: &str, instances: &[&str], partitions: &[&str]) -> ServiceSpec {
+pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> ServiceSpec {
     let instance = |(at, name): (usize, &&str)| InstanceSpec {
         name: InstanceName::parse(name).unwrap(),
         locality: Locality { region: "r".into(), zone: format!("z{at}"), host: format!("h{at}") },

@@ -1,0 +1,174 @@
+//! The effects that the [machine](super) asks of its shell.
+
+use super::ServerEnd;
+use crate::agent::messages::Ask;
+use crate::agent::right::Arm;
+use crate::agent::streams::StreamNames;
+use crate::agent::{Notebook, Step, Wanted};
+use crate::drill::Fault;
+use crate::id::{Epoch, Revision};
+use crate::lease::holder::Pace;
+use crate::role::condition::ConditionKind;
+use crate::role::observe::Observation;
+use crate::role::{AgentStart, Directive, DirectiveNumber, HolderReport};
+use crate::time::{Micros, Reading};
+
+/// One effect.
+#[derive(Clone, Debug)]
+pub enum Effect {
+    /// Write and sync the notebook, then answer with [`super::Event::Stored`]. No effect follows this one.
+    Store(Box<Notebook>),
+    /// Read the facts again, and answer with [`super::Event::Tick`]. No effect follows this one.
+    Turn,
+    /// Send a tick after this long, unless another event comes first.
+    Sleep(Micros),
+    /// Stop the server in order, and end the agent.
+    Exit,
+    /// Write a line to the log.
+    Log(Notice),
+
+    /// Use the new session from now on, and present this start with it.
+    Hello(Box<AgentStart>),
+    /// Send an ask, under this number.
+    Ask(u64, Ask),
+    /// Send an observation. The shell adds the results of its probes of neighbours.
+    Observe {
+        /// The observation.
+        seen: Box<Observation>,
+        /// Send a renewal that is nearly due in the same packet.
+        with_renewal: bool,
+    },
+    /// Renewals carry this report from now on (C4).
+    Carry(Option<Box<HolderReport>>),
+    /// Renewals name this mark from now on (C8).
+    Granted(Revision),
+    /// Renew at this pace.
+    Pace(Pace),
+    /// For a drill: close the stream, and open none for this long.
+    CutLink(Micros),
+
+    /// Give the fencer a later deadline. Deadlines and disarmings must arrive in their order.
+    Arm(Arm),
+    /// Take the fencer's deadline away: for this pause (E5), or because clients are shut out (K3).
+    Disarm(Option<Revision>),
+
+    /// Carry a step out, and answer with [`super::Event::StepEnded`].
+    Begin(Box<Job>),
+    /// Abort the step that runs.
+    Abort,
+    /// Read the data directory when no step writes to it, and answer with [`super::Event::Inspected`].
+    Inspect,
+    /// Tell the server to read its configuration, for this work.
+    Reload(Revision),
+    /// Terminate the walsender with this pid.
+    EndStream(i32),
+    /// For a drill: kill the postmaster.
+    KillPostmaster,
+
+    /// Another instruction is in force. Pass its addresses and settings on to the tasks.
+    Reconfigure,
+    /// Query the server's state now.
+    Look,
+    /// Probe the neighbours now.
+    LookAtNeighbours,
+    /// Make own commits under this sync set, or stop making them (K1).
+    Certify(Option<Revision>),
+    /// Make a checkpoint for this switchover, or stop making one.
+    Checkpoint(Option<Revision>),
+    /// Whether the probes may slow down.
+    Calm(bool),
+}
+
+/// Tells apart the steps of one start of the agent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StepId(pub u64);
+
+/// A step to carry out.
+#[derive(Clone, Debug)]
+pub struct Job {
+    /// The answer repeats it.
+    pub id: StepId,
+    /// The step.
+    pub step: Step,
+    /// For a start as a primary and for a promotion: the deadline that the fencer must have first.
+    pub arm: Option<Arm>,
+    /// The rest of its input.
+    pub input: StepInput,
+}
+
+/// The agent's knowledge that steps depend on, as of the beginning of the step.
+#[derive(Clone, Debug, Default)]
+pub struct StepInput {
+    /// The highest epoch that the WAL may carry.
+    pub may_carry: Epoch,
+    /// The roles and databases that the policy refuses, and the sessions that it terminates.
+    pub lowered: Wanted,
+    /// The names under which the instances stream.
+    pub stream_names: StreamNames,
+    /// So many steps in a row have failed.
+    pub failure_count: u32,
+    /// The last server ended by itself.
+    pub has_died: bool,
+    /// The last servers ended before they answered.
+    pub starts_fail: bool,
+    /// When this server finished its checkpoint for a switchover.
+    pub checkpointed: Option<Reading>,
+}
+
+/// A decision or a finding that operators read in the agent's log.
+#[derive(Clone, Debug)]
+pub enum Notice {
+    /// A new directive is in force.
+    Directed(Directive),
+    /// A directive was refused, because a higher one is in force (S4).
+    StaleDirective {
+        /// The one in force.
+        have: DirectiveNumber,
+        /// The refused one.
+        got: DirectiveNumber,
+    },
+    /// The order of a cutover was refused, because a later one is in force (R2).
+    StaleCutoverOrder,
+    /// The notebook cannot be written.
+    NotStored {
+        /// The cause.
+        error: String,
+        /// The consequence.
+        so: &'static str,
+    },
+    /// A directive that the notebook cannot take ends this primary all the same.
+    MakesRoom,
+    /// No new certificate counts, for this reason (K2).
+    Latched(&'static str),
+    /// The fencer loses its deadline for this pause (E5).
+    Paused(Revision),
+    /// A drill orders this fault.
+    Drilled(Fault),
+    /// A step is about to begin. Test builds can stop here.
+    StepChosen(Step),
+    /// A pledge is on disk, and is about to be sent. Test builds can stop here.
+    Pledged(Step),
+    /// A step has succeeded.
+    StepDone(Step),
+    /// A step has failed.
+    StepFailed {
+        /// The step.
+        step: Step,
+        /// The cause.
+        error: String,
+        /// The last failure had the same cause.
+        is_repeated: bool,
+    },
+    /// A step was aborted.
+    StepAborted(Step),
+    /// No process of the server is left.
+    ServerEnded(ServerEnd),
+    /// A condition began, with this sentence, or is over.
+    Condition(ConditionKind, Option<String>),
+    /// `synchronous_standby_names` was changed to this value outside Regent.
+    NamesChanged(String),
+    /// The agent can hardly see which sessions lower `synchronous_commit`, for this reason.
+    SessionsUnseen(String),
+    /// The checkpoint for this switchover is over.
+    Checkpointed(Revision),
+}

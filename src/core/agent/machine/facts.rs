@@ -1,0 +1,128 @@
+//! The clock, the session and the fencer, as the shell reads them before each event.
+
+use crate::agent::Reports;
+use crate::agent::hold::Limit;
+use crate::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
+use crate::lease::HolderClock;
+use crate::lease::holder::{Standing, VoidReason};
+use crate::role::observe::Guarded;
+use crate::role::{MachineBoot, StopInstant};
+use crate::time::Reading;
+
+/// The facts of one instant.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Facts {
+    /// Read after the others, so that no right seems to last longer than it does.
+    pub now: Reading,
+    /// `None`: no session was opened yet.
+    pub session: Option<SessionFacts>,
+    /// The fencer's last answer.
+    pub fencer: FencerFacts,
+    /// The disk is still busy with a write of the notebook that timed out.
+    pub is_disk_stalled: bool,
+    /// The age of the upstream's last answer to a probe.
+    pub upstream_answered_ms: Option<u64>,
+}
+
+/// The holder clock of the agent's session.
+#[derive(Clone, Copy, Debug)]
+pub struct SessionFacts {
+    /// The session.
+    pub id: SessionId,
+    /// The mark that [`Self::standing`] is about.
+    pub grant: Revision,
+    /// Whether the session holds that mark (C8).
+    pub standing: Standing,
+    /// The end of the session's right, and the renewal that it counts from (C1).
+    pub deadline: Option<(RenewalNumber, Reading)>,
+    /// The end of the right, if a renewal left now.
+    pub if_renewed: Reading,
+    /// When the newest acknowledged renewal was sent.
+    pub renewed_at: Option<Reading>,
+    /// [`Reports::promised`].
+    pub promised: Option<Limit>,
+    /// The pause in the newest renewal that is known to be in the log (E5).
+    pub committed_pause: Option<Revision>,
+    /// Why the session is over.
+    pub void: Option<VoidReason>,
+}
+
+impl SessionFacts {
+    /// Reads a session at `now`. `extended` is the renewal whose acknowledgement extended it last.
+    pub fn read(
+        clock: &mut HolderClock,
+        reports: &Reports,
+        extended: RenewalNumber,
+        grant: Revision,
+        now: Reading,
+    ) -> Self {
+        let epoch = Epoch { incarnation: clock.session().incarnation, revision: grant };
+        Self {
+            id: clock.session().session,
+            grant,
+            standing: if grant.0 > 0 { clock.standing(now, epoch) } else { Standing::Over },
+            deadline: clock.valid_until().map(|until| (extended, until)),
+            if_renewed: clock.if_renewed(now),
+            renewed_at: clock.renewed_at(),
+            promised: reports.promised(),
+            committed_pause: reports.last_committed().and_then(|report| report.pause),
+            void: clock.void_reason(),
+        }
+    }
+}
+
+/// The fencer, as it answered last.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct FencerFacts {
+    /// Names this run of the fencer (E2).
+    pub run: Nonce,
+    /// The boot of the machine.
+    pub boot: MachineBoot,
+    /// The server cannot outlive the fencer (E1).
+    pub is_armed: bool,
+    /// A kill took longer than its budget, so a lapse proves no end (C6).
+    pub is_slow: bool,
+    /// The fencer runs a server, or is stopping one.
+    pub is_busy: bool,
+    /// When the server that runs was started.
+    pub started_at: Option<Reading>,
+    /// A server runs without a deadline.
+    pub is_unbounded: bool,
+    /// The number of the newest deadline.
+    pub number: RenewalNumber,
+    /// That deadline; `None`: the fencer is disarmed.
+    pub deadline: Option<Reading>,
+    /// The newest pause that the fencer obeyed; 0: none.
+    pub pause: Revision,
+    /// The newest receipt on disk.
+    pub last_end: Option<LastEnd>,
+    /// Figures for operators.
+    pub guard: Guarded,
+}
+
+/// The fencer's receipt of the end of a server.
+#[derive(Clone, Copy, Debug)]
+pub struct LastEnd {
+    /// The receipts of a host have rising numbers.
+    pub sequence: u64,
+    /// The run of the fencer that wrote the receipt.
+    pub by: Nonce,
+    /// When no process was left.
+    pub at: StopInstant,
+}
+
+impl FencerFacts {
+    /// H: when the last server ended, if none runs. `heard` is the newest end that the agent has heard of.
+    ///
+    /// The receipt of an earlier fencer does not count. That fencer may have died with a later server and
+    /// without a receipt, and an instant that is too early makes the bound of a loss too small.
+    pub fn stopped_at(&self, heard: u64) -> Option<StopInstant> {
+        let end = self.last_end.filter(|_| self.started_at.is_none())?;
+        (end.by == self.run && end.sequence >= heard).then_some(end.at)
+    }
+
+    /// Whether the server that runs was started after the end with this receipt.
+    pub fn has_started_since(&self, sequence: u64) -> bool {
+        self.started_at.is_some() && self.last_end.map_or(0, |end| end.sequence) >= sequence
+    }
+}

@@ -1,0 +1,232 @@
+//! The right to serve writes, by lease (protocol.md C1) and certificate (K), and its consequences: the
+//! fencer's deadline, the pause (E5), and the report in each renewal (C4).
+
+use super::{Effect, Machine, Notice, SessionFacts};
+use crate::agent::right::Arm;
+use crate::agent::{Data, Hold, Naming, OnDisk, Pausing, Right, calm, may_stay_shut, pace};
+use crate::id::{Epoch, RenewalNumber, Revision};
+use crate::lease::holder::{Pace, Standing, VoidReason};
+use crate::mutant::{Mutant, leaves_out};
+use crate::role::condition::ConditionKind;
+use crate::role::observe::Run;
+use crate::role::{Armed, HolderInstant, HolderReport};
+use crate::spec::{Mode, Policy};
+use crate::time::{Micros, Reading};
+
+/// A disarming that the fencer has not confirmed is asked for again after this long.
+const DISARM_AGAIN: Micros = Micros::from_ms(1_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Lease {
+    pub right: Right,
+    pub naming: Naming,
+    pub hold: Hold,
+    /// No renewal is sent, because the disk stalls.
+    pub rests: bool,
+    /// The number of the last deadline that the fencer was given.
+    number: RenewalNumber,
+    /// That deadline, unless a disarming followed it.
+    armed_until: Option<Reading>,
+    /// When the fencer was last asked to give up its deadline, and for which pause.
+    disarmed: Option<(Reading, Revision)>,
+    /// The renewal that was acknowledged last when the server ended.
+    crashed_at: Option<RenewalNumber>,
+    /// The shell's orders in force.
+    pace: Pace,
+    carries: Option<HolderReport>,
+    certifies: Option<Revision>,
+}
+
+impl Lease {
+    /// The fencer has seen deadlines up to `number`.
+    pub fn new(number: RenewalNumber) -> Self {
+        Self { hold: Hold::new(number), number, ..Self::default() }
+    }
+
+    pub fn session_changed(&mut self) {
+        (self.crashed_at, self.pace, self.carries) = (None, Pace::Usual, None);
+    }
+}
+
+impl Machine {
+    pub(super) fn policy(&self) -> Option<&Policy> {
+        self.instruction().map(|told| &told.spec.policy)
+    }
+
+    /// The facts of the present session.
+    pub(super) fn session(&self) -> Option<SessionFacts> {
+        self.facts.session.filter(|session| Some(session.id) == self.session)
+    }
+
+    pub(super) fn holds_lease(&self) -> bool {
+        let Some(session) = self.session().filter(|it| it.grant == self.grant) else {
+            return false;
+        };
+        let is_confirmed = session.standing == Standing::Held
+            || session.standing == Standing::Unconfirmed && leaves_out(Mutant::GrantRenewed);
+        // E4: after an end only a renewal that was acknowledged later counts.
+        let is_newer = session.deadline.map(|(number, _)| number) > self.lease.crashed_at;
+        is_confirmed && is_newer && self.book.is_of_grant(self.grant)
+    }
+
+    /// Judges until when writes may be served, and gives the fencer that deadline.
+    pub(super) fn judge_right(&mut self) {
+        let (now, budget) = (self.now(), self.setup.fence_budget_ms);
+        let held = self.session().filter(|_| self.holds_lease());
+        self.lease.right.lease = held.and_then(|it| it.deadline).map(|(_, until)| until);
+        let until = self.policy().and_then(|policy| {
+            self.lease.right.until(policy, self.local.in_force, self.book.unprotected, budget, now)
+        });
+        if let Some(SessionFacts { renewed_at: Some(sent), promised, .. }) = held {
+            self.lease.hold.renewed(sent, promised);
+        }
+        let until = self.lease.hold.bound(&self.lease.right, until, budget);
+        let pausing = self.pausing();
+        self.lease.naming = match self.leads() {
+            true => Naming::decide(until, pausing.is_free(), now),
+            false => Naming::Never,
+        };
+        (self.view.holds_lease, self.view.may_serve) =
+            (held.is_some(), self.lease.naming.may_serve());
+        if self.view.may_serve {
+            self.local.may_serve();
+        }
+        match (pausing.may_disarm(), until) {
+            _ if !self.leads() => {}
+            (Some(pause), _) => self.disarm_for(pause),
+            (None, Some(until)) if !self.stays_shut() => self.arm(until),
+            (None, _) => {}
+        }
+    }
+
+    /// In quorum mode the fencer keeps its deadlines in a pause: safety rests on the sync set, and
+    /// certificates keep the right alive.
+    fn pausing(&self) -> Pausing {
+        let told = self.instruction().filter(|told| told.spec.policy.mode == Mode::Lease);
+        let fencer = &self.facts.fencer;
+        Pausing {
+            told: told.and_then(|told| told.paused),
+            committed: self.session().and_then(|session| session.committed_pause),
+            posted: self.disarming().filter(|pause| *pause > fencer.pause),
+            unbounded: fencer.is_unbounded,
+            obeyed: fencer.pause,
+        }
+    }
+
+    /// The pause for which the fencer was asked to disarm a moment ago.
+    fn disarming(&self) -> Option<Revision> {
+        let recent = self.lease.disarmed.filter(|(at, _)| self.now().since(*at) < DISARM_AGAIN);
+        recent.map(|(_, pause)| pause)
+    }
+
+    fn disarm_for(&mut self, pause: Revision) {
+        if self.facts.fencer.is_unbounded || self.disarming().is_some() || !self.local.running {
+            return;
+        }
+        self.log(Notice::Paused(pause));
+        (self.lease.disarmed, self.lease.armed_until) = (Some((self.now(), pause)), None);
+        self.emit(Effect::Disarm(Some(pause)));
+    }
+
+    /// K3: whether a primary that is shut to clients may run without a deadline.
+    fn may_stay_shut(&self) -> bool {
+        let may_hold = self.book.may_hold() && !self.lease.hold.is_limited();
+        self.policy().is_some_and(|policy| may_stay_shut(policy, may_hold))
+    }
+
+    /// Such a primary gets its next deadline with the right to serve. The rest of the right by which it served
+    /// is no reason to kill it.
+    fn stays_shut(&self) -> bool {
+        self.lease.armed_until.is_none() && !self.view.may_serve && self.may_stay_shut()
+    }
+
+    /// Clients are shut out.
+    pub(super) fn disarm_if_allowed(&mut self) {
+        if self.may_stay_shut() {
+            self.lease.armed_until = None;
+            self.lease.hold.disarmed(self.lease.number);
+            self.emit(Effect::Disarm(None));
+        }
+    }
+
+    fn arm(&mut self, until: Reading) {
+        let is_primary = self.local.running && self.local.data == Data::Present(OnDisk::Primary);
+        if is_primary && self.lease.armed_until.is_none_or(|at| at.is_before(until)) {
+            let arm = self.next_arm(until);
+            self.emit(Effect::Arm(arm));
+        }
+    }
+
+    pub(super) fn next_arm(&mut self, until: Reading) -> Arm {
+        self.lease.armed_until = Some(until);
+        self.lease.number.0 += 1;
+        let epoch = self.book.directive.as_ref().map_or(Epoch::NONE, |it| it.epoch);
+        Arm { epoch, number: self.lease.number, until }
+    }
+
+    /// E4: after an end, only a renewal from after that end may start the server again. A renewal from before a
+    /// fence must not start it when that fence is aborted.
+    pub(super) fn renounce(&mut self) {
+        self.lease.right = Right::default();
+        self.lease.crashed_at = self.session().and_then(|it| it.deadline).map(|(number, _)| number);
+    }
+
+    /// K2: a refused renewal of the holder sets the latch.
+    pub(super) fn note_refusal(&mut self) {
+        let void = self.session().filter(|_| self.grant.0 > 0).and_then(|it| it.void);
+        if matches!(void, Some(VoidReason::SessionGone | VoidReason::NonceStale)) {
+            self.latch("a renewal was refused");
+        }
+    }
+
+    /// In lease mode a primary whose disk stalls lets its lease grow old, so that another instance can write
+    /// soon after the leader gives the disk up. The session of a standby idles.
+    pub(super) fn set_pace(&mut self) {
+        let Some(session) = self.session() else { return };
+        let leased = self.policy().filter(|it| it.mode == Mode::Lease && self.leads());
+        let stalled = self.local.conditions.since(ConditionKind::DiskStalled);
+        let dead =
+            stalled.zip(leased).map(|(since, it)| since.plus(it.detection.disk_dead_after()));
+        let own = match self.order().is_some_and(calm::idles) && !self.view.expected {
+            true => Pace::Idle,
+            false => pace(dead, self.lease.right.lease, session.if_renewed, self.now()),
+        };
+        self.lease.rests = matches!(own, Pace::Rest(_));
+        let is_cut = self.now().is_before(self.drill.cut_until);
+        let pace = if is_cut { Pace::Rest(self.drill.cut_until) } else { own };
+        if std::mem::replace(&mut self.lease.pace, pace) != pace {
+            self.emit(Effect::Pace(pace));
+        }
+    }
+
+    pub(super) fn carry(&mut self) {
+        let report = (self.grant.0 > 0).then(|| self.holder_report());
+        if std::mem::replace(&mut self.lease.carries, report) != report {
+            self.emit(Effect::Carry(report.map(Box::new)));
+        }
+    }
+
+    fn holder_report(&mut self) -> HolderReport {
+        let fencer = self.facts.fencer;
+        let deadline = fencer.deadline.map(|until| (fencer.number, until));
+        HolderReport {
+            armed: if fencer.is_armed && !fencer.is_slow { Armed::Armed } else { Armed::Weak },
+            boot: fencer.boot,
+            // Each renewal fills this in.
+            sent: HolderInstant::default(),
+            watermark: self.local.watermark(),
+            pause: self.pausing().says(),
+            policy: self.instruction().map_or(Revision(0), |told| told.policy),
+            set: self.local.in_force,
+            hold_limit_ms: self.lease.hold.names(deadline, self.facts.now),
+        }
+    }
+
+    /// K1: a primary makes own commits under the set in force.
+    pub(super) fn want_commits(&mut self) {
+        let set = self.local.in_force.filter(|_| self.local.run() == Run::Primary && self.leads());
+        if std::mem::replace(&mut self.lease.certifies, set) != set {
+            self.emit(Effect::Certify(set));
+        }
+    }
+}

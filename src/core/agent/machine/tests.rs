@@ -1,0 +1,323 @@
+//! The machine on a bench: the test plays nodes, fencer, disk and server.
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+use crate::agent::{Done, Found, Naming, Seen};
+use crate::drill::Fault;
+use crate::id::{Epoch, Incarnation, RenewalNumber};
+use crate::lease::holder::{Standing, VoidReason};
+use crate::role::{Directive, HolderInstant, MachineBoot, Position, StopInstant, SyncSet};
+
+const SESSION: SessionId = SessionId(5);
+const MARK: Revision = Revision(10);
+const EPOCH: Epoch = Epoch { incarnation: 1, revision: MARK };
+
+struct Bench {
+    machine: Machine,
+    facts: Facts,
+    is_disk_full: bool,
+}
+
+fn name(name: &str) -> InstanceName {
+    name.parse().unwrap()
+}
+
+fn lead() -> Order {
+    let members = [name("b")].into();
+    Order::Lead { set: SyncSet { epoch: EPOCH, revision: MARK, members, k: 1 } }
+}
+
+fn told(revision: u64, order: Order) -> Box<Instruction> {
+    let revision = Revision(revision);
+    Box::new(Instruction {
+        at: (Incarnation { counter: 1, ..Incarnation::default() }, revision),
+        mark: if order == lead() { MARK } else { Revision(0) },
+        directive: Directive { epoch: EPOCH, revision, order },
+        epoch: EPOCH,
+        holder: Some(name("a")),
+        set: None,
+        covered: false,
+        paused: None,
+        fence: None,
+        prepare: None,
+        expected: false,
+        promoted: true,
+        routes_open: true,
+        timeline: 2,
+        spec: crate::state::tests::service("orders", &["a", "b"], &[]),
+        policy: Revision(1),
+        settings: None,
+        work: None,
+        fault: None,
+        site: None,
+        cutover: None,
+        stream_names: Default::default(),
+        repeat_start: false,
+    })
+}
+
+fn begun(effects: &[Effect]) -> Vec<String> {
+    let step = |effect: &Effect| match effect {
+        Effect::Begin(job) => Some(job.step.to_string()),
+        _ => None,
+    };
+    effects.iter().filter_map(step).collect()
+}
+
+fn ended(sequence: u64) -> Event {
+    Event::ServerEnded(ServerEnd { is_proven: true, is_in_order: false, is_fired: false, sequence })
+}
+
+impl Bench {
+    /// An accepted agent whose server is down.
+    fn new(found: Found) -> Self {
+        let mut local = Local::new(name("a"));
+        local.discovered(found);
+        let facts = Facts { now: Reading::at_us(1_000_000), ..Facts::default() };
+        let setup =
+            Setup { nonce: Nonce(7), fence_budget_ms: 250, report_every: Micros::from_ms(200) };
+        let machine = Machine::new(setup, Notebook::default(), local, facts);
+        let mut bench = Self { machine, facts, is_disk_full: false };
+        bench.on(Event::SessionOpened(SESSION));
+        bench.on(Event::Attached);
+        bench.on(Event::StartAccepted { boot: 1, mark: Revision(0) });
+        bench
+    }
+
+    fn of_primary() -> Self {
+        Self::new(Found::Cluster { system: 1, generation: 1, is_standby: false })
+    }
+
+    /// A primary that serves.
+    fn serving() -> Self {
+        let mut bench = Self::of_primary();
+        bench.on(Event::Instructed(told(10, lead())));
+        bench.renew(1);
+        bench.finish(Done::WillHaveNames(MARK));
+        bench.finish(Done::StartedPrimary { after: 0 });
+        bench.look();
+        bench.finish(Done::HasSlots);
+        bench.finish(Done::HasNames(MARK, String::new()));
+        bench.finish(Done::Wrote(EPOCH));
+        bench.finish(Done::Opened(Vec::new()));
+        assert!(bench.machine.page().summary.is_open);
+        bench
+    }
+
+    /// Delivers an event, and the answers that its effects ask for.
+    fn on(&mut self, event: Event) -> Vec<Effect> {
+        let mut all = self.machine.on(event, self.facts);
+        loop {
+            let answer = match all.last() {
+                Some(Effect::Store(_)) if self.is_disk_full => Event::Stored(Err("full".into())),
+                Some(Effect::Store(_)) => Event::Stored(Ok(())),
+                Some(Effect::Turn) => Event::Tick,
+                _ => return all,
+            };
+            all.extend(self.machine.on(answer, self.facts));
+            assert!(all.len() < 100, "the turn does not end: {all:?}");
+        }
+    }
+
+    fn pass(&mut self, ms: u64) -> Vec<Effect> {
+        self.facts.now = self.facts.now.plus(Micros::from_ms(ms));
+        self.on(Event::Tick)
+    }
+
+    /// A renewal that names the grant is acknowledged.
+    fn renew(&mut self, number: u64) -> Vec<Effect> {
+        let until = self.facts.now.plus(Micros::from_ms(1_000));
+        self.facts.session = Some(SessionFacts {
+            id: SESSION,
+            grant: MARK,
+            standing: Standing::Held,
+            deadline: Some((RenewalNumber(number), until)),
+            if_renewed: until,
+            renewed_at: Some(self.facts.now),
+            promised: None,
+            committed_pause: None,
+            void: None,
+        });
+        self.on(Event::Tick)
+    }
+
+    fn end_step(&mut self, result: Result<Done, String>) -> Vec<Effect> {
+        self.on(Event::StepEnded(self.machine.step().unwrap().0, result))
+    }
+
+    fn finish(&mut self, done: Done) -> Vec<Effect> {
+        self.end_step(Ok(done))
+    }
+
+    fn look(&mut self) -> Vec<Effect> {
+        let seen = Box::new(Seen {
+            in_recovery: false,
+            position: Position::default(),
+            replay_lag_bytes: 0,
+            receiver: None,
+            senders: Vec::new(),
+            sync_names: String::new(),
+            overrides: Vec::new(),
+            disk_free_bytes: 0,
+        });
+        self.on(Event::Sensed(Sense::Seen { asked: self.facts.now, seen, foreign: Vec::new() }))
+    }
+}
+
+#[test]
+fn a_primary_starts_with_a_deadline_and_only_after_a_renewal_has_confirmed_its_grant() {
+    let mut bench = Bench::of_primary();
+    let effects = bench.on(Event::Instructed(told(10, lead())));
+    let carried = effects.iter().position(|it| matches!(it, Effect::Carry(Some(_)))).unwrap();
+    assert!(matches!(effects[carried + 1], Effect::Granted(MARK)));
+    assert_eq!(begun(&effects), [""; 0]);
+    bench.renew(1);
+    let effects = bench.finish(Done::WillHaveNames(MARK));
+    let job =
+        effects.iter().find_map(|it| if let Effect::Begin(job) = it { Some(job) } else { None });
+    let job = job.unwrap();
+    assert_eq!((&job.step, bench.machine.notebook().led), (&Step::StartPrimary, EPOCH));
+    assert_eq!(job.arm.map(|arm| arm.until), bench.machine.right().lease);
+}
+
+#[test]
+fn facts_that_were_read_for_another_grant_give_no_right() {
+    let mut bench = Bench::serving();
+    let mut later = told(11, lead());
+    later.mark = Revision(11);
+    assert_eq!(begun(&bench.on(Event::Instructed(later))), ["Close"]);
+}
+
+#[test]
+fn a_primary_shuts_its_clients_out_before_its_right_ends() {
+    let mut bench = Bench::serving();
+    assert_eq!(begun(&bench.pass(599)), [""; 0]);
+    assert_eq!(begun(&bench.pass(1)), ["Close"]);
+    assert_eq!(bench.machine.page().naming, Naming::Never);
+}
+
+#[test]
+fn after_a_crash_only_a_later_renewal_starts_the_primary() {
+    let mut bench = Bench::serving();
+    assert_eq!(begun(&bench.on(ended(1))), [""; 0]);
+    assert_eq!(begun(&bench.renew(1)), [""; 0]);
+    assert_eq!(begun(&bench.renew(2)).len(), 1);
+}
+
+#[test]
+fn news_of_an_end_before_the_last_start_changes_nothing() {
+    let mut bench = Bench::serving();
+    let at = StopInstant { boot: MachineBoot(1), at: HolderInstant(2) };
+    bench.facts.fencer.last_end = Some(LastEnd { sequence: 3, by: Nonce(0), at });
+    bench.facts.fencer.started_at = Some(bench.facts.now);
+    bench.on(ended(3));
+    assert!(bench.machine.page().summary.is_open);
+    bench.on(ended(4));
+    assert!(!bench.machine.page().summary.is_open);
+}
+
+#[test]
+fn only_the_newest_receipt_of_the_present_fencer_says_when_the_server_ended() {
+    let at = StopInstant { boot: MachineBoot(1), at: HolderInstant(2) };
+    let last_end = Some(LastEnd { sequence: 3, by: Nonce(1), at });
+    let fencer = FencerFacts { run: Nonce(1), last_end, ..FencerFacts::default() };
+    assert_eq!([3, 4].map(|heard| fencer.stopped_at(heard)), [Some(at), None]);
+    assert_eq!(FencerFacts { run: Nonce(2), ..fencer }.stopped_at(0), None);
+}
+
+#[test]
+fn no_receipt_leaves_before_its_pledge_is_on_disk() {
+    let mut bench = Bench::of_primary();
+    bench.on(Event::Instructed(told(12, Order::Stop { fence: Revision(12) })));
+    bench.is_disk_full = true;
+    let asks =
+        |effects: Vec<Effect>| effects.iter().filter(|it| matches!(it, Effect::Ask(..))).count();
+    assert_eq!(asks(bench.finish(Done::ClosedOnDisk)), 0);
+    assert_eq!(asks(bench.pass(100)), 0);
+    bench.is_disk_full = false;
+    assert_eq!(asks(bench.pass(100)), 1);
+    assert_eq!(asks(bench.pass(1_999)), 0);
+    assert_eq!(asks(bench.pass(1)), 1, "an ask without an answer is repeated");
+}
+
+#[test]
+fn a_directive_that_cannot_be_stored_waits_but_ends_the_primary_at_once() {
+    let mut bench = Bench::serving();
+    bench.is_disk_full = true;
+    let stop = Order::Stop { fence: Revision(12) };
+    assert_eq!(begun(&bench.on(Event::Instructed(told(12, stop.clone())))), ["Kill"]);
+    assert!(bench.machine.leads() && bench.machine.notebook().latched);
+    bench.is_disk_full = false;
+    bench.pass(100);
+    assert_eq!(bench.machine.order(), Some(&stop));
+}
+
+#[test]
+fn a_full_disk_does_not_keep_a_primary_from_shutting_its_clients_out() {
+    let mut bench = Bench::serving();
+    bench.is_disk_full = true;
+    bench.on(Event::Instructed(told(11, lead())));
+    assert_eq!(begun(&bench.pass(600)), ["Close"]);
+}
+
+#[test]
+fn an_instruction_that_waited_for_the_disk_does_not_undo_a_later_one() {
+    let mut bench = Bench::serving();
+    bench.is_disk_full = true;
+    bench.on(Event::Instructed(told(11, lead())));
+    bench.is_disk_full = false;
+    let mut later = told(11, lead());
+    later.paused = Some(Revision(12));
+    bench.on(Event::Instructed(later));
+    bench.pass(100);
+    assert_eq!(bench.machine.instruction().unwrap().paused, Some(Revision(12)));
+}
+
+#[test]
+fn a_refused_renewal_is_stored_first_and_no_certificate_counts_after_it() {
+    let mut bench = Bench::serving();
+    let session = bench.facts.session.as_mut().unwrap();
+    (session.void, session.standing) = (Some(VoidReason::SessionGone), Standing::Over);
+    let effects = bench.on(Event::Tick);
+    assert!(matches!(&effects[..2], [Effect::Log(_), Effect::Store(book)] if book.latched));
+    let sent = bench.facts.now;
+    bench.on(Event::Sensed(Sense::Committed { sent, set: Some(MARK), has_returned: true }));
+    assert_eq!(bench.machine.right().certificate, None);
+    bench.renew(2);
+    assert!(!bench.machine.notebook().latched);
+}
+
+#[test]
+fn the_result_of_an_aborted_step_is_not_taken_for_that_of_its_successor() {
+    let mut bench = Bench::new(Found::Empty);
+    let follow = || Order::Follow { upstream: name("b") };
+    bench.on(Event::Instructed(told(10, follow())));
+    let (aborted, _) = bench.machine.step().unwrap();
+    assert_eq!(begun(&bench.on(Event::Instructed(told(11, follow())))), [""; 0]);
+    assert_eq!(begun(&bench.on(Event::Inspected(Found::Empty))), ["Clone(b)"]);
+    bench.on(Event::StepEnded(aborted, Ok(Done::Rewound(2))));
+    assert_eq!(bench.machine.local().run(), Run::Rebuilding);
+}
+
+#[test]
+fn the_pause_after_a_failed_clone_doubles_up_to_about_a_minute() {
+    let mut bench = Bench::new(Found::Empty);
+    bench.on(Event::Instructed(told(10, Order::Follow { upstream: name("b") })));
+    for ms in [250, 500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 64_000, 64_000] {
+        bench.end_step(Err("refused".into()));
+        bench.on(Event::Inspected(Found::Empty));
+        assert_eq!(begun(&bench.pass(ms - 1)), [""; 0], "{ms}");
+        assert_eq!(begun(&bench.pass(1)), ["Clone(b)"], "{ms}");
+    }
+}
+
+#[test]
+fn a_drill_causes_its_fault_once_and_not_from_the_first_instruction() {
+    let mut bench = Bench::of_primary();
+    let mut kills = |at, id| {
+        let mut told = told(at, Order::Wait);
+        told.fault = Some((Revision(id), Fault::Kill));
+        bench.on(Event::Instructed(told)).iter().any(|it| matches!(it, Effect::KillPostmaster))
+    };
+    assert_eq!([kills(10, 10), kills(11, 11), kills(12, 11)], [false, true, false]);
+}

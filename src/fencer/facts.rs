@@ -1,0 +1,54 @@
+//! The fencer's status, as the agent's machine takes it.
+
+use regent_core::agent::machine::{FencerFacts, LastEnd};
+use regent_core::role::observe::Guarded;
+use regent_core::role::{HolderInstant, MachineBoot, StopInstant};
+
+use crate::receipt::Receipt;
+use crate::wire::{Phase, Protection, Status};
+
+impl Status {
+    /// The facts that the fencer itself knows. The agent adds how long its kills took, and the watchdog.
+    pub fn facts(&self) -> FencerFacts {
+        FencerFacts {
+            run: self.fencer,
+            boot: machine_boot(&self.boot_id),
+            is_armed: self.protection == Protection::Namespace,
+            is_slow: false,
+            is_busy: self.phase != Phase::Idle,
+            started_at: self.running.map(|running| running.since),
+            is_unbounded: self.running.is_some() && self.lease.until.is_none(),
+            number: self.lease.number,
+            deadline: self.lease.until,
+            pause: self.lease.pause,
+            last_end: self.receipt.as_ref().map(Receipt::last_end),
+            guard: Guarded { kernel_deadline: Some(self.kernel.is_some()), ..Guarded::default() },
+        }
+    }
+}
+
+impl Receipt {
+    fn last_end(&self) -> LastEnd {
+        let at = HolderInstant(self.ended_at.boottime_us);
+        let at = StopInstant { boot: machine_boot(&self.boot_id), at };
+        LastEnd { sequence: self.sequence, by: self.fencer, at }
+    }
+}
+
+/// A kernel's boot id is random, so its first half names the boot well enough.
+pub fn machine_boot(boot_id: &str) -> MachineBoot {
+    let digits = boot_id.chars().filter_map(|digit| digit.to_digit(16)).take(16);
+    MachineBoot(digits.fold(0, |boot, digit| boot << 4 | u64::from(digit)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_boots_have_two_names() {
+        let one = machine_boot("0f4c9a2e-1b7d-4c2a-9d0e-3f1f2a3b4c5d");
+        assert_eq!(one, MachineBoot(0x0f4c_9a2e_1b7d_4c2a));
+        assert_ne!(one, machine_boot("1f4c9a2e-1b7d-4c2a-9d0e-3f1f2a3b4c5d"));
+    }
+}
