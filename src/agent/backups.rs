@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cutover::Situation;
 use crate::report::Report;
-use crate::steps::failed;
+use crate::step_error::failed;
 
 /// Between two looks at the archiver.
 const LOOK: Duration = Duration::from_secs(10);

@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use regent_core::agent::Data;
+use regent_core::agent::Done;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{Copied, Discovery, HistoryFile, RebuildError, Relation};
 
 use crate::local::found;
 use crate::report::Report;
-use crate::steps::{Change, SOON, StepError, Tools, failed};
+use crate::step_error::{StepError, failed};
+use crate::steps::{SOON, Tools};
 
 /// The data directory is of another cluster, so it is no instance's copy. The agent neither starts
 /// nor rewinds nor replaces it.
@@ -55,7 +56,7 @@ impl Tools {
     }
 
     /// A refusal is an answer too, so this step does not fail.
-    pub(crate) async fn ask_upstream(&self, name: &InstanceName) -> Change {
+    pub(crate) async fn ask_upstream(&self, name: &InstanceName) -> Done {
         let ask = async {
             let source = self.source(name)?;
             let line = self.engine.source_line(&source, SOON).await;
@@ -69,10 +70,10 @@ impl Tools {
         };
         let tell = |error: &StepError| tracing::info!(%error, "this standby waits for {name}");
         let is_primary = ask.await.inspect_err(tell).is_ok();
-        Box::new(move |local| local.asked_upstream(is_primary))
+        Done::AskedUpstream { is_primary }
     }
 
-    pub(crate) async fn compare(&self, name: &InstanceName) -> Result<Change, StepError> {
+    pub(crate) async fn compare(&self, name: &InstanceName) -> Result<Done, StepError> {
         let doing = "comparing histories";
         let source = self.source(name)?;
         let line =
@@ -83,19 +84,16 @@ impl Tools {
             Relation::WalGone { from } => {
                 let why = format!("{name} has no WAL from {from} on any more: a clone is needed");
                 tracing::warn!(why);
-                return Ok(Box::new(move |local| {
-                    local.data = Data::Broken;
-                    local.problem = why;
-                }));
+                return Ok(Done::NeedsClone(why));
             }
             Relation::OtherCluster { found, wanted } => {
                 return Err(other_cluster(doing, name, found, wanted));
             }
         };
-        Ok(Box::new(move |local| local.compared(diverged)))
+        Ok(Done::Compared { has_diverged: diverged })
     }
 
-    pub(crate) async fn rewind(&self, name: &InstanceName) -> Result<Change, StepError> {
+    pub(crate) async fn rewind(&self, name: &InstanceName) -> Result<Done, StepError> {
         let doing = "rewinding";
         let source = self.source(name)?;
         let line =
@@ -114,19 +112,14 @@ impl Tools {
                 // What cannot be rewound now cannot be later either: only a clone helps.
                 let never = matches!(error, RebuildError::CannotRewind(_));
                 tracing::warn!(error = %failed(doing)(error).why, "the rewind failed");
-                return Ok(Box::new(move |local| {
-                    local.discovered(found(&now));
-                    if never {
-                        local.data = Data::Broken;
-                    }
-                }));
+                return Ok(Done::NotRebuilt { found: found(&now), needs_clone: never });
             }
         };
         tracing::info!(
             lost = lost.count, from = %lost.from, to = %lost.to,
             "rewound; what only this instance had was kept aside"
         );
-        Ok(Box::new(move |local| local.rebuilt(generation.0)))
+        Ok(Done::Rewound(generation.0))
     }
 
     /// The instance to copy: a standby that the service names for that, while it answers, or the primary.
@@ -152,7 +145,7 @@ impl Tools {
         true
     }
 
-    pub(crate) async fn clone_from(&self, primary: &InstanceName) -> Result<Change, StepError> {
+    pub(crate) async fn clone_from(&self, primary: &InstanceName) -> Result<Done, StepError> {
         let name = &self.clone_source(primary).await;
         let (source, primary) = (self.source(name)?, self.source(primary)?);
         let begun = Instant::now();
@@ -184,9 +177,6 @@ impl Tools {
         }
         let generation = cloned?;
         let now = self.engine.check().await.map_err(failed("cloning"))?;
-        Ok(Box::new(move |local| {
-            local.discovered(found(&now));
-            local.rebuilt(generation.0);
-        }))
+        Ok(Done::Cloned(found(&now), generation.0))
     }
 }

@@ -3,46 +3,21 @@
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use regent_core::role::condition::ConditionKind;
 
 use crate::report::Report;
-use crate::run::Agent;
 use crate::steps::Tools;
 
-/// So many starts in a row are no accident.
-const TOO_MANY: u32 = 3;
-/// The pause before each further start. A start after a crash syncs the whole data directory.
-const START_AGAIN: Duration = Duration::from_secs(2);
 /// So much of the log's end is searched. Refused logins fill most of it.
 const TAIL_BYTES: u64 = 64 << 10;
 /// The reason leaves room for the path of the log in the condition's sentence.
 const REASON_CHARS: usize = 130;
 
-impl Agent {
-    /// The server has ended, and no step, deadline or person has asked for that.
-    pub(crate) fn server_died(&mut self) {
-        if self.local.seen.is_none() {
-            self.tools.failed_starts = self.tools.failed_starts.saturating_add(1);
-        }
-        if self.tools.failed_starts >= TOO_MANY {
-            self.work.not_before = Some(Instant::now() + START_AGAIN);
-        }
-    }
-
-    /// The server has answered.
-    pub(crate) fn server_is_up(&mut self) {
-        if std::mem::take(&mut self.tools.failed_starts) >= TOO_MANY {
-            self.condition(ConditionKind::StartsFail, None, regent_fencer::clock::now());
-        }
-    }
-}
-
 impl Tools {
     /// Before a start: reports the condition, if the last starts have failed.
     pub(crate) async fn tell_failed_starts(&self) {
-        if self.failed_starts < TOO_MANY {
+        if !self.input.starts_fail {
             return;
         }
         let (log, data_dir) = (self.log.clone(), self.data_dir.clone());

@@ -11,7 +11,9 @@ use std::sync::{Arc, mpsc as channel};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use regent_core::id::{Nonce, Revision};
+use regent_core::agent::machine::{FencerFacts, ServerEnd};
+use regent_core::id::Revision;
+use regent_core::role::observe::Guarded;
 use regent_core::time::Reading;
 use regent_fencer::client::await_end;
 use regent_fencer::options::WatchdogOptions;
@@ -64,17 +66,8 @@ type Known = ((i32, Reading), Option<i32>);
 /// What the fencer says without being asked.
 #[derive(Clone, Debug)]
 pub enum News {
-    /// Nothing runs any more; whether that is proven.
-    Stopped {
-        /// By the kernel's word, not by a search.
-        proven: bool,
-        /// PostgreSQL ended by itself with exit code 0.
-        in_order: bool,
-        /// The deadline of the lease did it.
-        fired: bool,
-        /// Of its receipt: which end this was.
-        sequence: u64,
-    },
+    /// No process of the server is left.
+    Stopped(ServerEnd),
     /// The postmaster itself is gone, and not in order; what it left is being ended.
     Crashed {
         /// When that was seen.
@@ -341,19 +334,9 @@ impl Guard {
         self.status.lock().clone()
     }
 
-    /// Which run of the fencer this is: it obeys no earlier start of the agent any more (E2).
-    pub fn run(&self) -> Nonce {
-        self.status.lock().fencer
-    }
-
     /// Its pid on the host.
     pub fn pid(&self) -> i32 {
         self.pid
-    }
-
-    /// How long the ends of everything took.
-    pub fn fences(&self) -> &Fences {
-        &self.fences
     }
 
     /// The watchdog that it feeds.
@@ -361,27 +344,16 @@ impl Guard {
         self.watchdog.as_ref()
     }
 
-    /// Whether PostgreSQL cannot outlive it.
-    pub fn is_armed(&self) -> bool {
-        matches!(self.status.lock().protection, Protection::Namespace)
-    }
-
-    /// Whether the kernel ends PostgreSQL at its deadline though the fencer is frozen.
-    pub fn is_kept(&self) -> bool {
-        self.status.lock().kernel.is_some()
-    }
-
-    /// Whether something was started after the end with this receipt: then word of it comes late,
-    /// and says nothing about what runs.
-    pub fn has_started_since(&self, sequence: u64) -> bool {
-        let status = self.status.lock();
-        let last = status.receipt.as_ref().map_or(0, |receipt| receipt.sequence);
-        status.running.is_some() && last >= sequence
-    }
-
-    /// Whether what runs was started after this: then word of an earlier end says nothing about it.
-    pub fn is_younger_than(&self, at: Reading) -> bool {
-        self.status.lock().running.as_ref().is_some_and(|running| at.is_before(running.since))
+    /// Its last answer, for the agent's machine.
+    pub fn facts(&self) -> FencerFacts {
+        let facts = self.status.lock().facts();
+        let guard = Guarded {
+            slowest_fence_ms: self.fences.slowest_ms(),
+            fence_budget_ms: self.fences.budget_ms(),
+            watchdog_ms: self.watchdog().map_or(0, |watchdog| watchdog.timeout_ms),
+            ..facts.guard
+        };
+        FencerFacts { is_slow: self.fences.are_slow(), guard, ..facts }
     }
 
     /// Whether anything runs under it, as far as it said last.
@@ -533,13 +505,13 @@ pub fn is_proof(status: &Status) -> bool {
 
 /// What a receipt means for the agent.
 fn stopped(receipt: &Receipt) -> News {
-    News::Stopped {
-        proven: receipt.proof == Proof::Namespace,
-        in_order: receipt.reason == Reason::PostmasterExit
+    News::Stopped(ServerEnd {
+        is_proven: receipt.proof == Proof::Namespace,
+        is_in_order: receipt.reason == Reason::PostmasterExit
             && receipt.exit == Some(ExitStatus::Code(0)),
-        fired: matches!(receipt.reason, Reason::Deadline | Reason::NamespaceKilled),
+        is_fired: matches!(receipt.reason, Reason::Deadline | Reason::NamespaceKilled),
         sequence: receipt.sequence,
-    }
+    })
 }
 
 /// How the fencer of a configuration is found or launched.
@@ -563,7 +535,7 @@ pub(crate) fn guard_options(
 
 #[cfg(test)]
 mod tests {
-    use regent_core::id::{Epoch, RenewalNumber};
+    use regent_core::id::{Epoch, Nonce, RenewalNumber};
     use regent_core::time::Reading;
 
     use super::*;

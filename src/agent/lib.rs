@@ -1,14 +1,11 @@
-//! regent-agent: the sidecar of one instance. Its decisions are `regent_core::agent`; here they are
-//! heard, done and told.
+//! regent-agent: the sidecar of one instance. `regent_core::agent::machine` decides, and this crate is its
+//! shell.
 //!
 //! ```text
-//!            link (session, stream)     http (/primary, /replica, ...)
-//!                    │                          ▲
-//!  peer_probe ───> run ── core::agent::next ──> status
-//!                  │   ▲
-//!        steps ◄───┘   └── observe, probe, certify
-//!          │ engine                │ engine
-//!          └──> guard ──> fencer ──> PostgreSQL
+//!  link, guard, probes, steps ──> events ──> Machine ──> effects ──> link (session, stream)
+//!                                               │                ──> guard ──> fencer ──> PostgreSQL
+//!                                               ▼                ──> steps ──> engine
+//!                                  tasks, status, http           ──> notes, notices
 //! ```
 //! The agent may be restarted at any time: what runs goes on under the fencer, and what was
 //! promised lies in `notes`.
@@ -22,24 +19,21 @@ mod copying;
 mod cutover;
 mod declared;
 mod delay;
+mod effects;
+mod events;
 mod failed_starts;
-mod faults;
 mod fences;
 #[cfg(test)]
 mod formats_tests;
-mod groups;
 mod guard;
 mod hang_up;
 mod health;
 mod http;
-mod lease;
-mod leave;
 mod link;
 mod local;
 mod logins;
-mod news;
 mod notes;
-mod outbox;
+mod notices;
 mod peer_probe;
 mod postgres;
 mod prepare;
@@ -47,11 +41,9 @@ mod probes;
 mod refusals;
 mod repair;
 mod report;
-mod rights;
 mod role_hook;
 mod roster;
 mod run;
-mod senses;
 mod service_settings;
 mod settings;
 mod silence;
@@ -60,11 +52,11 @@ mod slots;
 mod start;
 mod start_error;
 mod status;
-mod steady;
+mod step_error;
 mod steps;
 mod stopping;
 mod streams;
-mod unnoted;
+mod tasks;
 mod upkeep;
 
 pub use config::{AgentConfig, ConfigError};

@@ -4,6 +4,7 @@
 use regent_core::agent::{Found, Seen, SeenReceiver};
 use regent_core::role::Lsn;
 use regent_core::role::observe::Sender;
+use regent_core::time::Micros;
 use regent_engine::Discovery;
 
 /// What lies in the data directory.
@@ -54,6 +55,11 @@ fn streams(receiver: &regent_engine::Receiver, replayed: Lsn) -> bool {
 /// As it is declared: the server knows an address of IPv6 without its brackets.
 fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Whole microseconds of a duration.
+pub fn micros(time: std::time::Duration) -> Micros {
+    Micros(u64::try_from(time.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// Whole milliseconds of it.

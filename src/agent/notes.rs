@@ -79,13 +79,19 @@ impl Notes {
         let mut book = self.book.clone();
         let result = change(&mut book);
         if book != self.book {
-            let is_fenced = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
-            if !(is_fenced && leaves_out(Mutant::PledgeSynced)) {
-                self.writer.write(serde_json::to_vec_pretty(&book)?, self.patience)?;
-            }
-            self.book = book;
+            self.store(book)?;
         }
         Ok(result)
+    }
+
+    /// Replaces it, and returns when the disk has it.
+    pub(crate) fn store(&mut self, book: Notebook) -> io::Result<()> {
+        let is_fenced = book.directive.as_ref().is_some_and(|it| it.order.fence().is_some());
+        if !(is_fenced && leaves_out(Mutant::PledgeSynced)) {
+            self.writer.write(serde_json::to_vec_pretty(&book)?, self.patience)?;
+        }
+        self.book = book;
+        Ok(())
     }
 
     /// Whether the disk is still at a write that was given up: another one would fail at once.

@@ -33,6 +33,10 @@ impl Seen {
     }
 }
 
+fn ms(since: Instant) -> u64 {
+    crate::local::millis(since.elapsed())
+}
+
 /// The neighbours, each tried by a task of its own.
 #[derive(Debug, Default)]
 pub struct Sights {
@@ -88,9 +92,13 @@ impl Sights {
         self.news.notified().await;
     }
 
+    /// The age of a neighbour's last answer.
+    pub fn answered_ms(&self, instance: &InstanceName) -> Option<u64> {
+        self.seen.lock().get(instance)?.answered.map(ms)
+    }
+
     /// What is seen now.
     pub fn now(&self) -> Vec<Sight> {
-        let ms = |at: Instant| u64::try_from(at.elapsed().as_millis()).unwrap_or(u64::MAX);
         let seen = self.seen.lock();
         seen.iter()
             .map(|(instance, seen)| Sight {

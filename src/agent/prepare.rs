@@ -8,12 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent_core::id::Revision;
-use regent_core::role::condition::ConditionKind;
 use regent_engine::{Engine, SqlError};
 use tokio::sync::{mpsc, watch};
 
 use crate::report::Report;
-use crate::run::Agent;
 
 /// Bound on one checkpoint; the leader has given the switchover up by then.
 const WITHIN: Duration = Duration::from_secs(300);
@@ -23,28 +21,6 @@ const SHORT: Duration = Duration::from_millis(500);
 const ROUNDS: usize = 3;
 /// After one that failed.
 const PAUSE: Duration = Duration::from_secs(1);
-
-impl Agent {
-    /// Asks for what is announced, of a primary that answers.
-    pub(crate) fn prepare(&mut self) {
-        let told = self.cluster.instruction.as_ref().and_then(|told| told.prepare);
-        if self.local.announce(told, regent_fencer::clock::now()) {
-            self.outbox.reported = None;
-        }
-        // A checkpoint that finds no room ends the server.
-        let has_room = !self.local.conditions.has(ConditionKind::DiskFull);
-        let wants = self.local.announced.filter(|_| has_room).map(|(operation, _)| operation);
-        self.tasks.prepare.send_if_modified(|now| std::mem::replace(now, wants) != wants);
-    }
-
-    /// The checkpoint for `operation` is over.
-    pub(crate) fn prepared(&mut self, operation: Revision) {
-        if self.local.checkpointed(operation, regent_fencer::clock::now()) {
-            tracing::info!(%operation, "checkpointed for the switchover that is announced");
-            self.outbox.reported = None;
-        }
-    }
-}
 
 /// Checkpoints for each switchover that is announced.
 pub async fn checkpoint(

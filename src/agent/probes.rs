@@ -66,7 +66,10 @@ pub async fn observe(
         };
         let may_pause = seen.as_ref().map_or(true, |seen| seen.replay_paused);
         pauses.send_if_modified(|said| std::mem::replace(said, may_pause) != may_pause);
-        if reports.send(Report::Seen(asked, seen.map_err(|error| error.to_string()))).is_err() {
+        if reports
+            .send(Report::Seen(asked, seen.map(Box::new).map_err(|error| error.to_string())))
+            .is_err()
+        {
             return;
         }
     }

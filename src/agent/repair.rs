@@ -18,7 +18,7 @@ use crate::config::AgentConfig;
 use crate::guard::Guard;
 use crate::report::Report;
 use crate::status::Page;
-use crate::steps::failed;
+use crate::step_error::failed;
 
 const REQUEST: &str = "admit";
 /// Empty: the role is admitted. Otherwise it says why not.

@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use regent_core::agent::{Feeling, Step};
+use regent_core::agent::machine::StepId;
+use regent_core::agent::{Done, Feeling};
 use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
 use regent_core::time::Reading;
 use regent_engine as engine;
 
-use crate::steps::{Change, StepError};
-
 /// What the tasks beside the loop report.
 pub enum Report {
     /// The database's facts, or why there are none, and when they were asked for.
-    Seen(Reading, Result<engine::Observation, String>),
+    Seen(Reading, Result<Box<engine::Observation>, String>),
     /// A fresh connection.
     Probed(Result<Duration, NoLogin>),
     /// An own commit: when it was begun, under which set, whether it returned.
@@ -39,7 +38,7 @@ pub enum Report {
     /// The worker of cutovers has something to say.
     Cutover,
     /// A step is over.
-    Done(Step, Result<Change, StepError>),
+    Done(StepId, Result<Done, String>),
     /// What lies on disk after a step that was aborted or failed.
     Inspected(engine::Discovery),
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_core::agent::Local;
+use regent_core::agent::Done;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{ChangeError, Database, Replay, Review, Turn, demands_text};
@@ -13,8 +13,8 @@ use tokio::sync::{mpsc, watch};
 
 use crate::beat::Beat;
 use crate::report::Report;
-use crate::run::Agent;
-use crate::steps::{Change, StepError, Tools, failed};
+use crate::step_error::{StepError, failed};
+use crate::steps::Tools;
 
 /// A standby that does not replay is told of at once.
 const LOOK: Duration = Duration::from_millis(200);
@@ -108,29 +108,22 @@ fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<Strin
     ]
 }
 
-impl Agent {
-    /// Whether only a start with higher settings lets this standby replay.
-    pub(crate) fn settings_too_low(&mut self, low: bool) {
-        self.local.low = low && self.local.running;
-    }
-}
-
 impl Tools {
     /// Stops a standby in its turn, so that it is started again with the settings that its WAL demands.
     /// It acknowledges commits until then.
-    pub(crate) async fn restart(&self, upstream: &InstanceName) -> Result<Change, StepError> {
+    pub(crate) async fn restart(&self, upstream: &InstanceName) -> Result<Done, StepError> {
         let doing = "restarting the standby";
         let source = self.source(upstream)?;
         let turn = self.engine.turn_to_restart(&source, TURN).await.map_err(failed(doing))?;
         let stopped = self.guard.stop(StopMode::Fast, STOP).await;
         let proven = stopped.map_err(failed(doing))?;
         tokio::spawn(until_it_streams(Arc::clone(&self.engine), turn));
-        Ok(Box::new(move |local: &mut Local| local.ended(proven, false)))
+        Ok(Done::Ended { is_proven: proven })
     }
 
     /// After a change that the server did not take: a server that refuses its configuration reads
     /// nothing of it, so only its end takes anything away from it.
-    pub(crate) async fn end_if_deaf(&self, error: StepError) -> Result<Change, StepError> {
+    pub(crate) async fn end_if_deaf(&self, error: StepError) -> Result<Done, StepError> {
         if !self.engine.review(false).await.is_ok_and(|found| found.is_deaf) {
             return Err(error);
         }
@@ -139,9 +132,9 @@ impl Tools {
     }
 
     /// Replays to the end. A server that would end if it went on is ended, and replays once it is started.
-    pub(crate) async fn replay_all(&self, within: Duration) -> Result<Change, StepError> {
+    pub(crate) async fn replay_all(&self, within: Duration) -> Result<Done, StepError> {
         match self.engine.recruit(&self.guard, within).await {
-            Ok(end) => Ok(Box::new(move |local: &mut Local| local.has_replayed(end))),
+            Ok(end) => Ok(Done::Replayed(end)),
             Err(error @ ChangeError::SettingsTooLow(_)) => {
                 tracing::warn!(%error, "all is ended, and started with what it lacks");
                 self.kill().await

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::agent::{Feeling, Local, Notebook, Wanted};
+use regent_core::agent::machine::{Facts, Machine, Setup, StepInput};
+use regent_core::agent::{Feeling, Local, Notebook};
 use regent_core::id::Nonce;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::postgres::Postgres;
@@ -20,7 +21,6 @@ use crate::beat::Beat;
 use crate::config::AgentConfig;
 use crate::cutover::work::{Voice, Worker};
 use crate::cutover::{Cutovers, Situation};
-use crate::groups::{Cluster, Identity, Lease, Outbox, Tasks, Work};
 use crate::guard::{Guard, guard_options};
 use crate::link::{self, Speaker};
 use crate::notes::Notes;
@@ -28,12 +28,12 @@ use crate::peer_probe::Sights;
 use crate::postgres::options::engine_options;
 use crate::report::Report;
 use crate::roster::Roster;
-use crate::run::Agent;
+use crate::run::{Agent, Link};
 use crate::site::Member;
 use crate::start_error::StartError;
 use crate::status::{Page, Status};
-use crate::steady::Steady;
 use crate::steps::Tools;
+use crate::tasks::Tasks;
 use crate::{certificates, http, local, prepare, probes, service_settings, settings};
 
 /// Messages from the coordinators that wait for the loop: a handful are ever under way.
@@ -194,50 +194,38 @@ async fn assemble(
 
     notes.hurry();
     let postgres = &config.postgres;
+    let report_every = local::micros(beat.every());
+    let setup = Setup { nonce, fence_budget_ms: config.fence_budget_ms, report_every };
+    let facts =
+        Facts { now: regent_fencer::clock::now(), fencer: guard.facts(), ..Facts::default() };
     let agent = Agent {
         tools: Tools {
             engine,
             guard: guard.clone(),
             me: config.instance.clone(),
-            led: notes.book.led,
-            lowered: Wanted::default(),
+            input: StepInput::default(),
             declared: Vec::new(),
-            stream_names: notes.book.stream_names.clone(),
-            has_died: false,
-            failed_starts: 0,
-            failures: 0,
             discard: false,
             clone_sources: Vec::new(),
-            reports: reports.clone(),
+            reports,
             log,
             data_dir: postgres.data_dir.clone(),
             dir: postgres.data_dir.parent().map(Into::into).unwrap_or_else(|| "/".into()),
             turn: Arc::default(),
-            checkpointed: None,
             laggards: Vec::new(),
             member,
             site: None,
         },
-        identity: Identity {
-            check: config.http.told_on(bound.port()),
-            fence_budget_ms: config.fence_budget_ms,
-            nonce,
-        },
-        lease: Lease::new(guard.status().lease.number.0),
+        machine: Machine::new(setup, notes.book.clone(), known, facts),
         guard,
         notes,
-        local: known,
         sights: Sights::default(),
-        page,
-        steady: Steady::default(),
-        status: Status::new(config.state_dir.join("status.json")),
-        tasks: Tasks { look, canary, prepare, slots, settings, health, reports },
-        cluster: Cluster::default(),
-        work: Work::default(),
-        outbox: Outbox::new(beat),
-        faults: crate::faults::Faults::new(cut),
-        cutovers,
-        foreign_streams: Default::default(),
+        status: Status::new(page, config.state_dir.join("status.json")),
+        tasks: Tasks { beat, look, canary, prepare, slots, settings, health, cut, cutovers },
+        link: Link::default(),
+        check: config.http.told_on(bound.port()),
+        step: None,
+        wake: Some(tokio::time::Instant::now()),
     };
     let (service, instance) = (&config.service, &config.instance);
     tracing::info!(%service, %instance, version = regent_rpc::release::version(), "the agent runs");
@@ -283,7 +271,7 @@ fn cutovers(
         unpublished: config.state_dir.join("unpublished"),
     };
     tasks.spawn(worker.run());
-    Cutovers { engine: postgres, situation, outcome, order: None }
+    Cutovers { situation, outcome }
 }
 
 /// What a former start of the agent left running is taken over (E2): the fencer never stopped.
@@ -293,8 +281,7 @@ async fn adopt(known: &mut Local, guard: &Guard, book: &Notebook, engine: &dyn E
         known.proven = crate::guard::is_proof(&guard.status());
         return;
     }
-    known.started(0);
-    known.shut = false;
+    known.adopted();
     let asked = regent_fencer::clock::now();
     match engine.observe(ANSWERS_WITHIN).await {
         // Whether clients may connect is not asked: letting them in again does no harm, nor does

@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use regent_core::agent::Naming;
+use regent_core::agent::machine::{self, Machine};
+use regent_core::id::InstanceName;
 use regent_core::time::Reading;
 use regent_files::{Atomic, Flush};
 use serde::Serialize;
@@ -77,6 +80,43 @@ pub struct Published {
     pub is_current: bool,
 }
 
+impl Published {
+    fn of(instance: &InstanceName, page: &machine::Page) -> Self {
+        let it = &page.summary;
+        Self {
+            instance: instance.to_string(),
+            run: it.run.as_str(),
+            open: it.is_open,
+            reads: it.reads,
+            takes_reads: it.takes_reads,
+            held: it.is_held,
+            answers: it.answers,
+            epoch: it.led.to_string(),
+            streams: it.streams,
+            lag_bytes: page.lag_bytes,
+            read_weight: it.read_weight,
+            position: page.position.map(|position| position.to_string()).unwrap_or_default(),
+            doing: it.doing.clone(),
+            problem: it.problem.clone(),
+            conditions: it
+                .conditions
+                .iter()
+                .map(|(kind, why)| (kind.as_str(), why.clone()))
+                .collect(),
+            attached: it.is_attached,
+            armed: it.is_armed,
+            is_sync: it.is_sync,
+            slowest_fence_ms: it.guard.slowest_fence_ms,
+            fence_budget_ms: it.guard.fence_budget_ms,
+            watchdog_ms: it.guard.watchdog_ms,
+            kernel_deadline: it.guard.kernel_deadline == Some(true),
+            timeline: it.timeline,
+            end: page.position.map_or(0, |position| position.end.0),
+            is_current: false,
+        }
+    }
+}
+
 /// What the port for health checks tells from.
 #[derive(Clone, Debug, Default)]
 pub struct Page {
@@ -114,9 +154,50 @@ impl Page {
     }
 }
 
+/// `status.json` follows the position of the WAL this slowly, because that changes with each commit.
+const POSITION_WRITTEN: Duration = Duration::from_secs(1);
+
+/// Keeps the page and the file up to date.
+pub struct Status {
+    /// The page.
+    pub page: Arc<Mutex<Page>>,
+    file: StatusFile,
+    /// The machine's page that was published last.
+    known: Option<machine::Page>,
+    /// Since when the file has an old position.
+    unwritten: Option<Instant>,
+}
+
+impl Status {
+    /// Publishes to `page`, and to the file at `path`.
+    pub fn new(page: Arc<Mutex<Page>>, path: PathBuf) -> Self {
+        Self { page, file: StatusFile { path, next: Arc::default() }, known: None, unwritten: None }
+    }
+
+    /// After each turn of the machine.
+    pub fn publish(&mut self, machine: &Machine, guard: &Guard) {
+        let now = machine.page();
+        let is_news = self.known.as_ref().is_none_or(|known| known.summary != now.summary);
+        let mut page = self.page.lock();
+        if self.known.as_ref() != Some(now) {
+            let published = Published::of(machine.me(), now);
+            if page.published != published {
+                self.unwritten.get_or_insert_with(Instant::now);
+            }
+            (page.published, page.naming, page.renewed_until) =
+                (published, now.naming, now.renewed_until);
+            self.known = Some(now.clone());
+        }
+        if self.unwritten.take_if(|since| is_news || since.elapsed() >= POSITION_WRITTEN).is_some()
+        {
+            self.file.write(&page.published, guard);
+        }
+    }
+}
+
 /// `status.json` in the state directory.
 #[derive(Clone, Debug)]
-pub struct Status {
+struct StatusFile {
     path: PathBuf,
     /// What is to be written next, and whether a thread is at it.
     next: Arc<Mutex<(Option<Published>, bool)>>,
@@ -131,15 +212,10 @@ struct File<'a> {
     published: &'a Published,
 }
 
-impl Status {
-    /// The file at `path`.
-    pub fn new(path: PathBuf) -> Self {
-        Self { path, next: Arc::default() }
-    }
-
+impl StatusFile {
     /// Writes it beside the loop, the newest only: a disk that stalls holds one thread up and no task.
     /// Nothing rests on this file.
-    pub fn write(&self, published: &Published, guard: &Guard) {
+    fn write(&self, published: &Published, guard: &Guard) {
         let mut next = self.next.lock();
         next.0 = Some(published.clone());
         if std::mem::replace(&mut next.1, true) {

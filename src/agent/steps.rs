@@ -6,14 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_core::agent::streams::StreamNames;
-use regent_core::agent::{Local, Step, Wanted};
+use regent_core::agent::machine::{StepInput, TRY_AGAIN};
+use regent_core::agent::{Done, Step, Wanted};
 use regent_core::id::{Epoch, InstanceName};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::{Lsn, Position, SyncSet};
 use regent_core::site::SiteOrder;
 use regent_core::spec::InstanceSpec;
-use regent_core::time::{Micros, Reading};
+use regent_core::time::Micros;
 use regent_engine::{
     Database, Discovery, MemberName, Postmaster, Source, StartAs, SyncNames, Upstream,
 };
@@ -25,6 +25,7 @@ use tokio::sync::mpsc;
 use crate::guard::Guard;
 use crate::report::Report;
 use crate::site::Member;
+use crate::step_error::{StepError, failed};
 
 /// Bound on a small change; a hung server must not hold the agent up for longer.
 pub(crate) const SOON: Duration = Duration::from_millis(1_500);
@@ -48,22 +49,6 @@ const BEFORE_THE_END: Duration = Duration::from_secs(5);
 /// What becomes dirty within this long is written by the stop itself: its clients wait for that, and
 /// for no second checkpoint.
 const STILL_CLEAN: Micros = Micros::from_ms(1_000);
-/// A step that failed is tried again after this long.
-pub const TRY_AGAIN: Duration = Duration::from_millis(100);
-
-/// What a step changed, to be told to [`Local`].
-pub type Change = Box<dyn FnOnce(&mut Local) + Send>;
-
-/// Why a step failed; it is tried again as long as it is the next one.
-#[derive(Debug, thiserror::Error)]
-#[error("{doing}: {why}")]
-pub struct StepError {
-    /// What was being done.
-    pub doing: &'static str,
-    /// Causes, without any secret.
-    pub why: String,
-}
-
 /// What steps work with.
 #[derive(Clone)]
 pub struct Tools {
@@ -73,20 +58,10 @@ pub struct Tools {
     pub guard: Guard,
     /// This instance.
     pub me: InstanceName,
-    /// The highest epoch that its WAL may carry.
-    pub led: Epoch,
-    /// The roles and databases that the policy refuses, and the sessions that it ends.
-    pub lowered: Wanted,
+    /// The machine's input for the step that runs.
+    pub input: StepInput,
     /// Where the instances are.
     pub declared: Vec<InstanceSpec>,
-    /// The names under which the instances stream.
-    pub stream_names: StreamNames,
-    /// The last run ended by itself.
-    pub has_died: bool,
-    /// So many runs in a row ended by themselves before they answered.
-    pub failed_starts: u32,
-    /// So many steps in a row have failed.
-    pub failures: u32,
     /// An operator allowed the removal of the outdated copy before a new one is made.
     pub discard: bool,
     /// The standbys from which a new copy is made, if one of them streams.
@@ -101,8 +76,6 @@ pub struct Tools {
     pub dir: std::path::PathBuf,
     /// Held by the step that is being done. One that is aborted holds it until it has let go.
     pub turn: Arc<tokio::sync::Mutex<()>>,
-    /// When the last checkpoint for a switchover of this run was over.
-    pub checkpointed: Option<Reading>,
     /// The walsenders that an orderly stop does not wait for, as of the last look.
     pub laggards: Vec<i32>,
     /// This instance as a member of a site.
@@ -136,26 +109,10 @@ impl Postmaster for Guard {
     }
 }
 
-pub(crate) fn failed<E: std::error::Error>(doing: &'static str) -> impl FnOnce(E) -> StepError {
-    move |error| {
-        let mut why = error.to_string();
-        let mut source = error.source();
-        while let Some(cause) = source {
-            why = format!("{why}: {cause}");
-            source = cause.source();
-        }
-        StepError { doing, why }
-    }
-}
-
 /// The position where a WAL ends that was not read. Its epoch stays unknown: only the instance that
 /// wrote the WAL knows it.
 fn at(end: Lsn, timeline: u32) -> Position {
     Position { epoch: Epoch::NONE, end, timeline }
-}
-
-fn nothing() -> Change {
-    Box::new(|_| {})
 }
 
 impl Tools {
@@ -163,7 +120,7 @@ impl Tools {
     ///
     /// # Errors
     /// [`StepError`].
-    pub async fn run(&self, step: &Step, arm: Option<Arm>) -> Result<Change, StepError> {
+    pub async fn run(&self, step: &Step, arm: Option<Arm>) -> Result<Done, StepError> {
         let _turn = self.turn.lock().await;
         if !matches!(step, Step::Kill) {
             // What an aborted step still writes comes first (S2): an end must not wait for a disk.
@@ -178,7 +135,7 @@ impl Tools {
         done
     }
 
-    async fn take(&self, step: &Step, arm: Option<Arm>) -> Result<Change, StepError> {
+    async fn take(&self, step: &Step, arm: Option<Arm>) -> Result<Done, StepError> {
         match step {
             Step::Kill => self.kill().await,
             Step::ShutDown => self.shut_down().await,
@@ -206,7 +163,6 @@ impl Tools {
             Step::Close => self.close().await,
             Step::ShutOut => self.shut_out().await,
             Step::ShutReaders => self.shut_readers().await,
-            // Done by the loop itself: they are words, not deeds.
             Step::Rest
             | Step::Stuck(_)
             | Step::Pledge(_)
@@ -214,7 +170,10 @@ impl Tools {
             | Step::NoteLead(_)
             | Step::ConfirmSet(_)
             | Step::ReportCovered(_)
-            | Step::ReportPromoted(_) => Ok(nothing()),
+            | Step::ReportPromoted(_) => Err(StepError {
+                doing: "beginning a step",
+                why: format!("the machine does {step} itself"),
+            }),
         }
     }
 
@@ -232,19 +191,19 @@ impl Tools {
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(TRY_AGAIN).await;
+            tokio::time::sleep(Duration::from_micros(TRY_AGAIN.0)).await;
         }
     }
 
-    pub(crate) async fn kill(&self) -> Result<Change, StepError> {
+    pub(crate) async fn kill(&self) -> Result<Done, StepError> {
         let killing = self.guard.stop(StopMode::Kill, Duration::ZERO);
         let stopped = crate::hang_up::meanwhile(self.guard.pid(), killing).await;
         let proven = stopped.map_err(failed("ending all"))?;
-        Ok(Box::new(move |local| local.ended(proven, false)))
+        Ok(Done::Ended { is_proven: proven })
     }
 
     /// Without standbys an orderly stop could wait for them. After a checkpoint the next start is short.
-    async fn withdraw(&self) -> Result<Change, StepError> {
+    async fn withdraw(&self) -> Result<Done, StepError> {
         tracing::warn!(
             "this primary is cut off and may serve no client: the agent ends it, so that clients go on to \
              the next host; it starts again with its lease, or follows the new primary"
@@ -255,11 +214,11 @@ impl Tools {
         self.kill().await
     }
 
-    async fn shut_down(&self) -> Result<Change, StepError> {
+    async fn shut_down(&self) -> Result<Done, StepError> {
         let doing = "shutting down";
         // Clients are sent away by the fast stop; the checkpoint before it makes that short.
         let now = regent_fencer::clock::now();
-        if self.checkpointed.is_none_or(|at| now.since(at) > STILL_CLEAN) {
+        if self.input.checkpointed.is_none_or(|at| now.since(at) > STILL_CLEAN) {
             self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
         }
         let stopped = self.stop_primary(SHUTDOWN).await;
@@ -272,36 +231,35 @@ impl Tools {
             None
         });
         let clean = clean.map(|it| at(it.end, it.timeline));
-        Ok(Box::new(move |local| local.stopped(proven, clean, closed.is_ok())))
+        Ok(Done::Stopped { is_proven: proven, clean, is_closed: closed.is_ok() })
     }
 
     /// Stops a primary that starts again as one. What lies on disk stays a primary's, and is closed as after
     /// a crash.
-    async fn restart_primary(&self) -> Result<Change, StepError> {
+    async fn restart_primary(&self) -> Result<Done, StepError> {
         let doing = "restarting the primary";
         self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
         let stopped = self.stop_primary(SHUTDOWN).await;
         let proven = stopped.map_err(failed(doing))?;
-        Ok(Box::new(move |local| local.ended(proven, false)))
+        Ok(Done::Ended { is_proven: proven })
     }
 
-    async fn close_on_disk(&self) -> Result<Change, StepError> {
+    async fn close_on_disk(&self) -> Result<Done, StepError> {
         self.engine.close_on_disk().await.map_err(failed("closing on disk"))?;
-        Ok(Box::new(Local::closed_on_disk))
+        Ok(Done::ClosedOnDisk)
     }
 
-    async fn find_end(&self) -> Result<Change, StepError> {
+    async fn find_end(&self) -> Result<Done, StepError> {
         let end = self.engine.wal_end().await.map_err(failed("finding the end of the WAL"))?;
-        let led = self.led;
-        Ok(Box::new(move |local| local.found_end(at(end.end, end.timeline), led)))
+        Ok(Done::FoundEnd(at(end.end, end.timeline), self.input.may_carry))
     }
 
-    async fn detach(&self) -> Result<Change, StepError> {
+    async fn detach(&self) -> Result<Done, StepError> {
         if let Err(error) = self.engine.detach(&self.guard, self.for_login()).await {
             return self.end_if_deaf(failed("detaching")(error)).await;
         }
         let replayed = self.engine.recruit(&self.guard, AT_ONCE).await.ok();
-        Ok(Box::new(move |local| local.detached(replayed)))
+        Ok(Done::Detached(replayed))
     }
 
     /// The fencer feeds its watchdog until the timeout before the deadline, so a lease that is not
@@ -350,7 +308,7 @@ impl Tools {
     }
 
     fn member(&self, name: &InstanceName) -> Result<MemberName, StepError> {
-        let stream = MemberName::parse(self.stream_names.of(name));
+        let stream = MemberName::parse(self.input.stream_names.of(name));
         Ok(stream.map_err(failed("naming an instance"))?.of(name.as_str()))
     }
 
@@ -374,39 +332,37 @@ impl Tools {
         Ok(after)
     }
 
-    async fn start_standby(&self, upstream: Option<&InstanceName>) -> Result<Change, StepError> {
-        if let Some(upstream) = upstream.filter(|_| self.has_died) {
+    async fn start_standby(&self, upstream: Option<&InstanceName>) -> Result<Done, StepError> {
+        if let Some(upstream) = upstream.filter(|_| self.input.has_died) {
             self.make_tablespaces(upstream).await;
         }
         let start =
             StartAs::Standby { upstream: upstream.map(|name| self.upstream(name)).transpose()? };
         let after = self.start(&start, Bound::Unbound).await?;
-        let upstream = upstream.cloned();
-        Ok(Box::new(move |local| local.started_standby(after, upstream)))
+        Ok(Done::StartedStandby { after, upstream: upstream.cloned() })
     }
 
-    async fn start_primary(&self, arm: Option<Arm>) -> Result<Change, StepError> {
+    async fn start_primary(&self, arm: Option<Arm>) -> Result<Done, StepError> {
         let doing = "starting as primary";
         let arm = arm.ok_or(StepError { doing, why: "there is no deadline".to_owned() })?;
         self.fits(doing, &arm)?;
         // No standby matches these names. So nothing is acknowledged until the set is confirmed.
         let start = StartAs::Primary { names: SyncNames::Blocked };
         let after = self.start(&start, Bound::Until(arm)).await?;
-        Ok(Box::new(move |local| local.started_primary(after)))
+        Ok(Done::StartedPrimary { after })
     }
 
-    async fn follow(&self, name: &InstanceName) -> Result<Change, StepError> {
+    async fn follow(&self, name: &InstanceName) -> Result<Done, StepError> {
         let upstream = self.upstream(name)?;
         let may_follow = self.engine.may_follow(&upstream, &self.guard, COMMIT);
         if !leaves_out(Mutant::FollowCompares)
             && !may_follow.await.map_err(failed("comparing histories"))?
         {
             tracing::warn!("this standby has WAL that {name} lacks, and does not stream from it");
-            return Ok(Box::new(|local| local.compared(true)));
+            return Ok(Done::Compared { has_diverged: true });
         }
         self.engine.follow(&upstream, &self.guard).await.map_err(failed("following"))?;
-        let name = name.clone();
-        Ok(Box::new(move |local| local.follows(name)))
+        Ok(Done::Follows(name.clone()))
     }
 
     fn names(&self, set: &SyncSet) -> Result<SyncNames, StepError> {
@@ -417,21 +373,19 @@ impl Tools {
         Ok(SyncNames::Any { k: set.k, members })
     }
 
-    async fn set_names(&self, set: &SyncSet) -> Result<Change, StepError> {
+    async fn set_names(&self, set: &SyncSet) -> Result<Done, StepError> {
         let doing = "setting the names";
         let status = self.guard.look().await.map_err(failed(doing))?;
         if status.running.is_none() {
-            let revision = set.revision;
-            return Ok(Box::new(move |local| local.will_have_names(revision)));
+            return Ok(Done::WillHaveNames(set.revision));
         }
         let names = self.names(set)?;
         let text = names.setting();
         self.engine.set_sync_names(&names, &self.guard, COMMIT).await.map_err(failed(doing))?;
-        let revision = set.revision;
-        Ok(Box::new(move |local| local.has_names(revision, text)))
+        Ok(Done::HasNames(set.revision, text))
     }
 
-    async fn ensure_slots(&self) -> Result<Change, StepError> {
+    async fn ensure_slots(&self) -> Result<Done, StepError> {
         // Perhaps no node has named the other instances yet, or a slot cannot be made. Neither may
         // keep a primary from serving. `slots` looks after them from here on.
         let others = crate::roster::others(&self.declared, &self.me);
@@ -440,10 +394,10 @@ impl Tools {
         {
             tracing::warn!(%error, "not every slot could be made");
         }
-        Ok(Box::new(|local| local.has_slots = true))
+        Ok(Done::HasSlots)
     }
 
-    async fn promote(&self, timeline: u32, arm: Option<Arm>) -> Result<Change, StepError> {
+    async fn promote(&self, timeline: u32, arm: Option<Arm>) -> Result<Done, StepError> {
         let doing = "promoting";
         let arm = arm.ok_or(StepError { doing, why: "there is no deadline".to_owned() })?;
         self.fits(doing, &arm)?;
@@ -451,44 +405,44 @@ impl Tools {
         let switch =
             self.engine.promote(timeline, &self.guard, COMMIT).await.map_err(failed(doing))?;
         tracing::info!(timeline = switch.timeline, at = %switch.at, "promoted");
-        Ok(Box::new(move |local| local.promoted(switch.timeline)))
+        Ok(Done::Promoted(switch.timeline))
     }
 
-    async fn write_epoch(&self, epoch: Epoch) -> Result<Change, StepError> {
+    async fn write_epoch(&self, epoch: Epoch) -> Result<Done, StepError> {
         let written = self.engine.write_epoch(epoch, &self.guard, COMMIT).await;
         written.map_err(failed("writing the epoch"))?;
-        Ok(Box::new(move |local| local.wrote(epoch)))
+        Ok(Done::Wrote(epoch))
     }
 
-    async fn set_gates(&self, epoch: Epoch) -> Result<Change, StepError> {
+    async fn set_gates(&self, epoch: Epoch) -> Result<Done, StepError> {
         if let Some(order) = &self.site {
             let set = self.member.set_gates(order).await;
             set.map_err(|error| StepError { doing: "setting the gates", why: error.to_string() })?;
         }
-        Ok(Box::new(move |local| local.gated = epoch))
+        Ok(Done::Gated(epoch))
     }
 
     /// The bound on a step that needs a login. It grows with each failure, because logins may be slow.
     pub(crate) fn for_login(&self) -> Duration {
-        SOON * (1 + self.failures.min(3))
+        SOON * (1 + self.input.failure_count.min(3))
     }
 
-    async fn open(&self) -> Result<Change, StepError> {
-        let refused = self.lowered.refused.clone();
+    async fn open(&self) -> Result<Done, StepError> {
+        let refused = self.input.lowered.refused.clone();
         let opened = self.engine.open_clients(&refused, &self.guard, self.for_login()).await;
         opened.map_err(failed("letting clients in"))?;
-        Ok(Box::new(|local| local.opened(refused)))
+        Ok(Done::Opened(refused))
     }
 
-    async fn greet(&self) -> Result<Change, StepError> {
+    async fn greet(&self) -> Result<Done, StepError> {
         let greeted = self.engine.greet_clients(&self.guard, self.for_login()).await;
         greeted.map_err(failed("letting clients log in"))?;
         tracing::info!("clients may log in, and are refused reads until this standby streams");
-        Ok(Box::new(Local::greeted))
+        Ok(Done::Greeted)
     }
 
-    async fn shut_out(&self) -> Result<Change, StepError> {
-        let Wanted { refused, ended } = self.lowered.clone();
+    async fn shut_out(&self) -> Result<Done, StepError> {
+        let Wanted { refused, ended } = self.input.lowered.clone();
         let done = self.engine.shut_out(&refused, &ended, &self.guard, SOON).await;
         done.map_err(failed("shutting lowered commits out"))?;
         for one in &refused {
@@ -499,19 +453,19 @@ impl Tools {
             let (value, role, pid) = (&one.value, &one.role, one.pid);
             tracing::warn!(value, role, pid, "ended: the session lowers synchronous_commit");
         }
-        Ok(Box::new(|local| local.has_shut_out(refused)))
+        Ok(Done::ShutOut(refused))
     }
 
-    async fn close(&self) -> Result<Change, StepError> {
+    async fn close(&self) -> Result<Done, StepError> {
         let closed = self.engine.close_clients(&self.guard, SOON).await;
         closed.map_err(failed("shutting clients out"))?;
-        Ok(Box::new(Local::closed))
+        Ok(Done::Closed)
     }
 
     /// A promotion does not wait for readers that cannot be sent away.
-    async fn shut_readers(&self) -> Result<Change, StepError> {
+    async fn shut_readers(&self) -> Result<Done, StepError> {
         match self.engine.close_clients(&self.guard, READERS).await {
-            Ok(()) => Ok(Box::new(Local::closed)),
+            Ok(()) => Ok(Done::Closed),
             Err(error) => {
                 tracing::warn!(%error, "readers do not leave: all is ended, and comes up closed");
                 self.kill().await

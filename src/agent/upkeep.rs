@@ -1,85 +1,103 @@
-//! What the agent's loop passes on to the tasks beside it: the slots that this server needs, the settings
-//! that are declared for it, and the work that operators asked for.
+//! Passes the machine's state on to the steps and to the tasks beside the loop.
 
-use regent_core::id::{InstanceName, Revision};
+use regent_core::agent::machine::Event;
+use regent_core::cutover::Goal;
 use regent_core::role::WorkKind;
 use regent_core::role::observe::Run;
-use regent_engine::{DeclaredSettings, Postmaster};
-use regent_rpc::convert::agent::Instruction;
+use regent_engine::{DeclaredSettings, Source};
+use tokio::sync::watch;
 
-use crate::report::Report;
-use crate::roster;
+use crate::cutover::Situation;
+use crate::roster::{self, Roster};
 use crate::run::Agent;
-use crate::slots::Wanted;
+use crate::site::Duty;
+use crate::{health, slots};
+
+/// Wakes the task only for another value.
+fn update<T: PartialEq>(input: &watch::Sender<T>, value: T) {
+    input.send_if_modified(|now| {
+        let differs = *now != value;
+        *now = value;
+        differs
+    });
+}
 
 impl Agent {
-    /// Says what is to be looked after now.
-    pub(crate) fn look_after(&mut self) {
-        self.tools.declared.iter().for_each(|one| regent_names::learn(&one.address));
-        let run = self.local.run();
-        let upstream = self.cluster.instruction.as_ref().and_then(|told| told.upstream());
-        let upstream = upstream.filter(|_| run == Run::Standby).map(|one| one.name.clone());
-        let wanted = matches!(run, Run::Standby | Run::Primary).then(|| Wanted {
-            me: self.tools.me.clone(),
-            others: roster::others(&self.tools.declared, &self.tools.me),
-            upstream: upstream.and_then(|name| self.tools.source(&name).ok()),
-            streams: self.local.streams(),
-        });
-        self.tasks.slots.send_if_modified(|now| {
-            let differs = *now != wanted;
-            *now = wanted;
-            differs
-        });
-        let health = matches!(run, Run::Standby | Run::Primary).then(|| crate::health::Wanted {
-            is_primary: run == Run::Primary,
-            check: self.policy().and_then(|policy| policy.check.clone()),
-            open_at: self.local.open.then(|| self.tools.source(&self.tools.me).ok()).flatten(),
-        });
-        self.tasks.health.send_if_modified(|now| std::mem::replace(now, health.clone()) != health);
-    }
-
-    /// Takes what an instruction says of settings and work.
-    pub(crate) fn take_upkeep(&mut self, told: &Instruction) {
-        self.cluster.view.work = told.work;
-        self.tools.discard = matches!(told.work, Some((_, WorkKind::Reinit { discard: true })));
+    /// Another instruction is in force.
+    pub(crate) fn reconfigure(&mut self) {
+        let Some(told) = self.machine.instruction() else { return };
+        let (tools, me) = (&mut self.tools, self.machine.me());
+        tools.declared.clone_from(&told.spec.instances);
+        tools.site.clone_from(&told.site);
+        tools.discard = matches!(told.work, Some((_, WorkKind::Reinit { discard: true })));
+        tools.clone_sources = told.clone_sources(me).to_vec();
+        self.status.page.lock().roster = Roster::of(told, me);
+        let may_lead = told.declared(me).is_none_or(|one| one.electable());
+        tools.engine.keep_delay(!told.counts(me) && !may_lead);
         let settings = told.settings.clone().unwrap_or_default();
-        // A copy of a standby may lack commits that were acknowledged by this instance alone.
-        let counts = told.set.as_ref().is_some_and(|set| set.members.contains(&self.tools.me));
-        self.tools.clone_sources = match told.covered && !counts {
-            true => settings.clone_sources,
-            false => Vec::<InstanceName>::new(),
-        };
         let declared =
             DeclaredSettings { parameters: settings.parameters, access: settings.access };
-        self.tasks.settings.send_if_modified(|now| {
-            let is_new = now.as_ref() != Some(&declared);
-            *now = Some(declared);
-            is_new
-        });
+        update(&self.tasks.settings, Some(declared));
+        let neighbours = told.neighbours(me).map(|one| (one.name.clone(), one.address.clone()));
+        self.sights.aim(&tools.engine, &neighbours.collect(), &self.tasks.beat);
     }
 
-    /// Reloads the server's configuration if operators asked for that.
-    pub(crate) fn reload(&mut self) {
-        let due = self.cluster.view.work.filter(|(id, _)| *id > self.local.worked);
-        let Some((id, WorkKind::Reload)) = due else { return };
-        self.local.worked = id;
-        if !self.local.running {
-            // A start reads the files.
-            return;
+    /// After each event.
+    pub(crate) fn look_after(&mut self) {
+        let (tools, local, told) = (&self.tools, self.machine.local(), self.machine.instruction());
+        tools.declared.iter().for_each(|one| regent_names::learn(&one.address));
+        let run = local.run();
+        let answers = matches!(run, Run::Standby | Run::Primary);
+        let upstream = told.and_then(|told| told.upstream()).filter(|_| run == Run::Standby);
+        let slots = answers.then(|| slots::Wanted {
+            me: tools.me.clone(),
+            others: roster::others(&tools.declared, &tools.me),
+            upstream: upstream.and_then(|one| tools.source(&one.name).ok()),
+            streams: local.streams(),
+        });
+        update(&self.tasks.slots, slots);
+        let health = answers.then(|| health::Wanted {
+            is_primary: run == Run::Primary,
+            check: told.and_then(|told| told.spec.policy.check.clone()),
+            open_at: local.open.then(|| tools.source(&tools.me).ok()).flatten(),
+        });
+        update(&self.tasks.health, health);
+        update(&self.tasks.cutovers.situation, self.situation());
+    }
+
+    fn situation(&self) -> Situation {
+        let (local, order) = (self.machine.local(), self.machine.cutover());
+        Situation {
+            is_told: self.machine.instruction().is_some(),
+            order: order.cloned(),
+            builder: order.and_then(|order| {
+                Some(Source { port: order.staged.port, ..self.tools.source(&order.builder).ok()? })
+            }),
+            delayed: order.and_then(|order| match &order.goal {
+                Goal::Restore { delayed: Some(name), .. } => self.tools.source(name).ok(),
+                _ => None,
+            }),
+            halted: self.machine.halted(),
+            serves_as: (local.serves() || local.streams()).then_some(local.run()),
         }
-        let (guard, reports) = (self.guard.clone(), self.tasks.reports.clone());
-        tokio::spawn(async move {
-            if let Err(error) = Postmaster::reload(&guard).await {
-                tracing::warn!(%error, "the server cannot be told to reload: it is tried again");
-                let _ = reports.send(Report::NotReloaded(id));
+    }
+
+    /// Passes the site's order on. Returns the findings of the site's loops that the log lacks.
+    pub(crate) fn look_after_site(&mut self) -> Option<Event> {
+        let site =
+            self.machine.instruction().and_then(|told| Some((told.epoch, told.site.as_ref()?)));
+        let duty = match site {
+            Some(_) if self.machine.local().run() == Run::Standby => Duty::Standby,
+            Some((role, order)) if self.machine.leads_site() => {
+                Duty::Primary(role, Box::new(order.clone()))
             }
-        });
-    }
-
-    /// The server was not told after all.
-    pub(crate) fn not_reloaded(&mut self, id: Revision) {
-        if self.local.worked == id {
-            self.local.worked = Revision(id.0 - 1);
-        }
+            _ => Duty::None,
+        };
+        let member = &self.tools.member;
+        let partitions = site.map(|(_, order)| member.partitions(order));
+        self.status.page.lock().partitions = partitions.unwrap_or_default();
+        let news = member.news(&duty);
+        update(&member.duty, duty);
+        (!news.is_empty()).then_some(Event::SiteFound(news))
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Outcome, Situation};
 use crate::report::Report;
-use crate::steps::failed;
+use crate::step_error::failed;
 
 /// Each report of progress is an entry of the log.
 const TELL_EACH: Duration = Duration::from_secs(2);

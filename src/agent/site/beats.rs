@@ -26,7 +26,7 @@ const LOG_TAIL_BYTES: u64 = 16 * 1024;
 /// The present instant, on the clock that renewals use.
 pub(super) fn now() -> Beat {
     static BOOT: LazyLock<MachineBoot> = LazyLock::new(|| {
-        crate::lease::machine_boot(&regent_fencer::clock::boot_id().unwrap_or_default())
+        regent_fencer::machine_boot(&regent_fencer::clock::boot_id().unwrap_or_default())
     });
     Beat { boot: *BOOT, at: HolderInstant(regent_fencer::clock::now().boottime_us) }
 }

@@ -16,19 +16,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use regent_core::agent::machine::Topic;
 use regent_core::id::{Epoch, PartitionName, ServiceName};
-use regent_core::role::observe::Run;
-use regent_core::site::{Fact, Hearing, SiteOrder, SiteReport, Stream, Task};
+use regent_core::site::{Fact, Hearing, SiteOrder, Stream, Task};
 use regent_engine::{Lane, Pulse, SiteError, Sites};
-use regent_rpc::convert::agent::Ask;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use crate::report::Report;
-use crate::run::Agent;
 
-/// The names of this module's asks begin so.
-pub(crate) const ASKS: &str = "site";
 /// Between two looks of a standby at its slots.
 const STANDBY_EVERY: Duration = Duration::from_secs(1);
 
@@ -74,7 +70,7 @@ pub(crate) struct Member {
     me: ServiceName,
     /// PostgreSQL's own log.
     log: PathBuf,
-    duty: watch::Sender<Duty>,
+    pub duty: watch::Sender<Duty>,
     known: Mutex<Known>,
     reports: mpsc::UnboundedSender<Report>,
 }
@@ -162,6 +158,19 @@ impl Member {
         let _ = self.reports.send(Report::Site);
     }
 
+    /// The findings of the loops that the log lacks, if the loops work for this duty.
+    pub(crate) fn news(&self, duty: &Duty) -> Vec<(Topic, Fact)> {
+        let known = self.known.lock();
+        match duty {
+            Duty::Primary(role, order) if known.role == *role => known.news(order),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn partitions(&self, order: &SiteOrder) -> Partitions {
+        self.known.lock().partitions(&self.me, order)
+    }
+
     /// Whether this standby's promotion would cost the other site a refill.
     pub(crate) fn lacks_slot(&self) -> bool {
         self.known.lock().lacks_slot
@@ -169,25 +178,25 @@ impl Member {
 }
 
 impl Known {
-    /// What the log does not have yet, each under the name of its ask.
-    fn news(&self, order: &SiteOrder) -> Vec<(&'static str, Fact)> {
+    /// The findings that the log lacks.
+    fn news(&self, order: &SiteOrder) -> Vec<(Topic, Fact)> {
         let done = self
             .done
             .as_ref()
             .filter(|(epoch, task, _)| (*epoch, task) == (order.epoch, &order.task));
         let heard = self.heard.as_ref().filter(|(hearing, _)| *hearing == order.hearing);
         let all = [
-            ("site task", done.map(|(.., fact)| fact.clone())),
-            ("site hearing", heard.map(|(_, fact)| fact.clone())),
+            (Topic::SiteTask, done.map(|(.., fact)| fact.clone())),
+            (Topic::SiteHearing, heard.map(|(_, fact)| fact.clone())),
             (
-                "site stream",
+                Topic::SiteStream,
                 self.stream
                     .clone()
                     .filter(|it| Some(it) != order.stream.as_ref())
                     .map(Fact::Stream),
             ),
             (
-                "site problem",
+                Topic::SiteProblem,
                 self.problem.clone().filter(|it| *it != order.problem).map(Fact::Problem),
             ),
         ];
@@ -206,43 +215,5 @@ impl Known {
             }
         }
         all
-    }
-}
-
-impl Agent {
-    /// Passes the site's order on, and reports what the loops have found.
-    pub(crate) fn look_after_site(&mut self) {
-        let told = self.cluster.instruction.as_ref();
-        let (role, order) =
-            (told.map_or(Epoch::NONE, |it| it.epoch), told.and_then(|it| it.site.as_ref()));
-        let duty = match (order, self.local.run()) {
-            (Some(_), Run::Standby) => Duty::Standby,
-            // Before its first commit under this epoch, a commit that returns proves nothing.
-            (Some(order), Run::Primary)
-                if self.leads() && self.local.in_force.is_some() && self.local.written >= role =>
-            {
-                Duty::Primary(role, Box::new(order.clone()))
-            }
-            _ => Duty::None,
-        };
-        let member = &self.tools.member;
-        let known = member.known.lock();
-        let news = match &duty {
-            Duty::Primary(_, order) if known.role == role => known.news(order),
-            _ => Vec::new(),
-        };
-        let partitions = order.map(|order| known.partitions(&member.me, order));
-        drop(known);
-        self.page.lock().partitions = partitions.unwrap_or_default();
-        member.duty.send_if_modified(|now| {
-            *now != duty && {
-                *now = duty;
-                true
-            }
-        });
-        let order = order.map_or(Epoch::NONE, |it| it.epoch);
-        for (what, fact) in news {
-            self.ask(what, Ask::Site(Box::new(SiteReport { role, order, fact })));
-        }
     }
 }

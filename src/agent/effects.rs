@@ -1,0 +1,130 @@
+//! Carries out the effects of the machine. Only the write of the notebook blocks.
+
+use std::time::Duration;
+
+use regent_core::agent::machine::{Effect, Event, Job};
+use regent_core::id::Revision;
+use regent_core::role::observe::Observation;
+use regent_engine::Postmaster;
+use regent_rpc::client::{AgentSender, SessionLease};
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::Instant;
+
+use crate::notices;
+use crate::report::Report;
+use crate::run::Agent;
+use crate::steps::Tools;
+
+impl Agent {
+    /// Returns the answer, for an effect that needs one at once.
+    pub(crate) fn carry_out(&mut self, effect: Effect) -> Option<Event> {
+        match effect {
+            Effect::Store(book) => {
+                return Some(Event::Stored(
+                    self.notes.store(*book).map_err(|error| error.to_string()),
+                ));
+            }
+            Effect::Turn => return Some(Event::Tick),
+            Effect::Sleep(time) => self.wake = Some(Instant::now() + Duration::from_micros(time.0)),
+            Effect::Exit => self.wake = None,
+            Effect::Log(notice) => notices::log(notice),
+
+            Effect::Hello(start) => {
+                let (session, answer) = self.link.opened.take()?;
+                self.link.session = Some(session);
+                let _ = answer.send(*start);
+            }
+            Effect::Ask(number, ask) => self.send(|sender| sender.ask(number, ask).is_ok()),
+            Effect::Observe { seen, with_renewal } => self.observe(*seen, with_renewal),
+            Effect::Carry(report) => self.session()?.carry(report.map(|report| *report)),
+            Effect::Granted(mark) => self.session()?.granted(mark),
+            Effect::Pace(pace) => self.session()?.set_pace(pace),
+            Effect::CutLink(time) => {
+                self.link.sender = None;
+                self.tasks.cut.send_replace(Instant::now() + Duration::from_micros(time.0));
+            }
+
+            Effect::Arm(arm) => self.guard.post_arm(arm),
+            Effect::Disarm(None) => self.guard.disarm(),
+            Effect::Disarm(Some(pause)) => self.guard.disarm_for(pause),
+
+            Effect::Begin(job) => self.begin(*job),
+            Effect::Abort => self.step.take()?.abort(),
+            Effect::Inspect => {
+                let tools = self.tools.clone();
+                tokio::spawn(async move {
+                    let _ = tools.reports.send(Report::Inspected(tools.inspect().await));
+                });
+            }
+            Effect::Reload(id) => self.reload(id),
+            Effect::EndStream(pid) => self.end_stream(pid),
+            Effect::KillPostmaster => self.kill_postmaster(),
+
+            Effect::Reconfigure => self.reconfigure(),
+            Effect::Look => self.tasks.look.notify_one(),
+            Effect::LookAtNeighbours => self.sights.hurry(),
+            Effect::Certify(set) => _ = self.tasks.canary.send_replace(set),
+            Effect::Checkpoint(operation) => _ = self.tasks.prepare.send_replace(operation),
+            Effect::Calm(is_calm) => self.tasks.beat.set_calm(is_calm),
+        }
+        None
+    }
+
+    fn session(&self) -> Option<&SessionLease> {
+        self.link.session.as_ref()
+    }
+
+    fn send(&mut self, send: impl FnOnce(&AgentSender) -> bool) {
+        if !self.link.sender.as_ref().is_some_and(send) {
+            (self.link.sender, self.link.is_broken) = (None, true);
+        }
+    }
+
+    fn observe(&mut self, mut seen: Observation, with_renewal: bool) {
+        seen.sights = self.sights.now();
+        seen.lacks_site_slot = self.tools.member.lacks_slot();
+        seen.check.clone_from(&self.check);
+        self.status.page.lock().roster.saw(&seen.sights);
+        if let Some(session) = self.session().filter(|_| with_renewal) {
+            session.send_along();
+        }
+        self.send(|sender| sender.observe(seen).is_ok());
+    }
+
+    fn begin(&mut self, Job { id, step, arm, input }: Job) {
+        let tools = Tools { input, ..self.tools.clone() };
+        self.step = Some(tokio::spawn(async move {
+            let result = tools.run(&step, arm).await.map_err(|error| error.to_string());
+            let _ = tools.reports.send(Report::Done(id, result));
+        }));
+    }
+
+    fn reload(&self, id: Revision) {
+        let (guard, reports) = (self.guard.clone(), self.tools.reports.clone());
+        tokio::spawn(async move {
+            if let Err(error) = guard.reload().await {
+                tracing::warn!(%error, "cannot tell PostgreSQL to reload; trying again");
+                let _ = reports.send(Report::NotReloaded(id));
+            }
+        });
+    }
+
+    fn end_stream(&self, pid: i32) {
+        let guard = self.guard.clone();
+        tokio::spawn(async move {
+            if let Err(error) = guard.terminate(pid).await {
+                tracing::warn!(%error, pid, "cannot end a foreign stream of WAL; trying again");
+            }
+        });
+    }
+
+    fn kill_postmaster(&self) {
+        let guard = self.guard.clone();
+        tokio::spawn(async move {
+            let pid = guard.postmaster_pid().await.and_then(Pid::from_raw);
+            if pid.is_none_or(|pid| kill_process(pid, Signal::KILL).is_err()) {
+                tracing::warn!("the postmaster cannot be killed for the drill");
+            }
+        });
+    }
+}

@@ -1,0 +1,120 @@
+//! Turns the messages of the link, the fencer and the tasks into events of the machine.
+
+use std::sync::Arc;
+
+use regent_core::agent::machine::{Event, Sense};
+use regent_rpc::convert::agent::{HELLO, Outcome};
+
+use crate::guard::News;
+use crate::link::Heard;
+use crate::local::{found, micros, seen};
+use crate::refusals::Refusals;
+use crate::report::{NoLogin, Report};
+use crate::run::Agent;
+use crate::start_error::StartError;
+use crate::{service_settings, stopping, streams};
+
+impl Agent {
+    pub(crate) fn heard(&mut self, heard: Heard) -> Event {
+        match heard {
+            Heard::Session(session, answer) => {
+                let id = session.id();
+                self.link.opened = Some((session, answer));
+                Event::SessionOpened(id)
+            }
+            Heard::Attached(sender) => {
+                tracing::info!("attached to a coordinator");
+                self.link.sender = Some(sender);
+                Event::Attached
+            }
+            Heard::Detached(why) => {
+                if self.link.sender.take().is_some() || self.link.detached_for != why {
+                    tracing::info!(why, "not attached to a coordinator");
+                    self.link.detached_for = why;
+                }
+                Event::Detached
+            }
+            Heard::Answer(number, outcome) => self.answered(number, outcome),
+            Heard::Check(check) => {
+                if let Some(sender) = self.link.sender.clone() {
+                    let engine = Arc::clone(&self.tools.engine);
+                    tokio::spawn(service_settings::answer(engine, sender, check));
+                }
+                Event::Tick
+            }
+            Heard::Instruction(told) => Event::Instructed(told),
+            Heard::Renewed => Event::Tick,
+        }
+    }
+
+    fn answered(&mut self, number: u64, outcome: Outcome) -> Event {
+        match outcome {
+            Outcome::Accepted { boot, mark, .. } => {
+                self.link.refusals = Refusals::default();
+                Event::StartAccepted { boot, mark }
+            }
+            Outcome::Committed { receipt, .. } => Event::AskCommitted { receipt },
+            Outcome::Refused(refused) if number == HELLO => {
+                let (rule, why) = (refused.rule, refused.why);
+                if self.link.refusals.is_worth_a_line(&why) {
+                    let times = self.link.refusals.times;
+                    tracing::warn!(rule, why, times, "this start of the agent is refused");
+                }
+                let is_quarantined = rule == "instance_quarantined";
+                Event::HelloRefused { is_transient: refused.transient, is_quarantined }
+            }
+            Outcome::Refused(refused) => {
+                let (rule, why) = (refused.rule, refused.why);
+                tracing::warn!(rule, why, number, "a node refused the request");
+                Event::AskRefused
+            }
+        }
+    }
+
+    pub(crate) fn news(&self, news: News) -> Result<Event, StartError> {
+        let guard = self.guard.clone();
+        tokio::spawn(async move { guard.look().await });
+        match news {
+            News::Stopped(end) => Ok(Event::ServerEnded(end)),
+            News::Crashed { at } => Ok(Event::ServerCrashed { at }),
+            // Only a new start of the agent can find out what became of the server (E2).
+            News::Lost => {
+                tracing::error!("the fencer is gone, and everything under it");
+                Err(StartError::FencerGone)
+            }
+        }
+    }
+
+    pub(crate) fn reported(&mut self, report: Report) -> Result<Event, StartError> {
+        Ok(Event::Sensed(match report {
+            Report::Done(id, result) => return Ok(Event::StepEnded(id, result)),
+            Report::Inspected(discovery) => return Ok(Event::Inspected(found(&discovery))),
+            Report::Site => return Ok(Event::Tick),
+            Report::Cutover => return self.tasks.cutovers.news(),
+            Report::Seen(asked, Ok(facts)) => {
+                self.tools.laggards = stopping::laggards(&facts.senders);
+                let names = &self.machine.notebook().stream_names;
+                let streams = streams::sort(&facts.senders, names, &self.tools.declared);
+                let seen = Box::new(seen(*facts, streams.own));
+                Sense::Seen { asked, seen, foreign: streams.foreign }
+            }
+            Report::Seen(_, Err(why)) => Sense::Unseen(why),
+            Report::Probed(Ok(took)) => Sense::LoggedIn { took: micros(took) },
+            Report::Probed(Err(NoLogin { why, works, tried })) => {
+                Sense::LoginFailed { why, works, tried: micros(tried) }
+            }
+            Report::Canary(sent, set, has_returned) => Sense::Committed { sent, set, has_returned },
+            Report::Prepared(operation) => Sense::Checkpointed(operation),
+            Report::Sessions(lowered) => Sense::Sessions(lowered),
+            Report::Condition(kind, detail) => Sense::Condition(kind, detail),
+            Report::SettingsTooLow(is_low) => Sense::SettingsTooLow(is_low),
+            Report::AccessChanged => Sense::AccessChanged,
+            Report::Pending(pending) => Sense::RestartPending {
+                detail: service_settings::pending_text(&pending),
+                lowers: pending.iter().any(|one| one.lowers),
+            },
+            Report::NotReloaded(id) => Sense::NotReloaded(id),
+            Report::Felt(feeling) => Sense::Felt(feeling),
+        }))
+    }
+}

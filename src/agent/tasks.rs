@@ -1,0 +1,32 @@
+//! The tasks beside the loop, as the loop addresses them.
+
+use std::sync::Arc;
+
+use regent_core::id::Revision;
+use regent_engine::DeclaredSettings;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::beat::Beat;
+use crate::cutover::Cutovers;
+use crate::{health, slots};
+
+/// The inputs of the tasks.
+pub(crate) struct Tasks {
+    pub beat: Beat,
+    /// Asks for a query of the server's state now.
+    pub look: Arc<Notify>,
+    /// Asks for own commits under this set.
+    pub canary: watch::Sender<Option<Revision>>,
+    /// Asks for a checkpoint, for this switchover.
+    pub prepare: watch::Sender<Option<Revision>>,
+    /// The slots that a role change will need.
+    pub slots: watch::Sender<Option<slots::Wanted>>,
+    /// The settings that the service declares.
+    pub settings: watch::Sender<Option<DeclaredSettings>>,
+    /// The inputs of the application's checks.
+    pub health: watch::Sender<Option<health::Wanted>>,
+    /// A drill keeps the link down until then.
+    pub cut: watch::Sender<Instant>,
+    pub cutovers: Cutovers,
+}
