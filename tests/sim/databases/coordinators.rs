@@ -4,8 +4,8 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::sync::Arc;
 
+use regent_core::agent::instruct::Rows;
 use regent_core::authz::{Principal, Role};
 use regent_core::command::{
     ClusterCommand, Command, Entry as Encoded, Expect, FullRenewal, SpecCommand,
@@ -22,9 +22,7 @@ use regent_core::lease::{NodeClock, Rules};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::reply::Reply;
 use regent_core::state::State;
-use regent_core::state::cutover::row::Cutover;
-use regent_core::state::role::row::{Operation, ServiceRole};
-use regent_core::state::service::Service;
+use regent_core::state::role::row::ServiceRole;
 use regent_core::state::session::Session;
 use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
@@ -44,18 +42,6 @@ struct Entry {
     id: u64,
     bytes: Vec<u8>,
     told: Option<OnReply>,
-}
-
-/// The rows of the service as a node has them.
-#[derive(Clone, Debug, Default)]
-pub struct Rows {
-    pub at: Revision,
-    pub service: Option<Arc<Service>>,
-    pub role: Option<Arc<ServiceRole>>,
-    /// Its newest operation.
-    pub operation: Option<(Revision, Arc<Operation>)>,
-    pub cutover: Option<Arc<Cutover>>,
-    pub feature_level: u32,
 }
 
 /// One coordinator.
@@ -281,21 +267,7 @@ impl World {
         };
         let changed = applied.changes.iter().any(ours);
         if changed {
-            let name = service_name();
-            let state = &self.coord.state;
-            let role = state.roles().get(&name).cloned();
-            let newest = role.as_ref().and_then(|role| role.operation);
-            let operation = newest.and_then(|id| {
-                Some((id, Arc::clone(state.operations().get(&(name.clone(), id))?)))
-            });
-            self.coord.rows = Rc::new(Rows {
-                at: revision,
-                service: state.services().get(&name).cloned(),
-                role,
-                operation,
-                cutover: state.cutovers().get(&name).cloned(),
-                feature_level: state.cluster().feature_level,
-            });
+            self.coord.rows = Rc::new(Rows::of(&self.coord.state, &service_name()));
             for n in 0..self.coord.nodes.len() {
                 self.send_rows(n);
             }
@@ -328,7 +300,7 @@ impl World {
         let place = Place::Node(n, self.coord.nodes[n].boot);
         self.later(delay, place, move |world| {
             let from = End::Node(world.coord.leader);
-            if world.net.joins(from, End::Node(n)) && world.coord.nodes[n].rows.at < rows.at {
+            if world.net.joins(from, End::Node(n)) && world.coord.nodes[n].rows.at.1 < rows.at.1 {
                 world.coord.nodes[n].rows = rows;
                 world.instruct_all(n);
             }

@@ -2,11 +2,12 @@
 //! of deadlines are the real ones; what it does with processes is a model of `src/fencer/init`.
 
 use regent_core::agent::Notebook;
+use regent_core::agent::machine::{Event, ServerEnd};
 use regent_core::id::{Nonce, Revision};
 use regent_fencer::Arm;
 use regent_fencer::lease::Lease;
 use regent_fencer::receipt::{ExitStatus, Proof, Reason, Receipt};
-use regent_fencer::wire::{Bound, Protection, StopMode};
+use regent_fencer::wire::{Bound, LeaseView, Protection, StopMode};
 
 use super::agent::Agent;
 use super::cutovers::Aside;
@@ -51,17 +52,7 @@ pub struct Fencer {
 pub struct Status {
     /// Something runs, and has no deadline.
     pub unbounded: bool,
-    /// The newest pause that it obeyed.
-    pub pause: Revision,
-    /// Its deadline, with the number of that.
-    pub deadline: Option<(regent_core::id::RenewalNumber, regent_core::time::Reading)>,
-}
-
-/// What the agent hears of it.
-#[derive(Clone, Copy, Debug)]
-pub enum News {
-    Stopped { proven: bool, in_order: bool, sequence: u64 },
-    Lost,
+    pub lease: LeaseView,
 }
 
 impl Host {
@@ -101,13 +92,8 @@ impl Host {
 
     /// What its fencer would say.
     pub fn status(&self) -> Status {
-        let view = self.fencer.lease.view();
-        let unbounded = self.runs_fenced() && view.until.is_none();
-        Status {
-            unbounded,
-            pause: view.pause,
-            deadline: view.until.map(|until| (view.number, until)),
-        }
+        let lease = self.fencer.lease.view();
+        Status { unbounded: self.runs_fenced() && lease.until.is_none(), lease }
     }
 
     /// Whether the end of what ran last is proven, to an agent that comes up.
@@ -241,7 +227,9 @@ impl World {
         let in_order = reason == Reason::PostmasterExit && exit == Some(0);
         self.say(|| format!("{i}: nothing runs any more ({reason:?})"));
         self.fencer_says(i);
-        self.tell(i, News::Stopped { proven: !weak, in_order, sequence });
+        let is_fired = reason == Reason::Deadline;
+        let end = ServerEnd { is_proven: !weak, is_in_order: in_order, is_fired, sequence };
+        self.tell(i, move |world| world.drive(i, Event::ServerEnded(end)));
     }
 
     /// E1: a fencer without a namespace may miss a process, which goes on for a moment. Without
@@ -259,10 +247,10 @@ impl World {
         self.later(wait, Place::Server(i, run), move |world| world.end_server(i));
     }
 
-    fn tell(&mut self, i: usize, news: News) {
+    fn tell(&mut self, i: usize, news: impl FnOnce(&mut Self) + 'static) {
         let Some(life) = self.hosts[i].agent.as_ref().map(|agent| agent.life) else { return };
         let wait = self.random.between(100, 3 * MS);
-        self.later(wait, Place::Agent(i, life), move |world| world.news(i, news));
+        self.later(wait, Place::Agent(i, life), news);
     }
 
     /// The fencer starts the server. The number of the last receipt, or why not.
@@ -366,7 +354,7 @@ impl World {
             }
         }
         self.hosts[i].fencer.up = false;
-        self.tell(i, News::Lost);
+        self.tell(i, move |world| world.die(i));
     }
 
     /// Power goes: what was not flushed is lost.

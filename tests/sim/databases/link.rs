@@ -1,26 +1,26 @@
-//! A simulated agent's words with the coordinators: a session that is renewed, a stream to one node at
-//! a time, what arrives on it (`src/agent/link.rs`, and `hear` of `run.rs`).
+//! A model of the agent's link to the nodes (`src/agent/link.rs`): a session that is renewed, and a stream to
+//! one node at a time.
 
-use std::rc::Rc;
-
-use regent_core::agent::notebook::Taken;
-use regent_core::agent::{Reports, Step};
+use regent_core::agent::Reports;
+use regent_core::agent::machine::Event;
+use regent_core::agent::messages::Ask;
 use regent_core::authz::{Principal, Role};
 use regent_core::command::{Command, FullRenewal, SessionCommand};
-use regent_core::id::{Epoch, Nonce, RenewalNumber, Revision, SessionId};
+use regent_core::id::{Nonce, RenewalNumber, SessionId};
 use regent_core::lease::holder::{Answer, HolderSession};
 use regent_core::lease::{HolderClock, Rules};
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::reply::{RenewalOutcome, Reply};
-use regent_core::role::{AgentStart, Order};
-use regent_core::spec::LoweredSync;
+use regent_core::role::AgentStart;
 
-use super::agent::{HELLO, Open, RESTART};
+use super::agent::Open;
 use super::host::FENCE_BUDGET_MS;
 use super::net::End;
-use super::streams::{Ask, FromNode, Instruction, Outcome};
 use super::world::World;
 use crate::agents::machine::{MS, SECOND, Time};
+
+/// The number of the ask that announces a new session of the same start.
+const RESTART: u64 = u64::MAX;
 
 impl World {
     pub(super) fn link_after(&mut self, i: usize, wait: Time) {
@@ -53,7 +53,7 @@ impl World {
         let wanted = service.spec.policy.ttl_ms;
         let now = self.hosts[i].machine.read(self.now);
         let agent = self.agent(i);
-        let mark = agent.mark;
+        let mark = agent.machine.grant();
         let fits = agent
             .session
             .as_mut()
@@ -91,16 +91,7 @@ impl World {
             let clock = HolderClock::new(of, rules);
             let (extended, unanswered, reports) = (0, None, Reports::default());
             let open = Open { clock, id: session, ttl_ms, extended, unanswered, reports };
-            let before = world.agent(i).session.replace(open);
-            // A session whose right ran out is not closed here: word of that could come before the
-            // new one is bound.
-            let kept = |it: &Open| it.clock.void_reason().is_none() && it.ttl_ms != ttl_ms;
-            if let Some(before) = before.filter(kept) {
-                world.close_session(i, &before);
-            }
-            let agent = world.agent(i);
-            (agent.mark, agent.crashed_at) = (Revision(0), None);
-            world.plan_renewal(i);
+            world.agent(i).opened = Some(open);
             then(world, i);
         };
         self.carry_to_node(i, node, move |world| {
@@ -141,40 +132,48 @@ impl World {
 
     pub(super) fn attach(&mut self, i: usize) {
         if self.agent(i).stream.is_some() {
-            return;
+            return self.restart(i);
         }
-        let start = self.start(i);
+        let Some(start) = self.start(i) else { return };
         let (life, node) = (self.agent(i).life, self.agent(i).node);
         let awake = self.coord.nodes[node].up && self.coord.nodes[node].machine.runs(self.now);
         if !awake || !self.net.joins(End::Instance(i), End::Node(node)) {
             return self.link_after(i, 300 * MS);
         }
-        let id = self.connect(i, life, node, start);
+        self.agent(i).stream = Some(self.connect(i, life, node, start));
         self.say(|| format!("{i}: attaches to node {node}"));
-        let agent = self.agent(i);
-        agent.stream = Some(id);
-        agent.asked.clear();
-        agent.reported = None;
+        self.drive(i, Event::Attached);
     }
 
-    /// What the coordinators must know before they accept this start.
-    pub(super) fn start(&mut self, i: usize) -> AgentStart {
-        let fencer = self.plan.armed();
-        let agent = self.agent(i);
-        let id = agent.session.as_ref().map_or(SessionId(0), |open| open.id);
-        let (book, local) = (&agent.book, &agent.local);
-        let data = local.identity(book.led);
-        AgentStart {
-            session: id,
-            nonce: agent.nonce,
-            boot: book.boot,
-            disk: book.disk,
-            seen: book.seen(),
-            data,
-            fencer,
-            // A new run each time: a restarted agent is a stranger to it, as the simulated one is.
-            run: agent.nonce,
+    /// Announces another session on the open stream.
+    fn restart(&mut self, i: usize) {
+        if self.agent(i).opened.is_some()
+            && let Some((start, id)) = self.start(i).zip(self.agent(i).stream)
+        {
+            self.ask(id, RESTART, Ask::Start(start));
         }
+    }
+
+    /// Asks the machine for its start, over the newest session.
+    fn start(&mut self, i: usize) -> Option<Box<AgentStart>> {
+        let agent = self.agent(i);
+        let session = agent.opened.as_ref().or(agent.session.as_ref())?.id;
+        self.drive(i, Event::SessionOpened(session));
+        self.agent(i).hello.take()
+    }
+
+    /// The machine presents its start, and uses the newest session from now on.
+    pub(super) fn hello(&mut self, i: usize, start: Box<AgentStart>) {
+        let agent = self.agent(i);
+        agent.hello = Some(start);
+        let Some(open) = agent.opened.take() else { return };
+        // A session whose right ran out is not closed: the news of that could come before the new one is bound.
+        let ttl_ms = open.ttl_ms;
+        let is_outdated = |it: &Open| it.clock.void_reason().is_none() && it.ttl_ms != ttl_ms;
+        if let Some(before) = agent.session.replace(open).filter(is_outdated) {
+            self.close_session(i, &before);
+        }
+        self.plan_renewal(i);
     }
 
     /// The stream broke.
@@ -182,6 +181,7 @@ impl World {
         if self.agent(i).stream == Some(id) {
             self.agent(i).stream = None;
             self.link_after(i, 50 * MS);
+            self.drive(i, Event::Detached);
         }
     }
 
@@ -249,7 +249,7 @@ impl World {
         if let Some(number) = known {
             open.reports.committed(number);
         }
-        let over = open.is_over(agent.mark, now) && agent.opening == 0;
+        let over = open.is_over(agent.machine.grant(), now) && agent.opening == 0;
         let (ttl, attached) = (open.ttl_ms, agent.stream.is_some());
         if taken {
             self.check.heard.insert(i, self.now);
@@ -259,12 +259,7 @@ impl World {
         }
         if over && attached {
             // The stream stays: only the session that renews is another one.
-            self.open_session(i, ttl, |world, i| {
-                let start = Ask::Start(Box::new(world.start(i)));
-                if let Some(id) = world.agent(i).stream {
-                    world.ask(id, RESTART, start);
-                }
-            });
+            self.open_session(i, ttl, Self::restart);
             // If that is lost the stream is given up, and everything begins anew.
             let place = self.agent_place(i);
             self.later(2 * SECOND, place, move |world| {
@@ -277,112 +272,19 @@ impl World {
             });
         }
         self.plan_renewal(i);
-        self.turn(i);
+        self.drive(i, Event::Tick);
     }
 
-    /// Something arrived on the stream.
-    pub fn hears(&mut self, i: usize, id: u64, message: FromNode) {
+    /// A node's message arrives on the stream.
+    pub fn hears(&mut self, i: usize, id: u64, message: Event) {
         if self.agent(i).stream != Some(id) {
             return;
         }
-        match message {
-            FromNode::Answer(number, outcome) => self.answered(i, id, number, outcome),
-            FromNode::Instruction(told) => self.instructed(i, told),
+        let ends = matches!(message, Event::HelloRefused { .. });
+        self.drive(i, message);
+        if ends {
+            self.end_stream(id);
+            self.detached(i, id);
         }
-        self.turn(i);
-    }
-
-    pub(super) fn answered(&mut self, i: usize, id: u64, number: u64, outcome: Outcome) {
-        match outcome {
-            Outcome::Accepted { boot, mark } => {
-                let nonce = self.agent(i).nonce;
-                self.note(i, |book| book.accepted(nonce, boot));
-                self.agent(i).told.accepted = boot > 0;
-                self.take_mark(i, mark);
-            }
-            Outcome::Committed { receipt } => {
-                let agent = self.agent(i);
-                if let (Some((fence, proof)), Some(pledge)) = (receipt, agent.book.pledge.as_ref())
-                {
-                    let position = pledge.position.filter(|_| pledge.proof == proof);
-                    agent.told.committed = Some((fence, proof, position));
-                }
-                agent.asked.retain(|what, _| *what == super::cutovers::ASK);
-            }
-            Outcome::Refused { quarantined, transient } => {
-                if number != HELLO {
-                    return;
-                }
-                let agent = self.agent(i);
-                agent.told.accepted &= transient;
-                if quarantined && agent.local.running {
-                    self.interrupt(i);
-                    if self.agent(i).busy.is_none() {
-                        self.spawn(i, Step::Kill);
-                    }
-                }
-                self.end_stream(id);
-                self.agent(i).stream = None;
-                self.link_after(i, 50 * MS);
-            }
-        }
-    }
-
-    pub(super) fn take_mark(&mut self, i: usize, mark: Revision) {
-        let agent = self.agent(i);
-        let Some(open) = &mut agent.session else { return };
-        if mark.0 > open.id.0 && mark != agent.mark {
-            agent.mark = mark;
-            open.clock.granted(Epoch { incarnation: 1, revision: mark });
-            self.plan_renewal(i);
-        }
-    }
-
-    pub(super) fn instructed(&mut self, i: usize, told: Rc<Instruction>) {
-        let lower = leaves_out(Mutant::LowerDirectiveRefused);
-        let directive = told.directive.clone();
-        let taken = self.note(i, |book| match book.take(&directive) {
-            Taken::Stale { .. } if lower => {
-                book.directive = Some(directive.clone());
-                Taken::New
-            }
-            taken => taken,
-        });
-        match taken {
-            Taken::Stale { .. } => {
-                self.check.stats.stale += 1;
-                return;
-            }
-            Taken::New => {
-                self.say(|| format!("{i}: told {directive}"));
-                let agent = self.agent(i);
-                agent.local.diverged = None;
-                agent.local.replayed = None;
-                agent.told.committed = None;
-                agent.not_before = 0;
-                self.interrupt(i);
-                if matches!(directive.order, Order::Detach { .. }) {
-                    self.after_detach(i);
-                }
-            }
-            Taken::Same => {}
-        }
-        self.take_cutover(i, told.cutover.as_ref());
-        self.take_mark(i, told.mark);
-        let agent = self.agent(i);
-        agent.told.timeline = told.timeline;
-        agent.told.expected = told.expected;
-        agent.told.is_strict = told.spec.policy.on_lowered_sync == LoweredSync::Strict;
-        let instances = told.spec.instances.iter();
-        agent.told.addresses =
-            instances.map(|one| (one.address.clone(), one.name.clone())).collect();
-        agent.told.unrouted = told.unrouted;
-        agent.told.promoted = if told.promoted { told.epoch } else { Epoch::NONE };
-        agent.told.covered = told.set.as_ref().filter(|_| told.covered).map(|set| set.revision);
-        if let Some(set) = agent.told.covered {
-            self.note(i, |book| book.covered(set));
-        }
-        self.agent(i).instruction = Some(told);
-        self.look(i);
     }
 }

@@ -3,16 +3,15 @@
 //! with WAL and SyncRep, fencers, hosts, a network.
 //!
 //! ```text
-//! clients ──> postgres ◄── steps ◄── agent ── core::agent::next
+//! clients ──> postgres ◄── steps ◄── agent ── core::agent::machine
 //!                ▲  │ WAL              │ streams, renewals
 //!       fencer ──┘  ▼                  ▼
 //!                postgres          coordinators ── core::state, core::decide
 //!                         check: looks at all of it from outside
 //! ```
-//! What is real: `State::apply`, `decide::{Roles, Expiry}`, `NodeClock`, `HolderClock`, `Notebook`,
-//! `Local`, `Right`, `Naming`, `next`, the fencer's rules of deadlines. What is written again: the agent's
-//! loop (`src/agent/{run,steps,link}.rs`) and the node's side of its stream, in the same order and by the
-//! same rules. What is a model: PostgreSQL, the kernel, the network, the log.
+//! Real: `State::apply`, `decide::{Roles, Expiry}`, the clocks, the instructions, the agent's loop, and the
+//! fencer's rules of deadlines. Models: PostgreSQL and the steps that act on it, the kernel, the log, the
+//! network, and both ends of an agent's stream.
 
 mod agent;
 mod aims;
@@ -44,7 +43,6 @@ mod readers;
 mod regions;
 mod replaced;
 mod routes;
-mod says;
 mod senses;
 mod steps;
 mod streams;
@@ -342,5 +340,6 @@ pub struct Outcome {
 
 /// Runs one seed.
 pub fn run(seed: u64, options: &Options) -> Outcome {
-    regent_core::mutant::with(options.mutant, || world::World::new(seed, options).run())
+    let omitted = (options.omitted == Some(Rule::OrdersRise)).then_some(Mutant::OrdersRise);
+    regent_core::mutant::with(options.mutant.or(omitted), || world::World::new(seed, options).run())
 }

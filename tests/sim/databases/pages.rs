@@ -72,12 +72,6 @@ impl Pages {
 }
 
 impl World {
-    /// The end of a turn: what the page tells until the next.
-    pub(super) fn publish(&mut self, i: usize) {
-        let agent = self.agent(i);
-        agent.page = (agent.local.named(agent.naming), agent.book.led);
-    }
-
     /// An agent does nothing for a while. Either its process stands still, or only its loop does,
     /// which waits for the notebook's disk. In the second case its page still answers.
     pub(super) fn hang_agent(&mut self, i: usize, until: Time) {
@@ -100,8 +94,8 @@ impl World {
         let host = &self.hosts[i];
         let awake = host.up && host.machine.runs(self.now);
         let agent = host.agent.as_ref().filter(|it| awake && it.silent_until <= self.now)?;
-        let (naming, epoch) = agent.page;
-        naming.holds(host.machine.read(self.now)).then_some(epoch)
+        let page = agent.machine.page();
+        page.naming.holds(host.machine.read(self.now)).then_some(page.summary.led)
     }
 
     /// S8, at this instant.
@@ -117,7 +111,7 @@ impl World {
         let at = format!("at {}.{:06} s", self.now / SECOND, self.now % SECOND);
         let agent = self.agent(i);
         let held_up = agent.frozen_until;
-        let ttl_ms = agent.instruction.as_ref().map_or(0, |told| told.spec.policy.ttl_ms);
+        let ttl_ms = agent.machine.instruction().map_or(0, |told| told.spec.policy.ttl_ms);
         self.check.stats.named += 1;
         self.check.stats.held_up += u64::from(held_up > self.now);
         let name = self.hosts[i].name;
@@ -146,7 +140,7 @@ impl World {
     /// nothing. Its last renewal in the log must say that it obeys a pause, or the log has none
     /// from it under this epoch.
     fn goes_by_pause(&self, i: usize, epoch: Epoch) -> bool {
-        let page = self.hosts[i].agent.as_ref().map(|agent| agent.page.0);
+        let page = self.hosts[i].agent.as_ref().map(|agent| agent.machine.page().naming);
         let row = self.coord.state.holders().get(&service_name());
         let last = row.and_then(|row| row.renewal.as_ref()).filter(|last| last.epoch == epoch);
         let own = last.filter(|it| it.instance == self.name_of(i));

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use regent_core::agent::instruct::Rows;
 use regent_core::decide;
 use regent_core::effect::{Applied, ClockEffect};
 use regent_core::id::{Revision, SessionId};
@@ -14,7 +15,6 @@ use regent_core::lease::{NodeClock, Rules};
 use regent_core::reply::Reply;
 use regent_core::route::table::{Belief, Fitnesses, Heard, Routes, Write};
 
-use super::coordinators::Rows;
 use super::net::End;
 use super::plan::service_name;
 use super::world::{Place, World};
@@ -161,7 +161,7 @@ impl World {
             (0..self.routers.nodes.len()).partition(|n| {
                 self.is_node_awake(*n) && self.net.joins(End::Node(leader), End::Node(*n))
             });
-        let applied = hears.into_iter().map(|n| self.routers.nodes[n].rows.at).collect();
+        let applied = hears.into_iter().map(|n| self.routers.nodes[n].rows.at.1).collect();
         let routers = decide::facts::Routers { applied, silent_nodes: silent.len() };
         self.coord.facts.followed(&service_name(), routers);
     }
@@ -184,7 +184,7 @@ impl World {
         let (rows, at) = (Fitnesses::new(), self.coord.state.incarnation());
         let heard = Heard { rows: &rows, settled: true };
         let newest = operation.as_ref().map(|(_, row)| row.as_ref());
-        let routes = Routes::of((at, node.rows.at), service, Some(role), newest, heard, believes);
+        let routes = Routes::of((at, node.rows.at.1), service, Some(role), newest, heard, believes);
         if let (Write::To(to), true) = (&routes.write, self.options.pages) {
             let at = format!("at {}.{:06} s", self.now / SECOND, self.now % SECOND);
             let (name, late) = (&to.instance, (self.now - over) / MS);

@@ -1,22 +1,21 @@
 //! What a simulated agent feels without being asked: looks at its server, fresh connections, own
 //! commits (`src/agent/probes.rs`, `peer_probe.rs`).
 
+use regent_core::agent::machine::{Event, Sense};
 use regent_core::agent::{Found, Seen, SeenReceiver};
-use regent_core::mutant::{Mutant, leaves_out};
+use regent_core::id::Revision;
 use regent_core::role::Lsn;
 use regent_core::role::observe::Sender;
-use regent_core::time::Reading;
+use regent_core::time::{Micros, Reading};
 
-use super::agent::{REPORT_EVERY, Tried};
+use super::agent::{PROBE_EVERY, Tried};
 use super::net::End;
-use super::plan::{address_of, instance_name};
+use super::plan::{address_of, index_of, instance_name};
 use super::postgres::{Dir, Waiter};
+use super::steps::OnReturn;
 use super::wal::Kind;
 use super::world::World;
 use crate::agents::machine::{MS, SECOND, Time};
-
-/// What hears whether a commit returned in time.
-type OnReturn = Box<dyn FnOnce(&mut World, bool)>;
 
 /// What lies in a data directory.
 pub(super) fn found(dir: &Dir) -> Found {
@@ -34,11 +33,11 @@ pub(super) fn found(dir: &Dir) -> Found {
 impl World {
     pub(super) fn observes(&mut self, i: usize) {
         let seen = self.look_at_server(i);
-        let running = self.agent(i).local.running;
+        let running = self.agent(i).machine.local().running;
         let pause = match &seen {
             None if running => 12 * MS,
             Some((_, seen)) if seen.in_recovery => 60 * MS,
-            _ => REPORT_EVERY,
+            _ => PROBE_EVERY,
         };
         let place = self.agent_place(i);
         self.later(pause, place, move |world| world.observes(i));
@@ -62,21 +61,8 @@ impl World {
         let Some((asked, seen)) = seen else { return };
         let wait = self.random.between(50, 2 * MS);
         let place = self.agent_place(i);
-        self.later(wait, place, move |world| {
-            let now = world.hosts[i].machine.read(world.now);
-            let agent = world.agent(i);
-            if agent.local.running {
-                let streamed = agent.local.streams();
-                agent.local.observed(asked, seen, now);
-                if agent.busy.is_none() {
-                    agent.local.judge_names(now);
-                }
-                if streamed && !agent.local.streams() {
-                    agent.reported = None;
-                }
-            }
-            world.turn(i);
-        });
+        let seen = Sense::Seen { asked, seen: Box::new(seen), foreign: Vec::new() };
+        self.later(wait, place, move |world| world.drive(i, Event::Sensed(seen)));
     }
 
     pub(super) fn look_at_server(&self, i: usize) -> Option<(Reading, Seen)> {
@@ -114,60 +100,65 @@ impl World {
     /// Fresh connections: to its own server, and to the neighbours.
     pub(super) fn probes(&mut self, i: usize) {
         let place = self.agent_place(i);
-        self.later(REPORT_EVERY, place, move |world| world.probes(i));
-        let answered = self.answers(End::Instance(i), i);
-        let now = self.now;
-        let mut tried = Vec::new();
-        if self.agent(i).instruction.is_some() {
-            for other in self.others(self.hosts[i].name) {
-                let host = &self.hosts[other];
-                let reached = host.up
-                    && host.machine.runs(now)
-                    && self.net.joins(End::Instance(i), End::Instance(other));
-                let listens = host.server.as_ref().is_some_and(|it| it.fenced && it.up);
-                tried.push((other, self.answers(End::Instance(i), other), reached && !listens));
-            }
+        self.later(PROBE_EVERY, place, move |world| world.probes(i));
+        self.probe_neighbours(i);
+        let login = match self.answers(End::Instance(i), i) {
+            true => Sense::LoggedIn { took: Micros(MS) },
+            false => Sense::LoginFailed { why: "silent".into(), works: false, tried: Micros(0) },
+        };
+        self.drive(i, Event::Sensed(login));
+    }
+
+    pub(super) fn probe_neighbours(&mut self, i: usize) {
+        let (now, machine) = (self.now, &self.agent(i).machine);
+        let neighbours =
+            machine.instruction().into_iter().flat_map(|it| it.neighbours(machine.me()));
+        let neighbours: Vec<usize> = neighbours.map(|one| index_of(&one.name)).collect();
+        self.agent(i).sights.retain(|other, _| neighbours.contains(other));
+        let mut is_news = false;
+        for other in neighbours {
+            let (host, answers) = (&self.hosts[other], self.answers(End::Instance(i), other));
+            let is_reached = host.up
+                && host.machine.runs(now)
+                && self.net.joins(End::Instance(i), End::Instance(other));
+            let refused = is_reached && !host.server.as_ref().is_some_and(|it| it.fenced && it.up);
+            let sights = &mut self.agent(i).sights;
+            let last = sights.get(&other);
+            is_news |= last.is_some_and(|it| {
+                (it.answered == Some(it.tried), it.refused) != (answers, refused)
+            });
+            let answered = if answers { Some(now) } else { last.and_then(|it| it.answered) };
+            sights.insert(other, Tried { answered, refused, tried: now });
         }
-        let read = self.hosts[i].machine.read(now);
+        if is_news {
+            self.drive(i, Event::Sensed(Sense::NeighbourChanged));
+        }
+    }
+
+    pub(super) fn certify(&mut self, i: usize, set: Option<Revision>) {
         let agent = self.agent(i);
-        if agent.local.running {
-            match answered {
-                true => agent.local.answered(1),
-                false => agent.local.unanswered("silent".into(), false, read, read),
-            }
-        }
-        for (other, answers, refused) in tried {
-            let before = agent.sights.get(&other).and_then(|it| it.answered);
-            let answered = if answers { Some(now) } else { before };
-            agent.sights.insert(other, Tried { answered, refused, tried: now });
+        agent.canary = set;
+        if set.is_some() && !std::mem::replace(&mut agent.certifying, true) {
+            self.later(MS, self.agent_place(i), move |world| world.certifies(i));
         }
     }
 
     /// Own commits while there is a set to certify.
-    pub(super) fn certifies(&mut self, i: usize) {
+    fn certifies(&mut self, i: usize) {
         let Some(set) = self.agent(i).canary else {
             self.agent(i).certifying = false;
             return;
         };
-        let begun = self.hosts[i].machine.read(self.now);
-        let place = self.agent_place(i);
-        let since = self.now;
-        let returned = move |world: &mut World, returned: bool| {
-            let now = world.hosts[i].machine.read(world.now);
-            let agent = world.agent(i);
-            let same = agent.canary == Some(set);
-            agent.local.committed(returned, now);
-            let sound = returned && agent.local.has_its_names() && same;
-            if sound {
-                let latched = agent.book.latched && !leaves_out(Mutant::CertificatesLatched);
-                agent.right.certified(begun, set, latched);
-                if !latched {
-                    world.pages.certified(i, since);
-                }
+        let (sent, since, place) =
+            (self.hosts[i].machine.read(self.now), self.now, self.agent_place(i));
+        let returned = move |world: &mut World, has_returned: bool| {
+            let same = world.agent(i).canary.filter(|now| *now == set);
+            world.later(300 * MS, place, move |world| world.certifies(i));
+            world.drive(i, Event::Sensed(Sense::Committed { sent, set: same, has_returned }));
+            if has_returned && world.agent(i).machine.right().certificate == Some((sent, set)) {
+                world.pages.certified(i, since);
                 world.check.stats.certificates += 1;
             }
-            world.later(300 * MS, place, move |world| world.certifies(i));
-            world.turn(i);
         };
         self.own_commit(i, Kind::Write, 5 * SECOND, Box::new(returned));
     }

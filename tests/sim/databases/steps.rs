@@ -1,7 +1,8 @@
 //! The deeds of a simulated agent: `src/agent/steps.rs` and what the engine does for it. Each takes
 //! time, and may fail, be aborted or be overtaken by a crash at any instant of it.
 
-use regent_core::agent::{Local, Step};
+use regent_core::agent::machine::{Event, Job, StepId};
+use regent_core::agent::{Done, Step};
 use regent_core::id::Epoch;
 use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::role::SyncSet;
@@ -16,10 +17,8 @@ use super::wal::{Kind, Wal};
 use super::world::World;
 use crate::agents::machine::{MS, SECOND, Time};
 
-/// What a step changed, to be told to [`Local`].
-pub type Change = Box<dyn FnOnce(&mut Local)>;
-/// What goes on when a commit has returned or not.
-pub type Job = Box<dyn FnOnce(&mut World, bool)>;
+/// Hears whether a commit has returned in time.
+pub type OnReturn = Box<dyn FnOnce(&mut World, bool)>;
 
 /// Bound on a small change.
 const SOON: Time = 1_500 * MS;
@@ -32,13 +31,13 @@ const COMMIT: Time = 5 * SECOND;
 #[derive(Clone, Copy)]
 pub struct At {
     pub i: usize,
-    id: u64,
+    id: StepId,
 }
 
 impl World {
     fn is_at(&self, at: At) -> bool {
         let agent = self.hosts[at.i].agent.as_ref();
-        agent.and_then(|agent| agent.busy.as_ref()).is_some_and(|(id, _)| *id == at.id)
+        agent.and_then(|agent| agent.machine.step()).is_some_and(|(id, _)| id == at.id)
     }
 
     /// After a while, unless the step was aborted.
@@ -51,16 +50,20 @@ impl World {
         });
     }
 
-    pub fn ok(&mut self, at: At, change: impl FnOnce(&mut Local) + 'static) {
+    pub fn ok(&mut self, at: At, change: Done) {
         // Word of what was done may be lost: the step failed, and was done all the same.
         if self.random.chance(self.plan.weights.doubt) {
             return self.failed(at, "its answer was lost");
         }
-        self.done(at.i, at.id, Ok(Box::new(change)));
+        self.done(at, change);
     }
 
     pub fn failed(&mut self, at: At, why: &'static str) {
-        self.done(at.i, at.id, Err(why));
+        self.drive(at.i, Event::StepEnded(at.id, Err(why.to_owned())));
+    }
+
+    fn done(&mut self, at: At, done: Done) {
+        self.drive(at.i, Event::StepEnded(at.id, Ok(done)));
     }
 
     /// The server of the instance answers its agent: else the step fails in time.
@@ -90,13 +93,17 @@ impl World {
     }
 
     /// Does a step.
-    pub fn deed(&mut self, i: usize, id: u64, step: Step, arm: Option<Arm>) {
+    pub fn deed(&mut self, i: usize, Job { id, step, arm, input }: Job) {
         let at = At { i, id };
+        if !self.is_at(at) {
+            return;
+        }
+        self.say(|| format!("{i}: {step:?}"));
         match step {
             Step::Kill | Step::Withdraw | Step::Restart(_) => self.kill(at),
             Step::ShutDown | Step::RestartPrimary => self.shut_down(at, step == Step::ShutDown),
             Step::CloseOnDisk => self.close_on_disk(at),
-            Step::FindEnd => self.find_end(at),
+            Step::FindEnd => self.find_end(at, input.may_carry),
             Step::Detach => self.detach(at),
             Step::Replay => self.replay(at),
             Step::StartStandby(upstream) => {
@@ -110,7 +117,7 @@ impl World {
                     host.dir.upstream = upstream.as_ref().map(index_of);
                     match world.fenced_start(i, &Bound::Unbound) {
                         Ok(after) => {
-                            world.ok(at, move |local| local.started_standby(after, upstream));
+                            world.ok(at, Done::StartedStandby { after, upstream });
                         }
                         Err(why) => world.failed(at, why),
                     }
@@ -131,21 +138,23 @@ impl World {
             Step::Greet => self.greet(at),
             Step::Close => self.close(at),
             Step::ShutReaders => self.shut_readers(at),
-            // Done by the loop itself.
-            _ => {}
+            Step::ShutOut => {
+                self.then(at, MS, move |world| world.ok(at, Done::ShutOut(Vec::new())))
+            }
+            _ => unreachable!("the machine does {step} itself"),
         }
     }
 
     /// The fencer has stopped the server; its agent hears of it.
-    fn ended(&mut self, at: At, change: impl FnOnce(&mut Local) + 'static) {
+    fn ended(&mut self, at: At, change: Done) {
         let wait = self.plan.after_stop + self.random.between(100, 2 * MS);
-        self.then(at, wait, move |world| world.done(at.i, at.id, Ok(Box::new(change))));
+        self.then(at, wait, move |world| world.done(at, change));
     }
 
     fn kill(&mut self, at: At) {
         self.fenced_stop(at.i, StopMode::Kill, move |world| {
             let proven = !world.plan.weak;
-            world.ended(at, move |local| local.ended(proven, false));
+            world.ended(at, Done::Ended { is_proven: proven });
         });
     }
 
@@ -159,7 +168,7 @@ impl World {
                 server.slots = true;
             }
             world.hosts[at.i].dir.slots = true;
-            world.ok(at, |local| local.has_slots = true);
+            world.ok(at, Done::HasSlots);
         });
     }
 
@@ -177,7 +186,7 @@ impl World {
                 let dir = &world.hosts[at.i].dir;
                 let clean = (dir.clean && resigns).then(|| dir.wal.position(dir.wal.end()));
                 let proven = !world.plan.weak;
-                world.ended(at, move |local| local.stopped(proven, clean, false));
+                world.ended(at, Done::Stopped { is_proven: proven, clean, is_closed: false });
             });
         });
     }
@@ -196,23 +205,16 @@ impl World {
             if !leaves_out(Mutant::ClosedOnDisk) {
                 (dir.signal, dir.upstream, dir.names) = (true, None, Names::Blocked);
             }
-            world.ok(at, Local::closed_on_disk);
+            world.ok(at, Done::ClosedOnDisk);
         });
     }
 
-    fn find_end(&mut self, at: At) {
+    fn find_end(&mut self, at: At, may_carry: Epoch) {
         let wait = self.small();
         self.then(at, wait, move |world| {
             let host = &world.hosts[at.i];
             let end = host.dir.wal.position(host.dir.wal.end());
-            let led = host.agent.as_ref().map_or(Epoch::NONE, |agent| {
-                if leaves_out(Mutant::EndCarriesDirective) {
-                    agent.book.led
-                } else {
-                    agent.book.may_carry()
-                }
-            });
-            world.ok(at, move |local| local.found_end(end, led));
+            world.ok(at, Done::FoundEnd(end, may_carry));
         });
     }
 
@@ -240,7 +242,7 @@ impl World {
                 if streams {
                     return world.failed(at, "the receiver does not end");
                 }
-                world.ok(at, |local| local.detached(None));
+                world.ok(at, Done::Detached(None));
             });
         });
     }
@@ -257,7 +259,7 @@ impl World {
                 return world.failed(at, "it is not detached");
             }
             let end = host.dir.wal.position(host.dir.wal.flushed);
-            world.ok(at, move |local| local.has_replayed(end));
+            world.ok(at, Done::Replayed(end));
         });
     }
 
@@ -271,7 +273,7 @@ impl World {
             }
             (dir.signal, dir.upstream, dir.names) = (false, None, Names::Blocked);
             match world.fenced_start(at.i, &Bound::Until(arm)) {
-                Ok(after) => world.ok(at, move |local| local.started_primary(after)),
+                Ok(after) => world.ok(at, Done::StartedPrimary { after }),
                 Err(why) => world.failed(at, why),
             }
         });
@@ -286,7 +288,7 @@ impl World {
         self.then(at, wait, move |world| {
             match world.may_follow(i, up) {
                 Ok(true) => world.hosts[i].dir.upstream = Some(up),
-                Ok(false) => return world.ok(at, |local| local.compared(true)),
+                Ok(false) => return world.ok(at, Done::Compared { has_diverged: true }),
                 Err(why) => return world.failed(at, why),
             }
             world.reload(i);
@@ -295,7 +297,7 @@ impl World {
                 if world.hosts[i].server.as_ref().is_none_or(|it| it.upstream != Some(up)) {
                     return world.failed(at, "it does not follow");
                 }
-                world.ok(at, move |local| local.follows(name));
+                world.ok(at, Done::Follows(name));
             });
         });
     }
@@ -323,7 +325,7 @@ impl World {
         let i = at.i;
         if !self.is_source(i, up) {
             let found = found(&self.hosts[i].dir);
-            return self.done(i, at.id, Ok(Box::new(move |local| local.discovered(found))));
+            return self.done(at, Done::NotRebuilt { found, needs_clone: false });
         }
         let generation = self.fresh();
         let source = &self.hosts[up].dir;
@@ -344,10 +346,7 @@ impl World {
         (dir.timelines, dir.slots, dir.origin, dir.last_write) = (timelines, false, origin, 0);
         let found = found(dir);
         self.check.stats.rebuilt += 1;
-        self.ok(at, move |local| {
-            local.discovered(found);
-            local.rebuilt(generation);
-        });
+        self.ok(at, Done::Cloned(found, generation));
     }
 
     // --- names ---
@@ -357,7 +356,7 @@ impl World {
         let revision = set.revision;
         if !self.hosts[i].runs_fenced() {
             return self.then(at, MS, move |world| {
-                world.done(i, at.id, Ok(Box::new(move |local| local.will_have_names(revision))));
+                world.done(at, Done::WillHaveNames(revision));
             });
         }
         let names = match set.is_degraded() {
@@ -373,7 +372,7 @@ impl World {
         let by = self.now + COMMIT;
         let wait = self.small();
         let primary = self.hosts[i].server.as_ref().is_some_and(|server| server.primary);
-        let change = move |local: &mut Local| local.has_names(revision, names.text());
+        let change = Done::HasNames(revision, names.text());
         if !primary {
             return self.then(at, wait, move |world| {
                 world.put_names(i, names);
@@ -387,14 +386,14 @@ impl World {
         if names == Names::Unprotected {
             return self.then(at, wait, move |world| {
                 world.put_names(i, names);
-                world.prove_names(at, names, by, Box::new(change));
+                world.prove_names(at, names, by, change);
             });
         }
         // The names match no standby for a while, so that no mixture of two sets releases anything.
         self.then(at, wait, move |world| {
             world.put_names(i, Names::Blocked);
             let number = world.own_commit(i, Kind::Write, COMMIT, Box::new(|_, _| {}));
-            world.block(at, names, number, by, Box::new(change));
+            world.block(at, names, number, by, change);
         });
     }
 
@@ -408,7 +407,7 @@ impl World {
     }
 
     /// Until no walsender holds the old names and a probe is seen waiting.
-    fn block(&mut self, at: At, names: Names, probe: u64, by: Time, change: Change) {
+    fn block(&mut self, at: At, names: Names, probe: u64, by: Time, change: Done) {
         let i = at.i;
         let Some(server) = self.hosts[i].server.as_ref() else {
             return self.failed(at, "it ended");
@@ -429,7 +428,7 @@ impl World {
     }
 
     /// Until a commit that was begun under the names has returned.
-    fn prove_names(&mut self, at: At, names: Names, by: Time, change: Change) {
+    fn prove_names(&mut self, at: At, names: Names, by: Time, change: Done) {
         if leaves_out(Mutant::CoveredByNewTransaction) {
             return self.ok(at, change);
         }
@@ -487,7 +486,7 @@ impl World {
                     return world.failed(at, "recovery did not end");
                 }
                 let timeline = host.dir.wal.timeline(host.dir.wal.end());
-                world.ok(at, move |local| local.promoted(timeline));
+                world.ok(at, Done::Promoted(timeline));
             });
         });
     }
@@ -499,7 +498,7 @@ impl World {
         let told = move |world: &mut Self, returned: bool| {
             if !world.is_at(at) {
             } else if returned {
-                world.ok(at, move |local| local.wrote(epoch));
+                world.ok(at, Done::Wrote(epoch));
             } else {
                 world.failed(at, "no commit returned");
             }
@@ -527,7 +526,7 @@ impl World {
                     world.judge_let_in(at.i);
                 }
             }
-            world.ok(at, |local| local.opened(Vec::new()));
+            world.ok(at, Done::Opened(Vec::new()));
         });
     }
 
@@ -543,7 +542,7 @@ impl World {
             if let Some(server) = world.hosts[at.i].server.as_mut().filter(|it| !it.stopping) {
                 server.greets = true;
             }
-            world.ok(at, Local::greeted);
+            world.ok(at, Done::Greeted);
         });
     }
 
@@ -560,7 +559,7 @@ impl World {
             if world.random.chance(150) {
                 world.slips_in(at.i);
             }
-            world.ok(at, Local::closed);
+            world.ok(at, Done::Closed);
         });
     }
 
@@ -584,7 +583,7 @@ impl World {
                 return world.then(at, READERS, move |world| world.kill(at));
             }
             world.send_away(at.i);
-            world.ok(at, Local::closed);
+            world.ok(at, Done::Closed);
         });
     }
 }

@@ -3,75 +3,24 @@
 //! whenever that changes.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
 
+use regent_core::agent::instruct::{instruction, same};
+use regent_core::agent::machine::Event;
+use regent_core::agent::messages::{Ask, HELLO, Instruction};
 use regent_core::authz::{Principal, Role};
 use regent_core::command::{Command, RoleCommand};
-use regent_core::cutover::{CutoverOrder, CutoverReport};
-use regent_core::decide::roles::expected;
-use regent_core::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
+use regent_core::id::{Nonce, Revision, SessionId};
 use regent_core::reply::{Rejection, Reply};
+use regent_core::role::AgentStart;
 use regent_core::role::observe::Observation;
-use regent_core::role::{AgentStart, Directive, Lsn, Proof, Receipt, StopInstant, SyncSet};
-use regent_core::spec::ServiceSpec;
 use regent_core::state::cutover::CutoverChange;
-use regent_core::state::role::plan::is_prepared;
-use regent_core::state::version::REPORTS_LEVEL;
+use regent_core::state::version::{ANNEX_LEVEL, FEATURE_LEVEL, REPORTS_LEVEL};
 use regent_core::time::Micros;
 
 use super::net::End;
 use super::plan::{instance_name, service_name};
 use super::world::{Place, World};
 use crate::agents::machine::{MS, Time};
-
-/// What an agent asks to have committed.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Ask {
-    Start(Box<AgentStart>),
-    Receipt(Box<Receipt>, Option<StopInstant>),
-    Covered { epoch: Epoch, set: Revision },
-    Promoted { epoch: Epoch, timeline: u32, switch: Lsn },
-    Cutover(Box<CutoverReport>),
-}
-
-/// What became of it.
-#[derive(Clone, Debug)]
-pub enum Outcome {
-    Accepted { boot: u64, mark: Revision },
-    Committed { receipt: Option<(Revision, Proof)> },
-    Refused { quarantined: bool, transient: bool },
-}
-
-/// Its row, and what an agent needs to obey it.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Instruction {
-    pub directive: Directive,
-    pub epoch: Epoch,
-    pub set: Option<SyncSet>,
-    pub covered: bool,
-    pub mark: Revision,
-    pub promoted: bool,
-    pub unrouted: bool,
-    pub timeline: u32,
-    pub spec: ServiceSpec,
-    /// Revision of the declaration.
-    pub policy: Revision,
-    pub paused: Option<Revision>,
-    /// The switchover that is announced to its primary.
-    pub prepare: Option<Revision>,
-    /// It is likely to be the next primary.
-    pub expected: bool,
-    pub upstream: Option<InstanceName>,
-    pub cutover: Option<CutoverOrder>,
-}
-
-/// What a node says.
-#[derive(Clone, Debug)]
-pub enum FromNode {
-    /// To the ask with this number; 0 is the hello.
-    Answer(u64, Outcome),
-    Instruction(Rc<Instruction>),
-}
 
 struct Accepted {
     session: SessionId,
@@ -84,7 +33,7 @@ struct Stream {
     life: u64,
     node: usize,
     accepted: Option<Accepted>,
-    told: Option<Rc<Instruction>>,
+    told: Option<Instruction>,
     asks: VecDeque<(u64, Ask)>,
     under_way: bool,
     /// What is sent arrives in the order in which it was sent.
@@ -102,7 +51,7 @@ pub struct Streams {
 
 impl World {
     /// An agent opens a stream with its hello; returns its number.
-    pub fn connect(&mut self, i: usize, life: u64, node: usize, start: AgentStart) -> u64 {
+    pub fn connect(&mut self, i: usize, life: u64, node: usize, start: Box<AgentStart>) -> u64 {
         let id = self.fresh();
         let stream = Stream {
             instance: i,
@@ -116,7 +65,7 @@ impl World {
             down: self.now,
         };
         self.coord.streams.open.insert(id, stream);
-        self.ask(id, 0, Ask::Start(Box::new(start)));
+        self.ask(id, HELLO, Ask::Start(start));
         id
     }
 
@@ -160,7 +109,7 @@ impl World {
         });
     }
 
-    fn down(&mut self, id: u64, message: FromNode) {
+    fn down(&mut self, id: u64, message: Event) {
         let delay = self.delay();
         let Some(stream) = self.coord.streams.open.get_mut(&id) else { return };
         stream.down = stream.down.max(self.now + delay);
@@ -214,27 +163,18 @@ impl World {
         let (i, node) = (stream.instance, stream.node);
         let (service, instance) = (service_name(), instance_name(self.hosts[i].name));
         let by = Principal::new(Role::Agent, format!("s/{instance}"));
+        let level = self.coord.state.cluster().feature_level;
         let command = match ask.clone() {
             Ask::Start(start) => {
-                Command::Role(service, RoleCommand::AcceptStart { instance, start, level: None })
+                let level = (level >= ANNEX_LEVEL).then_some(FEATURE_LEVEL);
+                Command::Role(service, RoleCommand::AcceptStart { instance, start, level })
             }
-            _ if stream.accepted.is_none() => {
-                let refused = Outcome::Refused { quarantined: false, transient: false };
-                return self.down(id, FromNode::Answer(number, refused));
-            }
+            _ if stream.accepted.is_none() => return self.down(id, Event::AskRefused),
             Ask::Receipt(receipt, stopped) => {
-                let level = self.coord.state.cluster().feature_level;
-                match stopped.filter(|_| level >= REPORTS_LEVEL) {
-                    Some(stopped) => Command::Role(
-                        service,
-                        RoleCommand::RecordReceipt { receipt, stopped: Some(stopped) },
-                    ),
-                    None => Command::Role(
-                        service,
-                        RoleCommand::RecordReceipt { receipt, stopped: None },
-                    ),
-                }
+                let stopped = stopped.filter(|_| level >= REPORTS_LEVEL);
+                Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped })
             }
+            Ask::Site(_) => unreachable!("no service of this depth is a site"),
             Ask::Cutover(report) => {
                 Command::Cutover(service, Box::new(CutoverChange::Report(*report)))
             }
@@ -269,18 +209,18 @@ impl World {
     fn asked(&mut self, id: u64, number: u64, ask: &Ask, reply: &Reply) {
         let Some(stream) = self.coord.streams.open.get_mut(&id) else { return };
         stream.under_way = false;
-        let outcome = outcome_of(ask, reply);
-        if let (Ask::Start(start), Outcome::Accepted { .. }) = (ask, &outcome) {
+        let outcome = answer(number, ask, reply);
+        if let (Ask::Start(start), Event::StartAccepted { .. }) = (ask, &outcome) {
             let (session, nonce) = (start.session, start.nonce);
             let since = reply.revision().unwrap_or_default();
             stream.accepted = Some(Accepted { session, nonce, since });
             let i = stream.instance;
             self.twin_is_accepted(i);
         }
-        if matches!(outcome, Outcome::Refused { .. }) {
+        if matches!(outcome, Event::AskRefused | Event::HelloRefused { .. }) {
             self.say(|| format!("refused: {ask:?}: {reply:?}"));
         }
-        self.down(id, FromNode::Answer(number, outcome));
+        self.down(id, outcome);
         self.instruct(id);
         self.serve_ask(id);
     }
@@ -296,65 +236,44 @@ impl World {
         let Some(stream) = self.coord.streams.open.get(&id) else { return };
         let Some(accepted) = &stream.accepted else { return };
         let rows = &self.coord.nodes[stream.node].rows;
-        let (Some(service), Some(role)) = (&rows.service, &rows.role) else { return };
+        let Some(role) = &rows.role else { return };
         let name = self.name_of(stream.instance);
         let Some(row) = role.instances.get(&name) else { return };
         // Rows of before that start know nothing of it. A start that changed nothing is in all rows.
         let has_it = (row.session, row.nonce) == (accepted.session, accepted.nonce);
-        let knows = rows.at >= accepted.since || has_it;
+        let knows = rows.at.1 >= accepted.since || has_it;
         if !knows {
             return;
         }
         if row.nonce != accepted.nonce {
             return self.break_stream(id);
         }
-        let lease = role.lease.as_ref().filter(|lease| lease.session == accepted.session);
-        let holds = role.holder.as_ref() == Some(&name);
-        let newest = rows.operation.as_ref().filter(|(_, row)| is_prepared(row, role));
-        let told = Instruction {
-            directive: row.directive.clone(),
-            epoch: role.epoch,
-            set: role.set.clone(),
-            covered: role.is_covered(),
-            mark: lease.filter(|_| holds).map_or(Revision(0), |lease| lease.lease_revision),
-            promoted: role.promoted.is_some(),
-            unrouted: role.promoted.is_some()
-                && !role.routes_open
-                && role.fence.is_none()
-                && newest.is_none(),
-            timeline: role.timeline,
-            spec: service.spec.clone(),
-            policy: service.changed,
-            paused: role.pause_to_obey(rows.feature_level),
-            prepare: newest.filter(|_| holds).map(|(id, _)| *id),
-            expected: expected(&service.spec, role) == Some(&name),
-            upstream: role.holder.clone(),
-            cutover: rows.cutover.as_ref().map(|row| row.order_for(&name)),
-        };
-        if stream.told.as_deref() == Some(&told) {
+        let Some(told) = instruction(rows, &name, accepted.session) else { return };
+        if stream.told.as_ref().is_some_and(|before| same(before, &told)) {
             return;
         }
-        let told = Rc::new(told);
         if let Some(stream) = self.coord.streams.open.get_mut(&id) {
-            stream.told = Some(Rc::clone(&told));
+            stream.told = Some(told.clone());
         }
-        self.down(id, FromNode::Instruction(told));
+        self.down(id, Event::Instructed(Box::new(told)));
     }
 }
 
-fn outcome_of(ask: &Ask, reply: &Reply) -> Outcome {
+fn answer(number: u64, ask: &Ask, reply: &Reply) -> Event {
+    let refused = |is_quarantined| match number {
+        HELLO => Event::HelloRefused { is_transient: false, is_quarantined },
+        _ => Event::AskRefused,
+    };
     match (ask, reply) {
         (_, Reply::StartAccepted { boot, lease_revision, .. }) => {
-            Outcome::Accepted { boot: *boot, mark: *lease_revision }
+            Event::StartAccepted { boot: *boot, mark: *lease_revision }
         }
         (_, Reply::StartQuarantined { .. })
-        | (_, Reply::Rejected(Rejection::InstanceQuarantined { .. })) => {
-            Outcome::Refused { quarantined: true, transient: false }
-        }
-        (_, Reply::Rejected(_)) => Outcome::Refused { quarantined: false, transient: false },
+        | (_, Reply::Rejected(Rejection::InstanceQuarantined { .. })) => refused(true),
+        (_, Reply::Rejected(_)) => refused(false),
         (Ask::Receipt(receipt, _), _) => {
-            Outcome::Committed { receipt: Some((receipt.fence, receipt.proof)) }
+            Event::AskCommitted { receipt: Some((receipt.fence, receipt.proof)) }
         }
-        _ => Outcome::Committed { receipt: None },
+        _ => Event::AskCommitted { receipt: None },
     }
 }

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
+use clap::ValueEnum;
 use regent_core::agent::Halt;
+use regent_core::agent::machine::Event;
 use regent_core::cutover::{CutoverOrder, Goal, Said, Stage, Staged, Way};
 use regent_core::id::Revision;
 use regent_core::role::Lsn;
 
-use super::Rule;
 use crate::agents::machine::{MS, SECOND, Time};
 use crate::databases::net::End;
 use crate::databases::plan::index_of;
@@ -30,6 +31,30 @@ pub struct Origin {
     pub cutover: Revision,
     /// Its database system. An upgrade makes a new one, and a restore keeps it.
     pub system: u64,
+}
+
+/// A rule of the agent that a run can leave out, to show that the judge notices.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Rule {
+    /// R1: the copy of an upgrade is completed after the primary has stopped in order.
+    CopyAfterStop,
+    /// R2: an older order is refused.
+    OrdersRise,
+    /// R4: an instance reports `Seal` only with a complete copy.
+    SealCompletes,
+}
+
+/// The worker of one start of an agent. Its state is in memory, and must end with the agent (R3).
+#[derive(Debug, Default)]
+pub struct Part {
+    /// The logical upgrade whose copy needs the primary no more.
+    drained: Revision,
+    /// Its newest report.
+    report: Option<(Revision, Stage, Said)>,
+    /// The order that it has begun on; `None`: no node has spoken.
+    task: Option<Option<(Revision, Stage, bool)>>,
+    /// The server of the staged copy runs, so other agents can copy it.
+    serves_copy: bool,
 }
 
 /// The directories beside the data directory, by the number of their cutover.
@@ -76,12 +101,15 @@ fn task(order: &CutoverOrder) -> Option<(Revision, Stage, bool)> {
 
 impl World {
     /// The worker drops its work when the order changes, and begins on the new order.
-    pub(super) fn direct_worker(&mut self, i: usize, order: &CutoverOrder) {
-        let (part, mine) = (&mut self.agent(i).cutover, task(order));
+    pub fn direct_worker(&mut self, i: usize) {
+        let agent = self.agent(i);
+        let Some(order) = agent.machine.cutover() else { return };
+        let (part, mine) = (&mut agent.cutover, task(order));
         let before = part.task.replace(mine);
         if before == Some(mine) {
             return;
         }
+        let order = order.clone();
         let is_new = before.flatten().map(|(id, ..)| id) != Some(order.id);
         // A staged copy that is found during a swap is the service's data.
         if mine.is_none() || is_new && order.stage < Stage::Swap {
@@ -94,10 +122,23 @@ impl World {
         if order.stage == Stage::Check {
             let said = Said::Progress("checks".to_owned());
             self.agent(i).cutover.report = Some((order.id, order.stage, said));
+            self.wake_loop(i);
         }
         let is_long = matches!(order.stage, Stage::Build | Stage::Copy) || self.random.chance(100);
         let wait = self.random.between(MS, if is_long { 1_500 * MS } else { 80 * MS });
-        self.work_after(i, wait, order.clone(), self.now + PATIENCE);
+        self.work_after(i, wait, order, self.now + PATIENCE);
+    }
+
+    fn omits(&self, rule: Rule) -> bool {
+        self.options.omitted == Some(rule)
+    }
+
+    fn wake_loop(&mut self, i: usize) {
+        self.later(0, self.agent_place(i), move |world| {
+            let part = &world.agent(i).cutover;
+            let news = Event::CutoverWorked { drained: part.drained, report: part.report.clone() };
+            world.drive(i, news);
+        });
     }
 
     fn work_after(&mut self, i: usize, wait: Time, order: CutoverOrder, until: Time) {
@@ -132,7 +173,7 @@ impl World {
         };
         self.say(|| format!("{i}: cutover {} ({}): {said:?}", order.id, order.stage));
         self.agent(i).cutover.report = Some((order.id, order.stage, said));
-        self.turn(i);
+        self.wake_loop(i);
     }
 
     fn attempt(&mut self, i: usize, order: &CutoverOrder) -> Attempt {
@@ -158,7 +199,7 @@ impl World {
     }
 
     fn await_halt(&mut self, i: usize, halt: Halt) -> Attempt {
-        wait_until(self.agent(i).cutover.halted == halt)
+        wait_until(self.agent(i).machine.halted() == halt)
     }
 
     fn build(&mut self, i: usize, order: &CutoverOrder) -> Attempt {
@@ -214,6 +255,7 @@ impl World {
     fn complete(&mut self, i: usize, order: &CutoverOrder, way: Way) -> Attempt {
         if self.omits(Rule::CopyAfterStop) {
             self.agent(i).cutover.drained = order.id;
+            self.wake_loop(i);
             return self.await_halt(i, Halt::Server);
         }
         if way == Way::Logical && self.agent(i).cutover.drained != order.id {
@@ -221,6 +263,7 @@ impl World {
             wait_until(self.is_own_primary(i))?;
             self.catch_up(i, order)?;
             self.agent(i).cutover.drained = order.id;
+            self.wake_loop(i);
         }
         self.await_halt(i, Halt::Server)?;
         let host = &self.hosts[i];
