@@ -8,6 +8,7 @@
 //!
 //! - [`id`], [`time`], [`limits`]: the words and the bounds.
 //! - [`command`], [`reply`], [`effect`]: the whole vocabulary between core and shells.
+//! - [`mod@reason`]: refusals, verdicts and outcomes as codes with fields, and their sentences.
 //! - [`spec`]: what a service may be declared as, and how a wrong one is refused.
 //! - [`timing`]: C6, the shortest ttl a cluster can keep.
 //! - [`authz`]: what each role may do (S15); everything else is denied.
@@ -37,6 +38,7 @@ pub mod id;
 pub mod lease;
 pub mod limits;
 pub mod mutant;
+pub mod reason;
 pub mod reply;
 pub mod role;
 pub mod route;

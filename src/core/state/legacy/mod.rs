@@ -1,4 +1,4 @@
-//! The positional formats of feature levels 1 to 17. This module is frozen.
+//! The positional formats and the sentences of feature levels 1 to 17. This module is frozen.
 //!
 //! postcard stores values without names or numbers, so no field could ever be added. Each feature put its
 //! fields where an older release would not read them. These detours are here, and nowhere else.
@@ -7,6 +7,7 @@ pub(in crate::state) mod approval;
 pub mod command;
 pub(crate) mod policy;
 pub(crate) mod report;
+pub(crate) mod sentences;
 pub(in crate::state) mod snapshot;
 
 use postcard::ser_flavors::Flavor;

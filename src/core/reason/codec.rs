@@ -1,0 +1,89 @@
+//! The stored forms of a reason.
+//!
+//! With numbered fields, a text is a CBOR string, and a code is the map `{code: {field: value}}`. The
+//! positional formats have room for a string only, so they get the recorded sentence.
+
+use minicbor::data::Type;
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::{MAX_DEPTH, Reason, Value};
+
+impl<C> Encode<C> for Reason {
+    fn encode<W: encode::Write>(
+        &self,
+        to: &mut Encoder<W>,
+        _: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
+        let Some(code) = self.code() else { return to.str(&self.recorded())?.ok() };
+        to.map(1)?.str(code)?.map(self.fields().len() as u64)?;
+        self.fields().try_for_each(|(name, value)| to.str(name)?.encode(value)?.ok())
+    }
+}
+
+impl<C> Encode<C> for Value {
+    fn encode<W: encode::Write>(
+        &self,
+        to: &mut Encoder<W>,
+        _: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
+        match self {
+            Self::Number(number) => to.u64(*number)?.ok(),
+            Self::Reason(reason) => to.encode(reason)?.ok(),
+            Self::List(values) => to.encode(values)?.ok(),
+        }
+    }
+}
+
+impl<C> Decode<'_, C> for Reason {
+    fn decode(from: &mut Decoder<'_>, _: &mut C) -> Result<Self, decode::Error> {
+        read_reason(from, MAX_DEPTH)
+    }
+}
+
+fn read_reason(from: &mut Decoder<'_>, room: usize) -> Result<Reason, decode::Error> {
+    if from.datatype()? == Type::String {
+        return Ok(from.str()?.into());
+    }
+    let room = one_less(room)?;
+    if from.map()? != Some(1) {
+        return Err(decode::Error::message("a reason has one code"));
+    }
+    let code = from.str()?.to_owned();
+    let fields = (0..definite(from.map()?)?)
+        .map(|_| Ok((from.str()?.to_owned(), read_value(from, room)?)))
+        .collect::<Result<Vec<_>, decode::Error>>()?;
+    Ok(Reason::received(code, fields))
+}
+
+fn read_value(from: &mut Decoder<'_>, room: usize) -> Result<Value, decode::Error> {
+    match from.datatype()? {
+        Type::U8 | Type::U16 | Type::U32 | Type::U64 => from.u64().map(Value::Number),
+        Type::Array => {
+            let room = one_less(room)?;
+            let values = (0..definite(from.array()?)?).map(|_| read_value(from, room));
+            values.collect::<Result<_, _>>().map(Value::List)
+        }
+        _ => read_reason(from, room).map(Value::Reason),
+    }
+}
+
+fn one_less(room: usize) -> Result<usize, decode::Error> {
+    room.checked_sub(1).ok_or_else(|| decode::Error::message("a reason nests too deeply"))
+}
+
+fn definite(length: Option<u64>) -> Result<u64, decode::Error> {
+    length.ok_or_else(|| decode::Error::message("a reason names no length"))
+}
+
+impl Serialize for Reason {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_str(&self.recorded())
+    }
+}
+
+impl<'de> Deserialize<'de> for Reason {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        String::deserialize(from).map(Self::from)
+    }
+}

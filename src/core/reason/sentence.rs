@@ -1,0 +1,135 @@
+//! The one place that turns reasons into sentences.
+//!
+//! A reason has two sentences. **Today's** comes from `english.txt`, and is for people. The **recorded** one
+//! comes from the frozen sentences of `state/legacy`, and is for hashes and older releases. A code that is in
+//! neither list reads `code (field: value)`.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::LazyLock;
+
+use super::{Form, Reason, Value};
+use crate::state::legacy::sentences::FROZEN;
+
+/// Templates by their codes.
+pub(crate) type Catalog = BTreeMap<&'static str, &'static str>;
+
+pub(super) const ENGLISH: &str = include_str!("english.txt");
+
+static RECORDED: LazyLock<Catalog> = LazyLock::new(|| FROZEN.into_iter().flat_map(lines).collect());
+static TODAY: LazyLock<Catalog> =
+    LazyLock::new(|| FROZEN.into_iter().chain([ENGLISH]).flat_map(lines).collect());
+
+/// The lines `code = "template"` of a list of sentences.
+pub(super) fn lines(text: &'static str) -> impl Iterator<Item = (&'static str, &'static str)> {
+    text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| {
+        let (code, quoted) = line.split_once(" = \"")?;
+        Some((code, quoted.strip_suffix('"')?))
+    })
+}
+
+pub(super) fn today(reason: &Reason) -> String {
+    #[cfg(any(test, feature = "mutants"))]
+    assert!(
+        reason.code().is_none() || !guard::is_applying(),
+        "apply reads the sentence of {reason:?}"
+    );
+    worded(&TODAY, reason)
+}
+
+pub(super) fn recorded(reason: &Reason) -> String {
+    worded(&RECORDED, reason)
+}
+
+/// For a frozen code without fields, this is its recorded sentence.
+pub(crate) fn recorded_template(reason: &Reason) -> &'static str {
+    reason.code().and_then(|code| RECORDED.get(code).copied()).unwrap_or_default()
+}
+
+pub(super) fn recorded_value(value: &Value) -> String {
+    let mut text = String::new();
+    write_value(&mut text, &RECORDED, value, "");
+    text
+}
+
+pub(super) fn worded(catalog: &Catalog, reason: &Reason) -> String {
+    let mut text = String::new();
+    write_reason(&mut text, catalog, reason);
+    text
+}
+
+fn write_reason(to: &mut String, catalog: &Catalog, reason: &Reason) {
+    if let Form::Text(text) = &reason.0 {
+        return to.push_str(text);
+    }
+    let code = reason.code().unwrap_or_default();
+    let Some(mut rest) = catalog.get(code).copied() else {
+        return write_fields(to, catalog, reason);
+    };
+    while let Some((words, after)) = rest.split_once('{') {
+        let (place, after) = after.split_once('}').unwrap_or((after, ""));
+        let (name, style) = place.split_once(':').unwrap_or((place, ""));
+        to.push_str(words);
+        if let Some(value) = reason.field(name) {
+            write_value(to, catalog, value, style);
+        }
+        rest = after;
+    }
+    to.push_str(rest);
+}
+
+fn write_fields(to: &mut String, catalog: &Catalog, reason: &Reason) {
+    to.push_str(reason.code().unwrap_or_default());
+    for (index, (name, value)) in reason.fields().enumerate() {
+        to.extend([if index == 0 { " (" } else { ", " }, name, ": "]);
+        write_value(to, catalog, value, "");
+    }
+    if reason.fields().len() > 0 {
+        to.push(')');
+    }
+}
+
+/// The style `?` puts a text in quotes. Any other style is the separator of a list.
+fn write_value(to: &mut String, catalog: &Catalog, value: &Value, style: &str) {
+    match value {
+        Value::Number(number) => drop(write!(to, "{number}")),
+        Value::Reason(reason) if style == "?" => drop(write!(to, "{:?}", worded(catalog, reason))),
+        Value::Reason(reason) => write_reason(to, catalog, reason),
+        Value::List(values) => {
+            for (index, value) in values.iter().enumerate() {
+                if index > 0 {
+                    to.push_str(if style.is_empty() { ", " } else { style });
+                }
+                write_value(to, catalog, value, "");
+            }
+        }
+    }
+}
+
+/// In tests and in the simulator, `apply` panics when it reads today's sentence.
+#[cfg(any(test, feature = "mutants"))]
+pub(crate) mod guard {
+    use std::cell::Cell;
+
+    thread_local!(static IS_APPLYING: Cell<bool> = const { Cell::new(false) });
+
+    /// Lives while an entry is applied.
+    pub(crate) struct Applying(());
+
+    impl Applying {
+        pub(crate) fn begin() -> Self {
+            IS_APPLYING.set(true);
+            Self(())
+        }
+    }
+
+    impl Drop for Applying {
+        fn drop(&mut self) {
+            IS_APPLYING.set(false);
+        }
+    }
+
+    pub(super) fn is_applying() -> bool {
+        IS_APPLYING.get()
+    }
+}

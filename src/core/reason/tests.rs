@@ -1,0 +1,96 @@
+use proptest::prelude::*;
+
+use super::sentence::{self, Catalog};
+use super::*;
+use crate::reason;
+use crate::state::legacy::sentences::FROZEN;
+use crate::state::numbered;
+
+const FROZEN_HASH: u64 = 7_244_314_424_480_886_596;
+
+fn refusal() -> Reason {
+    let reasons = vec![reason!(no_stop_receipt, holder = "a"), reason!(lease_not_lapsed)];
+    reason!(several, reasons)
+}
+
+#[test]
+fn a_template_takes_numbers_names_lists_and_other_reasons() {
+    assert_eq!(refusal().to_string(), "a has not said that it stopped; its lease has not lapsed");
+    assert_eq!(
+        reason!(loss, ms = Some(7), bytes = None).recorded(),
+        "7 ms and about unknown bytes"
+    );
+    assert_eq!(
+        reason!(not_found, what = "service", name = "a\"b"),
+        r#"service "a\"b" does not exist"#
+    );
+}
+
+#[test]
+fn a_text_is_never_read_as_a_template() {
+    assert_eq!(reason!(about, subject = "{why}", why = "{subject"), "{why}: {subject");
+}
+
+#[test]
+fn a_code_of_a_later_release_shows_its_fields() {
+    let later = Reason::received("disk_worn".into(), [("percent".into(), Value::Number(97))]);
+    assert_eq!(later.to_string(), "disk_worn (percent: 97)");
+}
+
+#[test]
+fn a_reworded_reason_keeps_its_stored_bytes_and_its_recorded_sentence() {
+    let reason = reason!(needs_operator);
+    assert_eq!(reason.to_string(), "an operator must repair it");
+    assert_eq!(reason.recorded(), "people have to mend it");
+    assert_eq!(numbered::encode(&reason), b"\xa1\x6eneeds_operator\xa0");
+    assert_eq!(postcard::to_stdvec(&reason).unwrap(), b"\x16people have to mend it");
+}
+
+#[test]
+fn each_code_has_one_frozen_sentence_and_one_of_today() {
+    for lists in [&FROZEN[..], &[sentence::ENGLISH]] {
+        let lines = || lists.iter().copied().flat_map(sentence::lines);
+        let all = lists.iter().flat_map(|list| list.lines());
+        let line_count = all.filter(|line| !line.is_empty() && !line.starts_with('#')).count();
+        assert_eq!(lines().collect::<Catalog>().len(), line_count);
+    }
+}
+
+/// Audit chains and older releases rest on these sentences.
+#[test]
+fn the_frozen_sentences_are_unchanged() {
+    let hash = xxhash_rust::xxh3::xxh3_64(FROZEN.concat().as_bytes());
+    assert_eq!(hash, FROZEN_HASH, "reword a sentence in english.txt instead");
+}
+
+#[test]
+#[should_panic(expected = "apply reads the sentence")]
+fn a_handler_that_reads_a_sentence_is_noticed() {
+    let _applying = sentence::guard::Applying::begin();
+    let _ = refusal().to_string();
+}
+
+#[test]
+fn a_reason_that_nests_too_deeply_keeps_its_sentence_and_can_be_read_back() {
+    let deep =
+        (0..40).fold(refusal(), |inner, _| reason!(several, reasons = [inner, "x".into()][..]));
+    assert_eq!(deep, refusal().recorded().into_owned() + &"; x".repeat(40));
+    let (back, _) = numbered::decode::<Reason>(&numbered::encode(&deep)).unwrap();
+    assert_eq!(numbered::encode(&back), numbered::encode(&deep));
+}
+
+#[test]
+fn the_decoder_refuses_endless_nesting() {
+    let bytes = b"\xa1\x61c\xa1\x61f".repeat(100_000);
+    assert!(numbered::decode::<Reason>(&bytes).is_err());
+}
+
+proptest! {
+    #[test]
+    fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        if let Ok((reason, _)) = numbered::decode::<Reason>(&bytes) {
+            let again = numbered::encode(&reason);
+            prop_assert_eq!(numbered::decode::<Reason>(&again).unwrap(), (reason, 0));
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! The sentences that feature levels 1 to 17 store in place of codes. Audit chains hash them at each level.
+//!
+//! No line of these files may change, and none may be added: `reason/english.txt` has today's wording.
+
+use crate::reason::Reason;
+use crate::state::version::UPKEEP_LEVEL;
+
+/// Lines of the form `code = "template"`.
+pub(crate) const FROZEN: [&str; 3] = [
+    include_str!("sentences/cluster.txt"),
+    include_str!("sentences/roles.txt"),
+    include_str!("sentences/declarations.txt"),
+];
+
+/// `reason` as a cluster at this level stores it. Levels 1 to 8 had other words for five reasons.
+pub(in crate::state) fn at_level(level: u32, reason: Reason) -> Reason {
+    match reason.code().filter(|_| level < UPKEEP_LEVEL) {
+        Some("none") => "nobody".into(),
+        Some("no_leader") => "nobody led".into(),
+        Some("never_granted") => "nobody has been granted the role".into(),
+        Some("commits_may_be_unprotected") => "its commits may wait for nobody".into(),
+        Some("commits_were_unprotected") => "commits waited for nobody".into(),
+        _ => reason,
+    }
+}
