@@ -404,6 +404,7 @@ fn with_details(mut error: CliError, status: &Status) -> CliError {
     let id = status.metadata().get(REQUEST_ID).and_then(|id| id.to_str().ok());
     error.request = id.map(Box::from);
     let Some(refused) = Refused::from_status(status) else { return error };
+    error.reason = refused.reason.map(Box::new);
     if !refused.rule.is_empty() {
         error.rule = Some(refused.rule);
     }

@@ -7,6 +7,8 @@
 use std::error::Error as StdError;
 use std::fmt;
 
+use regent_core::reason::Reason;
+use regent_rpc::convert::reason::reason_out;
 use serde_json::{Value, json};
 
 /// The class of a failure; each has its exit code.
@@ -61,6 +63,8 @@ pub struct CliError {
     pub code: Option<tonic::Code>,
     /// What the node's log calls the request, when a node answered it.
     pub request: Option<Box<str>>,
+    /// The refusal as a code with fields, when the replicated state has refused.
+    pub reason: Option<Box<Reason>>,
 }
 
 impl CliError {
@@ -74,6 +78,7 @@ impl CliError {
             rule: None,
             code: None,
             request: None,
+            reason: None,
         }
     }
     /// A rule said no.
@@ -137,6 +142,7 @@ impl CliError {
             "hint": self.hint,
             "rule": self.rule,
             "request": self.request,
+            "reason": self.reason.as_deref().and_then(reason_out).as_ref().map(crate::render::json::reason),
         }})
     }
 }

@@ -9,6 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::id::{InstanceName, ServiceName};
+use crate::reason::fields_as_text;
 
 /// What a certificate may be.
 #[derive(
@@ -157,6 +158,8 @@ impl fmt::Display for Principal {
         write!(f, "{}/{}", self.role, self.name)
     }
 }
+
+fields_as_text!(Principal);
 
 /// Why a URI names no principal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -9,6 +9,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::MAX_NAME_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::time::WallMs;
 
 /// The days of the week, as people write them. Bit 0 of [`Weekly::days`] is Monday.
@@ -192,24 +194,24 @@ impl When {
     ///
     /// # Errors
     /// What is wrong, and the fix.
-    pub fn check(&self, now: WallMs) -> Result<(), (&'static str, &'static str)> {
+    pub fn check(&self, now: WallMs) -> Result<(), (Reason, Reason)> {
         match self {
             Self::Once(once) if once.until > LAST => {
-                Err(("it ends after the year 9998", "end it sooner"))
+                Err((reason!(window_ends_too_late), reason!(fix_end_sooner)))
             }
             Self::Once(_) if self.next(now).is_none() => {
-                Err(("it never opens", "let it end after its start, and in the future"))
+                Err((reason!(window_never_opens), reason!(fix_window_end)))
             }
             Self::Weekly(it) if it.from_minute >= DAY_MINUTES || it.to_minute > DAY_MINUTES => {
-                Err(("a time is outside the day", "begin before 24:00, and end by 24:00"))
+                Err((reason!(time_outside_day), reason!(fix_time_of_day)))
             }
             Self::Weekly(Weekly { zone, .. })
                 if zone.offsets.len() > MAX_OFFSETS || zone.name.len() > MAX_NAME_BYTES =>
             {
-                Err(("its time zone is too large", "name one such as Europe/Berlin"))
+                Err((reason!(time_zone_too_large), reason!(fix_time_zone)))
             }
             Self::Weekly(_) if self.next(now).is_none() => {
-                Err(("it never opens", "name a day and two times; a whole day is 00:00 to 24:00"))
+                Err((reason!(window_never_opens), reason!(fix_weekly_window)))
             }
             _ => Ok(()),
         }

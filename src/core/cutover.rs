@@ -13,6 +13,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Nonce, Revision, ServiceName};
+use crate::reason::fields_as_text;
 use crate::role::Lsn;
 use crate::time::WallMs;
 
@@ -95,6 +96,8 @@ impl fmt::Display for History {
         write!(f, "{}", self.timeline)
     }
 }
+
+fields_as_text!(History);
 
 impl std::str::FromStr for History {
     type Err = std::num::ParseIntError;

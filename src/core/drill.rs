@@ -1,7 +1,6 @@
 //! The plan of a drill, and what its probe measures (docs/drills.md).
 
 use std::cmp::Reverse;
-use std::fmt;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -9,6 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::calendar::When;
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::{MAX_DRILL_STEPS, MAX_NAME_BYTES};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_reason;
 use crate::spec::{InstanceSpec, Mode, ServiceSpec};
 use crate::time::WallMs;
 
@@ -41,7 +43,7 @@ impl Destination {
         spec: &ServiceSpec,
         primary: &InstanceName,
         is_ready: impl Fn(&InstanceSpec) -> bool,
-    ) -> Result<InstanceName, String> {
+    ) -> Result<InstanceName, Reason> {
         let is_meant = |one: &&InstanceSpec| match self {
             Self::Near => spec.is_near(primary, &one.name),
             Self::Instance(name) => one.name == *name,
@@ -56,9 +58,9 @@ impl Destination {
             .filter(could)
             .max_by_key(|one| (one.priority, Reverse(&one.name)));
         best.map(|one| one.name.clone()).ok_or_else(|| match self {
-            Self::Near => format!("no standby in the region of {primary} can become primary"),
-            Self::Instance(name) => format!("{name} is no standby that can become primary"),
-            Self::Region(region) => format!("no standby in region {region} can become primary"),
+            Self::Near => reason!(no_standby_nearby, primary),
+            Self::Instance(name) => reason!(standby_cannot_lead, instance = name),
+            Self::Region(region) => reason!(no_standby_in_region, region),
         })
     }
 }
@@ -132,31 +134,31 @@ impl Step {
     }
 }
 
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Step {
+    /// The step as a code with fields.
+    pub fn reason(&self) -> Reason {
         match self {
-            Self::Switchover { to: Destination::Near, .. } => f.write_str("switchover"),
-            Self::Switchover { to: Destination::Instance(to), .. } => {
-                write!(f, "switchover to {to}")
+            Self::Switchover { to: Destination::Near, .. } => reason!(step_switchover_near),
+            Self::Switchover { to: Destination::Instance(to), .. } => reason!(step_switchover, to),
+            Self::Switchover { to: Destination::Region(region), .. } => {
+                reason!(step_switchover_to_region, region)
             }
-            Self::Switchover { to: Destination::Region(to), .. } => {
-                write!(f, "switchover to region {to}")
-            }
-            Self::Stay { seconds } => write!(f, "stay for {seconds} s"),
-            Self::Home => f.write_str("home"),
-            Self::Restore { recipe } => write!(f, "restore by the recipe {recipe}"),
+            Self::Stay { seconds } => reason!(step_stay, seconds),
+            Self::Home => reason!(step_home),
+            Self::Restore { recipe } => reason!(step_restore, recipe),
             Self::Strike { fault, instance } => {
-                let at = instance.as_ref().map_or("the primary", InstanceName::as_str);
+                let instance =
+                    instance.as_ref().map_or(reason!(the_primary), |it| it.as_str().into());
                 match fault {
-                    Fault::Kill => write!(f, "kill the postmaster of {at}"),
-                    Fault::Cut { seconds } => {
-                        write!(f, "cut the agent of {at} off for {seconds} s")
-                    }
+                    Fault::Kill => reason!(step_kill, instance),
+                    Fault::Cut { seconds } => reason!(step_cut, instance, seconds),
                 }
             }
         }
     }
 }
+
+fields_as_reason!(Step);
 
 /// What a recovery has to meet; `None`: anything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -171,13 +173,13 @@ pub struct Targets {
 
 impl Targets {
     /// What these figures miss. A loss that is not known misses each target.
-    pub fn missed_by(self, gap_ms: u64, lost_ms: Option<u64>) -> Vec<String> {
+    pub fn missed_by(self, gap_ms: u64, lost_ms: Option<u64>) -> Vec<Reason> {
         let both = [("rto_ms", self.rto_ms, Some(gap_ms)), ("rpo_ms", self.rpo_ms, lost_ms)];
         let missed = both.into_iter().filter_map(|(name, target, value)| match (target?, value) {
             (target, Some(value)) => {
-                (value > target).then(|| format!("{name} is {value}, above {target}"))
+                (value > target).then(|| reason!(target_missed, name, value, target))
             }
-            (_, None) => Some(format!("{name} is not known")),
+            (_, None) => Some(reason!(target_not_measured, name)),
         });
         missed.collect()
     }
@@ -211,10 +213,10 @@ impl Guards {
     }
 
     /// The first of these limits that `worst` passes.
-    pub fn red(self, worst: Self) -> Option<String> {
+    pub fn red(self, worst: Self) -> Option<Reason> {
         let ((name, limit), (_, value)) =
             self.named().into_iter().zip(worst.named()).find(|(limit, value)| value.1 > limit.1)?;
-        Some(format!("the guard {name} is red: {value} is above {limit}"))
+        Some(reason!(guard_red, name, value, limit))
     }
 }
 
@@ -276,7 +278,7 @@ pub struct Plan {
 }
 
 /// A field, what is wrong with it, and the fix.
-pub type Mistake = (String, String, String);
+pub type Mistake = (String, Reason, Reason);
 
 impl Plan {
     /// Whether it restores a backup. Such a plan has no other step.
@@ -294,33 +296,36 @@ impl Plan {
     /// # Errors
     /// The first mistake.
     pub fn check(&self, now: WallMs) -> Result<(), Mistake> {
-        let wrong =
-            |field: &str, problem: &str, fix: &str| Err((field.into(), problem.into(), fix.into()));
+        let wrong = |field: &str, problem, fix| Err((field.to_owned(), problem, fix));
         if self.name.is_empty()
             || self.name.len() > MAX_NAME_BYTES
             || self.name.contains(char::is_control)
         {
-            return wrong("name", "it is no short line of text", "use one such as orders-to-us");
+            return wrong("name", reason!(bad_drill_name), reason!(fix_drill_name));
         }
         if let Some(Err((problem, fix))) = self.window.as_ref().map(|it| it.check(now)) {
             return wrong("window", problem, fix);
         }
         if self.steps.len() > MAX_DRILL_STEPS {
-            return wrong("steps", "there are too many", &format!("use at most {MAX_DRILL_STEPS}"));
+            return wrong("steps", reason!(too_many), reason!(fix_at_most, most = MAX_DRILL_STEPS));
         }
         if self.steps.iter().all(|step| matches!(step, Step::Home | Step::Stay { .. })) {
-            return wrong("steps", "they rehearse nothing", "add a switchover, a kill or a cut");
+            return wrong("steps", reason!(steps_rehearse_nothing), reason!(fix_add_step));
         }
         let is_named = |recipe: &str| (1..=MAX_NAME_BYTES).contains(&recipe.len());
         let is_alone = matches!(&self.steps[..], [Step::Restore { recipe }] if is_named(recipe));
         if self.is_restore() && !is_alone {
-            return wrong("steps", "a restore needs a recipe, and a plan of its own", "split it");
+            return wrong("steps", reason!(restore_not_alone), reason!(fix_split));
         }
         if self.least_ms() > MAX_STAY_MS {
-            return wrong("steps", "they last for more than 6 hours", "stay for less");
+            return wrong("steps", reason!(steps_too_long), reason!(fix_shorter_stay));
         }
         if self.guards.probe_errors_percent > 100 {
-            return wrong("guards.probe_errors_percent", "it is above 100", "use 0 to 100");
+            return wrong(
+                "guards.probe_errors_percent",
+                reason!(above_100),
+                reason!(fix_zero_to_100),
+            );
         }
         let is_long = |step: &Step| match step {
             Step::Strike { fault: Fault::Cut { seconds }, .. } => {
@@ -331,8 +336,8 @@ impl Plan {
         match self.steps.iter().position(is_long) {
             Some(at) => wrong(
                 &format!("steps[{at}].seconds"),
-                "no cut lasts that long",
-                &format!("use 1 to {MAX_CUT_SECONDS}"),
+                reason!(cut_out_of_range),
+                reason!(fix_one_to, most = MAX_CUT_SECONDS),
             ),
             None => Ok(()),
         }
@@ -346,13 +351,15 @@ impl Plan {
         for (at, step) in self.steps.iter().enumerate() {
             let tries: Vec<_> =
                 spec.instances.iter().map(|one| step.aim(spec, &one.name, &one.name)).collect();
-            let longest =
-                tries.iter().filter_map(|it| it.as_ref().err()).max_by_key(|why| why.len());
+            let longest = tries
+                .iter()
+                .filter_map(|it| it.as_ref().err())
+                .max_by_key(|why| why.recorded().len());
             if let Some(why) = longest.filter(|_| tries.iter().all(Result::is_err)) {
                 return Err((
                     format!("steps[{at}]"),
                     why.clone(),
-                    format!("see `regent services show {}`", spec.name),
+                    reason!(fix_see_service, service = spec.name),
                 ));
             }
         }
@@ -370,7 +377,7 @@ impl Step {
         spec: &ServiceSpec,
         primary: &InstanceName,
         home: &InstanceName,
-    ) -> Result<InstanceName, String> {
+    ) -> Result<InstanceName, Reason> {
         match self {
             Self::Switchover { to, unprotected } => {
                 let to = to.choose(spec, primary, |_| true)?;
@@ -378,10 +385,7 @@ impl Step {
                     && spec.peers(&to).next().is_none()
                     && !unprotected
                 {
-                    return Err(format!(
-                        "{to} would have no standby in its region, so no commit would be protected; \
-                         `unprotected = true` in the step allows that"
-                    ));
+                    return Err(reason!(destination_unprotected, instance = to));
                 }
                 Ok(to)
             }
@@ -389,10 +393,9 @@ impl Step {
             Self::Stay { .. } | Self::Restore { .. } | Self::Strike { instance: None, .. } => {
                 Ok(primary.clone())
             }
-            Self::Strike { instance: Some(name), .. } => spec
-                .instance(name)
-                .map(|_| name.clone())
-                .ok_or_else(|| format!("{name} is not declared")),
+            Self::Strike { instance: Some(name), .. } => {
+                spec.instance(name).map(|_| name.clone()).ok_or_else(|| reason!(not_declared, name))
+            }
         }
     }
 }

@@ -4,6 +4,8 @@
 
 use minicbor::{Decode, Decoder, Encode, decode};
 use serde::{Deserialize, Serialize};
+
+use crate::reason::{Field, Value, fields_as_text};
 use std::borrow::Borrow;
 use std::fmt;
 use std::str::FromStr;
@@ -22,6 +24,11 @@ macro_rules! number {
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 self.0.fmt(f)
+            }
+        }
+        impl Field for $name {
+            fn value(&self) -> Value {
+                Value::Number(self.0)
             }
         }
     };
@@ -83,6 +90,8 @@ impl fmt::Display for Incarnation {
     }
 }
 
+fields_as_text!(Incarnation);
+
 /// The fencing token of a lease: ordered, never reused, never going back, not even after a restore
 /// (S3). The field order is the order of comparison.
 #[derive(
@@ -119,6 +128,8 @@ impl fmt::Display for Epoch {
         write!(f, "{}.{}", self.incarnation, self.revision)
     }
 }
+
+fields_as_text!(Epoch);
 
 /// Why a text is not a name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -187,6 +198,7 @@ macro_rules! name {
                 f.write_str(&self.0)
             }
         }
+        fields_as_text!($name);
         impl FromStr for $name {
             type Err = NameError;
             fn from_str(text: &str) -> Result<Self, NameError> {
@@ -266,3 +278,5 @@ impl fmt::Display for Locality {
         write!(f, "{}/{}/{}", self.region, self.zone, self.host)
     }
 }
+
+fields_as_text!(Locality);

@@ -7,6 +7,9 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, Incarnation, NodeId, RenewalNumber, Revision, SessionId};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_text;
 
 /// The answer to one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -91,7 +94,7 @@ pub enum Reply {
     #[n(10)]
     StartQuarantined {
         #[n(0)]
-        why: String,
+        why: Reason,
         #[n(1)]
         revision: Revision,
     },
@@ -125,10 +128,9 @@ pub enum RenewalOutcome {
 }
 
 /// Why a command changed nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub enum Rejection {
     /// There is no such row.
-    #[error("{what} {name:?} does not exist")]
     #[n(0)]
     NotFound {
         #[n(0)]
@@ -137,7 +139,6 @@ pub enum Rejection {
         name: String,
     },
     /// `Expect::Absent` met a row.
-    #[error("{what} {name:?} exists already (revision {revision})")]
     #[n(1)]
     AlreadyExists {
         #[n(0)]
@@ -148,7 +149,6 @@ pub enum Rejection {
         revision: Revision,
     },
     /// `Expect::Revision` met another revision.
-    #[error("{what} {name:?} was changed at revision {found}, not at the expected {expected}")]
     #[n(2)]
     Conflict {
         #[n(0)]
@@ -161,7 +161,6 @@ pub enum Rejection {
         found: Revision,
     },
     /// The command is of an epoch that is over.
-    #[error("epoch {got} is stale: {have} is in force")]
     #[n(3)]
     EpochStale {
         #[n(0)]
@@ -170,21 +169,18 @@ pub enum Rejection {
         got: Epoch,
     },
     /// The session ended, expired, or never was.
-    #[error("session {session} is not open")]
     #[n(4)]
     SessionGone {
         #[n(0)]
         session: SessionId,
     },
     /// The session belongs to another start of the client.
-    #[error("session {session} was opened by another start of this client")]
     #[n(5)]
     NonceStale {
         #[n(0)]
         session: SessionId,
     },
     /// The session belongs to another owner.
-    #[error("session {session} belongs to {owner}")]
     #[n(6)]
     NotOwner {
         #[n(0)]
@@ -193,7 +189,6 @@ pub enum Rejection {
         owner: String,
     },
     /// Another session leads the election, or none does.
-    #[error("session {session} does not hold {election:?}")]
     #[n(7)]
     NotHolder {
         #[n(0)]
@@ -202,9 +197,6 @@ pub enum Rejection {
         session: SessionId,
     },
     /// C6: the cluster could not keep such a short lease through a change of leader.
-    #[error(
-        "a ttl of {ttl_ms} ms is too short: this cluster needs at least {least_ms} ms ({terms})"
-    )]
     #[n(8)]
     TtlTooShort {
         #[n(0)]
@@ -212,30 +204,27 @@ pub enum Rejection {
         #[n(1)]
         least_ms: u64,
         #[n(2)]
-        terms: String,
+        terms: Reason,
     },
     /// A field has a value that cannot be.
-    #[error("{field}: {problem}; {fix}")]
     #[n(9)]
     Invalid {
         #[n(0)]
         field: String,
         #[n(1)]
-        problem: String,
+        problem: Reason,
         #[n(2)]
-        fix: String,
+        fix: Reason,
     },
     /// A bound of `limits` was reached.
-    #[error("{what}: the limit of {limit} is reached")]
     #[n(10)]
     Quota {
         #[n(0)]
-        what: String,
+        what: Reason,
         #[n(1)]
         limit: u64,
     },
     /// The service is quarantined after a broken invariant or an unreadable entry.
-    #[error("service {service:?} is quarantined since revision {since}: {why}")]
     #[n(11)]
     Quarantined {
         #[n(0)]
@@ -243,17 +232,15 @@ pub enum Rejection {
         #[n(1)]
         since: Revision,
         #[n(2)]
-        why: String,
+        why: Reason,
     },
     /// This entry itself broke an invariant or could not be read; it was rolled back.
-    #[error("the entry was rolled back: {why}")]
     #[n(12)]
     Poisoned {
         #[n(0)]
-        why: String,
+        why: Reason,
     },
     /// The command needs members that all know it.
-    #[error("this needs feature level {need}; the cluster is at {have}")]
     #[n(13)]
     FeatureLevel {
         #[n(0)]
@@ -262,14 +249,12 @@ pub enum Rejection {
         have: u32,
     },
     /// The lane already ran a later command.
-    #[error("this command lane already ran number {last}")]
     #[n(14)]
     SerialStale {
         #[n(0)]
         last: u64,
     },
     /// A node's disk or boot counter went back in time: it may not vote.
-    #[error("node {node} came up with an old disk: recorded boot {recorded}, reported {reported}")]
     #[n(15)]
     DiskWentBack {
         #[n(0)]
@@ -280,7 +265,6 @@ pub enum Rejection {
         reported: u64,
     },
     /// Another life of the cluster.
-    #[error("incarnation {got} is not above {have}")]
     #[n(16)]
     IncarnationStale {
         #[n(0)]
@@ -289,7 +273,6 @@ pub enum Rejection {
         got: Incarnation,
     },
     /// The thing is in use.
-    #[error("{what} {name:?} is in use: {by}")]
     #[n(17)]
     InUse {
         #[n(0)]
@@ -297,25 +280,23 @@ pub enum Rejection {
         #[n(1)]
         name: String,
         #[n(2)]
-        by: String,
+        by: Reason,
     },
     /// An instance's disk went back in time, or forgot a pledge: it has no role until cloned anew.
-    #[error("instance {instance:?} is quarantined: {why}")]
     #[n(18)]
     InstanceQuarantined {
         #[n(0)]
         instance: String,
         #[n(1)]
-        why: String,
+        why: Reason,
     },
     /// A rule of the role change says no.
-    #[error("{rule}: {why}")]
     #[n(19)]
     RoleRule {
         #[n(0)]
         rule: RoleRule,
         #[n(1)]
-        why: String,
+        why: Reason,
     },
 }
 
@@ -386,6 +367,8 @@ impl std::fmt::Display for RoleRule {
     }
 }
 
+fields_as_text!(RoleRule);
+
 /// The class of a rejection, for status codes and exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RejectionKind {
@@ -401,7 +384,53 @@ pub enum RejectionKind {
     Quota,
 }
 
+impl std::fmt::Display for Rejection {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.reason().fmt(f)
+    }
+}
+
+impl std::error::Error for Rejection {}
+
 impl Rejection {
+    /// The rejection as a code with fields.
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::NotFound { what, name } => reason!(not_found, what, name),
+            Self::AlreadyExists { what, name, revision } => {
+                reason!(already_exists, what, name, revision)
+            }
+            Self::Conflict { what, name, expected, found } => {
+                reason!(conflict, what, name, expected, found)
+            }
+            Self::EpochStale { have, got } => reason!(epoch_stale, have, got),
+            Self::SessionGone { session } => reason!(session_gone, session),
+            Self::NonceStale { session } => reason!(nonce_stale, session),
+            Self::NotOwner { session, owner } => reason!(not_owner, session, owner),
+            Self::NotHolder { election, session } => reason!(not_holder, election, session),
+            Self::TtlTooShort { ttl_ms, least_ms, terms } => {
+                reason!(ttl_too_short, ttl_ms, least_ms, terms)
+            }
+            Self::Invalid { field, problem, fix } => reason!(invalid, field, problem, fix),
+            Self::Quota { what, limit } => reason!(limit_reached, what, limit),
+            Self::Quarantined { service, since, why } => {
+                reason!(service_quarantined, service, since, why)
+            }
+            Self::Poisoned { why } => reason!(rolled_back, why),
+            Self::FeatureLevel { need, have } => reason!(needs_feature_level, need, have),
+            Self::SerialStale { last } => reason!(serial_stale, last),
+            Self::DiskWentBack { node, recorded, reported } => {
+                reason!(disk_went_back, node, recorded, reported)
+            }
+            Self::IncarnationStale { have, got } => reason!(incarnation_stale, have, got),
+            Self::InUse { what, name, by } => reason!(in_use, what, name, by),
+            Self::InstanceQuarantined { instance, why } => {
+                reason!(instance_quarantined, instance, why)
+            }
+            Self::RoleRule { rule, why } => reason!(role_rule, rule, why),
+        }
+    }
+
     /// The class of this rejection.
     pub fn kind(&self) -> RejectionKind {
         match self {

@@ -30,6 +30,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Locality, PartitionName, ServiceName};
+use crate::reason::Reason;
 use crate::state::legacy;
 use crate::timing::TtlAsk;
 
@@ -344,7 +345,7 @@ pub struct Problem {
     /// Path of the field, as in the TOML file: `instances[1].address`.
     pub field: String,
     /// What is wrong.
-    pub problem: String,
+    pub problem: Reason,
     /// What to do.
-    pub fix: String,
+    pub fix: Reason,
 }

@@ -9,6 +9,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{MAX_PROFILE_MS, MAX_TTL_MS, RHO_PPM};
+use crate::reason;
+use crate::reason::Reason;
 
 /// What the cluster promises about its own speed; part of the replicated state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -67,7 +69,7 @@ impl Timing {
     /// # Errors
     /// Names the field, what is wrong with it and what would be right.
     pub fn check(&self) -> Result<(), TimingError> {
-        let err = |field, problem: String, fix| Err(TimingError { field, problem, fix });
+        let err = |field, problem, fix| Err(TimingError { field, problem, fix });
         for (field, ms) in [
             ("heartbeat_ms", self.heartbeat_ms),
             ("election_min_ms", self.election_min_ms),
@@ -77,45 +79,51 @@ impl Timing {
             ("dial_ms", self.dial_ms),
         ] {
             if ms > MAX_PROFILE_MS {
-                let problem = format!("{ms} is above {MAX_PROFILE_MS}");
-                return err(field, problem, "ten minutes are the most");
+                let problem = reason!(above, value = ms, most = MAX_PROFILE_MS);
+                return err(field, problem, reason!(fix_ten_minutes));
             }
         }
         if self.heartbeat_ms == 0 {
-            return err("heartbeat_ms", "it is 0".into(), "use at least 1");
+            return err("heartbeat_ms", reason!(is_zero), reason!(fix_at_least_one));
         }
         if self.election_min_ms < 3 * self.heartbeat_ms {
             return err(
                 "election_min_ms",
-                format!(
-                    "{} is below three heartbeats of {} ms",
-                    self.election_min_ms, self.heartbeat_ms
+                reason!(
+                    below_three_heartbeats,
+                    election_min_ms = self.election_min_ms,
+                    heartbeat_ms = self.heartbeat_ms
                 ),
-                "raise it or send heartbeats more often",
+                reason!(fix_heartbeats),
             );
         }
         if self.election_max_ms <= self.election_min_ms {
             return err(
                 "election_max_ms",
-                format!(
-                    "{} is not above election_min_ms {}",
-                    self.election_max_ms, self.election_min_ms
+                reason!(
+                    not_above_election_min,
+                    election_max_ms = self.election_max_ms,
+                    election_min_ms = self.election_min_ms
                 ),
-                "twice election_min_ms is usual",
+                reason!(fix_twice_election_min),
             );
         }
         if self.election_min_ms < 3 * self.round_ms {
             return err(
                 "election_min_ms",
-                format!("{} is below three rounds of {} ms", self.election_min_ms, self.round_ms),
-                "use the wan profile, or lower round_ms if the network really is faster",
+                reason!(
+                    below_three_rounds,
+                    election_min_ms = self.election_min_ms,
+                    round_ms = self.round_ms
+                ),
+                reason!(fix_wan_profile),
             );
         }
         if self.commit_tick_ms == 0 || self.commit_tick_ms > self.election_max_ms {
             return err(
                 "commit_tick_ms",
-                format!("{} is not between 1 and election_max_ms", self.commit_tick_ms),
-                "10 to 50 is usual",
+                reason!(tick_out_of_range, commit_tick_ms = self.commit_tick_ms),
+                reason!(fix_usual_tick),
             );
         }
         Ok(())
@@ -183,18 +191,17 @@ impl Timing {
     }
 
     /// The terms of C6 for people, in milliseconds: what a ttl must cover.
-    pub fn terms(&self, ask: &TtlAsk) -> String {
+    pub fn terms(&self, ask: &TtlAsk) -> Reason {
         let need = self.need(ask);
-        format!(
-            "2x{} renewal + {} commit tick + {} election + {} reconnect + {} fence + {} clock drift \
-             = {} ms",
-            ask.renew_interval_ms,
-            self.commit_tick_ms,
-            self.elect_ms(),
-            need.reconnect_ms,
-            ask.fence_budget_ms,
-            need.rho_ms,
-            need.total_ms
+        reason!(
+            ttl_terms,
+            renew_interval_ms = ask.renew_interval_ms,
+            commit_tick_ms = self.commit_tick_ms,
+            elect_ms = self.elect_ms(),
+            reconnect_ms = need.reconnect_ms,
+            fence_budget_ms = ask.fence_budget_ms,
+            rho_ms = need.rho_ms,
+            total_ms = need.total_ms
         )
     }
 
@@ -262,9 +269,9 @@ pub struct TimingError {
     /// Which field.
     pub field: &'static str,
     /// What is wrong.
-    pub problem: String,
+    pub problem: Reason,
     /// What to do.
-    pub fix: &'static str,
+    pub fix: Reason,
 }
 
 #[cfg(test)]

@@ -90,7 +90,7 @@ impl NodeContext {
             "cluster": self.config.cluster,
             "service": service.as_str(),
             "approval": asked.id.0,
-            "question": asked.question,
+            "question": asked.question.to_string(),
             "from": from,
             "candidate": asked.candidate.as_str(),
             "loss_ms": asked.loss.ms,

@@ -330,7 +330,7 @@ impl NodeContext {
             verb,
             resource: resource.to_owned(),
             outcome,
-            reason: reason.to_owned(),
+            reason: reason.into(),
         });
         let until = Instant::now() + Duration::from_secs(3);
         if let Err(error) = self.propose(by.clone(), None, &command, until).await {

@@ -186,7 +186,7 @@ impl Holding {
         }
         let command = Command::Cluster(ClusterCommand::BeginIncarnation {
             incarnation: life.incarnation,
-            reason: life.reason.clone(),
+            reason: life.reason.clone().into(),
             hold_ms: life.hold_ms,
         });
         let entry = Entry::new(life.at, life.by.clone(), None, &command).encode();

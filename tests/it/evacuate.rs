@@ -161,6 +161,6 @@ async fn people_resume_a_move_leave_a_service_out_and_open_the_zone_again() {
     cluster.json(&["resume", "shop-1", "--reason", "done"]);
     says(&format!("moves resume {id}"), "shop-0");
     until("the move of shop-0 alone", async || at_home() == [false, true]).await;
-    says(&format!("moves abort {id} --reason over"), "gave it up");
+    says(&format!("moves abort {id} --reason over"), "aborted it");
     assert_eq!(cluster.json(&["moves", "list"])["moves"][0]["closed"], false);
 }

@@ -7,6 +7,7 @@
 mod config;
 mod manifests;
 mod metrics;
+mod reasons;
 mod texts;
 
 use std::fs;

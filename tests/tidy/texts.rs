@@ -1,19 +1,10 @@
-//! The sentences that `apply` can put into the replicated state stay as the previous release has them.
+//! The frozen sentences are those that the last release without codes puts into the replicated state.
 //!
 //! The golden log of `regent-core` proves that for the refusals that its tests reach. This list has the
 //! others too.
 
 use std::collections::BTreeSet;
 use std::fs;
-
-/// The sources whose texts reach replies, rows or audit records.
-const HASHED: [&str; 5] = [
-    "src/core/state/",
-    "src/core/spec",
-    "src/core/role/",
-    "src/core/reply.rs",
-    "src/core/timing.rs",
-];
 
 /// Literals of the recorded list that no state ever held: texts of a decoder and of a panic.
 const NEVER_STORED: [&str; 2] = ["a table", "{} is no command of a role"];
@@ -44,16 +35,12 @@ fn sentences_below(places: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_state_machine_keeps_the_sentences_of_the_previous_release() {
-    let release = fs::read_to_string(super::root().join("tests/previous")).expect("a file");
-    let dir = super::root().join("src/core/testdata/formats").join(release.trim());
-    let path = dir.join("sentences.txt");
-    if std::env::var_os("REGENT_NEW_FORMATS").is_some() && !path.exists() {
-        let lines = sentences_below(&HASHED).into_iter().map(|it| it + "\n");
-        fs::create_dir_all(&dir).expect("a folder");
-        fs::write(&path, lines.collect::<String>()).expect("a new file");
-    }
-    let (then, now) = (fs::read_to_string(path).expect("a list"), sentences_below(&["src/core/"]));
+fn the_state_machine_keeps_the_sentences_of_the_last_release_without_codes() {
+    let path = super::root().join("src/core/testdata/formats/f81f4ce/sentences.txt");
+    let mut now = sentences_below(&["src/core/"]);
+    let quoted = |(_, template): (String, String)| format!("\"{}\"", template.replace('"', "'"));
+    now.extend(super::reasons::frozen().into_iter().map(quoted).flat_map(|it| sentences(&it)));
+    let then = fs::read_to_string(path).expect("a list");
     let gone: Vec<_> = then
         .lines()
         .filter(|it| !now.contains(*it) && !NEVER_STORED.contains(it))

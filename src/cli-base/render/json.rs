@@ -249,6 +249,30 @@ pub fn work(work: &v1::Work) -> Value {
     })
 }
 
+/// A reason: its code, its fields, and its sentence if it has one. A text without a code is a string.
+pub fn reason(reason: &v1::Reason) -> Value {
+    if reason.code.is_empty() {
+        return json!(reason.text);
+    }
+    let fields: serde_json::Map<_, _> =
+        reason.fields.iter().map(|field| (field.name.clone(), reason_field(field))).collect();
+    let mut object = json!({ "code": reason.code, "fields": fields });
+    if !reason.text.is_empty() {
+        object["text"] = json!(reason.text);
+    }
+    object
+}
+
+fn reason_field(field: &v1::ReasonField) -> Value {
+    use v1::reason_field::Value as Wire;
+    match &field.value {
+        Some(Wire::Number(number)) => json!(number),
+        Some(Wire::Reason(inner)) => reason(inner),
+        Some(Wire::List(list)) => list.items.iter().map(reason_field).collect(),
+        None => Value::Null,
+    }
+}
+
 /// One audit record.
 pub fn audit(record: &v1::AuditRecord) -> Value {
     json!({
@@ -262,6 +286,8 @@ pub fn audit(record: &v1::AuditRecord) -> Value {
         "resource": record.resource,
         "why": record.why,
         "outcome": record.outcome,
+        "why_reason": record.why_reason.as_ref().map(reason),
+        "outcome_reason": record.outcome_reason.as_ref().map(reason),
         "before": text::hex(&record.before),
         "hash": text::hex(&record.hash),
     })

@@ -112,8 +112,8 @@ async fn list(context: &Context, cluster: &Cluster, range: Range) -> Outcome {
                     record.who.clone(),
                     record.what.clone(),
                     record.resource.clone(),
-                    record.outcome.clone(),
-                    record.why.clone(),
+                    record.outcome_reason.as_ref().map_or(&record.outcome, |it| &it.text).clone(),
+                    record.why_reason.as_ref().map_or(&record.why, |it| &it.text).clone(),
                 ]);
             }
             table

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::authz::Verb;
 use crate::id::{Incarnation, NodeId, Nonce};
+use crate::reason::Reason;
 use crate::state::recovery::TierTargets;
 use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL};
 use crate::timing::Timing;
@@ -31,7 +32,7 @@ pub enum ClusterCommand {
         #[n(0)]
         incarnation: Incarnation,
         #[n(1)]
-        reason: String,
+        reason: Reason,
         #[n(2)]
         hold_ms: Option<u64>,
     },
@@ -75,7 +76,7 @@ pub enum ClusterCommand {
         #[n(2)]
         outcome: String,
         #[n(3)]
-        reason: String,
+        reason: Reason,
     },
     /// Attempts that were refused before they became commands (S14).
     #[n(7)]

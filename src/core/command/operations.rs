@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::drill::{Measured, Plan};
 use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
+use crate::reason::Reason;
 use crate::role::{Turn, WorkKind};
 use crate::state::drills;
 use crate::state::moves::{Steer, Wish};
@@ -24,7 +25,7 @@ pub enum WorkCommand {
         #[n(1)]
         instances: BTreeSet<InstanceName>,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// The leader saw that instances are done with it, or another turn begins.
     #[n(1)]
@@ -42,7 +43,7 @@ pub enum WorkCommand {
         #[n(0)]
         work: Revision,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
 }
 
@@ -93,7 +94,7 @@ pub enum MoveCommand {
         #[n(1)]
         steer: Steer,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
 }
 
@@ -128,7 +129,7 @@ pub enum WindowCommand {
         #[n(0)]
         id: Revision,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// The leader begins a scheduled switchover.
     #[n(2)]
@@ -199,7 +200,7 @@ pub enum DrillCommand {
         #[n(1)]
         stays: bool,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
 }
 

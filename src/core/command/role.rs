@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Lapsed;
 use crate::id::{Epoch, InstanceName, Revision};
+use crate::reason::Reason;
 use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Receipt, StopInstant};
 use crate::state::role::question::{Question, Say};
 use crate::state::version::{
@@ -42,7 +43,7 @@ pub enum RoleCommand {
         #[n(1)]
         seen: Epoch,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// Announces a failover that may need people. Its fence comes with the proofs in reach, or with an
     /// approval.
@@ -55,7 +56,7 @@ pub enum RoleCommand {
         #[n(2)]
         seen: Epoch,
         #[n(3)]
-        reason: String,
+        reason: Reason,
     },
     /// Announces a role change for a region. `kind` names the best instance there.
     #[n(4)]
@@ -67,7 +68,7 @@ pub enum RoleCommand {
         #[n(2)]
         seen: Epoch,
         #[n(3)]
-        reason: String,
+        reason: Reason,
     },
     /// The leader would fail over, and asks people because of a freeze.
     #[n(5)]
@@ -81,7 +82,7 @@ pub enum RoleCommand {
         #[n(3)]
         seen: Epoch,
         #[n(4)]
-        reason: String,
+        reason: Reason,
     },
     /// Takes the primary out of the routes before the fence of an announced switchover (S8).
     #[n(6)]
@@ -97,7 +98,7 @@ pub enum RoleCommand {
         #[n(1)]
         seen: Epoch,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// A switchover's standbys are detached, once the holder has resigned.
     #[n(8)]
@@ -113,7 +114,7 @@ pub enum RoleCommand {
         #[n(1)]
         verdict: String,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// What an instance has proved, from its agent. A primary may know when its last process had `stopped`.
     #[n(10)]
@@ -179,7 +180,7 @@ pub enum RoleCommand {
         #[n(0)]
         fence: Revision,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// The sync set changes under one holder; `seen` is the revision of the set before.
     #[n(17)]
@@ -230,7 +231,7 @@ pub enum RoleCommand {
         #[n(3)]
         without_out: bool,
         #[n(4)]
-        question: String,
+        question: Reason,
     },
     /// People answer.
     #[n(22)]
@@ -240,7 +241,7 @@ pub enum RoleCommand {
         #[n(1)]
         granted: bool,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// Asks people about an operation, before its fence or under it.
     #[n(23)]
@@ -258,7 +259,7 @@ pub enum RoleCommand {
         #[n(1)]
         say: Say,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// People keep Regent's hands off a service, or no longer (E5).
     #[n(25)]
@@ -266,7 +267,7 @@ pub enum RoleCommand {
         #[n(0)]
         paused: bool,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// Operators say that the host of an instance is lost for good, and that another one takes its
     /// place (B3).
@@ -275,7 +276,7 @@ pub enum RoleCommand {
         #[n(0)]
         instance: InstanceName,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
 }
 

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName};
+use crate::reason::Reason;
 use crate::spec::{ServiceSpec, Settings};
 use crate::state::recovery::Outage;
 use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL};
@@ -28,7 +29,7 @@ pub enum SpecCommand {
         #[n(0)]
         spec: Box<ServiceSpec>,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
 }
 
@@ -62,7 +63,7 @@ pub enum ServiceCommand {
     #[n(1)]
     ReleaseQuarantine {
         #[n(0)]
-        reason: String,
+        reason: Reason,
     },
     /// Gives a partition to an instance (or to none) under a new epoch.
     #[n(2)]

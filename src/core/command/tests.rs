@@ -4,6 +4,7 @@ use super::*;
 use crate::authz::Principal;
 use crate::id::{Epoch, Incarnation, Nonce, RenewalNumber, SessionId};
 use crate::limits::{MAX_ENTRY_BYTES, MAX_RENEWALS_PER_ENTRY};
+use crate::reason::Reason;
 use crate::role::{HolderInstant, HolderReport, Lsn, Position, Watermark};
 use crate::state::legacy::command::encode;
 use crate::state::version::NUMBERED_LEVEL;
@@ -64,16 +65,19 @@ fn a_command_keeps_the_number_under_which_it_is_in_old_logs() {
     assert_eq!(number(&under), 22);
     let service = || "s".parse().expect("a name");
     let pause =
-        Command::Role(service(), RoleCommand::SetPause { paused: true, reason: String::new() });
+        Command::Role(service(), RoleCommand::SetPause { paused: true, reason: Reason::NONE });
     assert_eq!((number(&pause), pause.level()), (39, 2));
     let full = FullRenewal { renewal: renewal(), report: Some(Box::new(report())) };
     let holders = Command::renew(&[renewal().into(), full], REPORTS_LEVEL);
     assert_eq!((number(&holders), holders.level()), (40, 3));
     let (seen, reason) = (epoch, String::new());
-    let plan = Command::Role(service(), RoleCommand::PlanSwitchover { to: None, seen, reason });
+    let plan = Command::Role(
+        service(),
+        RoleCommand::PlanSwitchover { to: None, seen, reason: reason.into() },
+    );
     assert_eq!((number(&plan), plan.level()), (42, 4));
     let (service, work) = (service(), Revision(1));
-    let end = Command::Work(service, WorkCommand::End { work, reason: String::new() });
+    let end = Command::Work(service, WorkCommand::End { work, reason: Reason::NONE });
     assert_eq!((number(&end), end.level()), (47, 9));
     let service = || "s".parse().expect("a name");
     let candidate = "i".parse().expect("a name");

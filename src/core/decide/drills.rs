@@ -13,6 +13,8 @@ use crate::calendar::Span;
 use crate::command::{Command, DrillCommand, RoleCommand};
 use crate::drill::{Fault, Step};
 use crate::id::{InstanceName, Revision};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{Loss, Phase};
 use crate::state::drills::{Drill, Outcome, Stage, Taken, Turn};
 use crate::state::role::plan;
@@ -99,7 +101,7 @@ fn unfinished_switchover(view: &View<'_>, row: &Drill) -> Option<Command> {
     (fence == last.begun.revision && !is_wanted).then(|| {
         Command::Role(
             service.clone(),
-            RoleCommand::CloseFence { fence, reason: "its drill has stopped".to_owned() },
+            RoleCommand::CloseFence { fence, reason: reason!(drill_stopped) },
         )
     })
 }
@@ -115,20 +117,20 @@ impl Look<'_> {
     fn turn(mut self) -> Option<Turn> {
         let is_silent =
             self.memory.reported.is_some_and(|(_, at)| self.view.now.since(at) >= PROBE_SILENT);
-        let interrupted = |why: &str| Some(Turn::Stop(Outcome::Interrupted, why.to_owned()));
+        let interrupted = |why| Some(Turn::Stop(Outcome::Interrupted, why));
         match (self.row.stage, Health::of(self.view, &self.row.plan.service)) {
             (Stage::Homing, Ok(health)) => self.go_home(&health),
             (Stage::Homing, Err(why)) => Some(Turn::Arrive(Some(why))),
-            _ if is_silent => interrupted("its probe has fallen silent"),
+            _ if is_silent => interrupted(reason!(probe_silent)),
             _ if self.row.plan.is_restore() => None,
             (Stage::Counting, _) if self.age_ms(self.row.since.at) > COUNTED_WITHIN_MS => {
-                interrupted("its probe could not count its rows")
+                interrupted(reason!(probe_cannot_count))
             }
             (Stage::Counting | Stage::Over, _) => None,
-            (_, Err(why)) => interrupted(&why),
+            (_, Err(why)) => interrupted(why),
             (Stage::Waiting, Ok(health)) => self.start(&health),
             (Stage::Steps, Ok(health)) => match (self.incident(), self.row.running()) {
-                (Some(why), _) => interrupted(&why),
+                (Some(why), _) => interrupted(why),
                 (None, Some(taken)) => self.follow(&health, taken),
                 (None, None) => self.next_step(&health),
             },
@@ -140,7 +142,7 @@ impl Look<'_> {
     }
 
     /// `turn`, or a stop once its obstacle has lasted.
-    fn unless_hindered(&mut self, turn: Result<Option<Turn>, String>) -> Option<Turn> {
+    fn unless_hindered(&mut self, turn: Result<Option<Turn>, Reason>) -> Option<Turn> {
         let since = self.memory.hindered.take().unwrap_or(self.view.now);
         turn.unwrap_or_else(|why| {
             self.memory.hindered = Some(since);
@@ -157,10 +159,10 @@ impl Look<'_> {
     fn start(&mut self, health: &Health<'_>) -> Option<Turn> {
         let refuse = |why| Some(Turn::Stop(Outcome::NotStarted, why));
         if !self.is_in_window() {
-            return refuse("its window is closed".to_owned());
+            return refuse(reason!(window_closed));
         }
         let other = self.view.state.drills().iter().find(|(_, row)| row.is_active());
-        let other = other.map(|(id, _)| format!("drill {id} runs"));
+        let other = other.map(|(id, _)| reason!(drill_runs, id));
         if let Some(why) = other.or_else(|| flap_control(self.view, &health.spec.name)) {
             self.memory.hindered = None;
             return if self.row.waits { None } else { refuse(why) };
@@ -169,50 +171,50 @@ impl Look<'_> {
             let measured = &self.row.measured;
             match measured.error.as_str() {
                 "" => Ok((measured.acked_count > 0).then_some(Turn::Start)),
-                error => Err(format!("its probe cannot write: {error}")),
+                error => Err(reason!(probe_cannot_write, error)),
             }
         });
         self.unless_hindered(ready)
     }
 
     /// Whether the service is whole, and people have asked for nothing else.
-    fn is_clear(&self, health: &Health<'_>) -> Result<(), String> {
+    fn is_clear(&self, health: &Health<'_>) -> Result<(), Reason> {
         let state = self.view.state;
         health.is_at_rest()?;
         health.is_unfrozen()?;
         if health.role.paused.is_some() {
-            return Err("the service is paused".to_owned());
+            return Err(reason!(service_paused));
         }
         if let Some((id, _)) = state.moves().iter().find(|(_, row)| row.end.is_none()) {
-            return Err(format!("move {id} runs"));
+            return Err(reason!(move_runs, id));
         }
         let work = state.upkeep().get(&health.spec.name).and_then(|row| row.work.as_ref());
         if work.is_some_and(|work| work.end.is_none()) {
-            return Err("a restart, a reload or a copy is under way".to_owned());
+            return Err(reason!(work_in_progress));
         }
         if state.cutovers().get(&health.spec.name).is_some_and(|row| row.is_open()) {
-            return Err("a restore or an upgrade is under way".to_owned());
+            return Err(reason!(cutover_in_progress));
         }
         health.is_whole()
     }
 
     /// Whether the lag is within its guard, no other service has an incident, and the way home is free.
-    fn can_finish(&self, health: &Health<'_>) -> Result<(), String> {
+    fn can_finish(&self, health: &Health<'_>) -> Result<(), Reason> {
         let (state, plan) = (self.view.state, &self.row.plan);
         if health.lag_ms() > plan.guards.lag_ms {
-            return Err(format!("a standby lags by {} ms, above the guard", health.lag_ms()));
+            return Err(reason!(lag_above_guard, lag_ms = health.lag_ms()));
         }
         let is_failing = |name, role| {
             plan::failover_of(state, name, role).is_some()
                 || role.fence.as_ref().is_some_and(|it| !it.kind.is_planned())
         };
         if let Some((name, _)) = state.roles().iter().find(|(name, role)| is_failing(name, role)) {
-            return Err(format!("a failover of {name} is open"));
+            return Err(reason!(failover_open, name));
         }
         let name = self.row.home.as_ref().map_or(health.primary, |(home, _)| home);
         let home = health.spec.instance(name);
         if !home.is_some_and(|one| health.spec.may_lead(one) && !state.is_closed(&one.locality)) {
-            return Err(format!("there is no way home: {name} may not become primary again"));
+            return Err(reason!(no_way_home, name));
         }
         // A fault can take the role to any instance.
         let left_ms: u64 = plan.steps.iter().skip(self.row.taken.len()).map(Step::least_ms).sum();
@@ -222,31 +224,28 @@ impl Look<'_> {
             .instances
             .iter()
             .find_map(|one| state.freeze_within(&plan.service, &one.name, span));
-        freeze
-            .map_or(Ok(()), |freeze| Err(format!("{freeze} could hold before the primary is home")))
+        freeze.map_or(Ok(()), |freeze| Err(reason!(freeze_ahead, freeze)))
     }
 
-    fn incident(&self) -> Option<String> {
+    fn incident(&self) -> Option<Reason> {
         let (_, started) = self.row.home.as_ref()?;
         let mut all = self.view.state.operations_of(&self.row.plan.service);
         let (id, row) = all.find(|(id, row)| id > started && !self.row.caused(*id, row))?;
-        Some(format!("{} {id} is no part of it: {}", row.kind.name(), row.reason))
+        Some(reason!(foreign_operation, kind = row.kind.name(), id, why = row.reason))
     }
 
     fn next_step(&mut self, health: &Health<'_>) -> Option<Turn> {
         let (step, (home, _)) =
             (self.row.plan.steps.get(self.row.taken.len())?, self.row.home.as_ref()?);
         if !self.is_in_window() && !matches!(step, Step::Home | Step::Stay { .. }) {
-            return Some(Turn::Stop(Outcome::Aborted, "its window has closed".to_owned()));
+            return Some(Turn::Stop(Outcome::Aborted, reason!(window_has_closed)));
         }
         let begin = || match step
             .aim(health.spec, health.primary, home)
             .and_then(|at| begin(health, step, at))
         {
             Ok(turn) => turn,
-            Err(why) => {
-                Turn::Stop(Outcome::Aborted, format!("the step \"{step}\" is not safe: {why}"))
-            }
+            Err(why) => Turn::Stop(Outcome::Aborted, reason!(step_unsafe, step, why)),
         };
         let can_finish = |()| if *step == Step::Home { Ok(()) } else { self.can_finish(health) };
         let turn = self.is_clear(health).and_then(can_finish).map(|()| Some(begin()));
@@ -270,29 +269,27 @@ impl Look<'_> {
             Step::Strike { .. }
                 if health.seen(at).is_none_or(|seen| seen.struck != taken.begun.revision) =>
             {
-                let why = format!(
-                    "the agent of {at} has not confirmed the fault; it may be of an older release"
-                );
+                let why = reason!(fault_unconfirmed, instance = at);
                 return failed(why).filter(|_| age_ms > least_ms + CONFIRMED_WITHIN_MS);
             }
             _ if operation.is_some_and(|it| {
                 it.phase == Phase::GivenUp || it.to.as_ref().is_some_and(|to| to != at)
             }) =>
             {
-                return failed(format!(
-                    "switchover {} has not made {at} primary",
-                    taken.begun.revision
+                return failed(reason!(
+                    switchover_failed,
+                    id = taken.begun.revision,
+                    instance = at
                 ));
             }
             _ => {}
         }
         // A standby that returns from a role change lags until it has caught up.
         match health.is_whole().and_then(|()| {
-            if lag_ms > limit_ms { Err(format!("a standby lags by {lag_ms} ms")) } else { Ok(()) }
+            if lag_ms > limit_ms { Err(reason!(standby_lags, lag_ms)) } else { Ok(()) }
         }) {
             Ok(()) => lag.or(Some(Turn::End)),
-            Err(why) => failed(format!("the service has not recovered from the step: {why}"))
-                .filter(|_| age_ms > WITHIN_MS),
+            Err(why) => failed(reason!(not_recovered, why)).filter(|_| age_ms > WITHIN_MS),
         }
     }
 
@@ -320,13 +317,13 @@ impl Look<'_> {
             if waited_ms > WITHIN_MS
                 || self.row.running().is_some() && since_last_ms < HOME_AGAIN_MS
             {
-                return Err(format!("no switchover to {home} has succeeded"));
+                return Err(reason!(no_switchover_home, home));
             }
             // The switchover itself waits for a standby that lags.
             Ok(Some(Turn::Begin {
                 instance: home.clone(),
                 seen: health.role.epoch,
-                forecast: format!("{home} becomes primary"),
+                forecast: reason!(becomes_primary, home),
             }))
         });
         next.unwrap_or_else(|why| (waited_ms > WITHIN_MS).then_some(Turn::Arrive(Some(why))))
@@ -335,7 +332,7 @@ impl Look<'_> {
 }
 
 /// A step begins only if its forecast needs no person, loses nothing, and leaves a primary that takes writes.
-fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Turn, String> {
+fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Turn, Reason> {
     let (at, primary) = (instance.clone(), health.primary);
     // No fence hook is counted on: a drill must not switch a host off.
     let foresee = |events: &[Event], fates: &[Fate]| {
@@ -372,5 +369,5 @@ fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Tur
             foresee(&[Event::Switchover(at)], &[Fate::Changes])?
         }
     };
-    Ok(Turn::Begin { instance, seen: health.role.epoch, forecast })
+    Ok(Turn::Begin { instance, seen: health.role.epoch, forecast: forecast.into() })
 }

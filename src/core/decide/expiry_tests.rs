@@ -8,6 +8,7 @@ use crate::command::{
 use crate::id::{Incarnation, Locality, Nonce, RenewalNumber, Revision};
 use crate::lease::Rules;
 use crate::limits::MAX_GRANTS_PER_ENTRY;
+use crate::reason::Reason;
 use crate::reply::Reply;
 use crate::time::WallMs;
 use crate::timing::Timing;
@@ -307,7 +308,7 @@ fn reborn() -> (Leader, Incarnation) {
     let mut leader = Leader::new();
     leader.open(0, 500);
     let incarnation = Incarnation { counter: 2, id: 4 };
-    let reason = "restored".to_owned();
+    let reason = Reason::from("restored");
     leader.run(
         0,
         &Command::Cluster(ClusterCommand::BeginIncarnation {

@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use super::roles::View;
 use super::roles::verdict::is_fresh;
 use crate::id::{InstanceName, ServiceName};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
 use crate::role::{Lsn, Position, Watermark};
@@ -55,12 +57,12 @@ pub(super) struct Health<'v> {
 }
 
 impl<'v> Health<'v> {
-    pub fn of(view: &'v View<'v>, name: &ServiceName) -> Result<Self, String> {
-        let service = view.state.services().get(name).ok_or("the service is not declared")?;
+    pub fn of(view: &'v View<'v>, name: &ServiceName) -> Result<Self, Reason> {
+        let service = view.state.services().get(name).ok_or(reason!(service_undeclared))?;
         if service.quarantine.is_some() {
-            return Err("the service is in quarantine".to_owned());
+            return Err(reason!(service_in_quarantine));
         }
-        let role = view.state.roles().get(name).ok_or("no agent of the service has started")?;
+        let role = view.state.roles().get(name).ok_or(reason!(no_agent_started))?;
         let primary = role.holder.as_ref().ok_or("the service has no primary")?;
         Ok(Self { view, spec: &service.spec, role, primary })
     }
@@ -97,10 +99,10 @@ impl<'v> Health<'v> {
     }
 
     /// Whether an instance does its part.
-    pub fn works(&self, name: &InstanceName) -> Result<(), String> {
-        let seen = self.seen(name).ok_or_else(|| format!("{name} is not heard"))?;
+    pub fn works(&self, name: &InstanceName) -> Result<(), Reason> {
+        let seen = self.seen(name).ok_or_else(|| reason!(not_heard, name))?;
         if let Some(found) = seen.conditions.iter().find(|it| !HARMLESS.contains(&it.kind)) {
-            return Err(format!("{name} is impaired: {}", found.detail));
+            return Err(reason!(instance_impaired, name, detail = found.detail));
         }
         let follows = seen
             .receiver
@@ -109,18 +111,18 @@ impl<'v> Health<'v> {
         match (name == self.primary, seen.run) {
             (true, Run::Primary) if self.role.routes_open => Ok(()),
             (false, Run::Standby) if follows || seen.is_delayed() => Ok(()),
-            (true, _) => Err(format!("the primary {name} takes no writes")),
-            (false, _) => Err(format!("{name} does not stream from the primary")),
+            (true, _) => Err(reason!(takes_no_writes, name)),
+            (false, _) => Err(reason!(does_not_stream, name)),
         }
     }
 
     /// Whether the primary runs, and no role change is open.
-    pub fn is_at_rest(&self) -> Result<(), String> {
+    pub fn is_at_rest(&self) -> Result<(), Reason> {
         let fenced = self.role.fence.as_ref().map(|fence| fence.operation);
         if let Some(id) =
             fenced.or_else(|| plan::unfenced(self.view.state, &self.spec.name, self.role))
         {
-            return Err(format!("operation {id} is open"));
+            return Err(reason!(operation_open, id));
         }
         match self.seen(self.primary) {
             Some(seen) if seen.run == Run::Primary && self.role.routes_open => Ok(()),
@@ -129,13 +131,13 @@ impl<'v> Health<'v> {
     }
 
     /// Whether all instances do their parts, and the sync set holds each standby that it should.
-    pub fn is_whole(&self) -> Result<(), String> {
+    pub fn is_whole(&self) -> Result<(), Reason> {
         self.is_at_rest()?;
         self.spec.instances.iter().try_for_each(|one| self.works(&one.name))?;
         let peers = self.peers(self.primary, |_| true);
         match &self.role.set {
             Some(set) if !peers.is_empty() && (set.members != peers || !self.role.is_covered()) => {
-                Err("the sync set is still changing".to_owned())
+                Err(reason!(set_changes))
             }
             _ => Ok(()),
         }
@@ -169,27 +171,27 @@ impl<'v> Health<'v> {
     }
 
     /// Whether a switchover to `to` can begin now, a freeze aside.
-    pub fn can_switch(&self, to: &InstanceName) -> Result<(), String> {
+    pub fn can_switch(&self, to: &InstanceName) -> Result<(), Reason> {
         self.is_at_rest()?;
         self.works(to)?;
         electable(self.spec, self.role, to)?;
         if self.role.paused.is_some() {
-            return Err("the service is paused".to_owned());
+            return Err(reason!(service_paused));
         }
         if self.spec.instance(to).is_some_and(|one| self.view.state.is_closed(&one.locality)) {
-            return Err(format!("{to} is in an area that is evacuated"));
+            return Err(reason!(in_evacuated_area, to));
         }
         if !self.has_standbys(to, |name| name == self.primary || self.works(name).is_ok()) {
-            return Err(format!("{to} would have too few standbys"));
+            return Err(reason!(would_lack_standbys, to));
         }
         Ok(())
     }
 
     /// Whether no freeze covers the service now.
-    pub fn is_unfrozen(&self) -> Result<(), String> {
+    pub fn is_unfrozen(&self) -> Result<(), Reason> {
         self.view
             .state
             .freeze_of(&self.spec.name, self.view.wall)
-            .map_or(Ok(()), |freeze| Err(format!("{freeze} holds")))
+            .map_or(Ok(()), |freeze| Err(reason!(freeze_holds, freeze)))
     }
 }

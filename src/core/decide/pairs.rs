@@ -9,6 +9,7 @@ use super::Decision;
 use super::roles::View;
 use crate::command::Command;
 use crate::id::{Epoch, ServiceName};
+use crate::reason;
 use crate::site::{Side, Stream};
 use crate::state::State;
 use crate::state::pair::PairChange;
@@ -73,7 +74,7 @@ fn next(view: &View<'_>, pair: &Pair, waited: Option<(Wait, u64)>) -> Option<(Pa
     let (state, waited_ms) = (view.state, waited.map_or(0, |(_, ms)| ms));
     if let Some(open) = pair.moving() {
         let is_late = waited_ms >= STAGE_WITHIN_MS + pair.spec.drain_ms + pair.spec.routers_ms;
-        let late = || is_late.then(|| format!("a site has not answered within {waited_ms} ms"));
+        let late = || is_late.then(|| reason!(site_late, waited_ms));
         let reason = state.why_hand_over_is_void(pair).or_else(late)?;
         let text = format!("the hand-over of {} is given up: {reason}", open.partition);
         return Some((PairChange::GiveUp { hand_over: open.id, reason }, text));
@@ -92,6 +93,6 @@ fn next(view: &View<'_>, pair: &Pair, waited: Option<(Wait, u64)>) -> Option<(Pa
     }
     let Some((Wait::Site(side), SILENT_FOR_MS..)) = waited else { return None };
     let lost = pair.spec.sites[side].clone();
-    let reason = format!("{lost} has no primary, and none of its changes arrive");
+    let reason = reason!(site_silent, site = lost);
     Some((PairChange::Ask { lost, reason: reason.clone() }, format!("people are asked: {reason}")))
 }

@@ -5,6 +5,7 @@ use super::health::{Health, Tenure};
 use super::roles::View;
 use crate::calendar::When;
 use crate::command::{Command, WindowCommand};
+use crate::reason;
 use crate::state::windows::WindowKind;
 
 /// The leader's memory between looks.
@@ -52,10 +53,7 @@ impl Schedule {
             };
             let text = format!("{name}: the scheduled switchover {id} is dropped: {why}");
             decision.propose(
-                Command::Window(WindowCommand::End {
-                    id,
-                    reason: format!("it was dropped: {why}"),
-                }),
+                Command::Window(WindowCommand::End { id, reason: reason!(window_dropped, why) }),
                 text,
             );
         }

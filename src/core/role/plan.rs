@@ -6,6 +6,11 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Revision};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_reason;
+use crate::reason::fields_as_text;
+use crate::reason::sentence;
 
 /// Why the primary changes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -88,27 +93,28 @@ pub enum OutProof {
 }
 
 impl OutProof {
-    /// One phrase for people.
-    pub const fn as_str(self) -> &'static str {
+    /// The proof as the API names it. No release rewords this.
+    pub fn as_str(self) -> &'static str {
+        sentence::recorded_template(&self.reason())
+    }
+
+    /// The proof as a code.
+    pub const fn reason(self) -> Reason {
         match self {
-            Self::NoHolder => "there was no holder",
-            Self::Stopped => "it stopped (receipt)",
-            Self::Lapsed => "its armed lease lapsed",
-            Self::NeverActed => "it never acted on its grant",
-            Self::QuorumRevoked => "its replication quorum was revoked",
-            Self::Approved => "an approval named the unproven fence",
-            Self::Resigned => "it resigned (receipt)",
-            Self::HoldLapsed => "its hold limit has passed",
-            Self::SwitchedOff => "a hook verified that its host is off",
+            Self::NoHolder => reason!(out_no_holder),
+            Self::Stopped => reason!(out_stopped),
+            Self::Lapsed => reason!(out_lapsed),
+            Self::NeverActed => reason!(out_never_acted),
+            Self::QuorumRevoked => reason!(out_quorum_revoked),
+            Self::Approved => reason!(out_approved),
+            Self::Resigned => reason!(out_resigned),
+            Self::HoldLapsed => reason!(out_hold_lapsed),
+            Self::SwitchedOff => reason!(out_switched_off),
         }
     }
 }
 
-impl fmt::Display for OutProof {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
+fields_as_reason!(OutProof);
 
 /// Why the candidate holds everything that may have been acknowledged (protocol.md D, COMPLETE).
 #[derive(
@@ -136,24 +142,25 @@ pub enum CompleteProof {
 }
 
 impl CompleteProof {
-    /// One phrase for people.
-    pub const fn as_str(self) -> &'static str {
+    /// The proof as the API names it. No release rewords this.
+    pub fn as_str(self) -> &'static str {
+        sentence::recorded_template(&self.reason())
+    }
+
+    /// The proof as a code.
+    pub const fn reason(self) -> Reason {
         match self {
-            Self::First => "nothing was written before",
-            Self::HoldsResign => "it holds the end of the old primary's shutdown",
-            Self::LastHolder => "it is the last primary itself",
-            Self::Recruits => "it holds the maximum of enough recruits",
-            Self::WithinBound => "the loss bound is within the policy",
-            Self::Approved => "an approval allows the loss",
+            Self::First => reason!(complete_first),
+            Self::HoldsResign => reason!(complete_holds_resignation),
+            Self::LastHolder => reason!(complete_last_holder),
+            Self::Recruits => reason!(complete_recruits),
+            Self::WithinBound => reason!(complete_within_bound),
+            Self::Approved => reason!(complete_approved),
         }
     }
 }
 
-impl fmt::Display for CompleteProof {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
+fields_as_reason!(CompleteProof);
 
 /// What a promotion could lose (protocol.md H).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -177,12 +184,14 @@ impl Loss {
     }
 }
 
-impl fmt::Display for Loss {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let show = |value: Option<u64>| value.map_or("unknown".to_owned(), |v| v.to_string());
-        write!(f, "{} ms and about {} bytes", show(self.ms), show(self.bytes))
+impl Loss {
+    /// The figures as a code with fields.
+    pub fn reason(&self) -> Reason {
+        reason!(loss, ms = self.ms, bytes = self.bytes)
     }
 }
+
+fields_as_reason!(Loss);
 
 /// Consent of people to go on with less than the proofs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -256,3 +265,5 @@ impl fmt::Display for Phase {
         f.write_str(self.as_str())
     }
 }
+
+fields_as_text!(Phase);

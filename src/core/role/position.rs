@@ -10,6 +10,10 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::Epoch;
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_reason;
+use crate::reason::fields_as_text;
 
 /// A byte position in PostgreSQL's WAL; printed as PostgreSQL prints it.
 #[derive(
@@ -35,6 +39,8 @@ impl fmt::Display for Lsn {
         write!(f, "{:X}/{:X}", self.0 >> 32, self.0 & 0xffff_ffff)
     }
 }
+
+fields_as_text!(Lsn);
 
 /// Not two hexadecimal numbers with a slash between them.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -96,11 +102,14 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} (timeline {}, epoch {})", self.end, self.timeline, self.epoch)
+impl Position {
+    /// The position as a code with fields.
+    pub fn reason(&self) -> Reason {
+        reason!(position, end = self.end, timeline = self.timeline, epoch = self.epoch)
     }
 }
+
+fields_as_reason!(Position);
 
 #[cfg(test)]
 mod tests {

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::position::Position;
 use crate::id::{InstanceName, Nonce, Revision};
+use crate::reason::fields_as_text;
 
 /// What a receipt says. A later one of the list says more about the same fence.
 #[derive(
@@ -45,6 +46,8 @@ impl fmt::Display for Proof {
         f.write_str(self.as_str())
     }
 }
+
+fields_as_text!(Proof);
 
 /// One receipt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]

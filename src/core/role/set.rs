@@ -1,12 +1,14 @@
 //! Sync sets: which standbys may acknowledge a commit, and how many must.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, InstanceName, Revision};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_reason;
 
 /// `k` of the members hold a commit before it is acknowledged (protocol.md D). A set without
 /// members is the degraded set: commits wait for no standby, shown as `unprotected`.
@@ -48,19 +50,17 @@ impl SyncSet {
     }
 }
 
-impl fmt::Display for SyncSet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl SyncSet {
+    /// The set as a code with fields.
+    pub fn reason(&self) -> Reason {
         if self.is_degraded() {
-            return f.write_str("none (unprotected)");
+            return reason!(unprotected_set);
         }
-        write!(f, "{} of ", self.k)?;
-        let mut names = self.members.iter();
-        if let Some(first) = names.next() {
-            write!(f, "{first}")?;
-        }
-        names.try_for_each(|name| write!(f, ", {name}"))
+        reason!(sync_set, k = self.k, members = self.members.iter().collect::<Vec<_>>())
     }
 }
+
+fields_as_reason!(SyncSet);
 
 #[cfg(test)]
 mod tests {

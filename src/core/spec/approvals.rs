@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::validate::Problems;
 use super::{LoweredSync, Policy, ServiceSpec, TooFewSync};
 use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES};
+use crate::reason;
 
 /// A shorter time would ask again faster than a person can read the question.
 const LEAST_EXPIRY_MS: u64 = 10_000;
@@ -79,31 +80,31 @@ impl ServiceSpec {
         let Approvals { needed, approvers, expire_ms, .. } = &self.policy.approvals;
         let field = "policy.approvals.approvers";
         if approvers.len() > MAX_APPROVERS {
-            let fix = format!("name at most {MAX_APPROVERS}");
-            return problems.add(field, "it has too many entries", fix);
+            let fix = reason!(fix_name_at_most, most = MAX_APPROVERS);
+            return problems.add(field, reason!(too_many_entries), fix);
         }
         for (at, name) in approvers.iter().enumerate() {
             problems.text(field, name, MAX_NAME_BYTES);
             if name.is_empty() || name.contains('/') {
-                let fix = "write the name in the certificate without its role, such as \"ann\"";
-                problems.add(field, format!("{name:?} is no name of a person"), fix);
+                let fix = reason!(fix_approver_name);
+                problems.add(field, reason!(no_person, name), fix);
             } else if approvers[..at].contains(name) {
-                problems.add(field, format!("{name:?} is named twice"), "remove one");
+                problems.add(field, reason!(named_twice, name), reason!(fix_remove_one));
             }
         }
         let most = if approvers.is_empty() { MAX_APPROVERS } else { approvers.len() };
         if !(1..=most).contains(&(*needed as usize)) {
-            let problem = format!("{needed} people cannot decide a question");
-            problems.add("policy.approvals.needed", problem, format!("use 1 to {most}"));
+            let problem = reason!(needed_out_of_range, needed);
+            problems.add("policy.approvals.needed", problem, reason!(fix_one_to, most));
         }
         let limit_ms = self.policy.placement.hold_limit_ms;
         let least_ms = LEAST_EXPIRY_MS.max(limit_ms.saturating_mul(2));
         if (1..least_ms).contains(expire_ms) {
-            let problem = "an approval could expire before it can be used";
+            let problem = reason!(expires_too_soon);
             problems.add(
                 "policy.approvals.expire_ms",
                 problem,
-                format!("use 0, or at least {least_ms}"),
+                reason!(fix_zero_or_at_least, least = least_ms),
             );
         }
     }

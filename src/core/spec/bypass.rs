@@ -4,6 +4,7 @@
 //! that an earlier release stored must still load, and the agents override its settings.
 
 use super::{Parameters, Problem, ServiceSpec, Settings};
+use crate::reason;
 
 /// How an agent keeps a setting from acting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,8 +92,8 @@ impl Settings {
             };
             problems.extend(BYPASSES.iter().filter(is_new).map(|it| Problem {
                 field: format!("{place}.parameters.{}", it.name),
-                problem: format!("with this parameter {}", it.effect),
-                fix: "leave it out: Regent manages recovery and roles".to_owned(),
+                problem: reason!(parameter_bypasses, effect = it.effect),
+                fix: reason!(fix_omit_bypass),
             }));
         }
         problems

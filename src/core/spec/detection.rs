@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use super::ServiceSpec;
 use super::validate::Problems;
 use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::time::Micros;
 
 /// The longest wait of each kind.
@@ -83,10 +85,10 @@ impl ServiceSpec {
         let check = self.policy.check.as_deref();
         ranges.extend(check.map(|it| ("check.timeout_ms", it.timeout_ms, 100, 60_000)));
         for (key, value, least, most) in ranges {
-            let more = if key.ends_with("host_ms") { "; for more, raise ttl_ms" } else { "" };
+            let more = if key.ends_with("host_ms") { reason!(fix_raise_ttl) } else { Reason::NONE };
             if !(least..=most).contains(&value) {
-                let fix = format!("use {least} to {most}{more}");
-                problems.add(format!("policy.{key}"), format!("{value} is out of range"), fix);
+                let fix = reason!(fix_range, least, most, more);
+                problems.add(format!("policy.{key}"), reason!(value_out_of_range, value), fix);
             }
         }
         let Some(check) = check else { return };
@@ -96,15 +98,14 @@ impl ServiceSpec {
             ("query", &check.query, MAX_TEXT_BYTES),
         ] {
             if text.trim().is_empty() || text.len() > most || text.contains('\0') {
-                let (field, fix) =
-                    (format!("policy.check.{key}"), format!("use 1 to {most} bytes"));
-                problems.add(field, "it is missing or too long", fix);
+                let (field, fix) = (format!("policy.check.{key}"), reason!(fix_byte_range, most));
+                problems.add(field, reason!(missing_or_too_long), fix);
             }
         }
         // These roles can promote a server, and read each file.
         if check.user.starts_with("regent_") {
-            let fix = "name a role with the rights of the application";
-            problems.add("policy.check.user", "the name is reserved for Regent's own roles", fix);
+            let fix = reason!(fix_application_role);
+            problems.add("policy.check.user", reason!(role_reserved), fix);
         }
     }
 }

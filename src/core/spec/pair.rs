@@ -9,6 +9,8 @@ use super::validate::Problems;
 use super::{Engine, Mode, Problem, ServiceSpec, TopologyKind};
 use crate::id::{PartitionName, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_PAIR_PARTITIONS, MAX_PAIR_TABLES, MAX_TEXT_BYTES};
+use crate::reason;
+use crate::reason::Reason;
 use crate::site::Side;
 
 /// PostgreSQL cuts longer names.
@@ -91,29 +93,41 @@ impl PairSpec {
         let mut problems = Problems::default();
         problems.text("description", &self.description, MAX_TEXT_BYTES);
         if self.sites[0] == self.sites[1] || self.sites.contains(&self.name) {
-            problems.add("sites", "a name is used twice", "name two other services");
+            problems.add("sites", reason!(name_used_twice), reason!(fix_other_services));
         }
         for (field, name) in [("database", &self.database), ("column", &self.column)] {
             problems.text(field, name, MAX_SQL_NAME_BYTES);
             if name.is_empty() {
-                problems.add(field, "it is missing", "write its name as PostgreSQL has it");
+                problems.add(field, reason!(missing), reason!(fix_sql_name));
             }
         }
         if self.database == "postgres" {
-            let problem = "Regent keeps its own tables in the database postgres";
-            problems.add("database", problem, "give the application another one");
+            let problem = reason!(database_reserved);
+            problems.add("database", problem, reason!(fix_other_database));
         }
         for (field, tables) in [("shared", &self.shared), ("local", &self.local)] {
             if tables.len() > MAX_PAIR_TABLES {
-                problems.add(field, "it is too long", format!("name at most {MAX_PAIR_TABLES}"));
+                problems.add(
+                    field,
+                    reason!(too_long),
+                    reason!(fix_name_at_most, most = MAX_PAIR_TABLES),
+                );
             }
             tables.iter().for_each(|name| problems.text(field, name, MAX_NAME_BYTES));
         }
         if !(1..=MAX_WAIT_MS).contains(&self.drain_ms) {
-            problems.add("drain_ms", "it is out of range", format!("use 1 to {MAX_WAIT_MS}"));
+            problems.add(
+                "drain_ms",
+                reason!(out_of_range),
+                reason!(fix_one_to, most = MAX_WAIT_MS),
+            );
         }
         if self.routers_ms > MAX_WAIT_MS {
-            problems.add("routers_ms", "it is out of range", format!("use 0 to {MAX_WAIT_MS}"));
+            problems.add(
+                "routers_ms",
+                reason!(out_of_range),
+                reason!(fix_zero_to, most = MAX_WAIT_MS),
+            );
         }
         self.check_partitions(&mut problems);
         problems.into_list()
@@ -122,45 +136,49 @@ impl PairSpec {
     fn check_partitions(&self, problems: &mut Problems) {
         let count = self.partitions.len();
         if !(1..=MAX_PAIR_PARTITIONS).contains(&count) {
-            let fix = format!("declare 1 to {MAX_PAIR_PARTITIONS}");
-            return problems.add("partitions", format!("there are {count}"), fix);
+            let fix = reason!(fix_declare_one_to, most = MAX_PAIR_PARTITIONS);
+            return problems.add("partitions", reason!(there_are, found = count), fix);
         }
         let (mut names, mut values) = (BTreeSet::new(), BTreeSet::new());
         for (at, one) in self.partitions.iter().enumerate() {
             let field = |key: &str| format!("partitions[{at}].{key}");
             let (name, most) = (one.name.as_str(), MAX_NAME_BYTES);
             if name.contains('/') || self.name.as_str().len() + name.len() >= most {
-                let fix = format!("use no slash, and at most {most} bytes for PAIR/PARTITION");
-                problems.add(field("name"), "it cannot be part of a route's name", fix);
+                let fix = reason!(fix_partition_name, most);
+                problems.add(field("name"), reason!(no_route_name), fix);
             } else if !names.insert(name) {
-                problems.add(field("name"), format!("{name} is declared twice"), "remove one");
+                problems.add(field("name"), reason!(declared_twice, name), reason!(fix_remove_one));
             }
             if i32::try_from(one.value).is_err() {
-                problems.add(field("value"), "it is no integer of PostgreSQL", "use a smaller one");
+                problems.add(field("value"), reason!(no_sql_integer), reason!(fix_smaller));
             } else if !values.insert(one.value) {
-                problems.add(field("value"), "another partition has it", "give each its own");
+                problems.add(
+                    field("value"),
+                    reason!(value_of_other_partition),
+                    reason!(fix_own_value),
+                );
             }
             if self.side_of(&one.home).is_none() {
-                let fix = format!("use {} or {}", self.sites[0], self.sites[1]);
-                problems.add(field("home"), format!("{} is no site", one.home), fix);
+                let fix = reason!(fix_either, first = self.sites[0], second = self.sites[1]);
+                problems.add(field("home"), reason!(no_site, service = one.home), fix);
             }
         }
         if !self.shared.is_empty() && !values.contains(&Self::SHARED) {
-            let fix = "add a partition with value = 0: its owner writes them";
-            problems.add("shared", "no partition stands for these tables", fix);
+            let fix = reason!(fix_shared_partition);
+            problems.add("shared", reason!(no_shared_partition), fix);
         }
     }
 }
 
 impl ServiceSpec {
     /// Why this service cannot be a site, and what to change.
-    pub fn unfit_as_site(&self) -> Option<(&'static str, &'static str)> {
+    pub fn unfit_as_site(&self) -> Option<(Reason, Reason)> {
         if self.topology != TopologyKind::ActivePassive || self.engine != Engine::Postgres {
-            Some(("is no active-passive service of PostgreSQL", "declare it as one"))
+            Some((reason!(site_not_postgres), reason!(fix_declare_postgres)))
         } else if self.policy.mode != Mode::Quorum {
-            Some(("could lose rows that the other site has", "use mode = \"quorum\""))
+            Some((reason!(site_may_lose_rows), reason!(fix_quorum_mode)))
         } else if self.policy.placement.hold_limit_ms == 0 {
-            Some(("would write on without an end if it is cut off", "set policy.hold_limit_ms"))
+            Some((reason!(site_without_hold_limit), reason!(fix_hold_limit)))
         } else {
             None
         }

@@ -10,6 +10,7 @@ use super::{InstanceSpec, Mode, Policy, ServiceSpec};
 use crate::id::InstanceName;
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TTL_MS};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
 use crate::state::version::REGIONS_LEVEL;
 
 /// A service over regions. The default is that of releases without these keys: one region, or no difference
@@ -205,43 +206,43 @@ impl ServiceSpec {
             if self.policy.mode == Mode::Lease {
                 problems.add(
                     "policy.sync_scope",
-                    "in lease mode no commit waits for a standby",
-                    "leave it out, or use mode = \"quorum\"",
+                    reason!(lease_mode_has_no_scope),
+                    reason!(fix_omit_or_quorum),
                 );
             } else if self.regions().contains("") {
                 problems.add(
                     "policy.sync_scope",
-                    "an instance does not say in which region it is",
-                    "name locality.region of each instance",
+                    reason!(region_unnamed),
+                    reason!(fix_name_regions),
                 );
             } else if sync_scope == SyncScope::Regions && self.regions().len() < 2 {
                 problems.add(
                     "policy.sync_scope",
-                    "\"any\" waits for another region, and all instances are in one",
-                    "declare an instance elsewhere, or use \"region\"",
+                    reason!(one_region_only),
+                    reason!(fix_second_region),
                 );
             }
         }
         let ttl_ms = self.policy.ttl_ms;
         if hold_limit_ms > 0 && level < REGIONS_LEVEL {
             // Members of the release before refuse it in these words, and replies are part of the state.
-            let problem = "this release knows no limit yet";
-            problems.add("policy.hold_limit_ms", problem, "leave it out, or use 0");
+            let problem = reason!(hold_limit_unknown);
+            problems.add("policy.hold_limit_ms", problem, reason!(fix_omit_or_zero));
         } else if hold_limit_ms > 0 && self.policy.mode == Mode::Lease {
-            let problem = "in lease mode the primary ends with its lease";
-            problems.add("policy.hold_limit_ms", problem, "leave it out");
+            let problem = reason!(lease_mode_has_no_hold);
+            problems.add("policy.hold_limit_ms", problem, reason!(fix_omit));
         } else if hold_limit_ms > 0 && !(ttl_ms..=MAX_TTL_MS).contains(&hold_limit_ms) {
-            let problem = "a hold lasts at least as long as the lease, and at most a day";
-            let fix = format!("use {ttl_ms} to {MAX_TTL_MS}, or 0 for no limit");
+            let problem = reason!(hold_limit_out_of_range);
+            let fix = reason!(fix_hold_range, least = ttl_ms, most = MAX_TTL_MS);
             problems.add("policy.hold_limit_ms", problem, fix);
         }
         if on_rpo == OnRpo::Block {
-            let problem = "this release reports an old region, and does not block writes for it";
-            problems.add("policy.on_rpo", problem, "use \"alarm\"");
+            let problem = reason!(rpo_cannot_block);
+            problems.add("policy.on_rpo", problem, reason!(fix_alarm));
         }
         if tier > LAST_TIER {
-            let problem = format!("{tier} is no tier");
-            problems.add("policy.tier", problem, "use 0 (the most important) to 9");
+            let problem = reason!(no_tier, tier);
+            problems.add("policy.tier", problem, reason!(fix_tier_range));
         }
         self.check_regions(problems);
     }
@@ -253,14 +254,14 @@ impl ServiceSpec {
         {
             let field = format!("policy.{field}");
             if list.len() > MAX_INSTANCES {
-                let fix = format!("name at most {MAX_INSTANCES}");
-                problems.add(&field, "it has too many entries", fix);
+                let fix = reason!(fix_name_at_most, most = MAX_INSTANCES);
+                problems.add(&field, reason!(too_many_entries), fix);
                 return;
             }
             for (at, name) in list.iter().enumerate() {
                 problems.text(&field, name, MAX_NAME_BYTES);
                 if list[..at].contains(name) {
-                    problems.add(&field, format!("{name:?} is named twice"), "remove one");
+                    problems.add(&field, reason!(named_twice, name), reason!(fix_remove_one));
                 }
             }
         }
@@ -272,8 +273,8 @@ impl ServiceSpec {
             let known: Vec<_> = regions.iter().copied().collect();
             problems.add(
                 "policy.primary_regions",
-                format!("no instance in {region:?} may become primary"),
-                format!("declare one there, or name a region of {}", known.join(", ")),
+                reason!(region_cannot_lead, region),
+                reason!(fix_region_with_instance, regions = known),
             );
         }
         for (at, one) in self.instances.iter().enumerate() {
@@ -282,8 +283,8 @@ impl ServiceSpec {
             if !is_allowed && !leaves_out(Mutant::DataRegions) {
                 problems.add(
                     format!("instances[{at}].locality.region"),
-                    format!("{} would be a copy in {region:?}, outside data_regions", one.name),
-                    "put it elsewhere, or ask an admin to allow the region",
+                    reason!(outside_data_regions, instance = one.name, region),
+                    reason!(fix_data_regions),
                 );
             }
         }
@@ -296,27 +297,28 @@ impl ServiceSpec {
         match self.policy.placement.sync_scope {
             SyncScope::Everywhere => warnings.add(
                 "policy.sync_scope",
-                "any region acknowledges: a cut line between regions can delay local failovers",
-                "use \"region\", or \"any\" to lose nothing with a region",
+                reason!(any_region_acknowledges),
+                reason!(fix_sync_scope),
             ),
             SyncScope::Regions => {}
             SyncScope::Region => {
                 if self.policy.placement.hold_limit_ms == 0 {
                     warnings.add(
                         "policy.hold_limit_ms",
-                        "a region that is cut off writes on without an end, so its loss has no bound",
-                        "use 90000, if writes may stop after 90 s without the nodes",
+                        reason!(loss_without_bound),
+                        reason!(fix_usual_hold_limit),
                     );
                 }
                 for one in self.instances.iter().filter(|one| self.may_lead(one)) {
                     if self.peers(&one.name).next().is_none() {
                         warnings.add(
                             "policy.sync_scope",
-                            format!(
-                                "{} is alone in {:?}: as primary, its commits wait for no standby",
-                                one.name, one.locality.region
+                            reason!(
+                                alone_in_region,
+                                instance = one.name,
+                                region = one.locality.region
                             ),
-                            "declare a second instance there, or switch back soon",
+                            reason!(fix_second_instance),
                         );
                     }
                 }

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Problem, ServiceSpec};
 use crate::id::InstanceName;
+use crate::reason;
+use crate::reason::Reason;
 use crate::state::version::{DETECTION_LEVEL, FEATURE_LEVEL};
 
 /// The most parameters or rules of one list.
@@ -22,42 +24,42 @@ const MAX_LINE_BYTES: usize = 4_096;
 pub type Parameters = BTreeMap<String, String>;
 
 /// Parameters that Regent sets itself, and where their users say what they want.
-const RESERVED: [(&str, &str); 33] = [
+static RESERVED: [(&str, Reason); 33] = [
     ("archive_recovery_end_command", NEVER),
-    ("cluster_name", "leave it out: it has no meaning for Regent, and instances differ"),
+    ("cluster_name", reason!(fix_omit_cluster_name)),
     ("config_file", NEVER),
-    ("data_directory", "set postgres.data_dir in the agent's file"),
+    ("data_directory", reason!(fix_set_data_dir)),
     ("external_pid_file", NEVER),
     ("fsync", NEVER),
     ("full_page_writes", NEVER),
-    ("hba_file", "write access = [...] into [postgresql]"),
+    ("hba_file", reason!(fix_write_access)),
     ("hot_standby", NEVER),
-    ("ident_file", "edit pg_ident.conf in the data directory"),
-    ("listen_addresses", "set postgres.listen_host in the agent's file"),
-    ("max_replication_slots", "set postgres.max_senders in the agent's file"),
-    ("max_slot_wal_keep_size", "set postgres.slot_keep_mib in the agent's file"),
-    ("max_wal_senders", "set postgres.max_senders in the agent's file"),
+    ("ident_file", reason!(fix_edit_ident)),
+    ("listen_addresses", reason!(fix_set_listen_host)),
+    ("max_replication_slots", reason!(fix_set_max_senders)),
+    ("max_slot_wal_keep_size", reason!(fix_set_slot_keep)),
+    ("max_wal_senders", reason!(fix_set_max_senders)),
     ("password_encryption", NEVER),
-    ("port", "set postgres.port in the agent's file"),
+    ("port", reason!(fix_set_port)),
     ("primary_conninfo", NEVER),
     ("primary_slot_name", NEVER),
     ("recovery_target_timeline", NEVER),
-    ("reserved_connections", "put it into postgresql.conf of each host"),
+    ("reserved_connections", reason!(fix_host_configuration)),
     ("restart_after_crash", NEVER),
-    ("restore_command", "set postgres.restore_command in the agent's file"),
-    ("ssl", "set [postgres.tls] in the agent's file"),
-    ("ssl_cert_file", "set [postgres.tls] in the agent's file"),
-    ("ssl_key_file", "set [postgres.tls] in the agent's file"),
-    ("synchronous_commit", "set policy.mode and policy.sync_standbys"),
-    ("synchronous_standby_names", "set policy.sync_standbys"),
+    ("restore_command", reason!(fix_set_restore_command)),
+    ("ssl", reason!(fix_set_tls)),
+    ("ssl_cert_file", reason!(fix_set_tls)),
+    ("ssl_key_file", reason!(fix_set_tls)),
+    ("synchronous_commit", reason!(fix_set_mode)),
+    ("synchronous_standby_names", reason!(fix_set_sync_standbys)),
     ("track_activities", NEVER),
-    ("unix_socket_directories", "set postgres.socket_dir in the agent's file"),
-    ("wal_keep_size", "set postgres.wal_keep_mib in the agent's file"),
-    ("wal_level", "set postgres.wal_level in the agent's file"),
+    ("unix_socket_directories", reason!(fix_set_socket_dir)),
+    ("wal_keep_size", reason!(fix_set_wal_keep)),
+    ("wal_level", reason!(fix_set_wal_level)),
     ("wal_log_hints", NEVER),
     ("wal_retrieve_retry_interval", NEVER),
 ];
-const NEVER: &str = "leave it out: Regent sets it";
+const NEVER: Reason = reason!(fix_omit_managed);
 
 /// All of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -118,23 +120,23 @@ impl Settings {
     /// The same in a cluster of this feature level.
     pub fn validate_at(&self, spec: &ServiceSpec, level: u32) -> Vec<Problem> {
         let mut problems = Vec::new();
-        let mut add = |field: String, problem: &str, fix: &str| {
-            problems.push(Problem { field, problem: problem.to_owned(), fix: fix.to_owned() });
+        let mut add = |field: String, problem, fix| {
+            problems.push(Problem { field, problem, fix });
         };
         check("postgresql.parameters", &self.parameters, level, &mut add);
         let rules = self.access.iter().flatten();
         if rules.clone().count() > MAX_LINES {
-            add("postgresql.access".to_owned(), "it has too many rules", "use at most 500");
+            add("postgresql.access".to_owned(), reason!(too_many_rules), reason!(fix_at_most_500));
         }
         for (at, rule) in rules.enumerate().filter(|(_, rule)| !is_line(rule)) {
             let _ = rule;
             let field = format!("postgresql.access[{at}]");
-            add(field, "it has a line break or is too long", "write one rule a line");
+            add(field, reason!(rule_not_one_line), reason!(fix_one_rule_a_line));
         }
         for (name, own) in &self.instances {
             let Some(at) = spec.instances.iter().position(|one| one.name == *name) else {
                 let field = format!("postgresql.instances.{name}");
-                add(field, "there is no such instance", "declare it under [[instances]]");
+                add(field, reason!(no_such_instance), reason!(fix_declare_instance));
                 continue;
             };
             check(&format!("instances[{at}].parameters"), &own.parameters, level, &mut add);
@@ -143,8 +145,8 @@ impl Settings {
         let others = spec.instances.iter().filter(can_be).count();
         let needed = spec.policy.min_sync_standbys as usize + 1;
         if !self.never_sync().is_empty() && others < needed {
-            let problem = "too few instances are left that commits can wait for";
-            add("instances".to_owned(), problem, "take never_sync from one, or add an instance");
+            let problem = reason!(too_few_sync_candidates);
+            add("instances".to_owned(), problem, reason!(fix_never_sync));
         }
         problems
     }
@@ -158,21 +160,21 @@ fn check(
     place: &str,
     parameters: &Parameters,
     level: u32,
-    add: &mut impl FnMut(String, &str, &str),
+    add: &mut impl FnMut(String, Reason, Reason),
 ) {
     if parameters.len() > MAX_LINES {
-        add(place.to_owned(), "it has too many parameters", "use at most 500");
+        add(place.to_owned(), reason!(too_many_parameters), reason!(fix_at_most_500));
     }
     for (name, value) in parameters {
         let field = format!("{place}.{name}");
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._".contains(c);
         let is_free = name == "password_encryption" && level >= DETECTION_LEVEL;
         if let Some((_, fix)) = RESERVED.iter().find(|(reserved, _)| reserved == name && !is_free) {
-            add(field, "Regent manages this parameter", fix);
+            add(field, reason!(parameter_managed), fix.clone());
         } else if name.is_empty() || name.len() > 128 || !name.chars().all(is_plain) {
-            add(field, "this is no parameter's name", "write it as PostgreSQL does, in lower case");
+            add(field, reason!(no_parameter_name), reason!(fix_parameter_name));
         } else if !is_line(value) {
-            add(field, "the value has a line break or is too long", "use a shorter value");
+            add(field, reason!(value_not_one_line), reason!(fix_shorter_value));
         }
     }
 }

@@ -10,6 +10,7 @@ use super::validate::Problems;
 use super::{Mode, Scope, ServiceSpec, Survive, SyncScope, TooFewSync};
 use crate::id::InstanceName;
 use crate::limits::MAX_INSTANCES;
+use crate::reason;
 
 impl ServiceSpec {
     /// Checks the survival goal (protocol.md D12), and that an instance is left that can be promoted.
@@ -23,11 +24,12 @@ impl ServiceSpec {
         if !scope_reaches {
             problems.add(
                 "policy.max_failover_scope",
-                format!(
-                    "a failover inside the {} does not survive the loss of a {}",
-                    self.policy.max_failover_scope, self.policy.survive
+                reason!(
+                    scope_too_narrow,
+                    scope = self.policy.max_failover_scope,
+                    survive = self.policy.survive
                 ),
-                "widen it, or lower survive",
+                reason!(fix_widen_scope),
             );
         }
         if self.policy.survive != Survive::Instance {
@@ -41,8 +43,8 @@ impl ServiceSpec {
                 if !outside_of(lost) {
                     problems.add(
                         "policy.survive",
-                        format!("without {lost} no instance is left that may become primary"),
-                        "declare an instance with a priority above 0 elsewhere, or lower survive",
+                        reason!(no_candidate_left, lost),
+                        reason!(fix_candidate_elsewhere),
                     );
                 }
             }
@@ -76,14 +78,8 @@ impl ServiceSpec {
             };
             warnings.add(
                 "policy.survive",
-                format!(
-                    "without {lost}, commits of {} block until a standby returns",
-                    primary.name
-                ),
-                format!(
-                    "declare an instance in another {}, or on_too_few_sync = \"degrade\"",
-                    policy.survive
-                ),
+                reason!(commits_would_block, lost, primary = primary.name),
+                reason!(fix_other_area, survive = policy.survive),
             );
         }
     }
@@ -110,8 +106,8 @@ impl ServiceSpec {
                 complete = false;
                 problems.add(
                     format!("instances[{at}].locality.{part}"),
-                    format!("it is not said, but survive = \"{}\" needs it", self.policy.survive),
-                    format!("name the {part}, or use survive = \"instance\""),
+                    reason!(locality_needed, survive = self.policy.survive),
+                    reason!(fix_name_locality, part),
                 );
             }
             areas.push(area);
@@ -159,27 +155,25 @@ impl ServiceSpec {
                     continue;
                 }
                 let what = if with_primary {
-                    format!(
-                        "without {lost}, the primary {} and its sync set leave {outside} members, \
-                         but {need} must be reached to prove that nothing is lost",
-                        primary.name
-                    )
+                    reason!(too_few_to_prove, lost, primary = primary.name, have = outside, need)
                 } else {
-                    format!(
-                        "without {lost} the primary {} has {outside} standbys, but {need} must \
-                         acknowledge each commit",
-                        primary.name
+                    reason!(
+                        too_few_to_acknowledge,
+                        lost,
+                        primary = primary.name,
+                        have = outside,
+                        need
                     )
                 };
                 problems.add(
                     "policy.survive",
                     what,
                     if with_primary && home.is_some() && self.policy.survive == Survive::Region {
-                        "use sync_scope = \"any\", or lower survive"
+                        reason!(fix_any_scope)
                     } else if with_primary {
-                        "raise sync_standbys, spread the instances, or lower survive"
+                        reason!(fix_raise_sync_standbys)
                     } else {
-                        "lower min_sync_standbys, spread the instances, or lower survive"
+                        reason!(fix_lower_min_sync)
                     },
                 );
             }

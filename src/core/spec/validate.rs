@@ -5,13 +5,14 @@
 //! go in.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Display;
 
 use super::{
     AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode, OnViolation,
     Policy, Problem, ServiceSpec, SyncScope, TooFewSync, TopologyKind,
 };
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_PARTITIONS, MAX_TEXT_BYTES, MAX_TTL_MS};
+use crate::reason;
+use crate::reason::Reason;
 use crate::state::version::FEATURE_LEVEL;
 use crate::timing::{Timing, TtlAsk};
 
@@ -38,21 +39,21 @@ impl Problems {
     pub(super) fn add(
         &mut self,
         field: impl Into<String>,
-        problem: impl Display,
-        fix: impl Display,
+        problem: impl Into<Reason>,
+        fix: impl Into<Reason>,
     ) {
-        self.0.push(Problem {
-            field: field.into(),
-            problem: problem.to_string(),
-            fix: fix.to_string(),
-        });
+        self.0.push(Problem { field: field.into(), problem: problem.into(), fix: fix.into() });
     }
 
     pub(super) fn text(&mut self, field: impl Into<String>, text: &str, most: usize) {
         if text.len() > most {
-            self.add(field, format!("it has {} bytes", text.len()), format!("use at most {most}"));
+            self.add(
+                field,
+                reason!(too_many_bytes, byte_count = text.len()),
+                reason!(fix_at_most, most),
+            );
         } else if text.chars().any(char::is_control) {
-            self.add(field, "it has a control character", "use printable text on one line");
+            self.add(field, reason!(control_character), reason!(fix_printable));
         }
     }
 }
@@ -80,11 +81,7 @@ impl ServiceSpec {
         if tags.len() > crate::limits::MAX_SELECTED
             || tags.iter().any(|tag| crate::id::ServiceName::parse(tag).is_err())
         {
-            problems.add(
-                "policy.tags",
-                "they are too many, or one is no name",
-                "write up to 64 words, each as the name of a service",
-            );
+            problems.add("policy.tags", reason!(bad_tags), reason!(fix_tags));
         }
         // With too many or doubled instances the arithmetic would only add noise.
         if problems.0.iter().all(|problem| !problem.field.starts_with("instances")) {
@@ -101,16 +98,20 @@ impl ServiceSpec {
             Mode::Quorum if self.policy.placement.hold_limit_ms > 0 => {}
             Mode::Quorum if bound.max_ms > 0 || bound.max_bytes > 0 => warnings.add(
                 "policy.loss_bound",
-                "a service in quorum mode loses nothing unless it may",
-                "use max_ms = 0 and max_bytes = 0",
+                reason!(quorum_with_loss_bound),
+                reason!(fix_zero_loss_bound),
             ),
             Mode::Lease if bound.max_ms < LossBound::usual_ms(self.policy.ttl_ms) => warnings.add(
                 "policy.loss_bound.max_ms",
-                format!("a failover after a lapsed lease can lose more than {}", bound.max_ms),
-                format!(
-                    "with less than {} every such failover will {}",
-                    LossBound::usual_ms(self.policy.ttl_ms),
-                    if bound.on_violation == OnViolation::Refuse { "be refused" } else { "wait" },
+                reason!(loss_bound_too_low, max_ms = bound.max_ms),
+                reason!(
+                    fix_loss_bound,
+                    usual_ms = LossBound::usual_ms(self.policy.ttl_ms),
+                    outcome = if bound.on_violation == OnViolation::Refuse {
+                        reason!(be_refused)
+                    } else {
+                        reason!(wait)
+                    }
                 ),
             ),
             _ => {}
@@ -118,16 +119,12 @@ impl ServiceSpec {
         if bound.on_violation == OnViolation::Accept {
             warnings.add(
                 "policy.loss_bound.on_violation",
-                "with \"accept\" an automatic failover may lose any amount of acknowledged writes",
-                "use \"ask\"",
+                reason!(accepts_any_loss),
+                reason!(fix_ask),
             );
         }
         if self.policy.mode == Mode::Quorum && self.instances.len() == 2 {
-            warnings.add(
-                "instances",
-                "when the only standby is lost, writes block until it returns",
-                "declare a third instance, or on_too_few_sync = \"degrade\"",
-            );
+            warnings.add("instances", reason!(single_standby), reason!(fix_third_instance));
         }
         self.warn_of_placement(&mut warnings);
         self.warn_of_survival(&mut warnings);
@@ -136,14 +133,14 @@ impl ServiceSpec {
 
     fn check_instances(&self, problems: &mut Problems) {
         if self.instances.is_empty() {
-            problems.add("instances", "there is none", "declare at least one");
+            problems.add("instances", reason!(none_declared), reason!(fix_declare_one));
             return;
         }
         if self.instances.len() > MAX_INSTANCES {
             problems.add(
                 "instances",
-                format!("there are {}", self.instances.len()),
-                format!("declare at most {MAX_INSTANCES}"),
+                reason!(there_are, found = self.instances.len()),
+                reason!(fix_declare_at_most, most = MAX_INSTANCES),
             );
             return;
         }
@@ -152,21 +149,21 @@ impl ServiceSpec {
             if let Some(first) = names.insert(&instance.name, at) {
                 problems.add(
                     format!("instances[{at}].name"),
-                    format!("{:?} is the name of instances[{first}] too", instance.name.as_str()),
-                    "give each instance its own name",
+                    reason!(instance_name_taken, name = instance.name.as_str(), first),
+                    reason!(fix_own_name),
                 );
             }
             if let Err(problem) = check_address(&instance.address) {
                 problems.add(
                     format!("instances[{at}].address"),
-                    format!("{:?}: {problem}", shorten(&instance.address)),
-                    "write it as host:port, for example db1.example.org:5432 or [2001:db8::1]:5432",
+                    reason!(about_quoted, subject = shorten(&instance.address), why = problem),
+                    reason!(fix_address),
                 );
             } else if let Some(first) = addresses.insert(&instance.address, at) {
                 problems.add(
                     format!("instances[{at}].address"),
-                    format!("{:?} is the address of instances[{first}] too", instance.address),
-                    "give each instance its own address",
+                    reason!(address_taken, address = instance.address, first),
+                    reason!(fix_own_address),
                 );
             }
             let parts = [
@@ -179,11 +176,7 @@ impl ServiceSpec {
             }
         }
         if self.instances.iter().all(|instance| !instance.electable()) {
-            problems.add(
-                "instances",
-                "no instance may become primary: every priority is 0",
-                "give at least one a priority above 0",
-            );
+            problems.add("instances", reason!(all_priorities_zero), reason!(fix_priority));
         }
     }
 
@@ -192,21 +185,21 @@ impl ServiceSpec {
         match self.topology {
             TopologyKind::ActivePassive if count > 0 => problems.add(
                 "partitions",
-                format!("an active-passive service has none, but {count} are declared"),
-                "remove them, or use topology = \"active-active\"",
+                reason!(partitions_not_allowed, count),
+                reason!(fix_remove_partitions),
             ),
             TopologyKind::ActiveActive if count == 0 => problems.add(
                 "partitions",
-                "an active-active service needs at least one",
-                "declare them, or use topology = \"active-passive\"",
+                reason!(partitions_needed),
+                reason!(fix_declare_partitions),
             ),
             _ => {}
         }
         if count > MAX_PARTITIONS {
             problems.add(
                 "partitions",
-                format!("there are {count}"),
-                format!("declare at most {MAX_PARTITIONS}"),
+                reason!(there_are, found = count),
+                reason!(fix_declare_at_most, most = MAX_PARTITIONS),
             );
             return;
         }
@@ -215,8 +208,8 @@ impl ServiceSpec {
             if !seen.insert(partition) {
                 problems.add(
                     format!("partitions[{at}]"),
-                    format!("{:?} is declared twice", partition.as_str()),
-                    "remove one",
+                    reason!(declared_twice_quoted, name = partition.as_str()),
+                    reason!(fix_remove_one),
                 );
             }
         }
@@ -227,11 +220,7 @@ impl ServiceSpec {
             return;
         }
         if self.policy.mode == Mode::Quorum {
-            problems.add(
-                "policy.mode",
-                "commands of an operator cannot prove which standby acknowledged a write",
-                "use mode = \"lease\" with engine = \"exec\"",
-            );
+            problems.add("policy.mode", reason!(exec_cannot_prove), reason!(fix_exec_mode));
         }
     }
 
@@ -242,29 +231,29 @@ impl ServiceSpec {
                 let field = if sync_standbys > 0 { "sync_standbys" } else { "min_sync_standbys" };
                 problems.add(
                     format!("policy.{field}"),
-                    "in lease mode replication is asynchronous: no commit waits for a standby",
-                    "leave it out, or use mode = \"quorum\"",
+                    reason!(lease_mode_is_asynchronous),
+                    reason!(fix_omit_or_quorum),
                 );
             }
             if self.policy.on_coordinator_loss == CoordinatorLoss::Hold {
                 problems.add(
                     "policy.on_coordinator_loss",
-                    "in lease mode commits wait for nobody, so none proves that no other has taken over",
-                    "use \"stop\", or mode = \"quorum\"",
+                    reason!(lease_mode_cannot_hold),
+                    reason!(fix_stop_or_quorum),
                 );
             }
             if self.policy.on_lowered_sync == LoweredSync::Strict {
                 problems.add(
                     "policy.on_lowered_sync",
-                    "in lease mode no commit waits for a standby, so none can wait for less",
-                    "leave it out, or use mode = \"quorum\"",
+                    reason!(lease_mode_cannot_be_strict),
+                    reason!(fix_omit_or_quorum),
                 );
             }
             if on_too_few_sync == TooFewSync::Degrade {
                 problems.add(
                     "policy.on_too_few_sync",
-                    "it means nothing in lease mode",
-                    "leave it out, or use mode = \"quorum\"",
+                    reason!(meaningless_in_lease_mode),
+                    reason!(fix_omit_or_quorum),
                 );
             }
             return;
@@ -273,32 +262,28 @@ impl ServiceSpec {
         if sync_standbys == 0 {
             problems.add(
                 "policy.sync_standbys",
-                "in quorum mode each commit waits for at least one standby, but it is 0",
-                "use at least 1, or mode = \"lease\"",
+                reason!(quorum_without_standby),
+                reason!(fix_one_or_lease),
             );
         } else if sync_standbys as usize > standbys {
             problems.add(
                 "policy.sync_standbys",
-                format!("{sync_standbys} acknowledgements from {standbys} standbys cannot be"),
+                reason!(too_few_standbys, sync_standbys, standbys),
                 match self.policy.placement.sync_scope {
                     SyncScope::Region => {
-                        "declare more instances in the region, or lower it".to_owned()
+                        reason!(fix_more_in_region)
                     }
-                    _ => format!("declare {} instances, or lower it", u64::from(sync_standbys) + 1),
+                    _ => reason!(fix_more_instances, count = u64::from(sync_standbys) + 1),
                 },
             );
         }
         if min_sync_standbys == 0 {
-            problems.add(
-                "policy.min_sync_standbys",
-                "it is 0, which is no quorum",
-                "use at least 1, and on_too_few_sync to say what happens below it",
-            );
+            problems.add("policy.min_sync_standbys", reason!(zero_quorum), reason!(fix_min_sync));
         } else if min_sync_standbys > sync_standbys {
             problems.add(
                 "policy.min_sync_standbys",
-                format!("{min_sync_standbys} is above sync_standbys {sync_standbys}"),
-                "lower it, or raise sync_standbys",
+                reason!(min_above_sync, min_sync_standbys, sync_standbys),
+                reason!(fix_lower_or_raise),
             );
         }
     }
@@ -308,19 +293,16 @@ impl ServiceSpec {
         if ttl_ms > MAX_TTL_MS {
             problems.add(
                 "policy.ttl_ms",
-                format!("{ttl_ms} is more than a day"),
-                format!("use at most {MAX_TTL_MS}"),
+                reason!(ttl_above_a_day, ttl_ms),
+                reason!(fix_at_most, most = MAX_TTL_MS),
             );
         } else {
             let ask = TtlAsk::with_default_interval(ttl_ms, FENCE_BUDGET_MS);
             if !timing.allows(&ask) {
                 problems.add(
                     "policy.ttl_ms",
-                    format!(
-                        "{ttl_ms} does not outlast a change of the coordinators' leader (C6): {}",
-                        timing.terms(&ask)
-                    ),
-                    format!("use at least {}", timing.least_ttl_ms(FENCE_BUDGET_MS)),
+                    reason!(ttl_too_short_for_election, ttl_ms, terms = timing.terms(&ask)),
+                    reason!(fix_at_least, least = timing.least_ttl_ms(FENCE_BUDGET_MS)),
                 );
             }
         }
@@ -334,7 +316,7 @@ impl ServiceSpec {
             ("policy.loss_bound.max_bytes", self.policy.loss_bound.max_bytes, LossBound::ANY_BYTES),
         ] {
             if value > most {
-                problems.add(field, format!("{value} is too large"), format!("use at most {most}"));
+                problems.add(field, reason!(too_large, value), reason!(fix_at_most, most));
             }
         }
     }
@@ -348,25 +330,25 @@ impl InstanceSpec {
 }
 
 /// Checks `host:port`; an IPv6 address stands in brackets.
-fn check_address(address: &str) -> Result<(), String> {
+fn check_address(address: &str) -> Result<(), Reason> {
     let Some((host, port)) = address.rsplit_once(':') else {
-        return Err("there is no port".into());
+        return Err(reason!(no_port));
     };
     let number = port.bytes().all(|b| b.is_ascii_digit()).then(|| port.parse::<u16>());
     if !matches!(number, Some(Ok(1..))) {
-        return Err("the port is not a number from 1 to 65535".into());
+        return Err(reason!(bad_port));
     }
     if let Some(inner) = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
         return match inner.parse::<std::net::Ipv6Addr>() {
             Ok(_) => Ok(()),
-            Err(_) => Err("what stands in brackets is not an IPv6 address".into()),
+            Err(_) => Err(reason!(bad_ipv6)),
         };
     }
     if host.is_empty() {
-        return Err("there is no host".into());
+        return Err(reason!(no_host));
     }
     if host.len() > MAX_HOST_BYTES {
-        return Err(format!("the host has {} bytes, the most is {MAX_HOST_BYTES}", host.len()));
+        return Err(reason!(host_too_long, byte_count = host.len(), most = MAX_HOST_BYTES));
     }
     let label = |part: &str| {
         !part.is_empty()
@@ -376,7 +358,7 @@ fn check_address(address: &str) -> Result<(), String> {
     };
     // A trailing dot marks a fully qualified name.
     if !host.strip_suffix('.').unwrap_or(host).split('.').all(label) {
-        return Err("the host is neither a name nor an IP address".into());
+        return Err(reason!(bad_host));
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::ServiceSpec;
 use super::validate::Problems;
 use crate::id::InstanceName;
+use crate::reason;
 
 /// The weights of the instances that do not have the full one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -34,9 +35,13 @@ impl ServiceSpec {
         for (name, weight) in &self.policy.read_weights.0 {
             let field = format!("policy.read_weights.{name}");
             if self.instance(name).is_none() {
-                problems.add(field, "no such instance is declared", "remove its weight");
+                problems.add(
+                    field,
+                    reason!(weight_of_unknown_instance),
+                    reason!(fix_remove_weight),
+                );
             } else if *weight > ReadWeights::FULL {
-                problems.add(field, format!("{weight} is too high"), "use 0 to 100");
+                problems.add(field, reason!(weight_too_high, weight), reason!(fix_zero_to_100));
             }
         }
     }

@@ -36,6 +36,8 @@ macro_rules! words {
                 f.pad(self.word())
             }
         }
+        crate::reason::fields_as_text!($choice);
+
         impl FromStr for $choice {
             type Err = WordError;
             fn from_str(text: &str) -> Result<Self, WordError> {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::check_text;
+use super::describe::check_reason;
 use super::journal::Draft;
 use super::role::question::admitted;
 use super::tables::Tables;
@@ -18,6 +18,8 @@ use crate::authz::Principal;
 use crate::id::ServiceName;
 use crate::limits::{MAX_APPROVERS, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::{Policy, ServiceSpec};
 use crate::time::WallMs;
@@ -54,9 +56,9 @@ impl State {
 pub(super) fn allow(
     draft: &mut Draft<'_>,
     spec: ServiceSpec,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let old = service::open(draft, &spec.name)?;
     service::first_problem(spec.validate(&draft.rows().cluster().timing), "")?;
     admitted(&old.spec.policy.approvals, draft.by)?;
@@ -65,8 +67,8 @@ pub(super) fn allow(
     if weaker.is_empty() || !old.spec.policy.approvals.is_guarded() {
         return Err(Rejection::Invalid {
             field: "policy".to_owned(),
-            problem: "this change needs no approver".to_owned(),
-            fix: "apply it with `regent services apply`".to_owned(),
+            problem: reason!(policy_needs_no_approver),
+            fix: reason!(fix_apply_service),
         });
     }
     let known = draft.rows().allowances().get(&name).filter(|row| row.policy == policy);
@@ -74,15 +76,13 @@ pub(super) fn allow(
     people.retain(|_, at| is_recent(*at, draft.at));
     people.insert(draft.by.name.clone(), draft.at);
     if people.len() > MAX_APPROVERS {
-        return Err(Rejection::Quota { what: "approvers".to_owned(), limit: MAX_APPROVERS as u64 });
+        return Err(Rejection::Quota {
+            what: reason!(limit_approvers),
+            limit: MAX_APPROVERS as u64,
+        });
     }
     draft.set_allowance(&name, Some(Allowance { policy, people }));
-    draft.note(
-        "policy.allowed",
-        name.as_str(),
-        reason,
-        &format!("a change of {}", weaker.join(", ")),
-    );
+    draft.note("policy.allowed", name.as_str(), reason, reason!(policy_change, keys = weaker));
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -113,14 +113,11 @@ pub(super) fn check(
     if have >= need as usize {
         return Ok(());
     }
-    let others = if rules.two_person { format!(" other than {}", by.name) } else { String::new() };
+    let others = if rules.two_person { reason!(other_than, name = by.name) } else { Reason::NONE };
     Err(Rejection::Invalid {
         field: format!("policy.{field}"),
-        problem: format!(
-            "this change needs approvers{others}, and {have} of {need} have allowed it"
-        ),
-        fix: "ask for `regent approvals allow -f FILE --reason ...`, then apply it again"
-            .to_owned(),
+        problem: reason!(policy_lacks_approvers, others, have, need),
+        fix: reason!(fix_allow_policy),
     })
 }
 
@@ -131,8 +128,8 @@ pub(super) fn may_delete(spec: &ServiceSpec) -> Result<(), Rejection> {
     }
     Err(Rejection::Invalid {
         field: "policy.approvals".to_owned(),
-        problem: format!("approvers guard {}", spec.name),
-        fix: "first apply it without [policy.approvals], which they must allow".to_owned(),
+        problem: reason!(service_guarded, service = spec.name),
+        fix: reason!(fix_remove_guard),
     })
 }
 

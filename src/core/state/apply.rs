@@ -16,13 +16,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::dedup::{self, Verdict};
 use super::hash::Kind;
+use super::invariants::Broken;
 use super::journal::{Draft, Journal};
-use super::{State, cluster, describe, dispatch, invariants, refusals, service, version};
+use super::{
+    State, cluster, describe, dispatch, invariants, legacy, numbered, refusals, service, version,
+};
 use crate::authz::Principal;
 use crate::command::{Entry, Scope};
 use crate::effect::Applied;
 use crate::id::{NodeId, Revision};
 use crate::limits::MAX_ENTRY_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, RejectionKind, Reply};
 use crate::time::WallMs;
 
@@ -43,6 +48,8 @@ impl State {
         if let Some(refused) = self.out_of_turn(revision) {
             return unchanged(revision, refused);
         }
+        #[cfg(any(test, feature = "mutants"))]
+        let _applying = crate::reason::sentence::guard::Applying::begin();
         let outcome = self.judge(revision, bytes);
         self.stand(Kind::Command, revision, bytes, outcome)
     }
@@ -92,7 +99,7 @@ impl State {
             return Some(Rejection::FeatureLevel { need: barrier.cluster, have: barrier.binary });
         }
         if revision <= self.revision {
-            let why = format!("revision {revision} was applied already");
+            let why = reason!(revision_applied, revision);
             return Some(Rejection::Poisoned { why });
         }
         None
@@ -102,7 +109,7 @@ impl State {
         let level = self.cluster().feature_level;
         let unreadable = Principal::cluster();
         if bytes.len() > MAX_ENTRY_BYTES {
-            let what = "bytes of an entry".to_owned();
+            let what = reason!(limit_entry_bytes);
             let refused = Rejection::Quota { what, limit: MAX_ENTRY_BYTES as u64 };
             return self.refused_unread(refused);
         }
@@ -161,18 +168,18 @@ impl State {
         revision: Revision,
         by: &Principal,
         handler: impl FnOnce(&mut Draft<'_>) -> Result<Reply, Rejection>,
-    ) -> Result<(Result<Reply, Rejection>, Journal), String> {
+    ) -> Result<(Result<Reply, Rejection>, Journal), Reason> {
         let mut journal = Journal::default();
         let mut draft = Draft::new(&mut self.tables, &mut journal, revision, by, self.at);
         // Sound: whatever a panic leaves half done is in the journal, and is put back below.
         let result = catch_unwind(AssertUnwindSafe(|| handler(&mut draft)));
         let broken = match &result {
             // The panic's own text is left out: another build could word it differently.
-            Err(_) => Some("its handler panicked".to_owned()),
-            Ok(Err(_)) if !journal.is_clean() => Some("it was refused after it wrote".to_owned()),
+            Err(_) => Some(reason!(handler_panicked)),
+            Ok(Err(_)) if !journal.is_clean() => Some(reason!(refused_after_write)),
             Ok(_) => invariants::check_touched(&self.tables, &journal, revision)
                 .err()
-                .map(|broken| broken.to_string()),
+                .map(|Broken { rule, row }| reason!(broken_invariant, rule, row)),
         };
         match (result, broken) {
             (Ok(result), None) => Ok((result, journal)),
@@ -190,8 +197,9 @@ impl State {
         at: WallMs,
         by: &Principal,
         scope: Option<&Scope>,
-        why: &str,
+        why: impl Into<Reason>,
     ) -> Outcome {
+        let why = &why.into();
         let mut journal = Journal::default();
         let mut draft = Draft::new(&mut self.tables, &mut journal, revision, by, self.at);
         let quarantined = match scope {
@@ -200,7 +208,7 @@ impl State {
         };
         if !quarantined {
             let resource = scope.map_or("unreadable".to_owned(), describe::scope);
-            draft.note("entry.poisoned", &resource, why, "the entry was rolled back");
+            draft.note("entry.poisoned", &resource, why, reason!(entry_rolled_back));
         }
         let reply = Reply::Rejected(Rejection::Poisoned { why: why.to_owned() });
         Outcome { at, reply, journal }
@@ -240,13 +248,16 @@ impl State {
         let changes = journal.changes(&self.tables);
         let applied = Applied { revision, reply, changes, clocks: journal.clocks, audit };
         record((before, self.hash), kind, bytes, &applied);
+        if !numbered::is_used_at(level) {
+            legacy::convert::if_due(self);
+        }
         applied
     }
 }
 
-const UNREADABLE_ENTRY: &str = "the entry cannot be read";
-const UNREADABLE_BODY: &str = "its body cannot be read";
-const WRONG_SCOPE: &str = "its command does not match the scope it declares";
+const UNREADABLE_ENTRY: Reason = reason!(entry_unreadable);
+const UNREADABLE_BODY: Reason = reason!(body_unreadable);
+const WRONG_SCOPE: Reason = reason!(wrong_scope);
 
 /// Decodes all of `bytes`; what is left over is as bad as what is missing.
 fn read<'b, T: serde::Deserialize<'b>>(bytes: &'b [u8]) -> Option<T> {
@@ -280,8 +291,8 @@ fn refuse(
     Outcome { at: entry.at, reply: Reply::Rejected(refused), journal }
 }
 
-fn outcome_of(refused: &Rejection) -> String {
-    format!("refused: {refused}")
+fn outcome_of(refused: &Rejection) -> Reason {
+    reason!(refused, why = refused.reason())
 }
 
 /// Only tests record entries, for the golden log.

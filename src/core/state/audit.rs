@@ -19,8 +19,10 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest, Sha256};
 
+use super::numbered;
 use crate::id::Revision;
 use crate::limits::AUDIT_WINDOW;
+use crate::reason::Reason;
 use crate::time::WallMs;
 
 /// SHA-256 of a record, over its fields and the hash of the record before.
@@ -52,10 +54,10 @@ pub struct AuditRecord {
     pub resource: String,
     /// Why: a person's reason, or the rule that made it happen.
     #[n(7)]
-    pub why: String,
+    pub why: Reason,
     /// What came of it: `done`, `refused: ...`.
     #[n(8)]
-    pub outcome: String,
+    pub outcome: Reason,
     /// Hash of the record before; zeros for the first.
     #[cbor(n(9), with = "minicbor::bytes")]
     pub before: AuditHash,
@@ -66,19 +68,37 @@ pub struct AuditRecord {
 
 impl AuditRecord {
     /// The hash its fields call for. Each text goes in with its length in front, so that no two
-    /// different records share an encoding.
+    /// different records share an encoding. A reason goes in as its recorded sentence, which no release rewords.
     pub fn computed_hash(&self) -> AuditHash {
         let mut hasher = Sha256::new();
         hasher.update(b"regent audit record 1");
         for number in [self.number, self.revision.0, self.incarnation, self.at.0] {
             hasher.update(number.to_be_bytes());
         }
-        for text in [&self.who, &self.what, &self.resource, &self.why, &self.outcome] {
+        let (why, outcome) = (self.why.recorded(), self.outcome.recorded());
+        for text in [&*self.who, &self.what, &self.resource, &why, &outcome] {
             hasher.update((text.len() as u64).to_be_bytes());
             hasher.update(text.as_bytes());
         }
         hasher.update(self.before);
         hasher.finalize().into()
+    }
+
+    /// What a positional format loses of this record: the codes of `why` and `outcome`. Empty without codes.
+    pub fn codes(&self) -> Vec<u8> {
+        let has_codes = self.why.code().or(self.outcome.code()).is_some();
+        if has_codes { numbered::encode(&(&self.why, &self.outcome)) } else { Vec::new() }
+    }
+
+    /// Takes [`Self::codes`] back, if they give the sentences that the hash covers.
+    #[must_use]
+    pub fn with_codes(self, codes: &[u8]) -> Self {
+        match numbered::decode::<(Reason, Reason)>(codes) {
+            Ok(((why, outcome), _)) if why == self.why && outcome == self.outcome => {
+                Self { why, outcome, ..self }
+            }
+            _ => self,
+        }
     }
 }
 
@@ -155,8 +175,8 @@ pub(super) struct Note {
     pub who: String,
     pub what: &'static str,
     pub resource: String,
-    pub why: String,
-    pub outcome: String,
+    pub why: Reason,
+    pub outcome: Reason,
 }
 
 /// The newest [`AUDIT_WINDOW`] records and the end of the chain.

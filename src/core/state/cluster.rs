@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::check_text;
+use super::describe::{check_reason, check_text};
 use super::election::{self, Election};
 use super::journal::Draft;
 use super::partition::Partition;
@@ -19,6 +19,8 @@ use super::tables::Tables;
 use crate::effect::ClockEffect;
 use crate::id::{Incarnation, NodeId, Nonce, Revision};
 use crate::limits::{LEAST_HOLD_MS, MAX_NAME_BYTES, MAX_NODES, MAX_TEXT_BYTES, MAX_TTL_MS};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::timing::{Timing, TimingError};
 
@@ -124,7 +126,7 @@ pub(super) fn bootstrap(
     if incarnation.counter == 0 {
         return Err(Rejection::IncarnationStale { have: row.incarnation, got: incarnation });
     }
-    let outcome = format!("incarnation {incarnation}");
+    let outcome = reason!(bootstrapped, incarnation);
     let (created, changed) = (draft.revision, draft.revision);
     draft.set_cluster(ClusterRow {
         name: name.clone(),
@@ -149,14 +151,14 @@ pub(super) fn bootstrap(
 pub(super) fn begin_incarnation(
     draft: &mut Draft<'_>,
     incarnation: Incarnation,
-    reason: &str,
+    reason: &Reason,
     hold_ms: Option<u64>,
 ) -> Result<Reply, Rejection> {
     draft.bootstrapped()?;
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     if let Some(hold_ms) = hold_ms.filter(|ms| *ms > MAX_TTL_MS) {
-        let problem = format!("{hold_ms} ms is longer than a day, and so than any lease");
-        let (field, fix) = ("hold_ms".to_owned(), format!("use at most {MAX_TTL_MS}"));
+        let problem = reason!(hold_too_long, hold_ms);
+        let (field, fix) = ("hold_ms".to_owned(), reason!(fix_at_most, most = MAX_TTL_MS));
         return Err(Rejection::Invalid { field, problem, fix });
     }
     let row = draft.rows().cluster().clone();
@@ -179,10 +181,8 @@ pub(super) fn begin_incarnation(
     draft.set_cluster(ClusterRow { incarnation, boots, changed, grants_held_ms, ..row });
     super::pair::begin_anew(draft);
     draft.clock(ClockEffect::Reset);
-    let outcome = format!(
-        "from {was} to {incarnation}; void: {sessions} sessions, {leaderships} leaderships, \
-         {owners} partition owners; grants held back for ttls of {grants_held_ms} ms"
-    );
+    let outcome =
+        reason!(incarnation_begun, was, incarnation, sessions, leaderships, owners, grants_held_ms);
     draft.note("cluster.incarnation", &name, reason, &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
@@ -213,9 +213,9 @@ pub(super) fn open_grants(
         return Ok(Reply::Done { revision: draft.revision });
     }
     let (name, changed) = (row.name.clone(), draft.revision);
-    let outcome = format!("grants were held back for ttls of {} ms", row.grants_held_ms);
+    let outcome = reason!(grants_opened, ttl_ms = row.grants_held_ms);
     draft.set_cluster(ClusterRow { grants_held_ms: 0, changed, ..row });
-    draft.note("cluster.grants", &name, "no lease of the life before is believed in", &outcome);
+    draft.note("cluster.grants", &name, reason!(old_leases_over), &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -282,7 +282,12 @@ pub(super) fn set_timing(draft: &mut Draft<'_>, timing: Timing) -> Result<Reply,
             return Err(Rejection::TtlTooShort {
                 ttl_ms: ask.ttl_ms,
                 least_ms: timing.least_ttl_like(&ask),
-                terms: format!("session {id} of {}: {}", session.owner, timing.terms(&ask)),
+                terms: reason!(
+                    terms_of_session,
+                    session = id,
+                    owner = session.owner,
+                    terms = timing.terms(&ask)
+                ),
             });
         }
     }
@@ -290,14 +295,14 @@ pub(super) fn set_timing(draft: &mut Draft<'_>, timing: Timing) -> Result<Reply,
         let problems = service.spec.validate(&timing);
         service::first_problem(problems, &format!("services.{name}."))?;
     }
-    let outcome = format!(
-        "heartbeat {} ms, election {} to {} ms, commit tick {} ms, round {} ms, dial {} ms",
-        timing.heartbeat_ms,
-        timing.election_min_ms,
-        timing.election_max_ms,
-        timing.commit_tick_ms,
-        timing.round_ms,
-        timing.dial_ms
+    let outcome = reason!(
+        timing_set,
+        heartbeat_ms = timing.heartbeat_ms,
+        election_min_ms = timing.election_min_ms,
+        election_max_ms = timing.election_max_ms,
+        commit_tick_ms = timing.commit_tick_ms,
+        round_ms = timing.round_ms,
+        dial_ms = timing.dial_ms
     );
     let name = row.name.clone();
     draft.set_cluster(ClusterRow { timing, changed: draft.revision, ..row });
@@ -313,8 +318,8 @@ pub(super) fn raise_feature_level(draft: &mut Draft<'_>, to: u32) -> Result<Repl
     if to < have {
         return Err(Rejection::Invalid {
             field: "to".to_owned(),
-            problem: format!("feature level {to} is below {have}"),
-            fix: "a level is never lowered: entries of it are in the logs".to_owned(),
+            problem: reason!(level_below_present, to, have),
+            fix: reason!(fix_keep_level),
         });
     }
     if to == have {
@@ -322,7 +327,7 @@ pub(super) fn raise_feature_level(draft: &mut Draft<'_>, to: u32) -> Result<Repl
     }
     let name = row.name.clone();
     draft.set_cluster(ClusterRow { feature_level: to, changed: draft.revision, ..row });
-    draft.note("cluster.feature_level", &name, "", &format!("from {have} to {to}"));
+    draft.note("cluster.feature_level", &name, "", reason!(advanced, from = have, to));
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -344,10 +349,10 @@ pub(super) fn record_boot(
             return Err(Rejection::DiskWentBack { node, recorded, reported });
         }
     } else if row.boots.len() >= MAX_NODES {
-        let what = "nodes ever started".to_owned();
+        let what = reason!(limit_nodes);
         return Err(Rejection::Quota { what, limit: MAX_NODES as u64 });
     }
-    let outcome = format!("boot {} on disk {:016x}", start.boot, start.disk);
+    let outcome = reason!(node_booted, boot = start.boot, disk = format!("{:016x}", start.disk));
     row.boots.insert(node, NodeBoot { recorded: draft.revision, ..start });
     row.highest_node = row.highest_node.max(node);
     row.changed = draft.revision;
@@ -378,8 +383,8 @@ pub(super) fn set_members(draft: &mut Draft<'_>, voters: Vec<NodeId>, learners: 
         let texts: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
         if texts.is_empty() { "none".to_owned() } else { texts.join(",") }
     };
-    let was = format!("was: voters {}; learners {}", list(&row.voters), list(&row.learners));
-    let outcome = format!("voters {}; learners {}", list(&voters), list(&learners));
+    let was = reason!(members_before, voters = list(&row.voters), learners = list(&row.learners));
+    let outcome = reason!(members, voters = list(&voters), learners = list(&learners));
     let highest = voters.iter().chain(&learners).copied().max().unwrap_or_default();
     row.highest_node = row.highest_node.max(highest);
     row.voters = voters;

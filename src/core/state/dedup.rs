@@ -17,6 +17,7 @@ use crate::authz::Principal;
 use crate::command::{ClusterCommand, Command, Request, SessionCommand};
 use crate::id::{ClientId, Revision, Serial};
 use crate::limits::MAX_CLIENT_LANES;
+use crate::reason;
 use crate::reply::{Rejection, Reply};
 
 /// One lane.
@@ -103,8 +104,8 @@ impl Lanes {
         if lane.owner != *by {
             return Verdict::Refused(Rejection::Invalid {
                 field: "request.client".to_owned(),
-                problem: "this command lane belongs to another principal".to_owned(),
-                fix: "draw a random client id of your own".to_owned(),
+                problem: reason!(lane_of_other),
+                fix: reason!(fix_own_client_id),
             });
         }
         match request.serial.cmp(&lane.serial) {

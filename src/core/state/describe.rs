@@ -3,14 +3,9 @@
 use crate::command::{ClusterCommand, Command, Expect, Scope, ServiceCommand, SessionCommand};
 use crate::id::{Locality, Revision};
 use crate::limits::MAX_NAME_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::Rejection;
-use crate::state::version::UPKEEP_LEVEL;
-
-/// Records and replies are part of the state, so members of two releases must word them alike: `old` below
-/// [`UPKEEP_LEVEL`], `new` from there on.
-pub(super) fn worded(level: u32, new: &'static str, old: &'static str) -> &'static str {
-    if level >= UPKEEP_LEVEL { new } else { old }
-}
 
 /// What an attempt was about.
 pub(super) fn resource(command: &Command) -> String {
@@ -50,8 +45,12 @@ pub(super) fn clip(text: &str, most: usize) -> &str {
 }
 
 /// A field that is wrong.
-pub(super) fn invalid(field: &str, problem: impl Into<String>, fix: &str) -> Rejection {
-    Rejection::Invalid { field: field.to_owned(), problem: problem.into(), fix: fix.to_owned() }
+pub(super) fn invalid(
+    field: &str,
+    problem: impl Into<Reason>,
+    fix: impl Into<Reason>,
+) -> Rejection {
+    Rejection::Invalid { field: field.to_owned(), problem: problem.into(), fix: fix.into() }
 }
 
 /// A row that is not there.
@@ -66,8 +65,8 @@ pub(super) fn check_text(field: &str, text: &str, most: usize) -> Result<(), Rej
     }
     Err(Rejection::Invalid {
         field: field.to_owned(),
-        problem: format!("it has {} bytes", text.len()),
-        fix: format!("use at most {most}"),
+        problem: reason!(too_many_bytes, byte_count = text.len()),
+        fix: reason!(fix_at_most, most),
     })
 }
 
@@ -109,4 +108,15 @@ mod tests {
         assert_eq!(clip("äöü", 3), "ä");
         assert_eq!(clip("äöü", 1), "");
     }
+}
+
+/// A reason whose recorded sentence has more than `most` bytes is kept as the beginning of that sentence.
+pub(super) fn clipped(reason: Reason, most: usize) -> Reason {
+    let text = reason.recorded();
+    if text.len() > most { clip(&text, most).into() } else { reason }
+}
+
+/// [`check_text`] for a reason, by its recorded sentence.
+pub(super) fn check_reason(field: &str, reason: &Reason, most: usize) -> Result<(), Rejection> {
+    check_text(field, &reason.recorded(), most)
 }

@@ -14,6 +14,7 @@ use crate::command::{
 };
 use crate::id::{ElectionName, ServiceName};
 use crate::limits::{MAX_REFUSALS_PER_ENTRY, MAX_TEXT_BYTES};
+use crate::reason;
 use crate::reply::{Rejection, Reply};
 use crate::timing::TtlAsk;
 
@@ -53,9 +54,11 @@ fn of_cluster(draft: &mut Draft<'_>, command: ClusterCommand) -> Handled {
         }
         ClusterCommand::AllocateNode { label } => cluster::allocate_node(draft, &label),
         ClusterCommand::RecordAct { verb, resource, outcome, reason } => {
-            for (field, text) in
-                [("resource", &resource), ("outcome", &outcome), ("reason", &reason)]
-            {
+            for (field, text) in [
+                ("resource", &resource),
+                ("outcome", &outcome),
+                ("reason", &reason.recorded().into_owned()),
+            ] {
                 describe::check_text(field, text, MAX_TEXT_BYTES)?;
             }
             draft.note(verb.as_str(), &resource, &reason, &outcome);
@@ -158,13 +161,13 @@ fn of_drill(draft: &mut Draft<'_>, command: DrillCommand) -> Handled {
 
 fn record_refusals(draft: &mut Draft<'_>, refusals: &[Refusal]) -> Handled {
     if refusals.len() > MAX_REFUSALS_PER_ENTRY {
-        let what = "refusals in one entry".to_owned();
+        let what = reason!(limit_refusals);
         return Err(Rejection::Quota { what, limit: MAX_REFUSALS_PER_ENTRY as u64 });
     }
     for Refusal { by, verb, resource, reason, count } in refusals {
-        let outcome = format!("refused {count} times");
+        let outcome = reason!(refused_times, count);
         let note: Note = refusals::note(by, verb.as_str(), resource, reason, &outcome);
-        let rule = note.why.clone();
+        let rule = note.why.recorded().into_owned();
         draft.refuse(note, rule, u64::from(*count));
     }
     Ok(Reply::Done { revision: draft.revision })

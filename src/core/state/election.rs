@@ -25,7 +25,10 @@ use crate::limits::{
     MAX_CANDIDATES, MAX_ELECTIONS, MAX_GRANTS_PER_ENTRY, MAX_PLACES_PER_SESSION, MAX_QUEUE_BYTES,
     MAX_VALUE_BYTES,
 };
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
+use crate::state::legacy::sentences::at_level;
 
 /// One election.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -163,12 +166,12 @@ pub(super) fn campaign(
     let elections = draft.rows().elections();
     let old = elections.get(name).cloned();
     if old.is_none() && elections.len() >= MAX_ELECTIONS {
-        return Err(quota("elections", MAX_ELECTIONS));
+        return Err(quota(reason!(limit_elections), MAX_ELECTIONS));
     }
     if places as usize >= MAX_PLACES_PER_SESSION
         && !old.as_ref().is_some_and(|row| row.has(bid.session))
     {
-        return Err(quota("elections one session leads or waits in", MAX_PLACES_PER_SESSION));
+        return Err(quota(reason!(limit_places), MAX_PLACES_PER_SESSION));
     }
     let mut row = old.as_deref().cloned().unwrap_or_else(|| Election::new(draft.revision));
     let session = bid.session;
@@ -180,7 +183,7 @@ pub(super) fn campaign(
         Some(_) => enqueue(&mut row, bid, draft.revision)?,
         None => {
             enqueue(&mut row, bid, draft.revision)?;
-            let why = super::describe::worded(draft.level(), "there was no leader", "nobody led");
+            let why = at_level(draft.level(), reason!(no_leader));
             grant_next(draft, name, &mut row, why);
         }
     }
@@ -205,10 +208,10 @@ fn enqueue(row: &mut Election, bid: Bid, revision: Revision) -> Result<(), Rejec
     let (count, bytes) =
         others.fold((0, 0), |(count, bytes), waiting| (count + 1, bytes + waiting.value.len()));
     if count >= MAX_CANDIDATES {
-        return Err(quota("candidates in the queue", MAX_CANDIDATES));
+        return Err(quota(reason!(limit_candidates), MAX_CANDIDATES));
     }
     if bytes + bid.value.len() > MAX_QUEUE_BYTES {
-        return Err(quota("bytes of values in the queue", MAX_QUEUE_BYTES));
+        return Err(quota(reason!(limit_queue_bytes), MAX_QUEUE_BYTES));
     }
     let Bid { session, priority, locality, value, .. } = bid;
     match row.queue.iter_mut().find(|waiting| waiting.session == session) {
@@ -222,13 +225,18 @@ fn enqueue(row: &mut Election, bid: Bid, revision: Revision) -> Result<(), Rejec
 
 /// Gives a free election to the next in its queue, unless a new life still waits for the leases of
 /// the one before. The caller writes the row.
-fn grant_next(draft: &mut Draft<'_>, name: &ElectionName, row: &mut Election, why: &str) {
+fn grant_next(
+    draft: &mut Draft<'_>,
+    name: &ElectionName,
+    row: &mut Election,
+    why: impl Into<Reason>,
+) {
     if draft.rows().cluster().grants_held_ms == 0 {
         grant(draft, name, row, why);
     }
 }
 
-fn grant(draft: &mut Draft<'_>, name: &ElectionName, row: &mut Election, why: &str) {
+fn grant(draft: &mut Draft<'_>, name: &ElectionName, row: &mut Election, why: impl Into<Reason>) {
     let Some(at) = row.next() else { return };
     let Candidate { session, priority, locality, value, .. } = row.queue.remove(at);
     let epoch = draft.epoch();
@@ -240,7 +248,7 @@ fn grant(draft: &mut Draft<'_>, name: &ElectionName, row: &mut Election, why: &s
         let owner = grantee.owner.to_string();
         marks.grant = draft.revision;
         draft.mark_session(session, marks);
-        let outcome = format!("session {session} of {owner} leads under epoch {epoch}");
+        let outcome = reason!(election_granted, session, owner, epoch);
         draft.note("election.granted", name.as_str(), why, &outcome);
     }
 }
@@ -254,7 +262,7 @@ pub(super) fn grant_free(draft: &mut Draft<'_>) -> bool {
     let some: Vec<_> = some.map(|(name, row)| (name.clone(), Election::clone(row))).collect();
     let all = free.next().is_none();
     for (name, mut row) in some {
-        grant(draft, &name, &mut row, "grants were held back");
+        grant(draft, &name, &mut row, reason!(grants_held));
         row.changed = draft.revision;
         draft.set_election(&name, Some(row));
     }
@@ -268,15 +276,15 @@ pub(super) fn leave(
     name: &ElectionName,
     gone: &BTreeSet<SessionId>,
     what: &'static str,
-    why: &str,
+    why: impl Into<Reason>,
 ) {
     let Some(old) = draft.rows().elections().get(name) else { return };
     let mut row = Election::clone(old);
     row.queue.retain(|waiting| !gone.contains(&waiting.session));
     if let Some(holder) = row.holder.take_if(|holder| gone.contains(&holder.session)) {
-        let outcome = format!("session {} led under epoch {}", holder.session, holder.epoch);
+        let outcome = reason!(election_left, session = holder.session, epoch = holder.epoch);
         draft.note(what, name.as_str(), why, &outcome);
-        grant_next(draft, name, &mut row, &format!("next after session {}", holder.session));
+        grant_next(draft, name, &mut row, reason!(next_in_queue, session = holder.session));
     }
     row.changed = draft.revision;
     draft.set_election(name, Some(row));
@@ -292,7 +300,7 @@ pub(super) fn resign(
     if !find(draft, name)?.has(id) {
         return Err(Rejection::NotHolder { election: name.to_string(), session: id });
     }
-    leave(draft, name, &BTreeSet::from([id]), "election.resigned", "it resigned");
+    leave(draft, name, &BTreeSet::from([id]), "election.resigned", reason!(resigned));
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -313,7 +321,7 @@ pub(super) fn resign_epoch(
     if row.holder.as_ref().is_none_or(|holder| holder.session != id) {
         return Err(Rejection::NotHolder { election: name.to_string(), session: id });
     }
-    leave(draft, name, &BTreeSet::from([id]), "election.resigned", "it resigned");
+    leave(draft, name, &BTreeSet::from([id]), "election.resigned", reason!(resigned));
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -367,7 +375,7 @@ pub(super) fn expire_grants(
     draft: &mut Draft<'_>,
     unused: &[UnusedGrant],
 ) -> Result<Reply, Rejection> {
-    session::check_batch("grants in one entry", unused.len())?;
+    session::check_batch(reason!(limit_grants), unused.len())?;
     let gone: BTreeSet<SessionId> =
         unused.iter().filter_map(|grant| never_acted(draft, grant)).collect();
     session::end(draft, &gone, session::End::Unused);
@@ -399,13 +407,13 @@ pub(super) fn put(
     let old = draft.rows().elections().get(name).cloned();
     check_expect("election", name.as_str(), old.as_ref().map(|row| row.changed), expect)?;
     if old.is_none() && draft.rows().elections().len() >= MAX_ELECTIONS {
-        return Err(quota("elections", MAX_ELECTIONS));
+        return Err(quota(reason!(limit_elections), MAX_ELECTIONS));
     }
     if let Some(old) = old.as_ref().filter(|row| row.preferred == preferred) {
         return Ok(Reply::Unchanged { revision: old.changed });
     }
     let mut row = old.as_deref().cloned().unwrap_or_else(|| Election::new(draft.revision));
-    let outcome = format!("preferred {preferred}");
+    let outcome = reason!(election_preferred, locality = preferred);
     row.preferred = preferred;
     row.changed = draft.revision;
     draft.set_election(name, Some(row));
@@ -421,11 +429,11 @@ pub(super) fn delete(
     let row = find(draft, name)?;
     check_expect("election", name.as_str(), Some(row.changed), expect)?;
     if let Some(session) = row.sessions().next() {
-        let by = format!("{} sessions, session {session} first", row.sessions().count());
+        let by = reason!(election_in_use, session_count = row.sessions().count(), session);
         return Err(Rejection::InUse { what: "election".into(), name: name.to_string(), by });
     }
     draft.set_election(name, None);
-    let outcome = format!("deleted; its highest epoch was {}", row.epoch);
+    let outcome = reason!(election_deleted, epoch = row.epoch);
     draft.note("election.deleted", name.as_str(), "", &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
@@ -443,12 +451,12 @@ fn check_value(value: &[u8]) -> Result<(), Rejection> {
     if value.len() <= MAX_VALUE_BYTES {
         Ok(())
     } else {
-        Err(quota("bytes of a value", MAX_VALUE_BYTES))
+        Err(quota(reason!(limit_value_bytes), MAX_VALUE_BYTES))
     }
 }
 
-fn quota(what: &str, limit: usize) -> Rejection {
-    Rejection::Quota { what: what.to_owned(), limit: limit as u64 }
+fn quota(what: Reason, limit: usize) -> Rejection {
+    Rejection::Quota { what, limit: limit as u64 }
 }
 
 /// The sessions that have a place in one of the two rows only, each once, in order.

@@ -13,6 +13,8 @@ use super::journal::{Journal, SessionWas};
 use super::tables::Tables;
 use crate::id::{ElectionName, Epoch, InstanceName, Revision, ServiceName, SessionId};
 use crate::limits::{MAX_CANDIDATES, MAX_VALUE_BYTES};
+use crate::reason;
+use crate::reason::Reason;
 use crate::spec::TopologyKind;
 
 use super::PartitionKey;
@@ -24,16 +26,12 @@ use super::{pair, role};
 #[error("{rule} ({row})")]
 pub struct Broken {
     /// The rule, as a sentence that is not true.
-    pub rule: &'static str,
+    pub rule: Reason,
     /// The row.
     pub row: String,
 }
 
-pub(super) fn must(
-    holds: bool,
-    rule: &'static str,
-    row: impl FnOnce() -> String,
-) -> Result<(), Broken> {
+pub(super) fn must(holds: bool, rule: Reason, row: impl FnOnce() -> String) -> Result<(), Broken> {
     if holds { Ok(()) } else { Err(Broken { rule, row: row() }) }
 }
 
@@ -58,11 +56,15 @@ pub(super) fn check_touched(
         session(tables, was.id())?;
     }
     if journal.voided.is_some() {
-        must(tables.sessions().is_empty(), "a session outlived its incarnation", String::new)?;
+        must(
+            tables.sessions().is_empty(),
+            reason!(broken_session_outlives_incarnation),
+            String::new,
+        )?;
         let placed = tables.placed_sessions().next();
-        must(placed.is_none(), "a place outlived its session", || format!("{placed:?}"))?;
+        must(placed.is_none(), reason!(broken_place_outlives_session), || format!("{placed:?}"))?;
         let leased = tables.roles().iter().find(|(_, row)| row.lease.is_some());
-        must(leased.is_none(), "a lease outlived its incarnation", String::new)?;
+        must(leased.is_none(), reason!(broken_lease_outlives_incarnation), String::new)?;
     }
     for name in journal.rows.services.keys() {
         service(tables, name)?;
@@ -72,13 +74,13 @@ pub(super) fn check_touched(
         if let (Some(old), Some(new)) = (old, new) {
             let (name, part) = key;
             let row = || format!("partition {name}/{part}");
-            must(new.epoch >= old.epoch, "S3: a partition's epoch went back", row)?;
+            must(new.epoch >= old.epoch, reason!(broken_partition_epoch_fell), row)?;
             let taken = new.owner.is_some() && new.owner != old.owner;
-            must(!taken || new.epoch > old.epoch, "S3: an owner without a new epoch", row)?;
+            must(!taken || new.epoch > old.epoch, reason!(broken_owner_without_epoch), row)?;
         }
         if let Some(new) = new {
             let moved = old.map_or(Epoch::NONE, |old| old.epoch) != new.epoch;
-            must(!moved || new.epoch == now, "an epoch that is not this entry's", || {
+            must(!moved || new.epoch == now, reason!(broken_foreign_epoch), || {
                 format!("partition {}/{}", key.0, key.1)
             })?;
         }
@@ -131,10 +133,10 @@ pub(super) fn check_all(tables: &Tables) -> Result<(), Broken> {
         pair::invariants::check(tables, None, row)?;
     }
     let strays = tables.operations().keys().any(|(name, _)| !tables.roles().contains_key(name));
-    must(!strays, "an operation outlived its service's role", String::new)?;
+    must(!strays, reason!(broken_operation_outlives_role), String::new)?;
     let mut fresh = tables.clone();
     fresh.rebuild();
-    must(fresh == *tables, "an index differs from the rows", String::new)
+    must(fresh == *tables, reason!(broken_index), String::new)
 }
 
 fn cluster(tables: &Tables, journal: &Journal) -> Result<(), Broken> {
@@ -142,13 +144,13 @@ fn cluster(tables: &Tables, journal: &Journal) -> Result<(), Broken> {
     let new = tables.cluster();
     let row = || "cluster".to_owned();
     let risen = new.incarnation.counter > old.incarnation.counter;
-    must(risen || new.incarnation == old.incarnation, "the incarnation went back", row)?;
-    must(new.feature_level >= old.feature_level, "the feature level went back", row)?;
-    must(new.highest_node >= old.highest_node, "a node id could be given twice", row)?;
-    must(risen || new.boots.len() >= old.boots.len(), "a node's start was forgotten", row)?;
+    must(risen || new.incarnation == old.incarnation, reason!(broken_incarnation_fell), row)?;
+    must(new.feature_level >= old.feature_level, reason!(broken_level_fell), row)?;
+    must(new.highest_node >= old.highest_node, reason!(broken_node_id_reused), row)?;
+    must(risen || new.boots.len() >= old.boots.len(), reason!(broken_boot_forgotten), row)?;
     for (node, start) in &old.boots {
         let back = new.boots.get(node).is_some_and(|now| now.boot < start.boot);
-        must(risen || !back, "a boot counter went back", || format!("node {node}"))?;
+        must(risen || !back, reason!(broken_boot_fell), || format!("node {node}"))?;
     }
     Ok(())
 }
@@ -162,17 +164,17 @@ fn election_change(
     let row = || format!("election {name}");
     let Some(new) = new else {
         let idle = old.is_none_or(|old| old.sessions().next().is_none());
-        return must(idle, "an election was deleted under its holder", row);
+        return must(idle, reason!(broken_held_election_deleted), row);
     };
     let before = old.map_or(Epoch::NONE, |old| old.epoch);
-    must(new.epoch >= before, "S3: an election's epoch went back", row)?;
+    must(new.epoch >= before, reason!(broken_election_epoch_fell), row)?;
     let granted =
         old.and_then(|old| old.holder.as_ref()).map(|holder| (holder.session, holder.epoch));
     if let Some(holder) = &new.holder
         && granted != Some((holder.session, holder.epoch))
     {
-        must(holder.epoch > before, "S3: a grant without a higher epoch", row)?;
-        must(holder.epoch == now, "an epoch that is not this entry's", row)?;
+        must(holder.epoch > before, reason!(broken_grant_without_epoch), row)?;
+        must(holder.epoch == now, reason!(broken_foreign_epoch), row)?;
     }
     Ok(())
 }
@@ -187,26 +189,26 @@ fn election(
     match &row.holder {
         None => {
             let held_back = tables.cluster().grants_held_ms > 0;
-            must(row.queue.is_empty() || held_back, "candidates wait though nobody leads", at)?;
+            must(row.queue.is_empty() || held_back, reason!(broken_queue_without_leader), at)?;
         }
         Some(holder) => {
-            must(holder.epoch == row.epoch, "the holder's epoch is not the highest", at)?;
-            must(holder.value.len() <= MAX_VALUE_BYTES, "a value is above its bound", at)?;
+            must(holder.epoch == row.epoch, reason!(broken_holder_epoch), at)?;
+            must(holder.value.len() <= MAX_VALUE_BYTES, reason!(broken_value_bound), at)?;
             let session = tables.sessions().get(&holder.session);
             let knows = session.is_some_and(|session| session.grant >= holder.epoch.revision);
-            must(knows, "the holder's session is gone or was not told of its grant", at)?;
+            must(knows, reason!(broken_holder_session), at)?;
         }
     }
     if !places {
         return Ok(());
     }
-    must(row.queue.len() <= MAX_CANDIDATES, "the queue is above its bound", at)?;
+    must(row.queue.len() <= MAX_CANDIDATES, reason!(broken_queue_bound), at)?;
     let in_order = row.queue.windows(2).all(|pair| pair[0].since < pair[1].since);
-    must(in_order, "the queue is not in order of arrival", at)?;
+    must(in_order, reason!(broken_queue_order), at)?;
     let mut seen = BTreeSet::new();
     for session in row.sessions() {
-        must(seen.insert(session), "a session has two places", at)?;
-        must(tables.sessions().contains_key(&session), "a place without a session", at)?;
+        must(seen.insert(session), reason!(broken_two_places), at)?;
+        must(tables.sessions().contains_key(&session), reason!(broken_place_without_session), at)?;
     }
     Ok(())
 }
@@ -222,29 +224,29 @@ fn session_change(tables: &Tables, was: &SessionWas) -> Result<(), Broken> {
         && new.acked >= old.acked
         && new.known_grant >= old.known_grant
         && new.grant >= old.grant;
-    must(rose, "C4: a session's marks went back", || format!("session {id}"))
+    must(rose, reason!(broken_marks_fell), || format!("session {id}"))
 }
 
 fn session(tables: &Tables, id: SessionId) -> Result<(), Broken> {
     let at = || format!("session {id}");
     let places = tables.places_of(id).len();
     let Some(row) = tables.sessions().get(&id) else {
-        return must(places == 0, "a place outlived its session", at);
+        return must(places == 0, reason!(broken_place_outlives_session), at);
     };
-    must(row.places as usize == places, "a session miscounts its places", at)?;
-    must(row.known_grant <= row.grant, "a session knows of a grant it never got", at)?;
-    must(row.acked <= row.renewed, "a session was answered before it asked", at)
+    must(row.places as usize == places, reason!(broken_place_count), at)?;
+    must(row.known_grant <= row.grant, reason!(broken_unknown_grant), at)?;
+    must(row.acked <= row.renewed, reason!(broken_early_answer), at)
 }
 
 fn service(tables: &Tables, name: &ServiceName) -> Result<(), Broken> {
     let at = || format!("service {name}");
     let rows: BTreeSet<_> = tables.partitions_of(name).map(|(partition, _)| partition).collect();
     let Some(service) = tables.services().get(name) else {
-        return must(rows.is_empty(), "a partition outlived its service", at);
+        return must(rows.is_empty(), reason!(broken_partition_outlives_service), at);
     };
-    must(service.spec.name == *name, "a service is filed under another name", at)?;
+    must(service.spec.name == *name, reason!(broken_service_name), at)?;
     let declared: BTreeSet<_> = service.spec.partitions.iter().collect();
-    must(rows == declared, "the partitions are not those declared", at)
+    must(rows == declared, reason!(broken_partitions), at)
 }
 
 fn partition(tables: &Tables, key: &PartitionKey) -> Result<(), Broken> {
@@ -252,12 +254,12 @@ fn partition(tables: &Tables, key: &PartitionKey) -> Result<(), Broken> {
     let at = || format!("partition {name}/{part}");
     let Some(row) = tables.partitions().get(key) else { return Ok(()) };
     let Some(service) = tables.services().get(name) else {
-        return must(false, "a partition outlived its service", at);
+        return must(false, reason!(broken_partition_outlives_service), at);
     };
     let active = service.spec.topology == TopologyKind::ActiveActive;
-    must(active, "S1: a partition of a service with one primary", at)?;
+    must(active, reason!(broken_partition_of_one_primary), at)?;
     let declared = |owner: &InstanceName| {
         service.spec.instances.iter().any(|instance| instance.name == *owner)
     };
-    must(row.owner.as_ref().is_none_or(declared), "an owner that is not declared", at)
+    must(row.owner.as_ref().is_none_or(declared), reason!(broken_undeclared_owner), at)
 }

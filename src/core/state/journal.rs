@@ -17,6 +17,8 @@ use super::tables::{Tables, Touched};
 use crate::authz::Principal;
 use crate::effect::{Change, ClockEffect};
 use crate::id::{ElectionName, Epoch, Revision, ServiceName, SessionId};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::Rejection;
 use crate::time::WallMs;
 
@@ -178,7 +180,7 @@ impl<'a> Draft<'a> {
         if self.tables.cluster().is_bootstrapped() {
             return Ok(());
         }
-        let name = "not bootstrapped yet".to_owned();
+        let name = reason!(not_bootstrapped).recorded().into_owned();
         Err(Rejection::NotFound { what: "cluster".to_owned(), name })
     }
 
@@ -242,13 +244,19 @@ impl<'a> Draft<'a> {
     }
 
     /// Records what was done, and the principal that asked for it.
-    pub fn note(&mut self, what: &'static str, resource: &str, why: &str, outcome: &str) {
+    pub fn note(
+        &mut self,
+        what: &'static str,
+        resource: &str,
+        why: impl Into<Reason>,
+        outcome: impl Into<Reason>,
+    ) {
         self.journal.notes.push(Note {
             who: self.by.to_string(),
             what,
             resource: resource.to_owned(),
-            why: why.to_owned(),
-            outcome: outcome.to_owned(),
+            why: why.into(),
+            outcome: outcome.into(),
         });
     }
 

@@ -1,9 +1,9 @@
 //! The replicated state machine: `apply(entry) -> Applied`, total and deterministic.
 //!
 //! It must never read a clock, randomness, the environment, or anything else that two replicas
-//! could see differently: replicas that applied the same entries are byte-equal (S9). For the same
-//! reason the texts inside rejections and rows are part of the state: a release that words one
-//! differently must switch on the feature level ([`version`]).
+//! could see differently: replicas that applied the same entries are byte-equal (S9). A release that
+//! changes a result, or the code of a [`Reason`](crate::reason::Reason), must switch on the feature level
+//! ([`version`]).
 //!
 //! ```text
 //! bytes -> version -> envelope -> lane -> body -> handler(Draft) -> invariants -> stands

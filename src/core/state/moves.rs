@@ -10,11 +10,14 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::describe::check_text;
+use super::describe::{check_reason, check_text};
 use super::journal::Draft;
 use super::role::{by_cluster, plan};
 use crate::id::{Epoch, InstanceName, Locality, Revision, ServiceName};
 use crate::limits::{MAX_MOVES, MAX_NAME_BYTES, MAX_PARALLEL, MAX_TEXT_BYTES};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_text;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::FenceKind;
 use crate::time::WallMs;
@@ -53,6 +56,8 @@ impl fmt::Display for Area {
         }
     }
 }
+
+fields_as_text!(Area);
 
 /// Which way the primaries go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -118,28 +123,22 @@ impl Wish {
         if !(1..=MAX_PARALLEL).contains(parallel) {
             return invalid(
                 "parallel",
-                format!("it is {parallel}"),
-                format!("use 1 to {MAX_PARALLEL}"),
+                reason!(value_is, value = parallel),
+                reason!(fix_one_to, most = MAX_PARALLEL),
             );
         }
         let places: Vec<_> = places.collect();
         let zones: BTreeSet<_> =
             places.iter().map(|at| format!("{}/{}", at.region, at.zone)).collect();
-        let fix = format!(
-            "there are {}",
-            zones.into_iter().take(ZONES_NAMED).collect::<Vec<_>>().join(", ")
-        );
+        let fix =
+            reason!(there_are, found = zones.into_iter().take(ZONES_NAMED).collect::<Vec<_>>());
         if *area == Area::default() || !places.iter().any(|at| area.holds(at)) {
-            return invalid("area", format!("no instance is in {area}"), fix);
+            return invalid("area", reason!(area_empty, area), fix);
         }
         if !to_region.is_empty()
             && !places.iter().any(|at| at.region == *to_region && !area.holds(at))
         {
-            return invalid(
-                "to",
-                format!("no instance outside {area} is in region {to_region}"),
-                fix,
-            );
+            return invalid("to", reason!(no_destination, area, to_region), fix);
         }
         Ok(())
     }
@@ -171,7 +170,7 @@ pub struct Move {
     pub skipped: BTreeSet<ServiceName>,
     /// How the round ended; `None`: it goes on.
     #[n(6)]
-    pub end: Option<String>,
+    pub end: Option<Reason>,
     /// The area is closed: failovers and the leadership of the nodes avoid it.
     #[n(7)]
     pub closes: bool,
@@ -215,13 +214,10 @@ pub(super) fn begin(draft: &mut Draft<'_>, wish: Wish) -> Result<Reply, Rejectio
         if is_here && row.closes == closes {
             same = Some((*id, Move::clone(row)));
         } else if is_here || wish.kind == MoveKind::Forced && row.end.is_none() {
-            let end = Some(format!("it was ended by the move of revision {round}"));
+            let end = Some(reason!(ended_by_move, revision = round));
             ended.push((*id, Move { end, closes: row.closes && !is_here, ..Move::clone(row) }));
         } else if row.end.is_none() {
-            let by = format!(
-                "move {id} runs in {}: wait for it, or `regent moves abort {id}`",
-                row.wish.area
-            );
+            let by = reason!(move_under_way, id, area = row.wish.area);
             return Err(Rejection::InUse {
                 what: "area".to_owned(),
                 name: wish.area.to_string(),
@@ -237,14 +233,14 @@ pub(super) fn begin(draft: &mut Draft<'_>, wish: Wish) -> Result<Reply, Rejectio
     }
     if same.is_none() && rows.moves().len() >= MAX_MOVES {
         let oldest = rows.moves().iter().find(|(_, row)| !is_live(row)).map(|(id, _)| *id);
-        let full = || Rejection::Quota { what: "open moves".to_owned(), limit: MAX_MOVES as u64 };
+        let full = || Rejection::Quota { what: reason!(limit_moves), limit: MAX_MOVES as u64 };
         draft.set_move(&oldest.ok_or_else(full)?, None);
     }
     for (id, row) in ended {
         draft.set_move(&id, Some(row));
     }
     let (id, skipped) = same.map_or((round, BTreeSet::new()), |(id, row)| (id, row.skipped));
-    let outcome = format!("move {id}: the area is {}", if closes { "closed" } else { "open" });
+    let outcome = reason!(move_begun, id, state = if closes { "closed" } else { "open" });
     draft.note("move.begun", &wish.area.to_string(), &wish.marked_reason(), &outcome);
     let (by, at, begun) = (draft.by.to_string(), draft.at, BTreeMap::new());
     draft.set_move(&id, Some(Move { wish, by, at, round, begun, skipped, end: None, closes }));
@@ -269,7 +265,7 @@ pub(super) fn step(
     let Some((id, row)) = draft.rows().moves().iter().find(|(_, row)| is_due(row)) else {
         return Err(Rejection::RoleRule {
             rule: RoleRule::WrongPhase,
-            why: format!("no move is to take {name} now"),
+            why: reason!(no_move_for_service, service = name),
         });
     };
     let (id, mut row, to) = (*id, Move::clone(row), Some(to));
@@ -277,7 +273,7 @@ pub(super) fn step(
         true => FenceKind::Failover { verdict: "operator".to_owned(), to },
         false => FenceKind::Switchover { to },
     };
-    let reply = plan::open_for(draft, &row.by, name, kind, seen, row.wish.marked_reason())?;
+    let reply = plan::open_for(draft, &row.by, name, kind, seen, row.wish.marked_reason().into())?;
     row.begun.insert(name.clone(), draft.revision);
     draft.set_move(&id, Some(row));
     Ok(reply)
@@ -287,9 +283,9 @@ pub(super) fn steer(
     draft: &mut Draft<'_>,
     id: Revision,
     steer: Steer,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let Some(mut row) = draft.rows().moves().get(&id).map(|row| Move::clone(row)) else {
         return Err(Rejection::NotFound { what: "move".to_owned(), name: id.to_string() });
     };
@@ -300,11 +296,11 @@ pub(super) fn steer(
         Steer::EndRound(_) => {
             by_cluster(draft)?;
             row.end = Some(reason.clone());
-            "the round is over".to_owned()
+            reason!(round_over)
         }
         Steer::Abort => {
-            (row.end, row.closes) = (Some(format!("{} gave it up", draft.by)), false);
-            "it is given up, and the area is open".to_owned()
+            (row.end, row.closes) = (Some(reason!(aborted_by, by = draft.by)), false);
+            reason!(move_aborted)
         }
         Steer::Skip(name) => {
             if !draft.rows().services().contains_key(&name) {
@@ -314,15 +310,10 @@ pub(super) fn steer(
                 });
             }
             row.skipped.insert(name.clone());
-            format!("{name} stays where it is")
+            reason!(move_skips, service = name)
         }
     };
-    draft.note(
-        "move.steered",
-        &row.wish.area.to_string(),
-        &reason,
-        &format!("move {id}: {outcome}"),
-    );
+    draft.note("move.steered", &row.wish.area.to_string(), &reason, reason!(of_move, id, outcome));
     draft.set_move(&id, Some(row));
     Ok(Reply::Done { revision: draft.revision })
 }

@@ -7,8 +7,10 @@ use serde::{Deserialize, Serialize};
 use super::journal::Draft;
 use super::service;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
+use crate::reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::TopologyKind;
+use crate::state::legacy::sentences::at_level;
 
 /// One partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -38,8 +40,8 @@ pub(super) fn assign(
     if service.spec.topology != TopologyKind::ActiveActive {
         return Err(Rejection::Invalid {
             field: "service".to_owned(),
-            problem: format!("{name} is not active-active"),
-            fix: "only active-active services have partitions".to_owned(),
+            problem: reason!(not_active_active, service = name),
+            fix: reason!(fix_needs_active_active),
         });
     }
     let key = (name.clone(), partition.clone());
@@ -55,12 +57,12 @@ pub(super) fn assign(
         return Err(not_found("instance", format!("{name}/{to}")));
     }
     let epoch = draft.epoch();
-    let none = super::describe::worded(draft.level(), "none", "nobody");
+    let none = at_level(draft.level(), reason!(none));
     let named = |instance: Option<&InstanceName>| {
-        instance.map_or(none.to_owned(), |instance| format!("instance {instance}"))
+        instance.map_or(none.clone(), |instance| reason!(instance, instance))
     };
     let (owner, from) = (named(to.as_ref()), named(row.owner.as_ref()));
-    let outcome = format!("from {from} to {owner} under epoch {epoch}");
+    let outcome = reason!(partition_assigned, from, to = owner, epoch);
     draft.set_partition(&key, Some(Partition { epoch, owner: to, changed: draft.revision }));
     draft.note("partition.assigned", &format!("{name}/{partition}"), "", &outcome);
     // The owner acts under the epoch, so the answer names it.

@@ -16,6 +16,7 @@ use crate::calendar::Span;
 use crate::drill::Targets;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_OUTAGES};
+use crate::reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::{LAST_TIER, ServiceSpec};
 use crate::time::WallMs;
@@ -139,10 +140,10 @@ pub(super) fn set_targets(
     targets: TierTargets,
 ) -> Result<Reply, Rejection> {
     if targets.availability_ppm > Some(ALWAYS_PPM) {
-        return Err(invalid("availability", "it is above 100 %", "use one such as 99.95"));
+        return Err(invalid("availability", reason!(above_100_percent), reason!(fix_availability)));
     }
     if tier > LAST_TIER {
-        return Err(invalid("tier", format!("there is no tier {tier}"), "use 0 to 9"));
+        return Err(invalid("tier", reason!(no_such_tier, tier), reason!(fix_tier)));
     }
     let all = [
         ("rto_ms", targets.recovery.rto_ms),
@@ -150,9 +151,11 @@ pub(super) fn set_targets(
         ("availability_ppm", targets.availability_ppm.map(u64::from)),
         ("max_drill_age_ms", targets.max_drill_age_ms),
     ];
-    let named: Vec<_> =
-        all.into_iter().filter_map(|(name, value)| Some(format!("{name} {}", value?))).collect();
-    draft.note("targets.set", &format!("tier {tier}"), "", &format!("[{}]", named.join(", ")));
+    let named: Vec<_> = all
+        .into_iter()
+        .filter_map(|(name, value)| Some(reason!(said_of, subject = name, said = value?)))
+        .collect();
+    draft.note("targets.set", &format!("tier {tier}"), "", reason!(targets, targets = named));
     draft.set_tier(&tier, (!named.is_empty()).then_some(targets));
     Ok(Reply::Done { revision: draft.revision })
 }

@@ -15,10 +15,13 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::audit::Note;
+use super::describe::{clip, clipped};
 use crate::id::Revision;
 use crate::limits::{
     MAX_REFUSAL_KINDS, MAX_REFUSAL_KINDS_PER_PRINCIPAL, MAX_TEXT_BYTES, REFUSAL_REPEAT_ENTRIES,
 };
+use crate::reason;
+use crate::reason::Reason;
 
 /// A kind of refused attempt seen lately.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -116,8 +119,8 @@ impl Kind {
             who: self.who,
             what: "refusals.counted",
             resource: self.resource,
-            why: format!("{}: {}", self.what, self.rule),
-            outcome: format!("refused {} more times since revision {}", self.more, self.listed),
+            why: reason!(about, subject = self.what, why = self.rule),
+            outcome: reason!(refusals_counted, count = self.more, revision = self.listed),
         })
     }
 }
@@ -127,9 +130,15 @@ pub(super) fn note(
     who: &str,
     what: &'static str,
     resource: &str,
-    why: &str,
-    outcome: &str,
+    why: impl Into<Reason>,
+    outcome: impl Into<Reason>,
 ) -> Note {
-    let cut = |text: &str| super::describe::clip(text, MAX_TEXT_BYTES).to_owned();
-    Note { who: cut(who), what, resource: cut(resource), why: cut(why), outcome: cut(outcome) }
+    let cut = |text: &str| clip(text, MAX_TEXT_BYTES).to_owned();
+    Note {
+        who: cut(who),
+        what,
+        resource: cut(resource),
+        why: clipped(why.into(), MAX_TEXT_BYTES),
+        outcome: clipped(outcome.into(), MAX_TEXT_BYTES),
+    }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::{check_expect, check_text};
+use super::describe::{check_expect, check_reason};
 use super::journal::Draft;
 use super::partition::Partition;
 use super::{allowance, cutover, pair, role, upkeep};
@@ -18,6 +18,8 @@ use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
 use crate::limits::{MAX_SERVICES, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::{Problem, ServiceSpec};
 
@@ -64,7 +66,7 @@ pub struct Quarantine {
     pub since: Revision,
     /// What happened.
     #[n(1)]
-    pub why: String,
+    pub why: Reason,
 }
 
 /// The service, if it exists and is not quarantined.
@@ -99,7 +101,7 @@ pub(super) fn put(
         return Ok(Reply::Unchanged { revision: old.changed });
     }
     if old.is_none() && draft.rows().services().len() >= MAX_SERVICES {
-        let what = "services".to_owned();
+        let what = reason!(limit_services);
         return Err(Rejection::Quota { what, limit: MAX_SERVICES as u64 });
     }
     check_spec(&spec, draft)?;
@@ -128,7 +130,8 @@ pub(super) fn put(
     upkeep::align(draft, &row.spec);
     cutover::align(draft, &row.spec);
     draft.set_service(&name, Some(row));
-    let outcome = format!("{instances} instances, {partitions} partitions");
+    let outcome =
+        reason!(service_declared, instance_count = instances, partition_count = partitions);
     draft.note(what, name.as_str(), "", &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
@@ -141,7 +144,7 @@ pub(super) fn delete(
     let row = open(draft, name)?;
     check_expect("service", name.as_str(), Some(row.changed), expect)?;
     if let Some((partition, owner)) = owned_partitions(draft, name).next() {
-        let by = format!("instance {owner} owns partition {partition}");
+        let by = reason!(owns_partition, owner, partition);
         return Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by });
     }
     allowance::may_delete(&row.spec)?;
@@ -164,25 +167,25 @@ pub(super) fn delete(
 pub(super) fn release(
     draft: &mut Draft<'_>,
     name: &ServiceName,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let row = draft.rows().services().get(name).cloned().ok_or_else(|| not_found(name))?;
     let Some(was) = &row.quarantine else {
         return Err(Rejection::Invalid {
             field: "service".to_owned(),
-            problem: format!("{name} is not quarantined"),
-            fix: "there is nothing to release".to_owned(),
+            problem: reason!(not_quarantined, service = name),
+            fix: reason!(fix_nothing_to_release),
         });
     };
-    if reason.trim().is_empty() {
+    if reason.recorded().trim().is_empty() {
         return Err(Rejection::Invalid {
             field: "reason".to_owned(),
-            problem: "it is empty".to_owned(),
-            fix: "say what was looked at and why it is safe to go on".to_owned(),
+            problem: reason!(is_empty),
+            fix: reason!(fix_give_reason),
         });
     }
-    let outcome = format!("released; quarantined since revision {}: {}", was.since, was.why);
+    let outcome = reason!(quarantine_released, revision = was.since, why = was.why);
     let open = Service { quarantine: None, changed: draft.revision, ..Service::clone(&row) };
     draft.set_service(name, Some(open));
     draft.note("service.released", name.as_str(), reason, &outcome);
@@ -190,14 +193,14 @@ pub(super) fn release(
 }
 
 /// Puts a service into quarantine; says whether there was one to put.
-pub(super) fn quarantine(draft: &mut Draft<'_>, name: &ServiceName, why: &str) -> bool {
+pub(super) fn quarantine(draft: &mut Draft<'_>, name: &ServiceName, why: &Reason) -> bool {
     let Some(row) = draft.rows().services().get(name).cloned() else { return false };
     if row.quarantine.is_none() {
         let quarantine = Some(Quarantine { since: draft.revision, why: why.to_owned() });
         let row = Service { quarantine, changed: draft.revision, ..Service::clone(&row) };
         draft.set_service(name, Some(row));
     }
-    draft.note("service.quarantined", name.as_str(), why, "the entry was rolled back");
+    draft.note("service.quarantined", name.as_str(), why, reason!(entry_rolled_back));
     true
 }
 
@@ -207,7 +210,7 @@ pub(super) fn first_problem(problems: Vec<Problem>, place: &str) -> Result<(), R
     let Some(Problem { field, problem, fix }) = problems.into_iter().next() else {
         return Ok(());
     };
-    let fix = if more == 0 { fix } else { format!("{fix} ({more} more problems)") };
+    let fix = if more == 0 { fix } else { reason!(more_problems, fix, count = more) };
     Err(Rejection::Invalid { field: format!("{place}{field}"), problem, fix })
 }
 
@@ -227,11 +230,11 @@ fn check_regions(
     let Some((list, more)) = widened.filter(|_| !may_widen) else {
         return Ok(());
     };
-    let what = if more.is_empty() { "all regions".to_owned() } else { more.join(", ") };
+    let what = if more.is_empty() { reason!(all_regions) } else { reason!(list, items = more) };
     Err(Rejection::Invalid {
         field: format!("policy.{list}"),
-        problem: format!("{} may not allow {what}", draft.by),
-        fix: "ask an admin to apply it".to_owned(),
+        problem: reason!(may_not_widen, by = draft.by, regions = what),
+        fix: reason!(fix_ask_admin),
     })
 }
 
@@ -241,12 +244,12 @@ fn check_owners(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<(), Rejection> 
     let partitions: BTreeSet<_> = spec.partitions.iter().collect();
     for (partition, owner) in owned_partitions(draft, &spec.name) {
         if !partitions.contains(partition) {
-            let by = format!("instance {owner} owns it");
+            let by = reason!(partition_owned, owner);
             let name = partition.to_string();
             return Err(Rejection::InUse { what: "partition".to_owned(), name, by });
         }
         if !instances.contains(owner) {
-            let by = format!("it owns partition {partition}");
+            let by = reason!(instance_owns, partition);
             let name = owner.to_string();
             return Err(Rejection::InUse { what: "instance".to_owned(), name, by });
         }

@@ -23,6 +23,8 @@ use crate::limits::{
     MAX_RENEWALS_PER_ENTRY, MAX_SESSIONS, MAX_SESSIONS_PER_OWNER, MAX_TEXT_BYTES, MAX_TTL_MS,
 };
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, RenewalOutcome, Reply};
 use crate::role::HolderReport;
 use crate::timing::{Timing, TtlAsk};
@@ -132,16 +134,16 @@ pub(super) fn live<'d>(
 
 /// C6: whether the cluster can keep such a lease through a change of its leader.
 pub(super) fn check_ttl(timing: &Timing, ask: &TtlAsk) -> Result<(), Rejection> {
-    let invalid = |field: &str, problem: String, fix: String| {
+    let invalid = |field: &str, problem, fix| {
         Err(Rejection::Invalid { field: field.to_owned(), problem, fix })
     };
     if ask.ttl_ms > MAX_TTL_MS {
-        let problem = format!("{} ms is longer than a day", ask.ttl_ms);
-        return invalid("ttl_ms", problem, format!("use at most {MAX_TTL_MS}"));
+        let problem = reason!(longer_than_a_day, ms = ask.ttl_ms);
+        return invalid("ttl_ms", problem, reason!(fix_at_most, most = MAX_TTL_MS));
     }
     if ask.renew_interval_ms == 0 {
-        let fix = format!("{} is usual", TtlAsk::default_interval_ms(ask.ttl_ms));
-        return invalid("renew_interval_ms", "it is 0".to_owned(), fix);
+        let fix = reason!(fix_usual, value = TtlAsk::default_interval_ms(ask.ttl_ms));
+        return invalid("renew_interval_ms", reason!(is_zero), fix);
     }
     if timing.allows(ask) {
         return Ok(());
@@ -160,7 +162,7 @@ pub(super) fn check_ttl(timing: &Timing, ask: &TtlAsk) -> Result<(), Rejection> 
 fn check_owned(owner: &Principal, open: usize) -> Result<(), Rejection> {
     let bounded = !matches!(owner.role, Role::Node | Role::Operator | Role::Admin);
     if bounded && open >= MAX_SESSIONS_PER_OWNER {
-        let what = format!("open sessions of {owner}");
+        let what = reason!(limit_sessions_of_owner, owner);
         return Err(Rejection::Quota { what, limit: MAX_SESSIONS_PER_OWNER as u64 });
     }
     Ok(())
@@ -176,7 +178,7 @@ pub(super) fn open(
     super::describe::check_text("label", &label, MAX_TEXT_BYTES)?;
     check_ttl(&draft.rows().cluster().timing, &ask)?;
     if draft.rows().sessions().len() >= MAX_SESSIONS {
-        let what = "open sessions".to_owned();
+        let what = reason!(limit_sessions);
         return Err(Rejection::Quota { what, limit: MAX_SESSIONS as u64 });
     }
     check_owned(draft.by, draft.rows().sessions_of(draft.by))?;
@@ -205,7 +207,7 @@ pub(super) fn renew(
     renewals: &[Renewal],
     reports: &[(u32, HolderReport)],
 ) -> Result<Reply, Rejection> {
-    check_batch("renewals in one entry", renewals.len())?;
+    check_batch(reason!(limit_renewals), renewals.len())?;
     let kept = role::holder::is_kept(draft);
     let mut reports = reports.iter().peekable();
     let mut renew_at = |(place, renewal): (u32, &Renewal)| {
@@ -266,7 +268,7 @@ pub(super) fn close(
 }
 
 pub(super) fn expire(draft: &mut Draft<'_>, lapsed: &[Lapsed]) -> Result<Reply, Rejection> {
-    check_batch("sessions in one entry", lapsed.len())?;
+    check_batch(reason!(limit_expiries), lapsed.len())?;
     let sessions = draft.rows().sessions();
     let gone: BTreeSet<SessionId> = lapsed
         .iter()
@@ -294,12 +296,12 @@ pub(super) enum End {
 }
 
 impl End {
-    const fn why(self) -> &'static str {
+    const fn why(self) -> Reason {
         match self {
-            Self::Expired => "its session expired",
-            Self::Closed => "its session was closed",
-            Self::Unused => "its grant was not taken up in time",
-            Self::Replaced => "a later session took its place",
+            Self::Expired => reason!(session_expired),
+            Self::Closed => reason!(session_closed),
+            Self::Unused => reason!(grant_unused),
+            Self::Replaced => reason!(session_replaced),
         }
     }
 }
@@ -314,7 +316,7 @@ pub(super) fn end(draft: &mut Draft<'_>, gone: &BTreeSet<SessionId>, how: End) {
     let elections: BTreeSet<_> =
         gone.iter().flat_map(|session| draft.rows().places_of(*session)).cloned().collect();
     for name in &elections {
-        election::leave(draft, name, gone, "election.lost", why);
+        election::leave(draft, name, gone, "election.lost", &why);
     }
     for session in gone {
         draft.end_session(*session);
@@ -322,11 +324,11 @@ pub(super) fn end(draft: &mut Draft<'_>, gone: &BTreeSet<SessionId>, how: End) {
     }
 }
 
-pub(super) fn check_batch(what: &str, len: usize) -> Result<(), Rejection> {
+pub(super) fn check_batch(what: Reason, len: usize) -> Result<(), Rejection> {
     if len <= MAX_RENEWALS_PER_ENTRY {
         return Ok(());
     }
-    Err(Rejection::Quota { what: what.to_owned(), limit: MAX_RENEWALS_PER_ENTRY as u64 })
+    Err(Rejection::Quota { what, limit: MAX_RENEWALS_PER_ENTRY as u64 })
 }
 
 #[cfg(test)]
@@ -366,7 +368,7 @@ mod tests {
             last = session;
         }
         let limit = MAX_SESSIONS_PER_OWNER as u64;
-        let what = "open sessions of client/ann".to_owned();
+        let what = Reason::from("open sessions of client/ann");
         assert_eq!(run(&ann, &open), Reply::Rejected(Rejection::Quota { what, limit }));
         assert!(matches!(run(&bob, &open), Reply::SessionOpened { .. }));
         // One that ends gives its place back.

@@ -85,6 +85,10 @@ impl State {
         }
         state.tables.rebuild();
         state.lanes.rebuild();
+        if version != SNAPSHOT_VERSION {
+            // An older release may write a snapshot after the entry that raises the level.
+            super::legacy::convert::if_due(&mut state);
+        }
         Ok(state)
     }
 }

@@ -9,13 +9,15 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::check_text;
+use super::describe::check_reason;
 use super::journal::Draft;
 use super::{role, service};
 use crate::authz::Role;
 use crate::command::Expect;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{Turn, WorkKind};
 use crate::spec::{ServiceSpec, Settings};
@@ -58,13 +60,13 @@ pub struct Work {
     pub by: String,
     /// Why.
     #[n(6)]
-    pub reason: String,
+    pub reason: Reason,
     /// When, for people.
     #[n(7)]
     pub at: WallMs,
     /// How it ended; `None`: it goes on.
     #[n(8)]
-    pub end: Option<String>,
+    pub end: Option<Reason>,
 }
 
 impl Work {
@@ -112,7 +114,7 @@ pub(super) fn declare(
     }
     let (count, rules) = (settings.parameters.len(), settings.access.as_ref().map_or(0, Vec::len));
     draft.set_upkeep(&name, Some(Upkeep { settings, declared: draft.revision, ..was }));
-    let outcome = format!("{count} parameters, {rules} access rules");
+    let outcome = reason!(settings_declared, parameter_count = count, rule_count = rules);
     draft.note("service.settings", name.as_str(), "", &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
@@ -134,7 +136,7 @@ pub(super) fn align(draft: &mut Draft<'_>, spec: &ServiceSpec) {
 
 fn finish(work: &mut Work) {
     if work.left().next().is_none() {
-        work.end = Some("done".to_owned());
+        work.end = Some(reason!(done));
     }
 }
 
@@ -145,8 +147,8 @@ pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
     }
 }
 
-fn invalid(field: &str, problem: String, fix: &str) -> Rejection {
-    Rejection::Invalid { field: field.to_owned(), problem, fix: fix.to_owned() }
+fn invalid(field: &str, problem: Reason, fix: impl Into<Reason>) -> Rejection {
+    Rejection::Invalid { field: field.to_owned(), problem, fix: fix.into() }
 }
 
 pub(super) fn begin(
@@ -154,9 +156,9 @@ pub(super) fn begin(
     name: &ServiceName,
     kind: WorkKind,
     mut instances: BTreeSet<InstanceName>,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let service = role::active(draft, name)?;
     let all: BTreeSet<_> = service.spec.instances.iter().map(|one| one.name.clone()).collect();
     if let Some(unknown) = instances.difference(&all).next() {
@@ -166,15 +168,15 @@ pub(super) fn begin(
     super::cutover::none_open(draft, name)?;
     let mut row = row(draft, name);
     if let Some(open) = row.work.as_ref().filter(|work| work.end.is_none()) {
-        let by = format!("{} {} is under way", open.kind.name(), open.id);
+        let by = reason!(work_under_way, kind = open.kind.name(), id = open.id);
         let (what, name) = ("service".to_owned(), name.to_string());
         return Err(Rejection::InUse { what, name, by });
     }
     let roles = draft.rows().roles().get(name).cloned();
     if matches!(kind, WorkKind::Reinit { .. }) {
         if instances.len() != 1 {
-            let problem = format!("{} instances are named", instances.len());
-            return Err(invalid("instances", problem, "copy one instance at a time"));
+            let problem = reason!(instances_named, count = instances.len());
+            return Err(invalid("instances", problem, reason!(fix_one_instance)));
         }
         may_be_copied(roles.as_deref(), &instances)?;
     } else if instances.is_empty() {
@@ -192,7 +194,7 @@ pub(super) fn begin(
         end: None,
     };
     let names: Vec<_> = work.instances.iter().map(InstanceName::as_str).collect();
-    let outcome = format!("{} of {}", kind.name(), names.join(", "));
+    let outcome = reason!(work_begun, kind = kind.name(), instances = names);
     row.work = Some(work);
     draft.set_upkeep(name, Some(row));
     draft.note("work.begun", name.as_str(), &reason, &outcome);
@@ -206,24 +208,23 @@ fn may_be_copied(
 ) -> Result<(), Rejection> {
     let (Some(roles), Some(instance)) = (roles, instances.first()) else { return Ok(()) };
     let Some(holder) = &roles.holder else {
-        let why = "the service has no primary to copy from".to_owned();
+        let why = reason!(no_primary_to_clone);
         return Err(Rejection::RoleRule { rule: RoleRule::NotAdopted, why });
     };
     if holder == instance {
-        let problem = format!("{instance} is the primary");
-        return Err(invalid("instances", problem, "switch over first"));
+        let problem = reason!(instance_is_primary, instance);
+        return Err(invalid("instances", problem, reason!(fix_switch_over)));
     }
     if roles.instances.get(instance).is_some_and(|row| row.quarantined.is_some()) {
-        let problem =
-            format!("{instance} is quarantined: what lies on its disk counts for nothing");
-        let fix = "remove its data and its agent's state_dir, and start the agent";
+        let problem = reason!(quarantined_data, instance);
+        let fix = reason!(fix_remove_data);
         return Err(invalid("instances", problem, fix));
     }
     let needs = roles.set.as_ref().filter(|set| set.members.contains(instance));
     match needs.filter(|set| set.members.len() <= set.k as usize) {
         Some(set) => {
-            let problem = format!("commits wait for {instance}: the sync set is {set}");
-            let fix = "add another standby first, or set on_too_few_sync = \"degrade\"";
+            let problem = reason!(commits_wait_for, instance, set);
+            let fix = reason!(fix_add_standby);
             Err(invalid("instances", problem, fix))
         }
         None => Ok(()),
@@ -251,8 +252,8 @@ pub(super) fn advance(
     turn: Turn,
 ) -> Result<Reply, Rejection> {
     if draft.by.role != Role::Node {
-        let problem = format!("{} does not run work", draft.by);
-        return Err(invalid("work", problem, "the cluster advances it by itself"));
+        let problem = reason!(not_the_cluster_for_work, by = draft.by);
+        return Err(invalid("work", problem, reason!(fix_cluster_advances_work)));
     }
     let (row, was) = open(draft, name, id)?;
     let mut work = was.clone();
@@ -263,10 +264,10 @@ pub(super) fn advance(
         return Ok(Reply::Unchanged { revision: draft.revision });
     }
     let outcome = match &work.end {
-        Some(_) => format!("{} {id} is done", work.kind.name()),
+        Some(_) => reason!(work_done, kind = work.kind.name(), id),
         None => {
             let left: Vec<_> = work.left().map(InstanceName::as_str).collect();
-            format!("{} {id} goes on with {}", work.kind.name(), left.join(", "))
+            reason!(work_goes_on, kind = work.kind.name(), id, instances = left)
         }
     };
     draft.set_upkeep(name, Some(Upkeep { work: Some(work), ..row }));
@@ -279,12 +280,12 @@ pub(super) fn end(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     id: Revision,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let (row, mut work) = open(draft, name, id)?;
-    work.end = Some(format!("given up: {reason}"));
-    let outcome = format!("{} {id} is given up", work.kind.name());
+    work.end = Some(reason!(given_up, why = reason));
+    let outcome = reason!(work_aborted, kind = work.kind.name(), id);
     draft.set_upkeep(name, Some(Upkeep { work: Some(work), ..row }));
     draft.note("work.ended", name.as_str(), reason, &outcome);
     Ok(Reply::Done { revision: draft.revision })

@@ -39,7 +39,8 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// tags, recovery targets and outages; 13: pairs of sites; 14: cutovers, and drills that restore a backup;
 /// 15: a failover after the way back of a cutover counts all standbys; 16: a refusal names no limit of
 /// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
-/// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields.
+/// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
+/// and reasons as codes.
 pub const FEATURE_LEVEL: u32 = 18;
 
 /// The level from which snapshots hold the roles of services.

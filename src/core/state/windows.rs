@@ -8,7 +8,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use super::describe::{check_text, invalid, not_found};
+use super::describe::{check_reason, check_text, invalid, not_found};
 use super::journal::Draft;
 use super::moves::Area;
 use super::role::{by_cluster, plan};
@@ -17,6 +17,10 @@ use crate::calendar::{LAST, Span, When};
 use crate::drill::Destination;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_SELECTED, MAX_TEXT_BYTES, MAX_WINDOWS};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_reason;
+use crate::reason::fields_as_text;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
 use crate::spec::ServiceSpec;
@@ -66,6 +70,8 @@ impl fmt::Display for Selector {
         f.write_str(if text.is_empty() { "all services" } else { &text })
     }
 }
+
+fields_as_text!(Selector);
 
 /// What a window does while it is open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -130,7 +136,7 @@ pub struct Window {
     pub by: String,
     /// When and why it ended before its time.
     #[n(2)]
-    pub end: Option<(WallMs, String)>,
+    pub end: Option<(WallMs, Reason)>,
 }
 
 impl Window {
@@ -155,11 +161,14 @@ impl Window {
 #[derive(Clone, Copy, Debug)]
 pub struct Freeze<'s>(pub Revision, pub &'s Window);
 
-impl fmt::Display for Freeze<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "freeze {} ({})", self.0, self.1.spec.reason)
+impl Freeze<'_> {
+    /// The freeze as a code with fields.
+    pub fn reason(&self) -> Reason {
+        reason!(freeze, id = self.0, why = self.1.spec.reason)
     }
 }
+
+fields_as_reason!(Freeze<'_>);
 
 impl State {
     /// The freeze that covers a service now.
@@ -197,7 +206,7 @@ fn check_selector(draft: &Draft<'_>, selector: &Selector) -> Result<(), Rejectio
     let Selector { services, tiers, tags, area } = selector;
     if services.len() + tiers.len() + tags.len() > MAX_SELECTED {
         return Err(Rejection::Quota {
-            what: "names of a window".to_owned(),
+            what: reason!(limit_window_names),
             limit: MAX_SELECTED as u64,
         });
     }
@@ -212,8 +221,8 @@ fn check_selector(draft: &Draft<'_>, selector: &Selector) -> Result<(), Rejectio
         if !specs.any(|spec| spec.instances.iter().any(|one| part.matches(spec, &one.name))) {
             return Err(invalid(
                 "selector",
-                format!("no service matches {part}"),
-                "see `regent services list`",
+                reason!(no_service_matches, selector = part),
+                reason!(fix_see_services),
             ));
         }
     }
@@ -227,41 +236,45 @@ pub(super) fn add(draft: &mut Draft<'_>, spec: WindowSpec) -> Result<Reply, Reje
     let rows = draft.rows();
     if let WindowKind::Switchover { from, to, .. } = &spec.kind {
         let [name] = &spec.selector.services[..] else {
-            return Err(invalid("selector", "a switchover is of one service", "name it"));
+            return Err(invalid(
+                "selector",
+                reason!(switchover_of_many),
+                reason!(fix_name_service),
+            ));
         };
         let service = rows.services().get(name).ok_or_else(|| not_found("service", name))?;
         to.choose(&service.spec, from, |_| true)
-            .map_err(|why| invalid("to", why, "name a standby"))?;
+            .map_err(|why| invalid("to", why, reason!(fix_name_standby)))?;
     }
     if rows.windows().len() >= MAX_WINDOWS {
         let over =
             rows.windows().iter().find(|(_, row)| row.next(draft.at).is_none()).map(|(id, _)| *id);
-        let full = || Rejection::Quota { what: "windows".to_owned(), limit: MAX_WINDOWS as u64 };
+        let full = || Rejection::Quota { what: reason!(limit_windows), limit: MAX_WINDOWS as u64 };
         draft.set_window(&over.ok_or_else(full)?, None);
     }
     let when = match &spec.when {
-        When::Once(once) => format!("from {} until {} ms after 1970", once.from.0, once.until.0),
-        When::Weekly(weekly) => weekly.to_string(),
+        When::Once(once) => reason!(window_once, from_ms = once.from.0, until_ms = once.until.0),
+        When::Weekly(weekly) => weekly.to_string().into(),
     };
     let id = draft.revision;
     draft.note(
         "window.added",
         &spec.selector.to_string(),
         &spec.reason,
-        &format!("{} {id}: {when}", spec.kind.name()),
+        reason!(window_added, kind = spec.kind.name(), id, when),
     );
     draft.set_window(&id, Some(Window { spec, by: draft.by.to_string(), end: None }));
     Ok(Reply::Done { revision: id })
 }
 
-pub(super) fn end(draft: &mut Draft<'_>, id: Revision, reason: String) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+pub(super) fn end(draft: &mut Draft<'_>, id: Revision, reason: Reason) -> Result<Reply, Rejection> {
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let mut row =
         Window::clone(draft.rows().windows().get(&id).ok_or_else(|| not_found("window", id))?);
     if row.end.is_some() {
         return Ok(Reply::Unchanged { revision: id });
     }
-    let outcome = format!("{} {id} is over", row.spec.kind.name());
+    let outcome = reason!(window_ended, kind = row.spec.kind.name(), id);
     draft.note("window.ended", &row.spec.selector.to_string(), &reason, &outcome);
     row.end = Some((draft.at, reason));
     draft.set_window(&id, Some(row));
@@ -289,21 +302,21 @@ pub(super) fn run(
         service,
         FenceKind::Switchover { to: Some(to) },
         seen,
-        row.spec.reason.clone(),
+        row.spec.reason.as_str().into(),
     )?;
     if let Destination::Region(region) = goal
         && draft.level() >= super::version::ANNEX_LEVEL
     {
         super::annex::aim_at(draft, service, region.clone());
     }
-    end(draft, id, format!("it began as operation {}", draft.revision))
+    end(draft, id, reason!(began_as_operation, id = draft.revision))
 }
 
 /// A switchover in a backup may have run since. Freezes stay.
 pub(super) fn begin_anew(draft: &mut Draft<'_>) {
     for (id, row) in draft.rows().windows().clone() {
         if matches!(row.spec.kind, WindowKind::Switchover { .. }) {
-            end(draft, id, "the cluster was restored".to_owned()).expect("the row was just read");
+            end(draft, id, reason!(cluster_restored)).expect("the row was just read");
         }
     }
 }

@@ -278,7 +278,7 @@ fn a_pause_is_told_only_where_renewals_can_say_that_it_is_obeyed() {
         panic!()
     };
     let (since, by, reason) = (Revision(5), "ann".to_owned(), "by hand".to_owned());
-    let paused = Some(Pause { since, by, reason });
+    let paused = Some(Pause { since, by, reason: reason.into() });
     let role = Some(Arc::new(ServiceRole { paused, ..(*was).clone() }));
     for (feature_level, told) in [(ROLES_LEVEL, None), (REPORTS_LEVEL, Some(since))] {
         let (service, role) = (service.clone(), role.clone());

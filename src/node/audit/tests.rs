@@ -4,6 +4,7 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use regent_core::id::Revision;
+use regent_core::reason::Reason;
 use regent_core::time::WallMs;
 use tonic::Code;
 
@@ -24,7 +25,7 @@ fn chain(count: u64) -> Vec<Arc<Record>> {
             who: "operator/ann".into(),
             what: "services.write".into(),
             resource: "orders".into(),
-            why: String::new(),
+            why: Reason::NONE,
             outcome: "done".into(),
             before: records.last().map_or([0; 32], |record| record.hash),
             hash: [0; 32],

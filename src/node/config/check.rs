@@ -21,7 +21,7 @@ impl NodeConfig {
     pub fn check(&self) -> Result<(), ConfigError> {
         let mut found = Vec::new();
         let mut bad = |field: &str, problem: String, fix: &str| {
-            found.push(Problem { field: field.into(), problem, fix: fix.into() });
+            found.push(Problem { field: field.into(), problem: problem.into(), fix: fix.into() });
         };
         if self.node_id.0 == 0 {
             bad("node_id", "it is 0".into(), "use the id of initial_members or of `members add`");
@@ -94,7 +94,7 @@ impl NodeConfig {
             _ => {}
         }
         if let Err(e) = self.timing().check() {
-            bad(&format!("timing.{}", e.field), e.problem, e.fix);
+            bad(&format!("timing.{}", e.field), e.problem.to_string(), &e.fix.to_string());
         }
     }
 

@@ -80,7 +80,7 @@ fn walk(kind: &str, shown: &str, table: &toml::Table, found: &mut Vec<Problem>) 
             found.push(Problem {
                 field: shown,
                 problem: "there is no such key".into(),
-                fix: suggest(key, keys),
+                fix: suggest(key, keys).into(),
             });
             continue;
         }

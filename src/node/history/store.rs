@@ -145,7 +145,9 @@ impl Store {
         guarded(|| {
             let mut batch = sled::Batch::default();
             for record in records {
-                let bytes = postcard::to_stdvec(record).expect("a record has only plain fields");
+                let mut bytes =
+                    postcard::to_stdvec(record).expect("a record has only plain fields");
+                bytes.extend(record.codes());
                 batch.insert(&key(record.number), bytes);
             }
             Ok(self.records.apply_batch(batch)?)
@@ -219,9 +221,9 @@ impl Store {
 }
 
 fn check(number: u64, bytes: &[u8]) -> Found {
-    match postcard::from_bytes::<AuditRecord>(bytes) {
-        Ok(record) if record.number == number && record.computed_hash() == record.hash => {
-            Found::Good(Box::new(record))
+    match postcard::take_from_bytes::<AuditRecord>(bytes) {
+        Ok((record, codes)) if record.number == number && record.computed_hash() == record.hash => {
+            Found::Good(Box::new(record.with_codes(codes)))
         }
         _ => Found::Bad,
     }

@@ -7,6 +7,7 @@ use regent_core::calendar::utc;
 use regent_core::command::Command;
 use regent_core::cutover::{Depth, Goal};
 use regent_core::id::{Revision, ServiceName};
+use regent_core::reason::Reason;
 use regent_core::state::cutover::CutoverChange;
 use regent_rpc::convert::common::service_name;
 use regent_rpc::convert::cutovers::{cutover_out, goal_in, history_in};
@@ -75,7 +76,7 @@ impl CutoverHandler {
         &self,
         request: Request<v1::SteerCutoverRequest>,
         verb: Verb,
-        make: fn(Revision, String) -> CutoverChange,
+        make: fn(Revision, Reason) -> CutoverChange,
     ) -> Answer {
         let caller = self.0.admit(&request, verb, &request.get_ref().service)?;
         let request = request.into_inner();

@@ -129,7 +129,11 @@ fn preview(
     let hook_ms = (!hooks.fence.is_empty()).then_some(hooks.timeout_ms);
     let forecast = Forecaster::new(&view, &[], &[], hook_ms).of_request(service, by, command);
     let is_in_vain = matches!(forecast.fate, Fate::Stays | Fate::Stuck);
-    let missed = forecast.miss.clone().or_else(|| is_in_vain.then(|| forecast.to_string()));
+    let missed = forecast
+        .miss
+        .as_ref()
+        .map(ToString::to_string)
+        .or_else(|| is_in_vain.then(|| forecast.to_string()));
     v1::PreviewRoleChangeResponse {
         stamp: Some(context.stamp(&state, 0)),
         missed: missed.unwrap_or_default(),

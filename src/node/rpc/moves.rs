@@ -89,7 +89,8 @@ impl MoveHandler {
                 let tier = state.services().get(name)?.spec.policy.placement.tier;
                 let covered = is_covered(&request.max_loss_ms, tier, asked.loss)
                     .and_then(|()| is_fence_named(asked, request.unproven_fence))
-                    .map(|()| asked.id);
+                    .map(|()| asked.id)
+                    .map_err(|why| why.to_string());
                 (progress == Progress::Asking || lacks_proof && request.unproven_fence)
                     .then(|| (name.clone(), covered))
             });
@@ -118,7 +119,7 @@ impl MoveService for MoveHandler {
         let mut steps = plan::canary_first(&wish, plan::steps(&wish, &self.known(&state)));
         for step in steps.iter_mut().filter(|_| wish.kind != MoveKind::Forced) {
             if let Some(freeze) = state.freeze_of(&step.service, self.0.clock.wall()) {
-                step.to = Err(format!("{freeze} holds"));
+                step.to = Err(format!("{freeze} holds").into());
             }
         }
         let steps = steps

@@ -8,6 +8,7 @@ use futures::stream::BoxStream;
 use regent_core::authz::Verb;
 use regent_core::command::{Command, RoleCommand, WorkCommand};
 use regent_core::id::{Revision, ServiceName};
+use regent_core::reason::Reason;
 use regent_core::state::State;
 use regent_core::state::role::plan;
 use regent_core::state::role::row::ServiceRole;
@@ -32,13 +33,13 @@ use crate::error_status::RETRY_AFTER;
 pub struct OperationHandler(pub Arc<NodeContext>);
 
 /// Why a person wants it; an audit record without a reason is worth little.
-pub(super) fn reason(given: &str) -> Result<String, Status> {
+pub(super) fn reason(given: &str) -> Result<Reason, Status> {
     let given = text("reason", given)?;
     if given.trim().is_empty() {
         let fix = "say why; it is kept in the audit chain";
         return Err(Invalid::new("reason", "it is empty", fix).into());
     }
-    Ok(given)
+    Ok(given.into())
 }
 
 /// The reason of a person's role change. A freeze refuses the change, or the reason names it as overridden.

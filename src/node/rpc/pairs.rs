@@ -76,7 +76,8 @@ impl PairHandler {
     ) -> Answer {
         let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().pair)?;
         let request = request.into_inner();
-        let change = make(service_name("site", &request.site)?, reason(&request.reason)?);
+        let change =
+            make(service_name("site", &request.site)?, reason(&request.reason)?.to_string());
         self.change(caller, request.request, &service_name("pair", &request.pair)?, change).await
     }
 }
@@ -129,10 +130,11 @@ impl PartitionService for PairHandler {
     }
 
     async fn refill_site(&self, request: Request<v1::SiteRequest>) -> Answer {
-        self.of_site(request, |site, reason| PairChange::Refill { site, reason }).await
+        self.of_site(request, |site, reason| PairChange::Refill { site, reason: reason.into() })
+            .await
     }
 
     async fn ask_takeover(&self, request: Request<v1::SiteRequest>) -> Answer {
-        self.of_site(request, |lost, reason| PairChange::Ask { lost, reason }).await
+        self.of_site(request, |lost, reason| PairChange::Ask { lost, reason: reason.into() }).await
     }
 }

@@ -27,16 +27,20 @@ impl OperationHandler {
         let (service, reason) =
             (service_name("service", &request.service)?, reason(&request.reason)?);
         let role = self.role(&service, until).await?;
-        let reason = self.past_freeze(&service, request.override_freeze, &reason)?;
+        let reason = self.past_freeze(&service, request.override_freeze, &reason.to_string())?;
         let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
         let seen = Self::seen(&role, request.seen);
         let command = if self.0.state.read().cluster().feature_level < PREPARE_LEVEL {
             Command::Role(
                 service,
-                RoleCommand::OpenFence { kind: FenceKind::Switchover { to }, seen, reason },
+                RoleCommand::OpenFence {
+                    kind: FenceKind::Switchover { to },
+                    seen,
+                    reason: reason.into(),
+                },
             )
         } else {
-            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason })
+            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason: reason.into() })
         };
         Ok(self.with_region(command, &request.to, &request.to_region))
     }
@@ -50,7 +54,7 @@ impl OperationHandler {
         let (service, reason) =
             (service_name("service", &request.service)?, reason(&request.reason)?);
         let role = self.role(&service, until).await?;
-        let reason = self.past_freeze(&service, request.override_freeze, &reason)?;
+        let reason = self.past_freeze(&service, request.override_freeze, &reason.to_string())?;
         let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
         if let Some(to) = &to {
             self.can_be_wished_for(&role, to)?;
@@ -59,12 +63,13 @@ impl OperationHandler {
         if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_planned()) {
             let command = Command::Role(
                 service,
-                RoleCommand::TakeOverFence { fence: open.fence, verdict, reason },
+                RoleCommand::TakeOverFence { fence: open.fence, verdict, reason: reason.into() },
             );
             return Ok((command, Some(open.operation)));
         }
         let seen = Self::seen(&role, request.seen);
-        let command = plan::failover(&self.0.state.read(), service, (verdict, to), seen, reason);
+        let command =
+            plan::failover(&self.0.state.read(), service, (verdict, to), seen, reason.into());
         Ok((self.with_region(command, &request.to, &request.to_region), None))
     }
 
@@ -114,7 +119,7 @@ impl OperationHandler {
         if row.is_some_and(|row| !self.0.clocks.believed_live(row.session)) {
             let why = format!("the agent of {to} is not heard: it could not take over");
             let hint = "start its agent, or leave --to out: the best of the others is promoted";
-            return Err(status::refused("not_free", why, hint));
+            return Err(status::refused("not_free", why.to_string(), hint));
         }
         Ok(())
     }
@@ -145,7 +150,7 @@ impl OperationHandler {
             Ok(found) => Ok(Some(found)),
             Err(why) => {
                 let hint = "see `regent explain` and policy.primary_regions";
-                Err(status::refused("not_free", why, hint))
+                Err(status::refused("not_free", why.to_string(), hint))
             }
         }
     }

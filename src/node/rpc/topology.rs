@@ -175,7 +175,7 @@ fn refuse(problems: Vec<Problem>, place: &str) -> Result<(), Status> {
     let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
     Err(status::Refused {
         field: format!("{place}{}", first.field),
-        hint: first.fix.clone(),
+        hint: first.fix.to_string(),
         ..status::Refused::of("invalid")
     }
     .into_status(tonic::Code::InvalidArgument, all.join("\n")))
@@ -305,7 +305,8 @@ impl TopologyService for TopologyHandler {
             return Err(Invalid::new("reason", "it is empty", fix).into());
         }
         let service = service_name("service", &request.service)?;
-        let command = Command::Service(service, ServiceCommand::ReleaseQuarantine { reason });
+        let command =
+            Command::Service(service, ServiceCommand::ReleaseQuarantine { reason: reason.into() });
         let reply = self.0.write(caller, request.request, &command).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(ReleaseQuarantineResponse { stamp }))
@@ -324,7 +325,10 @@ impl TopologyService for TopologyHandler {
         }
         let service = service_name("service", &request.service)?;
         let instance = instance_name("instance", &request.instance)?;
-        let command = Command::Role(service, RoleCommand::ReplaceInstance { instance, reason });
+        let command = Command::Role(
+            service,
+            RoleCommand::ReplaceInstance { instance, reason: reason.into() },
+        );
         let reply = self.0.write(caller, request.request, &command).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(v1::ReplaceInstanceResponse { stamp }))

@@ -13,6 +13,7 @@ use regent_core::authz::{Principal, Verb};
 use regent_core::command::{ClusterCommand, Command, Entry};
 use regent_core::effect::Applied;
 use regent_core::id::{NodeId, Revision};
+use regent_core::reason::Reason;
 use regent_core::reply::Reply;
 use regent_core::state::State;
 use regent_core::time::WallMs;
@@ -175,7 +176,7 @@ pub fn note(text: &str) -> Bytes {
         verb: Verb::MembersWrite,
         resource: text.into(),
         outcome: "done".into(),
-        reason: String::new(),
+        reason: Reason::NONE,
     });
     Bytes::from(Entry::new(WallMs(1), principal(), None, &command).encode())
 }

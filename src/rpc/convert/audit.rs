@@ -1,10 +1,12 @@
 //! Converts audit records for the wire, and back for clients that verify the chain themselves.
 
 use regent_core::id::Revision;
+use regent_core::reason::Reason;
 use regent_core::state::audit::{AuditHash, AuditRecord};
 use regent_core::time::WallMs;
 
 use super::Invalid;
+use super::reason::{reason_in, reason_out};
 use crate::pb::v1;
 
 /// A record for the wire.
@@ -17,8 +19,10 @@ pub fn record_out(record: &AuditRecord) -> v1::AuditRecord {
         who: record.who.clone(),
         what: record.what.clone(),
         resource: record.resource.clone(),
-        why: record.why.clone(),
-        outcome: record.outcome.clone(),
+        why: record.why.recorded().into_owned(),
+        outcome: record.outcome.recorded().into_owned(),
+        why_reason: record.why.code().and_then(|_| reason_out(&record.why)),
+        outcome_reason: record.outcome.code().and_then(|_| reason_out(&record.outcome)),
         before: record.before.to_vec().into(),
         hash: record.hash.to_vec().into(),
     }
@@ -39,9 +43,14 @@ pub fn record_in(record: v1::AuditRecord) -> Result<AuditRecord, Invalid> {
         who: record.who,
         what: record.what,
         resource: record.resource,
-        why: record.why,
-        outcome: record.outcome,
+        why: covered(record.why, record.why_reason),
+        outcome: covered(record.outcome, record.outcome_reason),
     })
+}
+
+/// The hash covers the text. A code counts only if it gives that text.
+fn covered(text: String, coded: Option<v1::Reason>) -> Reason {
+    coded.map(reason_in).filter(|reason| reason.recorded() == text).unwrap_or_else(|| text.into())
 }
 
 fn hash(field: &str, bytes: &[u8]) -> Result<AuditHash, Invalid> {

@@ -46,7 +46,7 @@ pub fn timing_in(timing: v1::Timing) -> Result<Timing, Invalid> {
             return Err(Invalid::new(field, format!("{ms} is more than a day"), "lower it"));
         }
     }
-    timing.check().map_err(|e| Invalid::new(e.field, e.problem, e.fix))?;
+    timing.check().map_err(|e| Invalid::new(e.field, e.problem.to_string(), e.fix.to_string()))?;
     Ok(timing)
 }
 

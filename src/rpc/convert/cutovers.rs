@@ -7,6 +7,7 @@ use regent_core::time::WallMs;
 
 use super::Invalid;
 use super::common::{instance_name, service_name};
+use super::reason::sentences;
 use crate::pb::v1;
 use crate::pb::v1::begin_cutover_request as begin;
 
@@ -78,16 +79,16 @@ pub fn cutover_out(row: &Cutover) -> v1::Cutover {
     v1::Cutover {
         id: row.id.0,
         goal: row.goal.name().to_owned(),
-        title: row.title(),
+        title: row.title().to_string(),
         by: row.by.clone(),
-        reason: row.reason.clone(),
+        reason: row.reason.to_string(),
         builder: row.builder.to_string(),
         stages: row.history.iter().map(stage).collect(),
         due: row.due.iter().map(|name| (name.to_string(), said(name))).collect(),
-        notes: row.notes.clone(),
+        notes: sentences(&row.notes),
         approvers: row.approvers.iter().cloned().collect(),
         state: state.to_owned(),
-        given_up: row.end.as_ref().map(|end| end.given_up.clone()).unwrap_or_default(),
+        given_up: row.end.as_ref().map(|end| sentences(&end.given_up)).unwrap_or_default(),
         ended_ms: row.end.as_ref().map_or(0, |end| end.at.0),
         kept: row.kept.as_ref().map_or(0, |kept| kept.id.0),
     }

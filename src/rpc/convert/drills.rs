@@ -13,6 +13,7 @@ use regent_core::time::WallMs;
 use super::Invalid;
 use super::common::{instance_name, service_name};
 use super::operation::approval_out;
+use super::reason::sentences;
 use super::windows::{destination_in, destination_out, span_out, weekly_in, weekly_out};
 use crate::pb::v1;
 
@@ -144,7 +145,11 @@ pub fn plan_in(plan: &v1::DrillPlan, now: WallMs) -> Result<Plan, Invalid> {
         guards: guards_in(plan.guards),
         steps: steps.collect::<Result<_, _>>()?,
     };
-    plan.check(now).map_err(|(field, problem, fix)| Invalid { field, problem, fix })?;
+    plan.check(now).map_err(|(field, problem, fix)| Invalid {
+        field,
+        problem: problem.to_string(),
+        fix: fix.to_string(),
+    })?;
     Ok(plan)
 }
 
@@ -180,7 +185,7 @@ pub fn drill_out(id: Revision, row: &Drill) -> v1::Drill {
     let taken = |it: &Taken| v1::drill::Taken {
         step: it.step.to_string(),
         instance: it.instance.to_string(),
-        forecast: it.forecast.clone(),
+        forecast: it.forecast.to_string(),
         revision: it.begun.revision.0,
         time: Some(v1::TimeSpan {
             from_ms: it.begun.at.0,
@@ -277,7 +282,9 @@ pub fn recovery_out(spec: &ServiceSpec, summary: &Summary<'_>) -> v1::Recovery {
         operation: it.operation.map_or(0, |id| id.0),
         lost_ms: it.lost_ms,
         planned_ms: it.planned_ms,
-        missed: recovery.missed_by(it.span.length_ms().saturating_sub(it.planned_ms), it.lost_ms),
+        missed: sentences(
+            &recovery.missed_by(it.span.length_ms().saturating_sub(it.planned_ms), it.lost_ms),
+        ),
     };
     let tier = spec.policy.placement.tier;
     v1::Recovery {

@@ -16,6 +16,7 @@ pub mod observe;
 pub mod operation;
 pub mod page;
 pub mod pairs;
+pub mod reason;
 pub mod role;
 #[cfg(test)]
 mod role_tests;

@@ -60,7 +60,7 @@ pub fn move_out(id: Revision, row: &Move) -> v1::Move {
         wish: Some(wish_out(&row.wish)),
         by: row.by.clone(),
         at_ms: row.at.0,
-        end: row.end.clone().unwrap_or_default(),
+        end: row.end.clone().unwrap_or_default().to_string(),
         closed: row.closes,
         ..v1::Move::default()
     }
@@ -73,7 +73,7 @@ pub fn step_out(step: &Step) -> v1::MoveStep {
         tier: step.tier,
         from: step.from.to_string(),
         to: step.to.as_ref().map(|(to, _)| to.to_string()).unwrap_or_default(),
-        obstacle: step.to.clone().err().unwrap_or_default(),
+        obstacle: step.to.clone().err().unwrap_or_default().to_string(),
         forced: step.forced,
         progress: "waiting".to_owned(),
         approval: None,

@@ -41,7 +41,7 @@ pub fn role_out(
         paused: row.paused.as_ref().map(|pause| v1::RolePause {
             since: pause.since.0,
             by: pause.by.clone(),
-            reason: pause.reason.clone(),
+            reason: pause.reason.to_string(),
         }),
         fence: row.fence.as_ref().map(fence_out),
         operation: row.operation.map_or(0, |operation| operation.0),
@@ -95,7 +95,7 @@ fn instance_out(
         boot: row.boot,
         armed: row.fencer == Armed::Armed,
         data: row.data.as_ref().map(data_out),
-        quarantined: row.quarantined.clone().unwrap_or_default(),
+        quarantined: row.quarantined.clone().unwrap_or_default().to_string(),
         directive: Some(directive_out(&row.directive)),
         live: live(row.session),
     }
@@ -137,7 +137,7 @@ pub fn operation_out(service: &ServiceName, id: Revision, row: &Operation) -> v1
         verdict,
         wanted: name(row.kind.wanted()),
         by: row.by.clone(),
-        reason: row.reason.clone(),
+        reason: row.reason.to_string(),
         from: name(row.from.as_ref()),
         to: name(row.to.as_ref()),
         epoch: row.epoch.map(epoch_out),
@@ -145,7 +145,7 @@ pub fn operation_out(service: &ServiceName, id: Revision, row: &Operation) -> v1
         complete: row.complete.map(|proof| proof.as_str().to_owned()).unwrap_or_default(),
         loss: Some(loss_out(row.loss)),
         phase: phase_out(row),
-        missed: row.miss().unwrap_or_default(),
+        missed: row.miss().unwrap_or_default().to_string(),
         over: row.phase.is_over(),
         history: history
             .map(|(phase, revision, at)| v1::PhaseBegan {
@@ -175,7 +175,7 @@ fn terms_out(terms: &Terms) -> v1::ApprovalTerms {
     let (replaces, replaced_because) = terms.replaces.clone().unwrap_or_default();
     let vote = |vote: &Vote| v1::ApprovalVote {
         by: vote.by.to_string(),
-        reason: vote.reason.clone(),
+        reason: vote.reason.to_string(),
         unproven_fence: vote.unproven_fence,
     };
     v1::ApprovalTerms {
@@ -189,8 +189,8 @@ fn terms_out(terms: &Terms) -> v1::ApprovalTerms {
         expires_at_ms: terms.expires_at.map_or(0, |at| at.0),
         votes: terms.votes.iter().map(vote).collect(),
         replaces: replaces.0,
-        replaced_because,
-        withdrawn: terms.withdrawn.clone(),
+        replaced_because: replaced_because.to_string(),
+        withdrawn: terms.withdrawn.to_string(),
     }
 }
 
@@ -201,12 +201,12 @@ pub fn approval_out(approval: &Approval) -> v1::Approval {
         candidate: approval.candidate.to_string(),
         loss: Some(loss_out(approval.loss)),
         without_out: approval.without_out,
-        question: approval.question.clone(),
+        question: approval.question.to_string(),
         terms: approval.terms.as_deref().map(terms_out),
         answer: approval.answer.as_ref().map(|answer| v1::ApprovalAnswer {
             granted: answer.granted,
             by: answer.by.clone(),
-            reason: answer.reason.clone(),
+            reason: answer.reason.to_string(),
         }),
     }
 }

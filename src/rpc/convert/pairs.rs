@@ -85,7 +85,7 @@ pub fn pair_out(state: &State, pair: &Pair) -> v1::Pair {
         hand_over: pair.hand_over.as_ref().map(|open| hand_over_out(pair, open)),
         takeover: pair.takeover.as_ref().map(|open| takeover_out(state, pair, open)),
         lost,
-        busy: state.why_no_hand_over(pair).unwrap_or_default(),
+        busy: state.why_no_hand_over(pair).unwrap_or_default().to_string(),
     }
 }
 
@@ -118,17 +118,17 @@ pub fn site_out(state: &State, pair: &Pair, side: Side) -> v1::PairSite {
 
 fn hand_over_out(pair: &Pair, open: &HandOver) -> v1::HandOver {
     let (stage, why) = match &open.stage {
-        HandOverStage::Checks => ("checks", ""),
-        HandOverStage::Shuts { .. } => ("shuts", ""),
-        HandOverStage::Assigned => ("assigned", ""),
-        HandOverStage::GivenUp(why) => ("given-up", why.as_str()),
+        HandOverStage::Checks => ("checks", None),
+        HandOverStage::Shuts { .. } => ("shuts", None),
+        HandOverStage::Assigned => ("assigned", None),
+        HandOverStage::GivenUp(why) => ("given-up", Some(why)),
     };
     v1::HandOver {
         id: open.id.0,
         partition: open.partition.to_string(),
         to: pair.spec.sites[open.to].to_string(),
         stage: stage.to_owned(),
-        why: why.to_owned(),
+        why: why.map(ToString::to_string).unwrap_or_default(),
     }
 }
 
@@ -145,20 +145,20 @@ pub fn takeover_out(state: &State, pair: &Pair, open: &Takeover) -> v1::Operatio
     let (heir, mut approval) =
         (pair.spec.sites[open.lost.other()].to_string(), approval_out(&open.asked));
     if let (TakeoverStage::Withdrawn(why), Some(terms)) = (&open.stage, &mut approval.terms) {
-        terms.withdrawn.clone_from(why);
+        terms.withdrawn = why.to_string();
     }
     v1::Operation {
         service: pair.spec.name.to_string(),
         id: open.asked.id.0,
         kind: "takeover".to_owned(),
         by: open.by.clone(),
-        reason: open.reason.clone(),
+        reason: open.reason.to_string(),
         from: pair.spec.sites[open.lost].to_string(),
         to: if is_taken { heir.clone() } else { String::new() },
         wanted: heir,
         out: state
             .proof_of_takeover(pair)
-            .map(|it| it.unwrap_or_else(|why| why))
+            .map(|it| it.unwrap_or_else(|why| why).to_string())
             .unwrap_or_default(),
         loss: approval.loss,
         phase: phase.to_owned(),

@@ -9,9 +9,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use regent_core::id::NodeId;
+use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RejectionKind};
 use tonic::{Code, Status};
 
+use super::reason::{reason_in, without_sentence};
 use super::standard;
 use crate::pb::v1;
 
@@ -50,6 +52,8 @@ pub struct Refused {
     pub field: String,
     /// What to do.
     pub hint: String,
+    /// The refusal as a code with fields; `None` if the replicated state has not seen the call.
+    pub reason: Option<Reason>,
 }
 
 /// A leader, as another node sees it.
@@ -85,6 +89,7 @@ impl Refused {
             retry_after_ms,
             field: self.field,
             hint: self.hint,
+            reason: self.reason.as_ref().map(without_sentence),
         }
     }
 
@@ -111,6 +116,7 @@ impl Refused {
             retry_after,
             field: details.field,
             hint: details.hint,
+            reason: details.reason.map(reason_in),
         })
     }
 }
@@ -125,7 +131,7 @@ pub fn rejected(rejection: &Rejection) -> Status {
         RejectionKind::Quota => Code::ResourceExhausted,
     };
     let (field, hint) = match rejection {
-        Rejection::Invalid { field, fix, .. } => (field.clone(), fix.clone()),
+        Rejection::Invalid { field, fix, .. } => (field.clone(), fix.to_string()),
         Rejection::TtlTooShort { least_ms, .. } => {
             ("ttl_ms".to_owned(), format!("ask for at least {least_ms} ms"))
         }
@@ -138,7 +144,7 @@ pub fn rejected(rejection: &Rejection) -> Status {
         }
         _ => (String::new(), String::new()),
     };
-    Refused { field, hint, ..Refused::of(rejection.rule()) }
+    Refused { field, hint, reason: Some(rejection.reason()), ..Refused::of(rejection.rule()) }
         .into_status(code, rejection.to_string())
 }
 

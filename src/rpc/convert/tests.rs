@@ -9,6 +9,7 @@ use prost::Message;
 use regent_core::command::{Command, ElectionCommand, Expect, FullRenewal, Renewal, Request};
 use regent_core::id::*;
 use regent_core::lease::holder::Answer;
+use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RenewalOutcome};
 use regent_core::role::{
     Armed, HolderInstant, HolderReport, Lsn, MachineBoot, Position, Watermark,
@@ -140,7 +141,7 @@ proptest! {
 
     #[test]
     fn a_service_row_survives_the_wire(spec in spec(), at in any::<[u64; 3]>(), q in any::<bool>()) {
-        let quarantine = q.then(|| Quarantine { since: Revision(at[2]), why: "broken".to_owned() });
+        let quarantine = q.then(|| Quarantine { since: Revision(at[2]), why: "broken".into() });
         let row = Service {
             spec,
             life: if q { Life::Unadopted } else { Life::Declared },
@@ -398,9 +399,9 @@ fn each_class_of_rejection_has_its_code_and_names_its_rule() {
             Code::Aborted,
         ),
         (Rejection::SessionGone { session: SessionId(1) }, Code::FailedPrecondition),
-        (Rejection::Quota { what: what(), limit: 3 }, Code::ResourceExhausted),
+        (Rejection::Quota { what: what().into(), limit: 3 }, Code::ResourceExhausted),
         (
-            Rejection::TtlTooShort { ttl_ms: 1, least_ms: 2, terms: String::new() },
+            Rejection::TtlTooShort { ttl_ms: 1, least_ms: 2, terms: Reason::NONE },
             Code::InvalidArgument,
         ),
     ];

@@ -366,7 +366,7 @@ pub fn service_out<'a>(
         quarantine: service
             .quarantine
             .as_ref()
-            .map(|q| v1::Quarantine { since: q.since.0, why: q.why.clone() }),
+            .map(|q| v1::Quarantine { since: q.since.0, why: q.why.to_string() }),
         partitions: partitions.into_iter().map(|(name, row)| partition_out(name, row)).collect(),
         settings: None,
         work: None,
@@ -393,7 +393,9 @@ pub fn service_in(service: v1::Service) -> Result<Service, Invalid> {
         life: life_in(&service.life)?,
         created: Revision(service.created),
         changed: Revision(service.changed),
-        quarantine: service.quarantine.map(|q| Quarantine { since: Revision(q.since), why: q.why }),
+        quarantine: service
+            .quarantine
+            .map(|q| Quarantine { since: Revision(q.since), why: q.why.into() }),
     })
 }
 

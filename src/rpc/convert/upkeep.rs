@@ -121,9 +121,9 @@ pub fn work_out(work: &Work) -> v1::Work {
         instances: names(&work.instances),
         done: names(&work.done),
         by: work.by.clone(),
-        reason: work.reason.clone(),
+        reason: work.reason.to_string(),
         at_ms: work.at.0,
-        end: work.end.clone().unwrap_or_default(),
+        end: work.end.clone().unwrap_or_default().to_string(),
         in_place,
         discard,
     }

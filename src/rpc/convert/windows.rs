@@ -218,7 +218,7 @@ pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         covers,
         next: next.map(span_out),
         open: next.is_some_and(|it| it.from <= now),
-        end: row.end.as_ref().map(|(_, why)| why.clone()).unwrap_or_default(),
+        end: row.end.as_ref().map(|(_, why)| why.clone()).unwrap_or_default().to_string(),
     }
 }
 

@@ -87,7 +87,7 @@ pub struct WatchFrom {
     pub incarnation_id: u64,
 }
 /// Details of a refused call. The header `grpc-status-details-bin` carries this message.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Refused {
     /// The name of the rule that refused the call: "c6_ttl_too_short", "conflict", "not_leader", ...
     #[prost(string, tag = "1")]
@@ -106,6 +106,47 @@ pub struct Refused {
     /// What the caller can do about the refusal.
     #[prost(string, tag = "6")]
     pub hint: ::prost::alloc::string::String,
+    /// The refusal as a code with fields. Its sentence is the message of the status, so `text` is empty.
+    /// Absent if the node refused the call before the replicated state saw it.
+    #[prost(message, optional, tag = "7")]
+    pub reason: ::core::option::Option<Reason>,
+}
+/// Why something happened or was refused. Programs read `code` and `fields`: a release may reword `text`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Reason {
+    /// Empty for a text that an operator, an agent or an older release gave.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "2")]
+    pub fields: ::prost::alloc::vec::Vec<ReasonField>,
+    /// The sentence. A reason inside a field has one only if it has no code.
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReasonField {
+    /// Empty for an item of a list.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(oneof = "reason_field::Value", tags = "2, 3, 4")]
+    pub value: ::core::option::Option<reason_field::Value>,
+}
+/// Nested message and enum types in `ReasonField`.
+pub mod reason_field {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Value {
+        #[prost(uint64, tag = "2")]
+        Number(u64),
+        #[prost(message, tag = "3")]
+        Reason(super::Reason),
+        #[prost(message, tag = "4")]
+        List(super::ReasonList),
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReasonList {
+    #[prost(message, repeated, tag = "1")]
+    pub items: ::prost::alloc::vec::Vec<ReasonField>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CallBatch {
@@ -5901,7 +5942,7 @@ pub struct ListAuditRequest {
     #[prost(uint64, tag = "3")]
     pub last: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AuditRecord {
     #[prost(uint64, tag = "1")]
     pub number: u64,
@@ -5917,6 +5958,7 @@ pub struct AuditRecord {
     pub what: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub resource: ::prost::alloc::string::String,
+    /// `why` and `outcome` are the texts that the hash covers. No release rewords them.
     #[prost(string, tag = "8")]
     pub why: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
@@ -5925,6 +5967,11 @@ pub struct AuditRecord {
     pub before: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "11")]
     pub hash: ::prost::bytes::Bytes,
+    /// `why` and `outcome` as codes with fields, in today's wording. Absent where the record has a text only.
+    #[prost(message, optional, tag = "12")]
+    pub why_reason: ::core::option::Option<Reason>,
+    #[prost(message, optional, tag = "13")]
+    pub outcome_reason: ::core::option::Option<Reason>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditHeadRequest {}

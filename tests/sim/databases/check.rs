@@ -410,7 +410,7 @@ impl World {
             self.check.stats.grants += 1;
             self.check.stats.holds_lapsed += u64::from(grant.out == Some(OutProof::HoldLapsed));
             self.check.stats.moved +=
-                u64::from(of.is_some_and(|row| row.reason.starts_with("evacuation")));
+                u64::from(of.is_some_and(|row| row.reason.recorded().starts_with("evacuation")));
             let resigned = grant.complete == Some(CompleteProof::HoldsResign);
             self.check.stats.resigned += u64::from(resigned);
             self.check.grants.insert(epoch, grant);

@@ -50,7 +50,9 @@ fn recorded_logs_give_the_same_decisions_in_both_encodings() {
             );
             let records = |applied: &Applied| -> Vec<_> {
                 let records = applied.audit.iter().filter(|it| it.what != "cluster.feature_level");
-                records.map(|it| [&it.what, &it.why, &it.outcome].map(String::clone)).collect()
+                records
+                    .map(|it| [it.what.clone(), it.why.to_string(), it.outcome.to_string()])
+                    .collect()
             };
             assert_eq!(records(&old), records(&new), "{place}");
             numbered_count += usize::from(numbered.level() == NUMBERED_LEVEL);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use regent_core::command::{ClusterCommand, Command};
 use regent_core::id::{Incarnation, NodeId, Revision};
+use regent_core::reason::Reason;
 use regent_raft::api::Member;
 use regent_raft::store::sim_disk::SimDisk;
 use regent_raft::store::snapshot::SnapshotDir;
@@ -396,7 +397,7 @@ impl Site {
             verb: regent_core::authz::Verb::MembersWrite,
             resource: "the end".into(),
             outcome: "done".into(),
-            reason: String::new(),
+            reason: Reason::NONE,
         });
         let Some(revision) = self.write(&act, RECOVERY).await else {
             let all: Vec<_> =

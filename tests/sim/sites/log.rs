@@ -10,6 +10,7 @@ use regent_core::command::{
 use regent_core::id::{
     Epoch, Incarnation, InstanceName, Locality, Nonce, RenewalNumber, ServiceName,
 };
+use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RenewalOutcome, Reply};
 use regent_core::role::{
     AgentStart, Armed, DataIdentity, FenceKind, HolderInstant, HolderReport, Loss, Lsn,
@@ -349,7 +350,7 @@ impl Log {
     pub fn restore(&mut self, backup: &[u8]) {
         let incarnation = Incarnation { counter: self.state.incarnation().counter + 1, id: 7 };
         self.state = State::decode_snapshot(backup).expect("the state wrote it");
-        let reason = "the nodes are lost".to_owned();
+        let reason = Reason::from("the nodes are lost");
         self.must(
             &person(),
             Command::Cluster(ClusterCommand::BeginIncarnation {

@@ -15,6 +15,7 @@ use crate::authz::Principal;
 use crate::command::{Command, Entry};
 use crate::id::{InstanceName, ServiceName};
 use crate::lease::skew::SkewVerdict;
+use crate::reason::Reason;
 use crate::reply::Reply;
 use crate::role::{Loss, Phase};
 use crate::spec::{InstanceSpec, TooFewSync};
@@ -103,7 +104,7 @@ pub struct Forecast {
     /// What people are asked.
     pub question: Option<Approval>,
     /// How a role change would miss its goal.
-    pub miss: Option<String>,
+    pub miss: Option<Reason>,
     /// What the leader does and waits for, with the milliseconds since the failure was noticed.
     pub plan: Vec<(u64, String)>,
 }
@@ -129,7 +130,7 @@ impl fmt::Display for Forecast {
             Fate::Asks => write!(
                 f,
                 "approvers are asked: {}",
-                self.question.as_ref().map_or("", |it| &it.question)
+                self.question.as_ref().map_or(&Reason::NONE, |it| &it.question)
             ),
             Fate::Stuck => write!(f, "it does not go on: {last}"),
         }
@@ -186,7 +187,9 @@ impl<'f> Forecaster<'f> {
     pub fn of(&mut self, service: &ServiceName) -> Forecast {
         let health = match Health::of(self.live, service) {
             Ok(health) => health,
-            Err(why) => return Forecast { plan: vec![(0, why)], ..Forecast::default() },
+            Err(why) => {
+                return Forecast { plan: vec![(0, why.to_string())], ..Forecast::default() };
+            }
         };
         let mut played = Played::new(health, self.events);
         let mut forecast = Forecast::default();

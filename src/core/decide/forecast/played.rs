@@ -10,6 +10,7 @@ use crate::decide::health::Health;
 use crate::decide::roles::{is_in_scope, verdict};
 use crate::id::InstanceName;
 use crate::lease::Rules;
+use crate::reason::Reason;
 use crate::role::observe::{Observation, Run, Sight};
 use crate::role::{Armed, Lsn, Order, Position, Proof, Receipt, StopInstant};
 use crate::spec::{CoordinatorLoss, InstanceSpec};
@@ -182,7 +183,7 @@ impl<'p> Played<'p> {
                         RoleCommand::PlanSwitchover {
                             to: Some(to.clone()),
                             seen: role.epoch,
-                            reason: String::new(),
+                            reason: Reason::NONE,
                         },
                     ));
                 }

@@ -16,6 +16,8 @@ use super::roles::verdict::is_fresh;
 use crate::command::{Command, MoveCommand};
 use crate::id::{Revision, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{Loss, Phase};
 use crate::state::State;
 use crate::state::moves::{Move, MoveKind, Steer};
@@ -74,18 +76,16 @@ pub fn begun<'s>(
 ///
 /// # Errors
 /// Why the service must be asked about alone.
-pub fn is_covered(ceilings: &BTreeMap<u32, u64>, tier: u32, loss: Loss) -> Result<(), String> {
+pub fn is_covered(ceilings: &BTreeMap<u32, u64>, tier: u32, loss: Loss) -> Result<(), Reason> {
     let ceiling = match leaves_out(Mutant::CeilingOfTier) {
         false => ceilings.get(&tier),
         true => ceilings.values().max(),
     };
     match (ceiling, loss.ms) {
-        (None, _) => Err(format!("no ceiling was given for tier {tier}")),
+        (None, _) => Err(reason!(no_ceiling, tier)),
         (Some(most), ms) if ms.unwrap_or(u64::MAX) <= *most => Ok(()),
-        (Some(most), Some(ms)) => {
-            Err(format!("it may lose {ms} ms, and tier {tier} may lose {most}"))
-        }
-        (Some(_), None) => Err("its loss has no bound".to_owned()),
+        (Some(most), Some(ms)) => Err(reason!(above_tier_ceiling, ms, tier, most)),
+        (Some(_), None) => Err(reason!(loss_unbounded)),
     }
 }
 
@@ -94,11 +94,9 @@ pub fn is_covered(ceilings: &BTreeMap<u32, u64>, tier: u32, loss: Loss) -> Resul
 ///
 /// # Errors
 /// A plain yes to this question would allow an unproven fence.
-pub fn is_fence_named(asked: &Approval, unproven_fence: bool) -> Result<(), String> {
+pub fn is_fence_named(asked: &Approval, unproven_fence: bool) -> Result<(), Reason> {
     if asked.without_out && !unproven_fence {
-        return Err(
-            "nothing can prove the end of its old primary: it needs --unproven-fence".to_owned()
-        );
+        return Err(reason!(needs_unproven_fence));
     }
     Ok(())
 }
@@ -138,7 +136,7 @@ impl Moves {
 }
 
 /// Proposes the next steps. If nothing runs: whether waiting is of no use, and how the round would end.
-fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, String)> {
+fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, Reason)> {
     let (state, is_forced) = (view.state, row.wish.kind == MoveKind::Forced);
     let known = Known::all(state, |service, one, _| {
         view.facts.of(service, one).is_some_and(|fact| is_fresh(fact, view.now))
@@ -191,11 +189,9 @@ fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, 
     (!runs).then(|| match failed {
         Some(name) => (
             !is_forced,
-            format!("{name} did not move; {moved} services have moved, {stay} were not begun"),
+            reason!(move_stopped, service = name, moved_count = moved, left_count = stay),
         ),
-        None if stay > 0 => {
-            (false, format!("{moved} services have moved, {stay} stay where they are"))
-        }
-        None => (true, format!("{moved} services have moved")),
+        None if stay > 0 => (false, reason!(move_partial, moved_count = moved, left_count = stay)),
+        None => (true, reason!(move_complete, moved_count = moved)),
     })
 }

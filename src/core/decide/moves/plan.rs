@@ -5,6 +5,8 @@ use std::cmp::Reverse;
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, ServiceName};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::spec::{InstanceSpec, ServiceSpec};
 use crate::state::State;
 use crate::state::moves::{Area, MoveKind, Wish, mark};
@@ -57,7 +59,7 @@ pub struct Step {
     /// The primary now.
     pub from: InstanceName,
     /// The next primary, and its host; or what is in the way.
-    pub to: Result<(InstanceName, String), String>,
+    pub to: Result<(InstanceName, String), Reason>,
     /// It takes a failover, which may lose commits and then asks people.
     pub forced: bool,
 }
@@ -91,11 +93,14 @@ impl<'a> Known<'a> {
                 live: live.map(|(one, _)| one.as_str()).collect(),
                 closed: closed.map(|one| one.name.as_str()).collect(),
                 is_quarantined: state.services().get(name)?.quarantine.is_some(),
-                paused: role.paused.as_ref().map(|pause| (&*pause.by, &*pause.reason)),
+                paused: role
+                    .paused
+                    .as_ref()
+                    .map(|pause| (&*pause.by, pause.reason.as_text().unwrap_or_default())),
                 last: last.map(|(id, row)| Last {
                     under_way: (!row.phase.is_over()).then_some((row.kind.name(), id.0)),
                     is_fenced: role.fence.is_some(),
-                    reason: &row.reason,
+                    reason: row.reason.as_text().unwrap_or_default(),
                     from: text(&row.from),
                     to: text(&row.to),
                 }),
@@ -117,20 +122,20 @@ impl<'a> Known<'a> {
     }
 
     /// Why its primary cannot change now. A failover needs no primary, and ends an operation without a fence.
-    fn obstacle(&self, forced: bool) -> Option<String> {
+    fn obstacle(&self, forced: bool) -> Option<Reason> {
         if self.is_quarantined {
-            return Some("it is quarantined: see `regent services show`".to_owned());
+            return Some(reason!(move_meets_quarantine));
         }
         if let Some((by, reason)) = self.paused {
-            return Some(format!("it is paused by {by}: {reason}"));
+            return Some(reason!(move_meets_pause, by, reason));
         }
         if !forced && !self.live.contains(&self.holder) {
-            return Some(format!("its primary {} is silent: see `regent explain`", self.holder));
+            return Some(reason!(move_meets_silence, holder = self.holder));
         }
         let (kind, id) = self.last.as_ref().filter(|last| !forced || last.is_fenced)?.under_way?;
         let is_granted = self.last.as_ref().is_some_and(|last| !last.to.is_empty());
         let waits_for_absent = is_granted && self.live.len() < self.spec.instances.len();
-        (!waits_for_absent).then(|| format!("{kind} {id} is under way"))
+        (!waits_for_absent).then(|| reason!(work_under_way, kind, id))
     }
 
     /// Where an evacuation takes it; `None`: its primary is outside.
@@ -138,7 +143,7 @@ impl<'a> Known<'a> {
         &self,
         from: &InstanceSpec,
         wish: &Wish,
-    ) -> Option<Result<&'a InstanceSpec, String>> {
+    ) -> Option<Result<&'a InstanceSpec, Reason>> {
         let (area, to) = (&wish.area, wish.to_region.as_str());
         let outside = |one: &&InstanceSpec| {
             !area.holds(&one.locality) && (to.is_empty() || one.locality.region == to)
@@ -156,22 +161,22 @@ impl<'a> Known<'a> {
         });
         let nowhere = || match (closed, to) {
             (Some(one), _) => {
-                format!("{one} is in a closed area: `regent failback` or `moves abort` opens it")
+                reason!(in_closed_area, instance = one)
             }
-            (None, "") => format!("no instance outside {area} could be primary"),
-            (None, to) => format!("no instance in region {to} could be primary"),
+            (None, "") => reason!(no_primary_outside, area),
+            (None, to) => reason!(no_primary_in_region, to),
         };
         area.holds(&from.locality).then(|| best.ok_or_else(nowhere))
     }
 
     /// Where a failback takes it; `None`: no evacuation of `area` was the last to move it.
-    fn way_home(&self, area: &Area) -> Option<Result<&'a InstanceSpec, String>> {
+    fn way_home(&self, area: &Area) -> Option<Result<&'a InstanceSpec, Reason>> {
         let last = self
             .last
             .as_ref()
             .filter(|last| last.reason.starts_with(&mark(area)) && last.to == self.holder)?;
         let home = self.instance(last.from).filter(|_| last.from != self.holder)?;
-        let ready = || format!("{} could not be primary yet", home.name);
+        let ready = || reason!(not_ready_to_lead, name = home.name);
         Some(self.could_lead(home).then_some(home).ok_or_else(ready))
     }
 }

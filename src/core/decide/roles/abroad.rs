@@ -10,6 +10,8 @@ use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{Lsn, Position};
 use crate::spec::{InstanceSpec, OnViolation};
 use crate::state::role::plan;
@@ -67,9 +69,7 @@ impl<'l> Look<'l> {
                 return Some(Action::Wait("the primary has renewed a moment ago".to_owned()));
             }
         } else if !self.may_ask() || is_needless {
-            return Some(
-                self.close(id, format!("no question is needed any more ({})", finding.verdict)),
-            );
+            return Some(self.close(id, reason!(approval_needless, verdict = finding.verdict)));
         } else if is_gone && self.could_succeed(Micros(0)).is_ok()
             || row.is_automatic() && is_gone && !self.is_for_another_region()
         {
@@ -127,7 +127,7 @@ impl<'l> Look<'l> {
             let away = self.memory.candidate_away.map(|since| self.view.now.since(since));
             let is_over = asked.is_none() && away >= Some(CANDIDATE_AWAY);
             return if is_over {
-                self.close(id, "its candidate is silent".to_owned())
+                self.close(id, reason!(candidate_silent))
             } else {
                 Action::Wait(why)
             };
@@ -151,9 +151,7 @@ impl<'l> Look<'l> {
         let holder = self.role.holder.as_ref().map_or("", InstanceName::as_str);
         let why = match self.proofs_in_reach() {
             Ok(()) => super::fence::OUT_OF_SCOPE.to_owned(),
-            Err(_) => format!(
-                "{holder} may still serve; the standbys that hold its commits are not heard"
-            ),
+            Err(_) => reason!(primary_may_serve, holder),
         };
         self.question(id, &case, (&next, holds), &why, None)
     }
@@ -169,13 +167,13 @@ impl<'l> Look<'l> {
         )
     }
 
-    pub(super) fn close(&self, fence: Revision, reason: String) -> Action {
+    pub(super) fn close(&self, fence: Revision, reason: Reason) -> Action {
         Action::Do(
             Command::Role(
                 self.name.clone(),
                 RoleCommand::CloseFence { fence, reason: reason.clone() },
             ),
-            reason,
+            reason.to_string(),
         )
     }
 

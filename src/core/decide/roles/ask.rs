@@ -5,6 +5,8 @@ use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{Loss, OutProof, Position};
 use crate::spec::{Approvals, Mode, OnViolation};
 use crate::state::role::judge::Case;
@@ -31,7 +33,7 @@ impl Look<'_> {
         &self,
         fence: &Fence,
         candidate: &InstanceName,
-    ) -> Result<Action, Option<String>> {
+    ) -> Result<Action, Option<Reason>> {
         let case = self.case(None).ok_or(None)?;
         case.free(candidate).map_err(|_| None)?;
         let (loss, holds) = (case.loss(candidate), case.holds(candidate));
@@ -45,30 +47,28 @@ impl Look<'_> {
             && holder != candidate
         {
             let loss = owed.loss;
-            why = format!("{why}; {holder} was granted with a loss of {loss} and covered nothing");
+            why = reason!(also_uncovered_loss, why, holder, loss);
         }
         let mut broken = None;
         if let Some(asked) = self.approval(fence).filter(|it| it.candidate == *candidate) {
             let id = asked.id;
             match &asked.answer {
                 Some(answer) if !answer.granted => {
-                    return Err(Some(format!("approval {id} was denied by {}: {why}", answer.by)));
+                    return Err(Some(reason!(approval_denied, id, by = answer.by, why)));
                 }
                 _ if self.why_void(asked, candidate).is_some() => {}
-                None => return Err(Some(format!("approval {id} is asked for: {why}"))),
+                None => return Err(Some(reason!(approval_pending, id, why))),
                 Some(answer) if self.allows(asked, loss) => {
                     let text = format!("{candidate} is granted as {} approved: {why}", answer.by);
                     let grant = || self.grant(fence, candidate, loss, Some(id), text);
                     return Ok(self.without_loss(fence, candidate).unwrap_or_else(grant));
                 }
                 Some(_) if self.waits_for_proof(&case, asked) => {
-                    return Err(Some(format!(
-                        "approval {id} is granted, and waits for a proof of the old primary's end: {why}"
-                    )));
+                    return Err(Some(reason!(approval_awaits_proof, id, why)));
                 }
                 Some(_) => {
                     broken = asked.broken_by(candidate, holds, loss);
-                    why = format!("{why}; approval {id} allowed less");
+                    why = reason!(also_approval_allowed_less, why, id);
                 }
             }
         }
@@ -81,11 +81,11 @@ impl Look<'_> {
     }
 
     /// Why a question has to be asked anew, whatever its candidate holds.
-    pub(super) fn why_void(&self, asked: &Approval, candidate: &InstanceName) -> Option<String> {
+    pub(super) fn why_void(&self, asked: &Approval, candidate: &InstanceName) -> Option<Reason> {
         if asked.candidate != *candidate {
             return asked.broken_by(candidate, None, asked.loss);
         }
-        asked.why_stale(&self.spec.policy.approvals, self.view.wall).map(str::to_owned)
+        asked.why_stale(&self.spec.policy.approvals, self.view.wall)
     }
 
     /// The proposal of a question. `broken` is the ceiling that makes the one before it void.
@@ -94,17 +94,13 @@ impl Look<'_> {
         operation: Revision,
         case: &Case<'_>,
         (candidate, holds): (&InstanceName, Option<Position>),
-        why: &str,
-        broken: Option<String>,
+        why: &Reason,
+        broken: Option<Reason>,
     ) -> Action {
         let (service, without_out) = (self.name.clone(), case.out(candidate).is_err());
         let likely = holds.and_then(|holds| case.likely_ms_of(&holds)).filter(|_| without_out);
-        let likely = likely.map_or(String::new(), |ms| {
-            format!(
-                " If the old primary ended when it was heard last, {ms} ms of commits are lost."
-            )
-        });
-        let text = format!("promote {candidate}, though {why}?{likely}");
+        let likely = likely.map_or(Reason::NONE, |ms| reason!(likely_loss, ms));
+        let text = reason!(ask_promotion, candidate, why, likely);
         let said = format!("people are asked: {text}");
         let (loss, candidate) = (case.loss(candidate), candidate.clone());
         if let Some(fence) = self.role.fence.as_ref().filter(|_| !self.asks_with_terms()) {
@@ -126,10 +122,7 @@ impl Look<'_> {
         let overrides = overrides.into_iter().filter(|(_, is)| *is).map(|(rule, _)| rule).collect();
         let replaces = self.newest().and_then(|row| row.approval.as_ref()).map(|asked| {
             let why = self.why_void(asked, &candidate).or(broken);
-            (
-                asked.id,
-                why.unwrap_or_else(|| "the old primary's end is not proved any more".to_owned()),
-            )
+            (asked.id, why.unwrap_or_else(|| reason!(end_unproven_again)))
         });
         let question = Box::new(Question { candidate, holds, overrides, text, replaces });
         Action::Do(Command::Role(service, RoleCommand::AskPeople { operation, question }), said)

@@ -6,6 +6,8 @@ use super::Look;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{Position, Proof, Receipt, condition};
 use crate::spec::{InstanceSpec, Mode, OnViolation, Scope, ServiceSpec, SyncScope};
 use crate::state::role::judge::Case;
@@ -34,7 +36,7 @@ impl<'l> Look<'l> {
     /// If no other instance can take over, the old primary itself can, once it has stopped: its own disk
     /// holds everything. If no proof will ever come, people decide. Inside a region they are asked
     /// under the fence, where the figures stand still.
-    pub(super) fn could_succeed(&self, waited: Micros) -> Result<(), String> {
+    pub(super) fn could_succeed(&self, waited: Micros) -> Result<(), Reason> {
         if self.could_come_back(waited) {
             return Ok(());
         }
@@ -46,13 +48,13 @@ impl<'l> Look<'l> {
             return Err(self.beyond_scope());
         }
         if !electable.any(|one| self.can_write(&one.name)) {
-            return Err("no instance that may be primary has a disk that takes writes".to_owned());
+            return Err(reason!(no_writable_disk));
         }
         if self.is_for_people(waited) { Ok(()) } else { self.proofs_in_reach() }
     }
 
     /// Whether enough instances are heard to prove that nothing is lost, where that can be proved.
-    pub(super) fn proofs_in_reach(&self) -> Result<(), String> {
+    pub(super) fn proofs_in_reach(&self) -> Result<(), Reason> {
         if self.spec.policy.mode == Mode::Lease {
             return Ok(());
         }
@@ -73,29 +75,21 @@ impl<'l> Look<'l> {
             if !set.is_degraded() && !set.is_met_by(reachable.iter().copied()) {
                 let need = set.quorum().unwrap_or(usize::MAX);
                 let have: Vec<_> = reachable.iter().map(|name| name.as_str()).collect();
-                return Err(format!(
-                    "{need} members of the sync set ({set}) must be reached to prove that nothing is \
-                     lost; reachable: [{}]",
-                    have.join(", ")
-                ));
+                return Err(reason!(set_out_of_reach, need, set, reachable = have));
             }
         }
         Ok(())
     }
 
     /// Why nothing is done: no instance is there, or only one that people have to choose.
-    fn beyond_scope(&self) -> String {
+    fn beyond_scope(&self) -> Reason {
         let holder = self.role.holder.as_ref();
         let mut far = self.spec.instances.iter().filter(|one| {
             Some(&one.name) != holder && self.spec.may_lead(one) && self.is_reachable(&one.name)
         });
         match far.next() {
-            None => "no instance that may be primary is reachable".to_owned(),
-            Some(one) => format!(
-                "only instances outside max_failover_scope are reachable, so people decide: `regent \
-                 failover {} --to {}`",
-                self.name, one.name
-            ),
+            None => reason!(no_candidate_reachable),
+            Some(one) => reason!(only_beyond_scope, service = self.name, to = one.name),
         }
     }
 
@@ -226,18 +220,18 @@ pub fn in_region(
     region: &str,
     holder: Option<&InstanceName>,
     is_live: impl Fn(&InstanceName) -> bool,
-) -> Result<InstanceName, String> {
+) -> Result<InstanceName, Reason> {
     let there = |one: &&InstanceSpec| one.locality.region == region;
     let all: Vec<_> = spec.instances.iter().filter(there).collect();
     if all.is_empty() {
-        return Err(format!("no instance of {} is in region {region:?}", spec.name));
+        return Err(reason!(region_without_instance, service = spec.name, region));
     }
     if let Some(one) = all.iter().find(|one| Some(&one.name) == holder) {
-        return Err(format!("the primary is in region {region:?} already: {}", one.name));
+        return Err(reason!(primary_in_region_already, region, primary = one.name));
     }
     let free = all.into_iter().filter(|one| spec.may_lead(one) && is_live(&one.name));
     let best = free.max_by_key(|one| (one.priority, Reverse(&one.name)));
-    let why = || format!("no instance in region {region:?} can become primary now");
+    let why = || reason!(region_without_candidate, region);
     best.map(|one| one.name.clone()).ok_or_else(why)
 }
 

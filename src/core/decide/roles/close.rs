@@ -7,6 +7,8 @@ use super::Look;
 use super::verdict::is_fresh;
 use crate::id::InstanceName;
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::Lsn;
 use crate::time::{Micros, Reading};
 
@@ -42,7 +44,7 @@ impl Look<'_> {
     }
 
     /// Why a switchover that waits for `far` cannot be expected to begin.
-    pub(super) fn waits_in_vain(&mut self, far: &[InstanceName]) -> Option<String> {
+    pub(super) fn waits_in_vain(&mut self, far: &[InstanceName]) -> Option<Reason> {
         let (now, facts) = (self.view.now, self.view.facts);
         let heard = |name| facts.of(self.name, name).is_some_and(|fact| is_fresh(fact, now));
         let Some(silent) = far.iter().find(|name| !heard(name)) else {
@@ -50,7 +52,7 @@ impl Look<'_> {
             return None;
         };
         let since = *self.memory.unheard.get_or_insert(now);
-        (now.since(since) >= HEARD_WITHIN).then(|| format!("the agent of {silent} is not heard"))
+        (now.since(since) >= HEARD_WITHIN).then(|| reason!(agent_not_heard, instance = silent))
     }
 
     /// Whether the standby has replayed what the primary had written a second ago. WAL that it has only

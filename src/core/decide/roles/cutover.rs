@@ -5,6 +5,7 @@ use super::{Action, Look};
 use crate::command::Command;
 use crate::cutover::Stage;
 use crate::id::InstanceName;
+use crate::reason;
 use crate::state::cutover::CutoverChange;
 use crate::state::cutover::row::Cutover;
 use crate::time::Micros;
@@ -37,15 +38,11 @@ impl Look<'_> {
             lasted >= patience && fact.is_none_or(|fact| fact.age(now) >= patience)
         };
         let silent = row.due.iter().chain([&row.builder]).find(is_silent);
-        let silent = silent.map(|name| format!("the agent of {name} is not heard"));
+        let silent = silent.map(|name| reason!(agent_not_heard, instance = name));
         let is_deaf = |name: &&InstanceName| {
             row.stage == Stage::Check && lasted >= patience && !row.progress.contains_key(*name)
         };
-        let deaf = row
-            .due
-            .iter()
-            .find(is_deaf)
-            .map(|name| format!("the agent of {name} is of an older release"));
+        let deaf = row.due.iter().find(is_deaf).map(|name| reason!(agent_too_old, instance = name));
         if let Some(reason) = row.broken_by(self.role).or(silent).or(deaf) {
             let text = format!("cutover {} is given up: {reason}", row.id);
             return Some(self.change(CutoverChange::GiveUp { id: row.id, reason }, text));

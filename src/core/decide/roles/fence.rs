@@ -6,6 +6,8 @@ use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{CompleteProof, Loss, OutProof, Proof};
 use crate::spec::{InstanceSpec, Mode};
 use crate::state::role::judge::Case;
@@ -27,7 +29,7 @@ const WISH: Micros = Micros::from_ms(3_000);
 /// has stopped and can come back: a service without a primary is of no use (S13).
 pub(super) const BACK_AFTER: Micros = Micros::from_ms(5_000);
 /// Why people are asked about a candidate that has both proofs.
-pub(super) const OUT_OF_SCOPE: &str = "it is outside max_failover_scope";
+pub(super) const OUT_OF_SCOPE: Reason = reason!(outside_failover_scope);
 
 impl Look<'_> {
     pub(super) fn fence(&mut self) -> Action {
@@ -71,7 +73,7 @@ impl Look<'_> {
             return Action::Do(command, text);
         }
         if since >= RESIGN_WITHIN {
-            let reason = format!("the primary did not resign within {} ms", since.as_ms());
+            let reason = reason!(resignation_late, waited_ms = since.as_ms());
             let text = format!("given up: {reason}");
             return Action::Do(
                 Command::Role(service, RoleCommand::CloseFence { fence: fence.fence, reason }),
@@ -83,10 +85,10 @@ impl Look<'_> {
 
     /// Why a primary that was asked to resign never will. One that has ended, by a crash on its way
     /// or by its lease, cannot be given back what it had either (`CloseFence` is refused).
-    fn cannot_resign(&self, proof: Option<Proof>) -> Option<(Verdict, String)> {
-        let ended = proof.map(|proof| format!("it has {proof} and did not resign"));
+    fn cannot_resign(&self, proof: Option<Proof>) -> Option<(Verdict, Reason)> {
+        let ended = proof.map(|proof| reason!(ended_without_resigning, proof));
         let lapsed = self.role.lapse_counts(self.spec.policy.mode) && self.role.lapsed.is_some();
-        if let Some(why) = ended.or_else(|| lapsed.then(|| "its lease has lapsed".to_owned())) {
+        if let Some(why) = ended.or_else(|| lapsed.then(|| reason!(its_lease_lapsed))) {
             return Some((Verdict::PrimaryProcessDead, why));
         }
         let holder = self.role.holder.as_ref().filter(|_| self.has_facts)?;
@@ -136,7 +138,7 @@ impl Look<'_> {
             return back;
         }
         if candidates.is_empty() {
-            why_not.push(self.missing(fence));
+            why_not.push(self.missing(fence).to_string());
         }
         Action::Wait(format!("nothing can be granted yet: {}", why_not.join("; ")))
     }
@@ -216,7 +218,7 @@ impl Look<'_> {
     }
 
     /// A grant to `candidate`, or why it cannot be.
-    fn try_grant(&self, fence: &Fence, candidate: &Candidate<'_>) -> Result<Action, String> {
+    fn try_grant(&self, fence: &Fence, candidate: &Candidate<'_>) -> Result<Action, Reason> {
         let name = &candidate.spec.name;
         let case = self.case(None).ok_or("the service is gone")?;
         case.free(name)?;
@@ -291,7 +293,7 @@ impl Look<'_> {
         Case::of(self.view.state, self.name, approval)
     }
 
-    fn missing(&self, fence: &Fence) -> String {
+    fn missing(&self, fence: &Fence) -> Reason {
         let missing: Vec<_> = self
             .spec
             .instances
@@ -300,8 +302,8 @@ impl Look<'_> {
             .map(|one| one.name.as_str())
             .collect();
         match missing.is_empty() {
-            true => "no instance that may be primary has replayed its WAL and can write".to_owned(),
-            false => format!("no receipt yet from {}", missing.join(", ")),
+            true => reason!(no_candidate_replayed),
+            false => reason!(receipts_missing, instances = missing),
         }
     }
 }
@@ -311,13 +313,13 @@ pub(super) fn proofs(
     case: &Case<'_>,
     candidate: &InstanceName,
     loss: Loss,
-) -> Result<(OutProof, CompleteProof), String> {
+) -> Result<(OutProof, CompleteProof), Reason> {
     let complete = case.complete(candidate, loss).map_err(|missing| missing.why);
     match (case.out(candidate), complete) {
         (Ok(out), Ok(complete)) => Ok((out, complete)),
         (out, complete) => {
-            let lacks: Vec<String> = [out.err(), complete.err()].into_iter().flatten().collect();
-            Err(lacks.join("; "))
+            let lacks: Vec<_> = [out.err(), complete.err()].into_iter().flatten().collect();
+            Err(reason!(several, reasons = lacks))
         }
     }
 }

@@ -10,6 +10,8 @@ use super::Look;
 use super::candidates::home;
 use super::verdict::{Finding, Verdict, is_overloaded};
 use crate::id::Locality;
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::FenceKind;
 use crate::time::WallMs;
 
@@ -23,7 +25,7 @@ const STORM_MS: u64 = 60_000;
 impl Look<'_> {
     /// Why no failover may begin by itself now. No cooldown: no flap control, and this service's failovers
     /// count for no zone.
-    pub(super) fn flaps(&self) -> Option<String> {
+    pub(super) fn flaps(&self) -> Option<Reason> {
         if self.spec.policy.failover_cooldown_ms == 0 {
             return None;
         }
@@ -32,7 +34,7 @@ impl Look<'_> {
 
     /// An instance that lost the role by itself and failed again soon: the cause has not gone, and the role
     /// would go round. The failure of another instance is another one, and is answered.
-    fn cooling_down(&self) -> Option<String> {
+    fn cooling_down(&self) -> Option<Reason> {
         let holder = self.role.holder.as_ref()?;
         let operations = self.view.state.operations_of(self.name);
         let lost = operations.filter(|(id, row)| {
@@ -45,14 +47,12 @@ impl Look<'_> {
         let last = lost.filter_map(|(_, row)| row.history.first().map(|(_, _, at)| *at)).max()?;
         let ready = last.0.saturating_add(self.spec.policy.failover_cooldown_ms);
         let wait = ready.checked_sub(self.view.wall.0).filter(|wait| *wait > 0)?;
-        Some(format!(
-            "no failover for {wait} ms: {holder} lost the role by itself a moment ago, too"
-        ))
+        Some(reason!(cooldown, wait_ms = wait, holder))
     }
 
     /// The primary is only overloaded, and the last failover was for a stall too. The load follows the role,
     /// and each further failover would cost another instance its rewind or its clone.
-    pub(super) fn load_follows(&self, finding: &Finding) -> Option<String> {
+    pub(super) fn load_follows(&self, finding: &Finding) -> Option<Reason> {
         let (holder, view) = (self.role.holder.as_ref()?, self.view);
         if finding.verdict != Verdict::PrimaryStalled
             || self.has_lapsed()
@@ -72,18 +72,19 @@ impl Look<'_> {
         let cooldown_ms = self.spec.policy.failover_cooldown_ms;
         let ready = last.0.saturating_add(cooldown_ms);
         let wait = ready.checked_sub(view.wall.0).filter(|wait| *wait > 0 && cooldown_ms > 0)?;
-        Some(format!(
-            "no failover for {wait} ms: the primary before stalled too, so the load follows the role"
-        ))
+        Some(reason!(load_follows_role, wait_ms = wait))
     }
 
-    fn over_budget(&self) -> Option<String> {
+    fn over_budget(&self) -> Option<Reason> {
         let home = home(self.spec, self.role)?;
         let Locality { region, zone, .. } = &home.locality;
         let wait = until_allowed(self.failovers_from(&home.locality), self.view.wall)?;
-        Some(format!(
-            "no failover for {wait} ms: {INCIDENTS_PER_ZONE} incidents within an hour took primaries from \
-             {region}/{zone}"
+        Some(reason!(
+            zone_budget_spent,
+            wait_ms = wait,
+            incident_count = INCIDENTS_PER_ZONE,
+            region,
+            zone
         ))
     }
 

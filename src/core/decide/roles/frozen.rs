@@ -8,6 +8,7 @@ use super::verdict::{Finding, Verdict};
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
 use crate::id::Revision;
+use crate::reason;
 use crate::role::FenceKind;
 use crate::state::role::plan;
 use crate::state::role::row::{Approval, Fence};
@@ -117,7 +118,7 @@ impl<'l> Look<'l> {
             .take_if(|since| !asked.is_denied() || self.view.now.since(*since) >= WELL_FOR)
             .is_some();
         let why = match (&asked.answer, self.freeze()) {
-            _ if is_back => "the primary is back".to_owned(),
+            _ if is_back => reason!(primary_is_back),
             (Some(denied), _) => {
                 let way = format!("`regent failover {name} --override` goes on all the same");
                 return Action::Wait(format!(
@@ -125,10 +126,10 @@ impl<'l> Look<'l> {
                     denied.by
                 ));
             }
-            (None, None) => "the freeze is over".to_owned(),
-            _ if self.role.paused.is_some() => "the service is paused".to_owned(),
+            (None, None) => reason!(freeze_over),
+            _ if self.role.paused.is_some() => reason!(service_paused),
             _ if self.view.now.since(away) >= CANDIDATE_AWAY => {
-                "that failover is not due any more".to_owned()
+                reason!(failover_not_due)
             }
             (None, Some(freeze)) => match self.why_void(asked, &asked.candidate) {
                 Some(why) => why,

@@ -4,6 +4,8 @@
 use super::Look;
 use super::verdict::{Finding, Verdict, is_fresh};
 use crate::id::InstanceName;
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::condition::{Condition, ConditionKind};
 use crate::spec::Mode;
 
@@ -22,14 +24,14 @@ const FULL_AFTER_MS: u64 = 15_000;
 
 impl<'l> Look<'l> {
     /// Why a primary that stays is not well. Its people have a way out; a failover is none.
-    pub(super) fn impaired(&self) -> Option<(Verdict, String)> {
+    pub(super) fn impaired(&self) -> Option<(Verdict, Reason)> {
         let holder = self.role.holder.as_ref()?;
-        let say = |found: &Condition| format!("{holder}: {}", found.detail);
+        let say = |found: &Condition| reason!(about, subject = holder, why = found.detail);
         let shut_out = [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
         let blocked = self.first_of(holder, &BLOCK).map(|it| (Verdict::WritesBlocked, say(it)));
         blocked.or_else(|| {
             let found = self.first_of(holder, &shut_out)?;
-            let why = format!("{}; the agent cannot see all of it until then", say(found));
+            let why = reason!(agent_shut_out, why = say(found));
             Some((Verdict::AgentShutOut, why))
         })
     }
@@ -48,7 +50,7 @@ impl<'l> Look<'l> {
         let others = self.spec.instances.iter().filter(|one| one.name != *holder);
         match others.filter(|one| self.could_take_over(one)).any(|one| self.can_write(&one.name)) {
             true => {
-                let why = "its disk is full, and another instance has room".to_owned();
+                let why = reason!(disk_full);
                 Finding { verdict: Verdict::PrimaryStalled, why }
             }
             false => finding,

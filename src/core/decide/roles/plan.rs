@@ -4,6 +4,7 @@ use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
 use crate::role::Phase;
 use crate::state::role::judge::electable;
 use crate::state::role::plan;
@@ -42,15 +43,15 @@ impl Look<'_> {
         let drained = self.drained_for(id, &row);
         let longest = Micros::from_ms(self.spec.policy.await_routers.within_ms + DRAIN_MORE_MS);
         let reason = if row.from != self.role.holder {
-            "the primary is another one by now".to_owned()
+            reason!(primary_changed)
         } else if row.phase == Phase::Prepare && self.is_full() {
-            "the primary's disk is full, and a checkpoint would end it: make room first".to_owned()
+            reason!(disk_full_for_checkpoint)
         } else if drained.is_some_and(|drained| drained >= longest) {
             // Closed routes are an outage to new clients: it has its own, shorter end.
-            "its routes are closed, and the primary is in no state to be fenced in order".to_owned()
+            reason!(cannot_fence_in_order)
         } else if row.phase == Phase::Prepare && waited >= PREPARE_WITHIN {
             let within = waited.as_ms() / 1_000;
-            format!("checkpoint and standbys were not ready for it within {within} s")
+            reason!(preparation_late, seconds = within)
         } else {
             let to = row.kind.wanted()?;
             electable(self.spec, self.role, to).err()?

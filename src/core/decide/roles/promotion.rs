@@ -7,6 +7,7 @@
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
 use crate::id::{Epoch, InstanceName};
+use crate::reason;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
 use crate::time::{Micros, Reading};
@@ -70,7 +71,7 @@ impl<'l> Look<'l> {
         let idle = self.memory.attempt.as_ref().map(|it| self.view.now.since(it.progress));
         let idle = idle.map_or(self.lasted(), |idle| idle.min(self.lasted()));
         if idle >= PROMOTE_WITHIN && self.role.operation.is_some() {
-            let why = format!("granted, and not promoted ({})", finding.why);
+            let why = reason!(not_promoted, why = finding.why);
             return Finding { verdict: Verdict::PrimaryStalled, why };
         }
         Finding { verdict: Verdict::Healthy, why: finding.why }

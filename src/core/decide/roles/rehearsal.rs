@@ -5,6 +5,7 @@ use std::cell::OnceCell;
 use super::{Look, Memory, View, calm, zone};
 use crate::decide::Decision;
 use crate::id::ServiceName;
+use crate::reason::Reason;
 
 /// A leader that has all facts from its first look on.
 pub(in crate::decide) struct Rehearsal {
@@ -50,6 +51,6 @@ impl Rehearsal {
 }
 
 /// Why flap control would hold a failover of this service back now.
-pub(in crate::decide) fn flap_control(view: &View<'_>, name: &ServiceName) -> Option<String> {
+pub(in crate::decide) fn flap_control(view: &View<'_>, name: &ServiceName) -> Option<Reason> {
     Rehearsal::new(None).at(view, name)?.0.flaps()
 }

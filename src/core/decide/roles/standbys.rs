@@ -4,6 +4,8 @@
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
 use crate::id::InstanceName;
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::observe::{Observation, Run};
 use crate::spec::Mode;
 use crate::time::Micros;
@@ -38,7 +40,7 @@ impl Look<'_> {
 
     /// Two kinds of evidence: too few stream from it, and every other instance that reports tried to
     /// reach it and could not.
-    fn why_isolated(&self) -> Option<String> {
+    fn why_isolated(&self) -> Option<Reason> {
         let holder = self.role.holder.as_ref()?;
         let set = self.role.set.as_ref().filter(|set| !set.is_degraded())?;
         let own = &self.view.facts.of(self.name, holder)?.observation;
@@ -48,8 +50,8 @@ impl Look<'_> {
         let others = verdict::others(self.spec, self.name, holder, self.view.facts, self.view.now);
         let alone = have < need as usize && others.sees.is_empty() && !others.misses.is_empty();
         alone.then(|| {
-            let missed = others.misses.join(", ");
-            format!("its agent reports, and it is missed by [{missed}]: {have} of {need} confirm")
+            let missed = &others.misses;
+            reason!(isolated, missed, have, need)
         })
     }
 

@@ -12,6 +12,7 @@ use super::verdict::is_fresh;
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand, WorkCommand};
 use crate::id::InstanceName;
+use crate::reason;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
 use crate::role::{Turn, WorkKind};
@@ -53,16 +54,16 @@ impl Look<'_> {
                 && !self.is_barred(name)
         };
         let why_not = if self.role.paused.is_some() {
-            "the service is paused".to_owned()
+            reason!(service_paused)
         } else if let Some(freeze) = self.freeze() {
-            format!("{freeze} holds")
+            reason!(freeze_holds, freeze)
         } else if self.is_full() || seen.run != Run::Primary {
-            "it cannot checkpoint".to_owned()
+            reason!(cannot_checkpoint)
         } else if !seen.senders.iter().any(|it| it.streams && is_heir(&it.to)) {
-            "no standby could take the role".to_owned()
+            reason!(no_heir)
         } else {
             let (service, seen) = (self.name.clone(), self.role.epoch);
-            let reason = format!("the host of {holder} shuts down");
+            let reason = reason!(host_shuts_down, holder);
             let text = format!("{reason}: the primary hands over");
             return Action::Do(
                 Command::Role(service, RoleCommand::PlanSwitchover { to: None, seen, reason }),
@@ -124,7 +125,7 @@ impl Look<'_> {
             let text = format!("restart {}: the primary {holder} restarts in place", work.id);
             return self.advance(work, BTreeSet::new(), Turn::Primary, text);
         }
-        let reason = format!("restart {}: {}", work.id, work.reason);
+        let reason = reason!(of_restart, id = work.id, why = work.reason);
         let command = Command::Role(
             self.name.clone(),
             RoleCommand::PlanSwitchover { to: None, seen: self.role.epoch, reason },

@@ -11,6 +11,9 @@ use std::fmt;
 
 use crate::decide::facts::{Fact, Facts};
 use crate::id::{InstanceName, ServiceName};
+use crate::reason;
+use crate::reason::Reason;
+use crate::reason::fields_as_text;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Probe, Run};
 use crate::spec::ServiceSpec;
@@ -145,17 +148,19 @@ impl fmt::Display for Verdict {
     }
 }
 
+fields_as_text!(Verdict);
+
 /// A verdict and what it rests on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The verdict.
     pub verdict: Verdict,
     /// One sentence with the facts.
-    pub why: String,
+    pub why: Reason,
 }
 
 impl Finding {
-    pub(super) fn new(verdict: Verdict, why: impl Into<String>) -> Self {
+    pub(super) fn new(verdict: Verdict, why: impl Into<Reason>) -> Self {
         Self { verdict, why: why.into() }
     }
 }
@@ -184,14 +189,14 @@ pub fn of(
         return absent(spec, service, primary, facts, now);
     }
     if fact.lost.is_some() {
-        return Finding::new(Verdict::NotEnoughObservers, "its agent's stream broke this moment");
+        return Finding::new(Verdict::NotEnoughObservers, reason!(stream_just_broke));
     }
     let seen = &fact.observation;
     match seen.run {
         Run::Down if seen.stopped_in_order => {
-            Finding::new(Verdict::PrimaryStopped, "it was shut down in order")
+            Finding::new(Verdict::PrimaryStopped, reason!(stopped_in_order))
         }
-        Run::Down => Finding::new(Verdict::PrimaryProcessDead, "its agent sees no process of it"),
+        Run::Down => Finding::new(Verdict::PrimaryProcessDead, reason!(no_process)),
         Run::Primary => match stall(spec, service, primary, facts, now) {
             Some(why) => Finding::new(Verdict::PrimaryStalled, why),
             None => Finding::new(Verdict::Healthy, ANSWERS),
@@ -200,7 +205,7 @@ pub fn of(
     }
 }
 
-const ANSWERS: &str = "its agent reports, and it answers";
+const ANSWERS: Reason = reason!(answers);
 
 /// Why a primary that runs is to be replaced. A slow probe alone is no reason: the load would follow the role
 /// to the next host.
@@ -210,12 +215,11 @@ fn stall(
     primary: &InstanceName,
     facts: &Facts,
     now: Reading,
-) -> Option<String> {
+) -> Option<Reason> {
     let (seen, times) = (&facts.of(service, primary)?.observation, spec.policy.detection);
     // Logins may wait for the same disk, so only the disk's time counts then.
     if let Some(stalled_ms) = stalled_ms(seen) {
-        let text =
-            format!("its disk has finished no write for more than {} ms", times.stalled_disk_ms);
+        let text = reason!(disk_stalled, limit_ms = times.stalled_disk_ms);
         return (stalled_ms >= times.disk_dead_after().as_ms()).then_some(text);
     }
     let Probe::Failed { since_ms, why } = &seen.probe else { return None };
@@ -223,7 +227,7 @@ fn stall(
         true => times.no_login_ms,
         false => times.no_login_ms.min(times.frozen_after_ms()),
     };
-    (*since_ms >= limit_ms).then(|| format!("it has completed no login for {since_ms} ms ({why})"))
+    (*since_ms >= limit_ms).then(|| reason!(no_login, since_ms, why))
 }
 
 /// For how long its disk has finished no write.
@@ -338,16 +342,12 @@ fn absent(
     let Others { sees, misses } = others(spec, service, primary, facts, now);
     let observers = misses.len() + sees.len();
     if observers == 0 {
-        let why = "its agent is silent, and no other instance says anything of it";
+        let why = reason!(silent_without_observers);
         return Finding::new(Verdict::NotEnoughObservers, why);
     }
     // All nodes together are one more observer, and they do not hear the agent.
     let votes = misses.len() + 1;
-    let text = format!(
-        "its agent is silent; seen by [{}], not seen by [{}]",
-        sees.join(", "),
-        misses.join(", ")
-    );
+    let text = reason!(silent, seen_by = sees, missed_by = misses);
     if !misses.is_empty() && votes * 2 > observers + 1 {
         // The votes themselves take the default time.
         let limit_ms = spec.policy.detection.silent_host_ms;
@@ -355,7 +355,7 @@ fn absent(
         return match host_silent_ms(service, primary, facts, now).filter(waits) {
             None => Finding::new(Verdict::PrimaryHostSilent, text),
             Some(ms) => {
-                let why = format!("its host is silent for {ms} ms; silent_host_ms is {limit_ms}");
+                let why = reason!(host_silent_briefly, ms, limit_ms);
                 Finding::new(Verdict::NotEnoughObservers, why)
             }
         };

@@ -3,6 +3,7 @@
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
+use crate::reason;
 use crate::role::observe::Run;
 use crate::role::{FenceKind, Phase};
 use crate::spec::Mode;
@@ -66,7 +67,7 @@ impl Look<'_> {
         if !self.has_lapsed() {
             return finding;
         }
-        let why = "its agent reports, but its lease has lapsed".to_owned();
+        let why = reason!(lease_lapsed_while_reporting);
         Finding { verdict: Verdict::PrimaryStalled, why }
     }
 
@@ -81,7 +82,7 @@ impl Look<'_> {
         let run = fact.map_or("away", |fact| fact.observation.run.as_str());
         let (waited, grace) =
             (self.view.now.since(since).as_ms(), self.spec.policy.restart_grace_ms);
-        let why = format!("it is {run} for {waited} ms; a restart may take {grace} ms");
+        let why = reason!(restarting, run, waited, grace);
         let verdict =
             if waited < grace { Verdict::PrimaryRestarting } else { Verdict::PrimaryStalled };
         Finding { verdict, why }
@@ -112,7 +113,7 @@ impl Look<'_> {
         if self.view.now.since(since) < grace {
             return finding;
         }
-        let why = format!("{} more than {} ms ago", finding.why, grace.as_ms());
+        let why = reason!(longer_ago, why = finding.why, grace_ms = grace.as_ms());
         Finding { verdict: Verdict::PrimaryProcessDead, why }
     }
 

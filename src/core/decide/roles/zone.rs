@@ -9,6 +9,8 @@ use super::candidates::home;
 use super::verdict::{Finding, Verdict, is_fresh};
 use super::{Look, View};
 use crate::id::Locality;
+use crate::reason;
+use crate::reason::Reason;
 
 /// Instances that were heard of since this leader began, and that were not.
 #[derive(Clone, Copy, Debug, Default)]
@@ -45,16 +47,18 @@ impl Dark {
 
     /// What of the surroundings of a silent host is silent with it. One host is no zone, and one zone
     /// no region.
-    fn around(&self, at: &Locality) -> Option<(Verdict, String)> {
+    fn around(&self, at: &Locality) -> Option<(Verdict, Reason)> {
         let region = self.zones.get(&at.region)?;
         if region.len() > 1 && region.values().all(|zone| zone.heard == 0) {
             let all: usize = region.values().map(|zone| zone.silent).sum();
             let (zones, name) = (region.len(), &at.region);
-            let text = format!("all {all} instances in {zones} zones of {name} are silent");
+            let text =
+                reason!(region_silent, instance_count = all, zone_count = zones, region = name);
             return Some((Verdict::RegionDown, text));
         }
         let zone = region.get(&at.zone).filter(|zone| zone.heard == 0 && zone.silent > 1)?;
-        let text = format!("all {} instances in {}/{} are silent", zone.silent, at.region, at.zone);
+        let text =
+            reason!(zone_silent, instance_count = zone.silent, region = at.region, zone = at.zone);
         Some((Verdict::ZoneDown, text))
     }
 }

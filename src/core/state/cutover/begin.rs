@@ -8,10 +8,12 @@ use crate::calendar::utc;
 use crate::cutover::{Depth, Goal, History, Stage, Staged};
 use crate::id::{InstanceName, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::ServiceSpec;
 use crate::state::annex;
-use crate::state::describe::{check_text, invalid};
+use crate::state::describe::{check_reason, invalid};
 use crate::state::journal::Draft;
 use crate::state::role::row::ServiceRole;
 use crate::state::role::{self, cutover as roles};
@@ -20,9 +22,9 @@ pub(super) fn begin(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     (goal, depth): (Goal, Depth),
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let service = role::active(draft, name)?;
     let last = draft.rows().cutovers().get(name).cloned();
     is_free(draft, name, last.as_deref())?;
@@ -32,8 +34,8 @@ pub(super) fn begin(
         Goal::Upgrade { .. } => role.holder.clone().filter(|_| role.fence.is_none()),
         Goal::Back => {
             let primary = kept.as_ref().and_then(|kept| kept.primary.clone());
-            let problem = format!("{name} has no kept data of a primary");
-            Some(primary.ok_or_else(|| invalid("goal", problem, "restore a backup"))?)
+            let problem = reason!(no_kept_data, service = name);
+            Some(primary.ok_or_else(|| invalid("goal", problem, reason!(fix_restore_backup)))?)
         }
         Goal::Restore { of, delayed, .. } => {
             may_read(draft, &service.spec, of, delayed.as_ref())?;
@@ -44,8 +46,8 @@ pub(super) fn begin(
     let may_lead =
         |it: &InstanceName| service.spec.instance(it).is_some_and(|one| service.spec.may_lead(one));
     let builder = builder.filter(may_lead).ok_or_else(|| {
-        let problem = format!("{name} has no instance that can be its primary for this");
-        invalid("service", problem, "see `regent explain`")
+        let problem = reason!(no_builder, service = name);
+        invalid("service", problem, reason!(fix_see_explain))
     })?;
     let is_restore = matches!(goal, Goal::Restore { .. });
     let returns = kept.as_ref().filter(|_| goal == Goal::Back);
@@ -64,7 +66,7 @@ pub(super) fn begin(
         due: BTreeSet::new(),
         progress: BTreeMap::new(),
         notes: returns
-            .map(|it| format!("the data returns to {}, before cutover {}", utc(it.at), it.id))
+            .map(|it| reason!(returns_to_kept_data, time = utc(it.at), cutover = it.id))
             .into_iter()
             .collect(),
         staged: Staged::default(),
@@ -87,19 +89,24 @@ pub(super) fn begin_on(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     what: (Goal, Depth),
-    reason: String,
+    reason: Reason,
     history: History,
 ) -> Result<Reply, Rejection> {
     let service = role::active(draft, name)?;
     let role = all_started(draft, &service.spec)?;
     let row = draft.rows().annexes().get(name);
     if let Some(old) = role.instances.keys().find(|it| row.is_none_or(|row| !row.is_current(it))) {
-        let problem = format!("the agent of {old} is of an older release");
-        return Err(invalid("timeline", problem, "upgrade the agents of the service"));
+        let problem = reason!(agent_too_old, instance = old);
+        return Err(invalid("timeline", problem, reason!(fix_upgrade_agents)));
     }
     let (reply, id) = (begin(draft, name, what, reason)?, draft.revision);
     annex::change(draft, name, |row| row.history = Some((id, history)));
-    draft.note("cutover.history", name.as_str(), "", &format!("cutover {id}: timeline {history}"));
+    draft.note(
+        "cutover.history",
+        name.as_str(),
+        "",
+        reason!(history_chosen, cutover = id, timeline = history),
+    );
     Ok(reply)
 }
 
@@ -108,13 +115,13 @@ fn is_free(draft: &Draft<'_>, name: &ServiceName, last: Option<&Cutover>) -> Res
     let rows = draft.rows();
     let work = rows.upkeep().get(name).and_then(|row| row.work.as_ref());
     let by = if let Some(open) = last.filter(|row| row.is_open()) {
-        format!("cutover {} is under way", open.id)
+        reason!(cutover_under_way, cutover = open.id)
     } else if let Some((last, late)) = last.and_then(|row| Some((row, row.due.first()?))) {
-        format!("{late} has not swapped for cutover {}: start its agent, or remove it", last.id)
+        reason!(swap_missing, instance = late, cutover = last.id)
     } else if let Some(work) = work.filter(|work| work.end.is_none()) {
-        format!("{} {} is under way", work.kind.name(), work.id)
+        reason!(work_under_way, kind = work.kind.name(), id = work.id)
     } else if let Some(pair) = rows.pairs().values().find(|it| it.spec.sites.contains(name)) {
-        format!("it is a site of the pair {}", pair.spec.name)
+        reason!(site_of_the_pair, pair = pair.spec.name)
     } else {
         return Ok(());
     };
@@ -134,8 +141,8 @@ fn all_started(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<ServiceRole, Rej
         Some(role) => Ok(ServiceRole::clone(role)),
         None => Err(invalid(
             "instances",
-            format!("no agent has started, or it is quarantined: {}", absent.join(", ")),
-            "start these agents, or remove the instances",
+            reason!(agents_missing, instances = absent),
+            reason!(fix_start_agents),
         )),
     }
 }
@@ -157,8 +164,8 @@ fn may_read(
     delayed: Option<&InstanceName>,
 ) -> Result<(), Rejection> {
     if let Some(name) = delayed.filter(|it| *of != spec.name || spec.instance(it).is_none()) {
-        let problem = format!("{name} is no instance of the service that is restored");
-        return Err(invalid("delayed", problem, "name its delayed standby, and no other service"));
+        let problem = reason!(delayed_not_of_service, instance = name);
+        return Err(invalid("delayed", problem, reason!(fix_name_delayed)));
     }
     let Some(source) = draft.rows().services().get(of) else { return Ok(()) };
     let regions = &source.spec.policy.placement.data_regions;
@@ -166,8 +173,8 @@ fn may_read(
     match places.find(|region| !regions.is_empty() && !regions.contains(region)) {
         Some(region) => Err(invalid(
             "of",
-            format!("the data of {of} may not be in region {region}"),
-            "restore it within its data_regions",
+            reason!(data_outside_regions, service = of, region),
+            reason!(fix_restore_within_regions),
         )),
         None => Ok(()),
     }

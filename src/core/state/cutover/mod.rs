@@ -13,7 +13,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use self::row::{Cutover, End, Kept};
-use super::describe::{check_text, clip, invalid, not_found};
+use super::describe::{check_reason, clip, clipped, invalid, not_found};
 use super::journal::Draft;
 use super::role::question::admitted;
 use super::role::{self, by_cluster, cutover as roles};
@@ -22,6 +22,8 @@ use super::version::{ANNEX_LEVEL, CUTOVERS_LEVEL};
 use crate::cutover::{CutoverReport, Depth, Goal, History, Said, Stage, Staged};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES, MAX_TEXT_BYTES};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::ServiceSpec;
 
@@ -40,7 +42,7 @@ pub enum CutoverChange {
         #[n(1)]
         depth: Depth,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// An agent reports its part.
     #[n(1)]
@@ -51,7 +53,7 @@ pub enum CutoverChange {
         #[n(0)]
         id: Revision,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// An operator or the leader gives it up.
     #[n(3)]
@@ -59,7 +61,7 @@ pub enum CutoverChange {
         #[n(0)]
         id: Revision,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// The leader waits no longer for instances that have not swapped.
     #[n(4)]
@@ -77,7 +79,7 @@ pub enum CutoverChange {
         #[n(1)]
         depth: Depth,
         #[n(2)]
-        reason: String,
+        reason: Reason,
         #[n(3)]
         history: History,
     },
@@ -116,13 +118,13 @@ pub(super) fn run(
         CutoverChange::Report(report) => Run::of(draft, name, report.id)?.report(report),
         CutoverChange::Approve { id, reason } => Run::of(draft, name, id)?.approve(&reason),
         CutoverChange::GiveUp { id, reason } => {
-            check_text("reason", &reason, MAX_TEXT_BYTES)?;
+            check_reason("reason", &reason, MAX_TEXT_BYTES)?;
             let mut run = Run::of(draft, name, id)?;
             if !run.row.is_open() || run.row.stage == Stage::Swap {
-                let problem = format!("cutover {id} has ended, or has replaced the data");
-                return Err(invalid("id", problem, "`regent database back` returns to kept data"));
+                let problem = reason!(cutover_past_abort, cutover = id);
+                return Err(invalid("id", problem, reason!(fix_database_back)));
             }
-            let why = format!("{}: {reason}", run.draft.by);
+            let why = reason!(about, subject = run.draft.by, why = reason);
             run.give_up(vec![why]);
             Ok(run.save())
         }
@@ -130,8 +132,8 @@ pub(super) fn run(
             by_cluster(draft)?;
             let mut run = Run::of(draft, name, id)?;
             if !run.row.is_open() || !run.can_lead(&candidate) {
-                let problem = format!("{candidate} has no complete copy of the new data");
-                return Err(invalid("candidate", problem, "the leader looks again"));
+                let problem = reason!(copy_incomplete, candidate);
+                return Err(invalid("candidate", problem, reason!(fix_leader_retries)));
             }
             run.grant(candidate);
             Ok(run.save())
@@ -145,7 +147,7 @@ pub(super) fn agent_started(draft: &mut Draft<'_>, name: &ServiceName, instance:
         && run.row.is_open()
         && run.row.stage < Stage::Swap
     {
-        run.give_up(vec![format!("the agent of {instance} has started again")]);
+        run.give_up(vec![reason!(agent_restarted, instance)]);
         run.save();
     }
 }
@@ -156,7 +158,7 @@ pub(super) fn none_open(draft: &Draft<'_>, name: &ServiceName) -> Result<(), Rej
         Some(row) => Err(Rejection::InUse {
             what: "service".to_owned(),
             name: name.to_string(),
-            by: format!("cutover {} is under way", row.id),
+            by: reason!(cutover_under_way, cutover = row.id),
         }),
         None => Ok(()),
     }
@@ -225,9 +227,10 @@ impl<'d, 'a> Run<'d, 'a> {
         Reply::Done { revision: self.draft.revision }
     }
 
-    fn note(&mut self, what: &'static str, outcome: &str) {
-        let why = format!("cutover {}: {}", self.row.id, self.row.reason);
-        let (why, outcome) = (clip(&why, MAX_TEXT_BYTES), clip(outcome, MAX_TEXT_BYTES));
+    fn note(&mut self, what: &'static str, outcome: impl Into<Reason>) {
+        let why = reason!(of_cutover, cutover = self.row.id, why = self.row.reason);
+        let (why, outcome) =
+            (clipped(why, MAX_TEXT_BYTES), clipped(outcome.into(), MAX_TEXT_BYTES));
         self.draft.note(what, self.name.as_str(), why, outcome);
     }
 
@@ -239,15 +242,17 @@ impl<'d, 'a> Run<'d, 'a> {
             row.is_some_and(|row| row.nonce == report.nonce && row.quarantined.is_none())
         };
         let Some((_, instance)) = speaker.filter(|(_, instance)| is_newest(instance)) else {
-            let problem = format!("{} is not the newest start of an agent", self.draft.by);
-            return Err(invalid("report", problem, "end this agent"));
+            let problem = reason!(not_newest_start, by = self.draft.by);
+            return Err(invalid("report", problem, reason!(fix_end_agent)));
         };
         let is_due = self.row.stage == report.stage && self.row.due.contains(&instance);
         let may_fail = self.row.is_open() && self.row.stage < Stage::Swap;
         match report.said {
             // A staged server can fail while its agent has no part in the stage.
             Said::Failed(why) if may_fail => {
-                self.give_up(why.iter().map(|why| format!("{instance}: {why}")).collect());
+                self.give_up(
+                    why.iter().map(|why| reason!(about, subject = instance, why)).collect(),
+                );
             }
             _ if !is_due => return Ok(Reply::Unchanged { revision: self.draft.revision }),
             Said::Failed(why) => self.set_progress(instance, &why.join("; ")),
@@ -255,10 +260,12 @@ impl<'d, 'a> Run<'d, 'a> {
             Said::Done { notes, staged } => {
                 self.row.due.remove(&instance);
                 self.row.progress.remove(&instance);
-                self.row.notes.extend(lines(notes, MAX_TEXT_BYTES));
+                self.row.notes.extend(lines(notes));
                 self.row.notes.truncate(MAX_LINES);
                 if let Some(staged) = staged.filter(|_| instance == self.row.builder) {
-                    let extensions = lines(staged.extensions, MAX_NAME_BYTES);
+                    let extensions = staged.extensions.iter().take(MAX_LINES);
+                    let extensions =
+                        extensions.map(|it| clip(it, MAX_NAME_BYTES).to_owned()).collect();
                     self.row.staged = Staged { extensions, ..staged };
                 }
                 self.go_on();
@@ -272,17 +279,21 @@ impl<'d, 'a> Run<'d, 'a> {
     }
 
     /// R5: the people who guard the policy also allow a loss by a cutover, once they can read what it is.
-    fn approve(mut self, reason: &str) -> Result<Reply, Rejection> {
-        check_text("reason", reason, MAX_TEXT_BYTES)?;
+    fn approve(mut self, reason: &Reason) -> Result<Reply, Rejection> {
+        check_reason("reason", reason, MAX_TEXT_BYTES)?;
         let (rules, by) = (&self.service.spec.policy.approvals, self.draft.by);
         if !self.row.is_open() || self.row.stage != Stage::Ask {
-            let problem = format!("cutover {} waits for no approver", self.row.id);
-            return Err(invalid("id", problem, "see `regent database show`"));
+            let problem = reason!(cutover_needs_no_approver, cutover = self.row.id);
+            return Err(invalid("id", problem, reason!(fix_see_cutover)));
         }
         admitted(rules, by)?;
         if rules.two_person && self.row.by.split_once('/').is_some_and(|(_, it)| it == by.name) {
-            let problem = format!("{} has asked for it", by.name);
-            return Err(invalid("policy.approvals.two_person", problem, "ask another approver"));
+            let problem = reason!(is_requester, name = by.name);
+            return Err(invalid(
+                "policy.approvals.two_person",
+                problem,
+                reason!(fix_other_approver),
+            ));
         }
         if self.row.approvers.len() < MAX_APPROVERS {
             self.row.approvers.insert(by.name.clone());
@@ -311,7 +322,7 @@ impl<'d, 'a> Run<'d, 'a> {
         }
     }
 
-    fn broken(&self) -> Option<String> {
+    fn broken(&self) -> Option<Reason> {
         let role = self.draft.rows().roles().get(self.name)?;
         self.row.broken_by(role)
     }
@@ -358,22 +369,22 @@ impl<'d, 'a> Run<'d, 'a> {
         }
         self.row.end = Some(End { at: self.draft.at, given_up: Vec::new() });
         let outcome = [self.row.title()].into_iter().chain(self.row.notes.iter().rev().cloned());
-        self.note("cutover.done", &outcome.collect::<Vec<_>>().join("; "));
+        self.note("cutover.done", reason!(several, reasons = outcome.collect::<Vec<_>>()));
     }
 
     /// The agents take their old orders up again. The primary's agent opens the routes.
-    fn give_up(&mut self, why: Vec<String>) {
-        let mut given_up = lines(why, MAX_TEXT_BYTES);
+    fn give_up(&mut self, why: Vec<Reason>) {
+        let mut given_up = lines(why);
         if given_up.is_empty() {
-            given_up.push("no reason was given".to_owned());
+            given_up.push(reason!(no_reason));
         }
-        self.note("cutover.given_up", &given_up.join("; "));
+        self.note("cutover.given_up", reason!(several, reasons = given_up));
         self.row.end = Some(End { at: self.draft.at, given_up });
         self.row.due.clear();
         self.row.progress.clear();
     }
 }
 
-fn lines(all: Vec<String>, most_bytes: usize) -> Vec<String> {
-    all.iter().take(MAX_LINES).map(|line| clip(line, most_bytes).to_owned()).collect()
+fn lines(all: Vec<impl Into<Reason>>) -> Vec<Reason> {
+    all.into_iter().take(MAX_LINES).map(|line| clipped(line.into(), MAX_TEXT_BYTES)).collect()
 }

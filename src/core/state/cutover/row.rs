@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::cutover::{CutoverOrder, Depth, Goal, Stage, Staged, Way};
 use crate::id::{Epoch, InstanceName, Revision};
+use crate::reason;
+use crate::reason::Reason;
 use crate::spec::ServiceSpec;
 use crate::state::role::judge::electable;
 use crate::state::role::row::ServiceRole;
@@ -29,7 +31,7 @@ pub struct Cutover {
     pub by: String,
     /// Why.
     #[n(4)]
-    pub reason: String,
+    pub reason: Reason,
     /// The instance that makes the staged copy, and leads afterwards.
     #[n(5)]
     pub builder: InstanceName,
@@ -53,7 +55,7 @@ pub struct Cutover {
     pub progress: BTreeMap<InstanceName, String>,
     /// The plan, and what the agents have found.
     #[n(12)]
-    pub notes: Vec<String>,
+    pub notes: Vec<Reason>,
     /// The builder's copy.
     #[n(13)]
     pub staged: Staged,
@@ -93,7 +95,7 @@ pub struct End {
     pub at: WallMs,
     /// Why it was given up; empty: it is done.
     #[n(1)]
-    pub given_up: Vec<String>,
+    pub given_up: Vec<Reason>,
 }
 
 impl Cutover {
@@ -159,10 +161,10 @@ impl Cutover {
     }
 
     /// R1: why an upgrade cannot go on. Its copy follows one primary, and would lack the commits of another.
-    pub fn broken_by(&self, role: &ServiceRole) -> Option<String> {
+    pub fn broken_by(&self, role: &ServiceRole) -> Option<Reason> {
         let follows = matches!(self.goal, Goal::Upgrade { .. }) && self.stage < Stage::Swap;
         let has_changed = role.epoch != self.epoch || role.fence.is_some();
-        (follows && has_changed).then(|| format!("{} gives up its role", self.builder))
+        (follows && has_changed).then(|| reason!(builder_loses_role, instance = self.builder))
     }
 
     /// What the agent of `instance` is told.
@@ -193,22 +195,23 @@ impl Cutover {
     }
 
     /// What it does, for people.
-    pub fn title(&self) -> String {
+    pub fn title(&self) -> Reason {
         let what = match &self.goal {
             Goal::Restore { of, to, delayed } => {
-                let from =
-                    delayed.as_ref().map_or(format!("the archive of {of}"), |it| it.to_string());
-                let to = to.map_or("its end".to_owned(), crate::calendar::utc);
-                format!("restore from {from} to {to}")
+                let from = delayed
+                    .as_ref()
+                    .map_or(reason!(archive_of, service = of), |it| it.as_str().into());
+                let to = to.map_or(reason!(end_of_archive), |at| crate::calendar::utc(at).into());
+                reason!(goal_restore, from, to)
             }
-            Goal::Upgrade { version, way: Way::Logical } => format!("logical upgrade to {version}"),
-            Goal::Upgrade { version, .. } => format!("physical upgrade to {version}"),
-            Goal::Back => "return to the kept data".to_owned(),
-            Goal::Discard => "removal of the kept data".to_owned(),
+            Goal::Upgrade { version, way: Way::Logical } => reason!(goal_logical_upgrade, version),
+            Goal::Upgrade { version, .. } => reason!(goal_physical_upgrade, version),
+            Goal::Back => reason!(goal_back),
+            Goal::Discard => reason!(goal_discard),
         };
         match self.depth {
-            Depth::DryRun => format!("{what} (dry run)"),
-            Depth::Rehearsal => format!("{what} (rehearsal)"),
+            Depth::DryRun => reason!(dry_run, goal = what),
+            Depth::Rehearsal => reason!(rehearsal, goal = what),
             Depth::Whole => what,
         }
     }

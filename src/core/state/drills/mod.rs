@@ -10,13 +10,16 @@
 mod row;
 
 pub use self::row::{Drill, Moment, Outcome, Stage, Taken, Turn};
-use super::describe::{check_text, clip, invalid, not_found};
+use super::describe::{check_reason, clip, clipped, invalid, not_found};
 use super::journal::Draft;
 use super::recovery;
 use super::role::{by_cluster, plan};
 use crate::drill::{Guards, Measured, Plan, Step};
 use crate::id::{Epoch, InstanceName, Nonce, Revision};
 use crate::limits::{MAX_DRILLS, MAX_TEXT_BYTES};
+use crate::reason;
+use crate::reason::Field as _;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::FenceKind;
 
@@ -29,11 +32,7 @@ pub(super) fn begin(
 ) -> Result<Reply, Rejection> {
     let (rows, now) = (draft.rows(), moment(draft));
     let missing = || {
-        invalid(
-            "service",
-            format!("{} is not declared", plan.service),
-            "see `regent services list`",
-        )
+        invalid("service", reason!(not_declared, name = plan.service), reason!(fix_see_services))
     };
     let spec = &rows.services().get(&plan.service).ok_or_else(missing)?.spec;
     plan.check(now.at)
@@ -57,7 +56,7 @@ pub(super) fn begin(
     }
     let first = spec.instances.first().map(|one| one.name.clone());
     make_room(draft)?;
-    let steps: Vec<_> = plan.steps.iter().map(Step::to_string).collect();
+    let steps: Vec<_> = plan.steps.iter().map(Step::reason).collect();
     let row = Drill {
         plan,
         by: draft.by.to_string(),
@@ -77,7 +76,7 @@ pub(super) fn begin(
         changed: now.revision,
     };
     let mut run = Run { draft, id: now.revision, row };
-    run.note("drill.asked", &steps.join("; "));
+    run.note("drill.asked", reason!(several, reasons = steps));
     if let Some(instance) = first.filter(|_| run.row.plan.is_restore()) {
         run.begin_restore(instance);
     }
@@ -93,7 +92,7 @@ fn make_room(draft: &mut Draft<'_>) -> Result<(), Rejection> {
         let over =
             rows.iter().take(MAX_DRILLS - NEWEST).filter(|(_, row)| row.stage == Stage::Over);
         let id = over.min_by_key(|(_, row)| !row.taken.is_empty()).map(|(id, _)| *id);
-        let full = || Rejection::Quota { what: "drills".to_owned(), limit: MAX_DRILLS as u64 };
+        let full = || Rejection::Quota { what: reason!(limit_drills), limit: MAX_DRILLS as u64 };
         draft.set_drill(&id.ok_or_else(full)?, None);
     }
     Ok(())
@@ -112,7 +111,7 @@ pub(super) fn advance(
         _ if run.row.changed != seen => return Ok(Reply::Unchanged { revision: id }),
         (Stage::Waiting, Turn::Start) if is_free => {
             let home = run.primary().ok_or_else(|| not_found("primary", &run.row.plan.service))?;
-            run.note("drill.started", &format!("its home is {home}"));
+            run.note("drill.started", reason!(drill_home, home));
             run.row.home = Some((home, run.draft.revision));
             run.enter(Stage::Steps);
         }
@@ -131,7 +130,7 @@ pub(super) fn advance(
         (Stage::Waiting | Stage::Steps | Stage::Homing, Turn::Stop(outcome, why)) => {
             run.stop(outcome, &why)
         }
-        (Stage::Homing, Turn::Arrive(stranded)) => run.arrive(stranded.as_deref()),
+        (Stage::Homing, Turn::Arrive(stranded)) => run.arrive(stranded.as_ref()),
         _ => return Ok(Reply::Unchanged { revision: id }),
     }
     run.save()
@@ -179,15 +178,15 @@ pub(super) fn abort(
     draft: &mut Draft<'_>,
     id: Revision,
     stays: bool,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let mut run = Run::of(draft, id)?;
     let is_restore = run.row.stage == Stage::Counting && run.row.plan.is_restore();
     if run.row.stage > Stage::Homing && !is_restore {
         return Ok(Reply::Unchanged { revision: id });
     }
-    let why = format!("{} gave it up: {reason}", run.draft.by);
+    let why = reason!(aborted_with_reason, by = run.draft.by, why = reason);
     run.stop(Outcome::Aborted, &why);
     if stays && run.row.stage == Stage::Homing {
         run.arrive(Some(&why));
@@ -203,9 +202,7 @@ pub(super) fn begin_anew(draft: &mut Draft<'_>) {
     for (id, row) in draft.rows().drills().clone() {
         if row.stage != Stage::Over {
             let mut run = Run { draft, id, row: Drill::clone(&row) };
-            run.row
-                .outcome
-                .get_or_insert((Outcome::Interrupted, "the cluster was restored".to_owned()));
+            run.row.outcome.get_or_insert((Outcome::Interrupted, reason!(cluster_restored)));
             run.finish();
             run.draft.set_drill(&id, Some(run.row));
         }
@@ -235,13 +232,13 @@ impl<'d, 'a> Run<'d, 'a> {
         Ok(Reply::Done { revision: self.draft.revision })
     }
 
-    fn note(&mut self, what: &'static str, outcome: &str) {
+    fn note(&mut self, what: &'static str, outcome: impl Into<Reason>) {
         let title = self.title();
         self.draft.note(what, self.row.plan.service.as_str(), &title, outcome);
     }
 
-    fn title(&self) -> String {
-        format!("drill {} ({})", self.id, self.row.plan.name)
+    fn title(&self) -> Reason {
+        reason!(of_drill, drill = self.id, name = self.row.plan.name)
     }
 
     fn primary(&self) -> Option<InstanceName> {
@@ -266,7 +263,7 @@ impl<'d, 'a> Run<'d, 'a> {
         &mut self,
         instance: InstanceName,
         epoch: Epoch,
-        forecast: &str,
+        forecast: &Reason,
     ) -> Result<(), Rejection> {
         let (next, service) =
             (self.row.plan.steps.get(self.row.taken.len()), &self.row.plan.service);
@@ -277,8 +274,8 @@ impl<'d, 'a> Run<'d, 'a> {
         }) {
             return Err(invalid(
                 "step",
-                "the role has changed meanwhile",
-                "the leader looks again",
+                reason!(role_changed_meanwhile),
+                reason!(fix_leader_retries),
             ));
         }
         if matches!(step, Step::Switchover { .. } | Step::Home)
@@ -289,8 +286,8 @@ impl<'d, 'a> Run<'d, 'a> {
             plan::open_for(self.draft, &self.row.by, service, kind, epoch, title)?;
         }
         self.end_step();
-        let forecast = clip(forecast, MAX_TEXT_BYTES / 4).to_owned();
-        self.note("drill.step", &format!("{step}: {forecast}"));
+        let forecast = clipped(forecast.clone(), MAX_TEXT_BYTES / 4);
+        self.note("drill.step", reason!(about, subject = step, why = forecast));
         self.row.taken.push(Taken {
             step,
             instance,
@@ -306,14 +303,14 @@ impl<'d, 'a> Run<'d, 'a> {
     /// instance.
     fn begin_restore(&mut self, instance: InstanceName) {
         if self.row.plan.window.is_some() && self.row.opening.is_none() {
-            return self.stop(Outcome::NotStarted, "its window is closed");
+            return self.stop(Outcome::NotStarted, reason!(window_closed));
         }
         self.enter(Stage::Counting);
         let taken = self.row.plan.steps.iter().map(|step| Taken {
             step: step.clone(),
             instance: instance.clone(),
             epoch: Epoch::NONE,
-            forecast: "the service is not touched".to_owned(),
+            forecast: reason!(service_untouched),
             begun: moment(self.draft),
             ended: None,
         });
@@ -330,11 +327,11 @@ impl<'d, 'a> Run<'d, 'a> {
         }
     }
 
-    fn stop(&mut self, outcome: Outcome, why: &str) {
+    fn stop(&mut self, outcome: Outcome, why: impl Into<Reason>) {
         if self.row.outcome.is_some() {
             return;
         }
-        let why = clip(why, MAX_TEXT_BYTES).to_owned();
+        let why = clipped(why.into(), MAX_TEXT_BYTES);
         if self.row.taken.is_empty() {
             self.row.outcome = Some((Outcome::NotStarted, why));
             return self.finish();
@@ -346,11 +343,11 @@ impl<'d, 'a> Run<'d, 'a> {
         }
     }
 
-    fn arrive(&mut self, stranded: Option<&str>) {
+    fn arrive(&mut self, stranded: Option<&Reason>) {
         if let Some(why) = stranded {
-            self.stop(Outcome::Aborted, "the primary has not come home");
+            self.stop(Outcome::Aborted, reason!(primary_not_home));
             self.note("drill.stranded", why);
-            self.row.stranded = Some(clip(why, MAX_TEXT_BYTES).to_owned());
+            self.row.stranded = Some(clipped(why.clone(), MAX_TEXT_BYTES));
         }
         self.enter(Stage::Counting);
     }
@@ -360,16 +357,19 @@ impl<'d, 'a> Run<'d, 'a> {
         let (gap_ms, lost) = (self.row.worst.probe_gap_ms, self.row.measured.lost);
         let missed = self.row.plan.targets.missed_by(gap_ms, lost.map(|lost| lost.span_ms));
         let judged = if missed.is_empty() { Outcome::Passed } else { Outcome::MissedTarget };
-        let (outcome, why) = self.row.outcome.get_or_insert((judged, missed.join("; "))).clone();
-        let lost = lost.map_or("not counted".to_owned(), |lost| lost.row_count.to_string());
-        let figures = format!(
-            "{}; longest gap {gap_ms} ms; lost rows {lost}; report {}",
-            outcome.as_str(),
-            self.row.hash()
+        let (outcome, why) =
+            self.row.outcome.get_or_insert((judged, reason!(several, reasons = missed))).clone();
+        let lost = lost.map_or(reason!(not_counted).value(), |lost| lost.row_count.value());
+        let figures = reason!(
+            drill_figures,
+            outcome = outcome.as_str(),
+            gap_ms,
+            lost_rows = lost,
+            report = self.row.hash()
         );
         self.note(
             "drill.ended",
-            &if why.is_empty() { figures } else { format!("{figures}; {why}") },
+            &if why.is_empty() { figures } else { reason!(both, first = figures, second = why) },
         );
         if outcome == Outcome::Passed && !self.row.plan.is_restore() {
             recovery::drilled(self.draft, &self.row.plan.service);

@@ -7,6 +7,7 @@ use sha2::{Digest, Sha256};
 use crate::calendar::Span;
 use crate::drill::{Fault, Guards, Measured, Plan, Step};
 use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
+use crate::reason::Reason;
 use crate::state::State;
 use crate::state::role::row::Operation;
 use crate::time::WallMs;
@@ -104,7 +105,7 @@ pub struct Taken {
     pub epoch: Epoch,
     /// What the leader expected of it.
     #[n(3)]
-    pub forecast: String,
+    pub forecast: Reason,
     /// Its beginning. A switchover has this revision as its number.
     #[n(4)]
     pub begun: Moment,
@@ -157,10 +158,10 @@ pub struct Drill {
     pub worst: Guards,
     /// The outcome and its reason, once it is certain. The first one stands.
     #[n(13)]
-    pub outcome: Option<(Outcome, String)>,
+    pub outcome: Option<(Outcome, Reason)>,
     /// Why the primary has not come home.
     #[n(14)]
-    pub stranded: Option<String>,
+    pub stranded: Option<Reason>,
     /// The last change beside figures. Each turn names it, so a late one is refused.
     #[n(15)]
     pub changed: Revision,
@@ -183,7 +184,7 @@ pub enum Turn {
         seen: Epoch,
         /// As [`Taken::forecast`].
         #[n(2)]
-        forecast: String,
+        forecast: Reason,
     },
     /// The step is over.
     #[n(2)]
@@ -193,10 +194,10 @@ pub enum Turn {
     Lag(#[n(0)] u64),
     /// No further step begins.
     #[n(4)]
-    Stop(#[n(0)] Outcome, #[n(1)] String),
+    Stop(#[n(0)] Outcome, #[n(1)] Reason),
     /// The primary is at home, or stays away for this reason.
     #[n(5)]
-    Arrive(#[n(0)] Option<String>),
+    Arrive(#[n(0)] Option<Reason>),
 }
 
 impl Drill {

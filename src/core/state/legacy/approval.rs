@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::id::{InstanceName, Revision};
+use crate::reason::Reason;
 use crate::role::Loss;
 use crate::state::role::question::Terms;
 use crate::state::role::row::{Answer, Approval};
@@ -14,7 +15,7 @@ pub(in crate::state) struct StoredApproval {
     candidate: InstanceName,
     loss: Loss,
     without_out: StoredOut,
-    question: String,
+    question: Reason,
     answer: Option<Answer>,
 }
 

@@ -15,6 +15,7 @@ use crate::id::{
     ElectionName, Epoch, Incarnation, InstanceName, Locality, NodeId, Nonce, PartitionName,
     Revision, ServiceName, SessionId,
 };
+use crate::reason::Reason;
 use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Receipt, StopInstant, Turn, WorkKind};
 use crate::spec::{ServiceSpec, Settings};
 use crate::state::cutover::CutoverChange;
@@ -36,7 +37,7 @@ pub enum Command {
     },
     BeginIncarnation {
         incarnation: Incarnation,
-        reason: String,
+        reason: Reason,
         hold_ms: Option<u64>,
     },
     SetTiming {
@@ -58,7 +59,7 @@ pub enum Command {
         verb: Verb,
         resource: String,
         outcome: String,
-        reason: String,
+        reason: Reason,
     },
     RecordRefusals {
         refusals: Vec<Refusal>,
@@ -73,7 +74,7 @@ pub enum Command {
     },
     ReleaseQuarantine {
         service: ServiceName,
-        reason: String,
+        reason: Reason,
     },
     AssignPartition {
         service: ServiceName,
@@ -151,7 +152,7 @@ pub enum Command {
         service: ServiceName,
         kind: FenceKind,
         seen: Epoch,
-        reason: String,
+        reason: Reason,
     },
     CutStandbys {
         service: ServiceName,
@@ -161,7 +162,7 @@ pub enum Command {
         service: ServiceName,
         fence: Revision,
         verdict: String,
-        reason: String,
+        reason: Reason,
     },
     RecordReceipt {
         service: ServiceName,
@@ -183,7 +184,7 @@ pub enum Command {
     CloseFence {
         service: ServiceName,
         fence: Revision,
-        reason: String,
+        reason: Reason,
     },
     ChangeSet {
         service: ServiceName,
@@ -213,18 +214,18 @@ pub enum Command {
         candidate: InstanceName,
         loss: Loss,
         without_out: bool,
-        question: String,
+        question: Reason,
     },
     AnswerApproval {
         service: ServiceName,
         approval: Revision,
         granted: bool,
-        reason: String,
+        reason: Reason,
     },
     SetPause {
         service: ServiceName,
         paused: bool,
-        reason: String,
+        reason: Reason,
     },
     RenewHolders {
         renewals: Vec<Renewal>,
@@ -239,7 +240,7 @@ pub enum Command {
         service: ServiceName,
         to: Option<InstanceName>,
         seen: Epoch,
-        reason: String,
+        reason: Reason,
     },
     CloseRoutes {
         service: ServiceName,
@@ -254,7 +255,7 @@ pub enum Command {
         service: ServiceName,
         kind: WorkKind,
         instances: BTreeSet<InstanceName>,
-        reason: String,
+        reason: Reason,
     },
     AdvanceWork {
         service: ServiceName,
@@ -265,19 +266,19 @@ pub enum Command {
     EndWork {
         service: ServiceName,
         work: Revision,
-        reason: String,
+        reason: Reason,
     },
     ReplaceInstance {
         service: ServiceName,
         instance: InstanceName,
-        reason: String,
+        reason: Reason,
     },
     PlanFailover {
         service: ServiceName,
         to: InstanceName,
         verdict: String,
         seen: Epoch,
-        reason: String,
+        reason: Reason,
     },
     AskPeople {
         service: ServiceName,
@@ -288,11 +289,11 @@ pub enum Command {
         service: ServiceName,
         approval: Revision,
         say: Say,
-        reason: String,
+        reason: Reason,
     },
     AllowPolicy {
         spec: Box<ServiceSpec>,
-        reason: String,
+        reason: Reason,
     },
     LapseHold {
         service: ServiceName,
@@ -324,14 +325,14 @@ pub enum Command {
     SteerMove {
         id: Revision,
         steer: Steer,
-        reason: String,
+        reason: Reason,
     },
     AddWindow {
         spec: Box<WindowSpec>,
     },
     EndWindow {
         id: Revision,
-        reason: String,
+        reason: Reason,
     },
     RunWindow {
         id: Revision,
@@ -344,7 +345,7 @@ pub enum Command {
         to: InstanceName,
         verdict: String,
         seen: Epoch,
-        reason: String,
+        reason: Reason,
     },
     BeginDrill {
         plan: Box<Plan>,
@@ -364,7 +365,7 @@ pub enum Command {
     AbortDrill {
         id: Revision,
         stays: bool,
-        reason: String,
+        reason: Reason,
     },
     SetTargets {
         tier: u32,
@@ -393,7 +394,7 @@ pub enum Command {
         kind: FenceKind,
         region: String,
         seen: Epoch,
-        reason: String,
+        reason: Reason,
     },
 }
 

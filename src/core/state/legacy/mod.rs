@@ -5,6 +5,7 @@
 
 pub(in crate::state) mod approval;
 pub mod command;
+pub(in crate::state) mod convert;
 pub(crate) mod policy;
 pub(crate) mod report;
 pub(crate) mod sentences;

@@ -7,6 +7,8 @@ use super::{not_now, save};
 use crate::command::Expect;
 use crate::id::ServiceName;
 use crate::limits::MAX_PAIRS;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::site::Side;
 use crate::spec::{PairSpec, ServiceSpec, TopologyKind};
@@ -15,7 +17,7 @@ use crate::state::journal::Draft;
 use crate::state::service;
 use crate::state::tables::Tables;
 
-fn in_use(what: &str, name: &ServiceName, by: String) -> Rejection {
+fn in_use(what: &str, name: &ServiceName, by: Reason) -> Rejection {
     Rejection::InUse { what: what.to_owned(), name: name.to_string(), by }
 }
 
@@ -27,7 +29,7 @@ pub(super) fn put(
 ) -> Result<Reply, Rejection> {
     draft.bootstrapped()?;
     if spec.name != *name {
-        return Err(invalid("name", "the entry is for another pair", "send it again"));
+        return Err(invalid("name", reason!(entry_of_other_pair), reason!(fix_send_again)));
     }
     let old = draft.rows().pairs().get(name).cloned();
     check_expect("pair", name.as_str(), old.as_ref().map(|row| row.declared), expect)?;
@@ -35,13 +37,17 @@ pub(super) fn put(
         return Ok(Reply::Unchanged { revision: old.declared });
     }
     if old.is_none() && draft.rows().pairs().len() >= MAX_PAIRS {
-        return Err(Rejection::Quota { what: "pairs".to_owned(), limit: MAX_PAIRS as u64 });
+        return Err(Rejection::Quota { what: reason!(limit_pairs), limit: MAX_PAIRS as u64 });
     }
     service::first_problem(spec.validate(), "")?;
     check_names(draft.rows(), &spec)?;
     spec.sites.iter().try_for_each(|site| crate::state::cutover::none_open(draft, site))?;
-    let outcome =
-        format!("{} partitions in {} and {}", spec.partitions.len(), spec.sites[0], spec.sites[1]);
+    let outcome = reason!(
+        pair_declared,
+        partition_count = spec.partitions.len(),
+        first_site = spec.sites[0],
+        second_site = spec.sites[1]
+    );
     let mut pair = match old.as_deref() {
         Some(old) if !old.is_surveying() || old.closed().is_some() => changed(draft, old, spec)?,
         _ => new(draft, spec),
@@ -79,17 +85,17 @@ fn check_names(rows: &Tables, spec: &PairSpec) -> Result<(), Rejection> {
     for site in &spec.sites {
         let row = rows.services().get(site).ok_or_else(|| not_found("service", site))?;
         if let Some((problem, fix)) = row.spec.unfit_as_site() {
-            return Err(invalid("sites", format!("{site} {problem}"), fix));
+            return Err(invalid("sites", reason!(said_of, subject = site, said = problem), fix));
         }
         if let Some((other, _)) = rows.pair_of(site).filter(|(it, _)| it.spec.name != spec.name) {
-            return Err(in_use("service", site, format!("it is a site of {}", other.spec.name)));
+            return Err(in_use("service", site, reason!(site_of, pair = other.spec.name)));
         }
     }
     let namesake = rows.services().get(&spec.name);
     let is_plain = namesake.is_some_and(|row| row.spec.topology == TopologyKind::ActivePassive);
     let taken = spec.routes().find(|route| rows.services().contains_key(route));
     match taken.or(is_plain.then(|| spec.name.clone())) {
-        Some(name) => Err(in_use("name", &name, "a service has it".to_owned())),
+        Some(name) => Err(in_use("name", &name, reason!(name_of_service))),
         None => Ok(()),
     }
 }
@@ -103,12 +109,12 @@ fn changed(draft: &Draft<'_>, old: &Pair, spec: PairSpec) -> Result<Pair, Reject
         ("column", was.column != spec.column),
     ];
     if let Some((field, _)) = fixed.into_iter().find(|(_, differs)| *differs) {
-        return Err(invalid(field, "it cannot change while partitions have owners", "keep it"));
+        return Err(invalid(field, reason!(fixed_while_owned), reason!(fix_keep)));
     }
     let stays = |name: &str, value| spec.partition(name).is_some_and(|now| now.value == value);
     if let Some(gone) = was.partitions.iter().find(|it| !stays(it.name.as_str(), it.value)) {
-        let problem = format!("the rows of {} would have no owner", gone.name);
-        return Err(invalid("partitions", problem, "keep its name and its value"));
+        let problem = reason!(rows_without_owner, partition = gone.name);
+        return Err(invalid("partitions", problem, reason!(fix_keep_partition)));
     }
     let added: Vec<_> = spec
         .partitions
@@ -119,7 +125,7 @@ fn changed(draft: &Draft<'_>, old: &Pair, spec: PairSpec) -> Result<Pair, Reject
     // A refill that runs would leave the new partition out.
     let refills = old.sites.iter().any(|site| site.refill.is_some());
     if old.moving().is_some() || !added.is_empty() && (refills || old.is_surveying()) {
-        return Err(not_now("a hand-over, a refill or a takeover is under way"));
+        return Err(not_now(reason!(pair_busy_or_refilling)));
     }
     let mut pair = Pair { spec, ..old.clone() };
     for one in added {
@@ -152,19 +158,19 @@ pub(super) fn delete(
     let name = &pair.spec.name;
     check_expect("pair", name.as_str(), Some(pair.declared), expect)?;
     if Side::BOTH.into_iter().all(|side| pair.owns_any(side)) {
-        return Err(in_use("pair", name, "both sites own partitions: move all to one".to_owned()));
+        return Err(in_use("pair", name, reason!(both_sites_own)));
     }
     let is_settled = |name| pair.writer(name).is_some() && pair.grants[name].is_confirmed;
     if pair.moving().is_some() || !pair.grants.keys().all(is_settled) {
-        return Err(not_now("a hand-over or a takeover is under way"));
+        return Err(not_now(reason!(pair_busy)));
     }
     // Only the orders of a pair shut the gates that such a site has on its disk (P3).
     if let Some(side) = Side::BOTH.into_iter().find(|side| pair.is_given_up(*side)) {
         let site = &pair.spec.sites[side];
-        return Err(not_now(format!("{site} has no copy: let it return, or delete that service")));
+        return Err(not_now(reason!(site_without_copy, site)));
     }
     if pair.is_surveying() && pair.declared < pair.epoch.revision {
-        return Err(not_now("the sites have not reported their records since the restore"));
+        return Err(not_now(reason!(sites_unsurveyed_since_restore)));
     }
     draft.set_pair(name, None);
     draft.note("pair.deleted", name.as_str(), "", "deleted");
@@ -177,15 +183,11 @@ pub(in crate::state) fn may_put_service(
     spec: &ServiceSpec,
 ) -> Result<(), Rejection> {
     if rows.pairs().contains_key(&spec.name) || rows.partition_named(&spec.name).is_some() {
-        return Err(in_use(
-            "name",
-            &spec.name,
-            "a pair, or one of its partitions, has it".to_owned(),
-        ));
+        return Err(in_use("name", &spec.name, reason!(name_of_pair)));
     }
     match rows.pair_of(&spec.name).zip(spec.unfit_as_site()) {
         Some(((pair, _), (problem, fix))) => {
-            Err(invalid("policy", format!("this site of {} {problem}", pair.spec.name), fix))
+            Err(invalid("policy", reason!(unfit_site, pair = pair.spec.name, problem), fix))
         }
         None => Ok(()),
     }
@@ -201,10 +203,10 @@ pub(in crate::state) fn forget_site(
     let is_split = is_out && Side::BOTH.into_iter().any(|side| pair.is_given_up(side));
     let pair = pair.spec.name.clone();
     if !is_split || draft.rows().is_serving(name) {
-        return Err(in_use("service", name, format!("it is a site of {pair}")));
+        return Err(in_use("service", name, reason!(site_of, pair)));
     }
     draft.set_pair(&pair, None);
-    draft.note("pair.deleted", pair.as_str(), &format!("its site {name} is deleted"), "deleted");
+    draft.note("pair.deleted", pair.as_str(), reason!(site_deleted, site = name), "deleted");
     Ok(true)
 }
 

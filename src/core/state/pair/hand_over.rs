@@ -3,6 +3,8 @@
 use super::not_now;
 use super::row::{HandOver, HandOverStage, Pair};
 use crate::id::PartitionName;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::Rejection;
 use crate::site::{Fact, Side, Stream};
 use crate::state::State;
@@ -19,7 +21,7 @@ pub(super) fn open(
     pair: &mut Pair,
     partition: &PartitionName,
     to: Side,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<(), Rejection> {
     let resource = route(pair, partition);
     if pair.spec.partition(partition.as_str()).is_none() {
@@ -33,63 +35,68 @@ pub(super) fn open(
     let (id, stage) = (draft.revision, HandOverStage::Checks);
     pair.hand_over = Some(HandOver { id, partition: partition.clone(), to, roles, stage });
     pair.epoch = draft.epoch();
-    draft.note("partition.asked", &resource, reason, &format!("to {}", pair.spec.sites[to]));
+    draft.note(
+        "partition.asked",
+        &resource,
+        reason,
+        reason!(hand_over_to, site = pair.spec.sites[to]),
+    );
     Ok(())
 }
 
 /// Each site must have checked the history of the other's present primary. Otherwise one of them could have
 /// lost commits of this partition unnoticed (P7).
-fn is_calm(rows: &Tables, pair: &Pair) -> Result<(), String> {
+fn is_calm(rows: &Tables, pair: &Pair) -> Result<(), Reason> {
     if pair.is_surveying() {
-        return Err("the sites have not reported their records yet".to_owned());
+        return Err(reason!(sites_unsurveyed));
     }
     if let Some(open) = pair.moving() {
-        return Err(format!("{} is being handed over", open.partition));
+        return Err(reason!(hand_over_under_way, partition = open.partition));
     }
     if let Some(lost) = pair.closed() {
-        return Err(format!("{} was given up, and has not returned", pair.spec.sites[lost]));
+        return Err(reason!(site_not_returned, site = pair.spec.sites[lost]));
     }
     for side in Side::BOTH {
         let (name, other) = (&pair.spec.sites[side], &pair.spec.sites[side.other()]);
         if !rows.is_serving(name) {
-            return Err(format!("{name} has no primary now"));
+            return Err(reason!(site_without_primary, site = name));
         }
         if pair.sites[side].refill.is_some() || !pair.sites[side].is_whole {
-            return Err(format!("{name} is not filled yet"));
+            return Err(reason!(site_not_filled, site = name));
         }
         match rows.stream_of(pair, side) {
             Some(Stream::Flows { source }) if *source == rows.role_epoch(other) => {}
             Some(Stream::Stalled { why, .. }) => {
-                return Err(format!("{name} gets no changes from {other}: {why}"));
+                return Err(reason!(site_stalled, site = name, other, why));
             }
-            _ => return Err(format!("{name} does not hear the primary of {other} yet")),
+            _ => return Err(reason!(site_not_attached, site = name, other)),
         }
     }
     match pair.grants.iter().find(|(_, grant)| !grant.is_confirmed) {
-        Some((name, _)) => Err(format!("the owner of {name} has not opened its gate yet")),
+        Some((name, _)) => Err(reason!(gate_not_open, partition = name)),
         None => Ok(()),
     }
 }
 
 /// Why the receipts of the open hand-over do not count any more.
-fn why_void(rows: &Tables, pair: &Pair) -> Option<String> {
+fn why_void(rows: &Tables, pair: &Pair) -> Option<Reason> {
     let open = pair.moving()?;
     let has_changed = |side: &Side| {
         let role = rows.roles().get(&pair.spec.sites[*side]);
         role.is_none_or(|role| role.epoch != open.roles[*side] || role.fence.is_some())
     };
     let side = Side::BOTH.into_iter().find(has_changed)?;
-    Some(format!("the primary of {} changes", pair.spec.sites[side]))
+    Some(reason!(site_primary_changes, site = pair.spec.sites[side]))
 }
 
 impl State {
     /// Why no hand-over of this pair can open now.
-    pub fn why_no_hand_over(&self, pair: &Pair) -> Option<String> {
+    pub fn why_no_hand_over(&self, pair: &Pair) -> Option<Reason> {
         is_calm(&self.tables, pair).err()
     }
 
     /// Why the open hand-over of this pair cannot succeed.
-    pub fn why_hand_over_is_void(&self, pair: &Pair) -> Option<String> {
+    pub fn why_hand_over_is_void(&self, pair: &Pair) -> Option<Reason> {
         why_void(&self.tables, pair)
     }
 }
@@ -116,23 +123,23 @@ pub(super) fn advance(draft: &mut Draft<'_>, pair: &mut Pair, fact: &Fact) {
         pair.assign(&open.partition, open.to, epoch);
         pair.grants.entry(open.partition.clone()).and_modify(|grant| grant.barrier = barrier);
         let (from, to) = (&pair.spec.sites[open.to.other()], &pair.spec.sites[open.to]);
-        let outcome = format!("from {from} to {to} under epoch {epoch}");
-        let why = format!("{from} has shut the gate, and {to} holds barrier {barrier}");
+        let outcome = reason!(partition_assigned, from, to, epoch);
+        let why = reason!(barrier_held, from, to, barrier);
         draft.note("partition.assigned", &route(pair, &open.partition), &why, &outcome);
     }
     pair.hand_over = Some(open);
 }
 
 /// Ends the open hand-over, if there is one. The owner stays.
-pub(super) fn give_up(draft: &mut Draft<'_>, pair: &mut Pair, why: &str) {
+pub(super) fn give_up(draft: &mut Draft<'_>, pair: &mut Pair, why: impl Into<Reason>) {
+    let why = &why.into();
     let Some(open) = pair.moving().cloned() else { return };
     let owner = open.to.other();
     if open.stage != HandOverStage::Checks {
         pair.assign(&open.partition, owner, draft.epoch());
     }
     pair.epoch = draft.epoch();
-    let outcome =
-        format!("hand-over {} is given up: {} stays the owner", open.id, pair.spec.sites[owner]);
+    let outcome = reason!(hand_over_aborted, id = open.id, site = pair.spec.sites[owner]);
     draft.note("partition.stays", &route(pair, &open.partition), why, &outcome);
     pair.hand_over = Some(HandOver { stage: HandOverStage::GivenUp(why.to_owned()), ..open });
 }

@@ -1,6 +1,7 @@
 //! What must be true of the row of a pair, and of each change of it.
 
 use super::row::{HandOverStage, Pair, TakeoverStage};
+use crate::reason;
 use crate::state::invariants::{Broken, must};
 use crate::state::tables::Tables;
 
@@ -12,19 +13,15 @@ pub(in crate::state) fn check(
 ) -> Result<(), Broken> {
     let at = || format!("pair {}", pair.spec.name);
     let has_sites = pair.spec.sites.iter().all(|site| tables.services().contains_key(site));
-    must(has_sites, "a site is not declared", at)?;
+    must(has_sites, reason!(broken_undeclared_site), at)?;
     let is_declared = |name: &str| pair.spec.partition(name).is_some();
     let is_complete = pair.grants.len() == pair.spec.partitions.len()
         && pair.grants.keys().all(|name| is_declared(name.as_str()));
-    must(
-        is_complete || pair.is_surveying(),
-        "the owners are not those of the declared partitions",
-        at,
-    )?;
+    must(is_complete || pair.is_surveying(), reason!(broken_owners), at)?;
     let is_busy = pair.closed().is_some() || pair.sites.iter().any(|site| site.refill.is_some());
-    must(!is_busy || pair.moving().is_none(), "a hand-over beside a refill or a takeover", at)?;
+    must(!is_busy || pair.moving().is_none(), reason!(broken_hand_over_beside_refill), at)?;
     let Some(old) = old else { return Ok(()) };
-    must(pair.epoch >= old.epoch, "S3: the epoch of the orders went back", at)?;
+    must(pair.epoch >= old.epoch, reason!(broken_order_epoch_fell), at)?;
     let is_handed = |name| {
         let is_assigned =
             pair.hand_over.as_ref().is_some_and(|it| it.stage == HandOverStage::Assigned);
@@ -33,13 +30,9 @@ pub(in crate::state) fn check(
     let was_out = old.takeover.as_ref().is_some_and(|it| it.stage == TakeoverStage::Out);
     for (name, grant) in &pair.grants {
         let Some(was) = old.grants.get(name) else { continue };
-        must(grant.epoch >= was.epoch, "S3: a partition's epoch went back", at)?;
+        must(grant.epoch >= was.epoch, reason!(broken_partition_epoch_fell), at)?;
         let is_earned = grant.epoch > was.epoch && (is_handed(name) || was_out);
-        must(
-            grant.owner == was.owner || is_earned,
-            "P2: an owner without a hand-over or a takeover",
-            at,
-        )?;
+        must(grant.owner == was.owner || is_earned, reason!(broken_owner_unearned), at)?;
     }
     Ok(())
 }

@@ -30,12 +30,13 @@ pub(super) use declare::{begin_anew, forget_site, may_put_service};
 pub(super) use takeover::may_close_fence;
 
 use self::row::Pair;
-use super::describe::{check_text, not_found};
+use super::describe::{check_reason, not_found};
 use super::journal::Draft;
 use super::role::question::Say;
 use crate::command::Expect;
 use crate::id::{PartitionName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::site::{Side, SiteReport};
 use crate::spec::PairSpec;
@@ -68,7 +69,7 @@ pub enum PairChange {
         #[n(1)]
         to: ServiceName,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// The leader ends a hand-over before its assignment.
     #[n(4)]
@@ -76,7 +77,7 @@ pub enum PairChange {
         #[n(0)]
         hand_over: Revision,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// Operators have a site load the other one's partitions again. A lost site then exports nothing.
     #[n(5)]
@@ -84,7 +85,7 @@ pub enum PairChange {
         #[n(0)]
         site: ServiceName,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// Asks people whether the other site is to take over from `lost`.
     #[n(6)]
@@ -92,7 +93,7 @@ pub enum PairChange {
         #[n(0)]
         lost: ServiceName,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// The leader ends a question that is out of date.
     #[n(7)]
@@ -100,7 +101,7 @@ pub enum PairChange {
         #[n(0)]
         question: Revision,
         #[n(1)]
-        reason: String,
+        reason: Reason,
     },
     /// One person's answer.
     #[n(8)]
@@ -110,7 +111,7 @@ pub enum PairChange {
         #[n(1)]
         say: Say,
         #[n(2)]
-        reason: String,
+        reason: Reason,
     },
     /// The leader has found the proof that the lost site's primary has ended.
     #[n(9)]
@@ -135,15 +136,15 @@ impl PairChange {
     }
 
     /// Why it is asked for; empty: it does not say.
-    pub fn reason(&self) -> &str {
+    pub fn reason(&self) -> Option<&Reason> {
         match self {
             Self::Move { reason, .. }
             | Self::GiveUp { reason, .. }
             | Self::Refill { reason, .. }
             | Self::Ask { reason, .. }
             | Self::Withdraw { reason, .. }
-            | Self::Vote { reason, .. } => reason,
-            _ => "",
+            | Self::Vote { reason, .. } => Some(reason),
+            _ => None,
         }
     }
 }
@@ -153,7 +154,7 @@ pub(super) fn run(
     name: &ServiceName,
     change: PairChange,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", change.reason(), MAX_TEXT_BYTES)?;
+    change.reason().map_or(Ok(()), |reason| check_reason("reason", reason, MAX_TEXT_BYTES))?;
     let was = match (draft.rows().pairs().get(name).cloned(), &change) {
         (_, PairChange::Declare { spec, expect }) => {
             return declare::put(draft, name, spec.clone(), *expect);
@@ -205,6 +206,6 @@ fn side(pair: &Pair, site: &ServiceName) -> Result<Side, Rejection> {
     pair.spec.side_of(site).ok_or_else(|| not_found("site", format!("{}/{site}", pair.spec.name)))
 }
 
-fn not_now(why: impl Into<String>) -> Rejection {
+fn not_now(why: impl Into<Reason>) -> Rejection {
     Rejection::RoleRule { rule: RoleRule::WrongPhase, why: why.into() }
 }

@@ -4,6 +4,8 @@ use super::row::{Pair, TakeoverStage};
 use super::{hand_over, not_now, takeover};
 use crate::id::Epoch;
 use crate::limits::{MAX_PAIR_PARTITIONS, MAX_TEXT_BYTES};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, RoleRule};
 use crate::site::{Export, Fact, Side, SiteReport, Stream, Survey, Task};
 use crate::state::describe::{check_text, invalid};
@@ -18,7 +20,7 @@ fn sender(draft: &Draft<'_>, pair: &Pair, role: Epoch) -> Result<Side, Rejection
     });
     found.ok_or_else(|| Rejection::RoleRule {
         rule: RoleRule::ReceiptVoid,
-        why: format!("{} is not the primary of a site under epoch {role}", draft.by),
+        why: reason!(not_primary_of_site, by = draft.by, epoch = role),
     })
 }
 
@@ -54,11 +56,13 @@ pub(super) fn take(
         | (fact @ (Fact::Holds | Fact::Refused(_)), Task::Hold) => {
             hand_over::advance(draft, pair, &fact);
         }
-        (Fact::Closed, Task::Close) => takeover::out(draft, pair, "it has shut its gates"),
+        (Fact::Closed, Task::Close) => takeover::out(draft, pair, reason!(gates_shut)),
         (Fact::Pledged { heard, beat }, Task::Pledge) => {
             takeover::take(draft, pair, heard, beat);
         }
-        (Fact::Exported(export), Task::Export { .. }) => returned(draft, pair, Some(export), ""),
+        (Fact::Exported(export), Task::Export { .. }) => {
+            returned(draft, pair, Some(export), &Reason::NONE)
+        }
         (Fact::Stream(stream), _) => streams(draft, pair, me, (role, stream)),
         (Fact::Broken { why, both }, _) if !pair.is_surveying() && pair.closed().is_none() => {
             let sides = if both { &Side::BOTH[..] } else { &[me] };
@@ -70,11 +74,12 @@ pub(super) fn take(
             let has_all = !pair.owns_any(me);
             let site = &mut pair.sites[me];
             (site.refill, site.stream, site.is_whole) = (None, None, site.is_whole || has_all);
-            let outcome = format!("{row_count} rows are loaded");
+            let outcome = reason!(site_refilled, row_count);
             draft.note("site.refilled", pair.spec.sites[me].as_str(), "", &outcome);
         }
         (Fact::Problem(problem), _) if problem != pair.sites[me].problem => {
-            let outcome = if problem.is_empty() { "it is over" } else { "people have to mend it" };
+            let outcome =
+                if problem.is_empty() { reason!(problem_over) } else { reason!(needs_operator) };
             draft.note("site.problem", pair.spec.sites[me].as_str(), &problem, outcome);
             pair.sites[me].problem = problem;
         }
@@ -88,10 +93,10 @@ fn streams(draft: &mut Draft<'_>, pair: &mut Pair, me: Side, now: (Epoch, Stream
     let (name, other) = (pair.spec.sites[me].as_str(), &pair.spec.sites[me.other()]);
     match (&now.1, was_stalled) {
         (Stream::Stalled { why, .. }, false) => {
-            draft.note("site.stalled", name, why, &format!("no changes of {other} arrive"));
+            draft.note("site.stalled", name, why, reason!(changes_stalled, other));
         }
         (Stream::Flows { .. }, true) => {
-            draft.note("site.flows", name, "", &format!("changes of {other} arrive again"));
+            draft.note("site.flows", name, "", reason!(changes_flow, other));
         }
         _ => {}
     }
@@ -109,8 +114,8 @@ fn surveyed(
     if survey.grants.len() > MAX_PAIR_PARTITIONS
         || !survey.grants.iter().all(|it| is_declared(it.value))
     {
-        let problem = format!("{} has a partition that is not declared", pair.spec.sites[me]);
-        return Err(invalid("partitions", problem, "apply the newest declaration"));
+        let problem = reason!(undeclared_partition, site = pair.spec.sites[me]);
+        return Err(invalid("partitions", problem, reason!(fix_apply_newest)));
     }
     pair.sites[me].is_whole = survey.is_whole;
     if let Some(heard) = survey.pledged {
@@ -134,55 +139,57 @@ fn surveyed(
         owners.push(pair.spec.sites[owner].clone());
     }
     let count = |side: Side| owners.iter().filter(|it| **it == pair.spec.sites[side]).count();
-    let outcome = Side::BOTH.map(|side| format!("{} owns {}", pair.spec.sites[side], count(side)));
+    let outcome = Side::BOTH.map(|side| {
+        reason!(site_owns, site = pair.spec.sites[side], partition_count = count(side))
+    });
     draft.note(
         "pair.surveyed",
         pair.spec.name.as_str(),
-        "both sites have reported",
-        &outcome.join(", "),
+        reason!(sites_surveyed),
+        reason!(list, items = outcome[..]),
     );
     for side in Side::BOTH.into_iter().filter(|side| !surveys[*side].is_whole) {
-        refill(draft, pair, side, "it has no copy yet");
+        refill(draft, pair, side, reason!(no_copy_yet));
     }
     Ok(())
 }
 
 /// Orders a refill. Owners must not change while it runs, or it would leave a partition out (P11).
-fn refill(draft: &mut Draft<'_>, pair: &mut Pair, side: Side, why: &str) {
-    hand_over::give_up(draft, pair, "a site must be refilled");
+fn refill(draft: &mut Draft<'_>, pair: &mut Pair, side: Side, why: impl Into<Reason>) {
+    hand_over::give_up(draft, pair, reason!(refill_needed));
     pair.sites[side].refill = Some(draft.epoch());
-    let outcome = format!("it loads the partitions of {}", pair.spec.sites[side.other()]);
+    let outcome = reason!(site_refills, source = pair.spec.sites[side.other()]);
     draft.note("site.refill", pair.spec.sites[side].as_str(), why, &outcome);
 }
 
 /// The lost site loads everything. The other one loads nothing, and begins a new stream behind the lost
 /// transactions.
-fn returned(draft: &mut Draft<'_>, pair: &mut Pair, export: Option<Export>, reason: &str) {
+fn returned(draft: &mut Draft<'_>, pair: &mut Pair, export: Option<Export>, reason: &Reason) {
     let Some(takeover) = &mut pair.takeover else { return };
     let outcome = match &export {
         Some(Export { transaction_count, row_count, file }) => {
-            format!("{transaction_count} lost transactions with {row_count} rows are in {file}")
+            reason!(lost_rows_exported, transaction_count, row_count, file)
         }
-        None => "its lost transactions are discarded".to_owned(),
+        None => reason!(lost_rows_discarded),
     };
     pair.exported = export.clone().map(|it| (takeover.lost, takeover.asked.id, it));
     takeover.stage = TakeoverStage::Returned(export);
     draft.note("site.returned", pair.spec.sites[takeover.lost].as_str(), reason, &outcome);
     pair.epoch = draft.epoch();
-    Side::BOTH.into_iter().for_each(|side| refill(draft, pair, side, "a lost site has returned"));
+    Side::BOTH.into_iter().for_each(|side| refill(draft, pair, side, reason!(site_returned)));
 }
 
 pub(super) fn refill_by_hand(
     draft: &mut Draft<'_>,
     pair: &mut Pair,
     side: Side,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<(), Rejection> {
     match (pair.closed(), pair.task(side)) {
         (Some(_), Task::Export { .. }) => returned(draft, pair, None, reason),
-        (Some(_), _) => return Err(not_now("a takeover is under way")),
+        (Some(_), _) => return Err(not_now(reason!(takeover_under_way))),
         _ if pair.is_surveying() => {
-            return Err(not_now("the sites have not reported their records yet"));
+            return Err(not_now(reason!(sites_unsurveyed)));
         }
         _ => refill(draft, pair, side, reason),
     }

@@ -6,6 +6,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{Epoch, PartitionName, Revision};
+use crate::reason::Reason;
 use crate::site::{Export, Heard, Side, Stream, Survey};
 use crate::spec::PairSpec;
 use crate::state::role::row::Approval;
@@ -118,7 +119,7 @@ pub enum HandOverStage {
     Assigned,
     /// The owner has stayed, for this reason.
     #[n(3)]
-    GivenUp(#[n(0)] String),
+    GivenUp(#[n(0)] Reason),
 }
 
 /// The loss of a site, from the question to its return.
@@ -135,7 +136,7 @@ pub struct Takeover {
     pub by: String,
     /// Why.
     #[n(3)]
-    pub reason: String,
+    pub reason: Reason,
     /// The question. Its candidate is the other site.
     #[n(4)]
     pub asked: Approval,
@@ -164,7 +165,7 @@ pub enum TakeoverStage {
     Returned(#[n(0)] Option<Export>),
     /// It ended before anything was taken over, for this reason.
     #[n(5)]
-    Withdrawn(#[n(0)] String),
+    Withdrawn(#[n(0)] Reason),
 }
 
 impl Takeover {

@@ -7,7 +7,10 @@
 use super::row::{Pair, Takeover, TakeoverStage};
 use super::{hand_over, not_now};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, RoleRule};
+use crate::role::OutProof;
 use crate::role::{FenceKind, HolderInstant, Loss};
 use crate::site::{Beat, Heard, Side, Stream};
 use crate::spec::Approvals;
@@ -56,45 +59,45 @@ fn loss_now(rows: &Tables, pair: &Pair, lost: Side) -> (Option<u64>, Option<u64>
 }
 
 /// Whether the other site could take everything over.
-fn may_take_over(rows: &Tables, pair: &Pair, lost: Side) -> Result<(), String> {
+fn may_take_over(rows: &Tables, pair: &Pair, lost: Side) -> Result<(), Reason> {
     let heir = &pair.spec.sites[lost.other()];
     if let Some(closed) = pair.closed() {
-        Err(format!("{} was given up already", pair.spec.sites[closed]))
+        Err(reason!(site_given_up_already, site = pair.spec.sites[closed]))
     } else if !pair.sites[lost.other()].is_whole {
-        Err(format!("{heir} has no whole copy"))
+        Err(reason!(no_whole_copy, site = heir))
     } else if !rows.is_serving(heir) {
-        Err(format!("{heir} has no primary now"))
+        Err(reason!(site_without_primary, site = heir))
     } else {
         Ok(())
     }
 }
 
 /// Why a question does not describe the situation any more.
-fn why_outdated(rows: &Tables, pair: &Pair, open: &Takeover, now: WallMs) -> Option<String> {
+fn why_outdated(rows: &Tables, pair: &Pair, open: &Takeover, now: WallMs) -> Option<Reason> {
     let site = &pair.spec.sites[open.lost];
     let (shown, (bound, _)) = (open.asked.loss.ms, loss_now(rows, pair, open.lost));
     if rows.role_epoch(site) != open.role || open.is_automatic() && rows.is_serving(site) {
-        Some(format!("{site} has a primary again"))
+        Some(reason!(site_has_primary, site))
     } else if open.asked.is_denied() {
         None
     } else if shown.is_some_and(|shown| bound.is_none_or(|bound| bound > shown)) {
-        Some("the loss could be above what was shown".to_owned())
+        Some(reason!(loss_above_shown))
     } else {
-        open.asked.why_stale(&rules(rows, site), now).map(|why| why.to_string())
+        open.asked.why_stale(&rules(rows, site), now)
     }
 }
 
 /// What proves that the lost site's primary has ended.
-fn proof(rows: &Tables, pair: &Pair, open: &Takeover) -> Result<String, String> {
-    let case = case(rows, &pair.spec.sites[open.lost]).ok_or("it has never had a primary")?;
+fn proof(rows: &Tables, pair: &Pair, open: &Takeover) -> Result<Reason, Reason> {
+    let case = case(rows, &pair.spec.sites[open.lost]).ok_or(reason!(never_had_primary))?;
     // After a restore the log knows no holder, so no fence was opened and nothing is proved.
     if open.role.incarnation != rows.cluster().incarnation.counter {
-        return Err("its primary is not known since the restore".to_owned());
+        return Err(reason!(primary_unknown_since_restore));
     }
     if case.role.epoch > open.role {
-        return Ok("another primary was granted, which starts with shut gates".to_owned());
+        return Ok(reason!(later_primary_is_shut));
     }
-    case.proven_out().map(|proof| proof.to_string())
+    case.proven_out().map(OutProof::reason)
 }
 
 impl State {
@@ -104,32 +107,32 @@ impl State {
     }
 
     /// Why the question of this pair is to be withdrawn.
-    pub fn why_question_is_outdated(&self, pair: &Pair, now: WallMs) -> Option<String> {
+    pub fn why_question_is_outdated(&self, pair: &Pair, now: WallMs) -> Option<Reason> {
         why_outdated(&self.tables, pair, pair.question()?, now)
     }
 
     /// For a takeover that waits for its proof: that proof, or what is missing.
-    pub fn proof_of_takeover(&self, pair: &Pair) -> Option<Result<String, String>> {
+    pub fn proof_of_takeover(&self, pair: &Pair) -> Option<Result<Reason, Reason>> {
         let open = pair.takeover.as_ref().filter(|it| it.stage == TakeoverStage::Fenced)?;
         Some(proof(&self.tables, pair, open))
     }
 }
 
-fn new(draft: &Draft<'_>, pair: &Pair, lost: Side, reason: String) -> Takeover {
+fn new(draft: &Draft<'_>, pair: &Pair, lost: Side, reason: Reason) -> Takeover {
     let (rows, site, heir) = (draft.rows(), &pair.spec.sites[lost], &pair.spec.sites[lost.other()]);
     let (ms, likely_ms) = loss_now(rows, pair, lost);
     let ends_after_ms = case(rows, site).and_then(|case| case.hold_limit_ms().ok());
     let terms = Terms { likely_ms, ends_after_ms, ..Terms::new(&rules(rows, site), draft.at) };
     let warning = match pair.sites[lost.other()].refill {
-        Some(_) => " Its refill has not ended, so the lost rows cannot be exported.",
-        None => "",
+        Some(_) => reason!(refill_prevents_export),
+        None => Reason::NONE,
     };
     let asked = Approval {
         id: draft.revision,
         candidate: InstanceName::parse(heir.as_str()).expect("all names have the same rules"),
         loss: Loss { ms, bytes: None },
         without_out: false,
-        question: format!("give {site} up, and let {heir} write all partitions?{warning}"),
+        question: reason!(ask_takeover, site, survivor = heir, warning),
         answer: None,
         terms: Some(Box::new(terms)),
     };
@@ -141,7 +144,7 @@ pub(super) fn ask(
     draft: &mut Draft<'_>,
     pair: &mut Pair,
     lost: Side,
-    reason: String,
+    reason: Reason,
 ) -> Result<(), Rejection> {
     may_take_over(draft.rows(), pair, lost).map_err(not_now)?;
     if pair.question().is_some_and(|open| open.lost == lost && !open.asked.is_denied()) {
@@ -149,16 +152,16 @@ pub(super) fn ask(
     }
     let takeover = new(draft, pair, lost, reason);
     let Approval { id, question, loss, .. } = &takeover.asked;
-    let bound = loss.ms.map_or("is not known".to_owned(), |ms| format!("is at most {ms} ms"));
-    let outcome = format!("{id}: {question} The loss {bound}");
+    let bound = loss.ms.map_or(reason!(loss_unknown), |ms| reason!(loss_at_most, ms));
+    let outcome = reason!(takeover_asked, id, question, bound);
     draft.note("approval.asked", pair.spec.name.as_str(), &takeover.reason, &outcome);
     pair.takeover = Some(takeover);
     Ok(())
 }
 
-fn end(draft: &mut Draft<'_>, pair: &mut Pair, why: String) {
+fn end(draft: &mut Draft<'_>, pair: &mut Pair, why: Reason) {
     let Some(open) = &mut pair.takeover else { return };
-    let outcome = format!("{} is not asked any more", open.asked.id);
+    let outcome = reason!(approval_withdrawn, id = open.asked.id);
     draft.note("approval.withdrawn", pair.spec.name.as_str(), &why, &outcome);
     open.stage = TakeoverStage::Withdrawn(why);
 }
@@ -167,7 +170,7 @@ pub(super) fn withdraw(
     draft: &mut Draft<'_>,
     pair: &mut Pair,
     id: Revision,
-    reason: String,
+    reason: Reason,
 ) -> Result<(), Rejection> {
     role::by_cluster(draft)?;
     if pair.question().is_some_and(|open| open.asked.id == id) {
@@ -185,11 +188,9 @@ fn undecided(draft: &Draft<'_>, pair: &Pair, id: Revision) -> Result<Takeover, R
             .or_else(|| may_take_over(draft.rows(), pair, open.lost).err()),
         TakeoverStage::Fenced => None,
         TakeoverStage::Withdrawn(why) => Some(why.clone()),
-        _ => Some("the takeover has begun".to_owned()),
+        _ => Some(reason!(takeover_begun)),
     };
-    why.map_or(Ok(open.clone()), |why| {
-        Err(not_now(format!("approval {id} cannot be answered: {why}")))
-    })
+    why.map_or(Ok(open.clone()), |why| Err(not_now(reason!(approval_closed, id, why))))
 }
 
 pub(super) fn vote(
@@ -197,7 +198,7 @@ pub(super) fn vote(
     pair: &mut Pair,
     id: Revision,
     say: Say,
-    reason: String,
+    reason: Reason,
 ) -> Result<(), Rejection> {
     let mut open = undecided(draft, pair, id)?;
     let site = pair.spec.sites[open.lost].clone();
@@ -211,16 +212,21 @@ pub(super) fn vote(
     let (was_fenced, is_granted) = (open.stage == TakeoverStage::Fenced, open.asked.is_granted());
     if is_granted && !was_fenced {
         fence(draft, &site, &reason)?;
-        hand_over::give_up(draft, pair, "a site is given up");
+        hand_over::give_up(draft, pair, reason!(site_given_up));
         (open.stage, pair.epoch) = (TakeoverStage::Fenced, draft.epoch());
     }
-    draft.note("approval.answered", pair.spec.name.as_str(), &reason, &format!("{id}: {outcome}"));
+    draft.note(
+        "approval.answered",
+        pair.spec.name.as_str(),
+        &reason,
+        reason!(about, subject = id, why = outcome),
+    );
     let (lost, is_waived) = (open.lost, is_granted && open.asked.without_out);
     pair.takeover = Some(open);
     if is_waived {
-        out(draft, pair, "people have waived the proof");
+        out(draft, pair, reason!(proof_waived));
     } else if was_fenced && !is_granted {
-        end(draft, pair, "a yes was withdrawn".to_owned());
+        end(draft, pair, reason!(yes_withdrawn));
         pair.epoch = draft.epoch();
         let own = pair.grants.iter().filter(|(_, grant)| grant.owner == lost);
         for name in own.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
@@ -231,12 +237,12 @@ pub(super) fn vote(
 }
 
 /// Makes sure that the site's primary renews no more.
-fn fence(draft: &mut Draft<'_>, site: &ServiceName, reason: &str) -> Result<(), Rejection> {
+fn fence(draft: &mut Draft<'_>, site: &ServiceName, reason: &Reason) -> Result<(), Rejection> {
     let Some(row) = draft.rows().roles().get(site).filter(|row| row.holder.is_some()) else {
         return Ok(());
     };
     match &row.fence {
-        Some(open) if open.uncut => Err(not_now(format!("a switchover of {site} is under way"))),
+        Some(open) if open.uncut => Err(not_now(reason!(site_switches_over, site))),
         Some(_) => Ok(()),
         None => {
             let (kind, epoch) =
@@ -255,7 +261,7 @@ pub(in crate::state) fn may_close_fence(
     match rows.pair_of(site).filter(|(pair, side)| pair.closed() == Some(*side)) {
         Some((pair, _)) => Err(Rejection::RoleRule {
             rule: RoleRule::TooLate,
-            why: format!("{} has given this site up", pair.spec.name),
+            why: reason!(given_up_by_pair, pair = pair.spec.name),
         }),
         None => Ok(()),
     }
@@ -274,12 +280,12 @@ pub(super) fn confirm_out(
     Ok(())
 }
 
-pub(super) fn out(draft: &mut Draft<'_>, pair: &mut Pair, why: &str) {
+pub(super) fn out(draft: &mut Draft<'_>, pair: &mut Pair, why: impl Into<Reason>) {
     let Some(open) = &mut pair.takeover else { return };
     (open.stage, pair.epoch) = (TakeoverStage::Out, draft.epoch());
     // People have accepted the loss of whatever the other site lacks.
     pair.grants.values_mut().for_each(|grant| grant.barrier = Epoch::NONE);
-    draft.note("site.out", pair.spec.sites[open.lost].as_str(), why, "it writes no more");
+    draft.note("site.out", pair.spec.sites[open.lost].as_str(), why, reason!(site_out));
 }
 
 /// The other site has pledged, and gets everything.
@@ -299,17 +305,17 @@ pub(super) fn take(draft: &mut Draft<'_>, pair: &mut Pair, heard: Heard, beat: O
     }
     pair.sites[lost].is_whole = false;
     let (site, heir) = (&pair.spec.sites[lost], &pair.spec.sites[lost.other()]);
-    let bound =
-        loss_ms(draft.rows(), site, beat).0.map_or("unknown".to_owned(), |ms| format!("{ms} ms"));
-    let outcome =
-        format!("{heir} owns all partitions under epoch {epoch}; the bound of the loss is {bound}");
+    let bound = loss_ms(draft.rows(), site, beat)
+        .0
+        .map_or(reason!(unknown), |ms| reason!(milliseconds, ms));
+    let outcome = reason!(site_taken_over, site = heir, epoch, bound);
     let position = heard.position;
-    let why = format!("{heir} has the commits of {site} up to {position}, and applies no more");
+    let why = reason!(survivor_pledged, survivor = heir, site, position);
     draft.note("site.taken_over", pair.spec.name.as_str(), &why, &outcome);
 }
 
 /// A restored log learns of a takeover from the pledge that the surviving site has kept.
 pub(super) fn resume(draft: &mut Draft<'_>, pair: &mut Pair, lost: Side, heard: Heard) {
-    pair.takeover = Some(new(draft, pair, lost, "the other site has pledged before".to_owned()));
+    pair.takeover = Some(new(draft, pair, lost, reason!(pledged_before)));
     take(draft, pair, heard, None);
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use super::row::{Operation, ServiceRole};
 use super::{enter, first, out, owed, save};
 use crate::id::{InstanceName, Revision, ServiceName};
+use crate::reason;
 use crate::role::{Order, Phase, SyncSet};
 use crate::spec::ServiceSpec;
 use crate::state::journal::Draft;
@@ -75,9 +76,9 @@ pub(in crate::state) fn grant(
     let service = draft.rows().services().get(name).cloned();
     let (Some(service), Some(role)) = (service, role_of(draft, name)) else { return };
     swapped.remove(&candidate);
-    let outcome = format!("{candidate} under epoch {}: all servers had stopped", draft.epoch());
+    let outcome = reason!(granted_after_cutover, candidate, epoch = draft.epoch());
     first::establish(draft, &service, role, candidate, swapped);
-    draft.note("role.granted", name.as_str(), &format!("cutover {id}"), &outcome);
+    draft.note("role.granted", name.as_str(), reason!(cutover, id), &outcome);
 }
 
 /// R4: kept standbys may lag, and one that has not swapped may be the only one with a commit. So a failover

@@ -11,10 +11,12 @@ use crate::authz::Role;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_OPERATIONS_PER_SERVICE, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Loss, Order, Phase, Position, Proof};
 use crate::spec::ServiceSpec;
-use crate::state::describe::check_text;
+use crate::state::describe::{check_reason, check_text};
 use crate::state::journal::Draft;
 use crate::state::version::REGIONS_LEVEL;
 
@@ -23,9 +25,9 @@ pub(in crate::state) fn open(
     name: &ServiceName,
     kind: FenceKind,
     seen: Epoch,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, mut role, holder) = load_held(draft, name, seen)?;
     let planned = kind.is_planned();
     // An announced switchover goes on under its number, whether people or a node propose its fence.
@@ -37,7 +39,7 @@ pub(in crate::state) fn open(
     // S8: not even where its promotion was verified while this was on its way.
     let awaits = service.spec.policy.await_routers.percent > 0;
     if planned && awaits && role.routes_open && !leaves_out(Mutant::RoutesFirst) {
-        let why = "routers are to leave the primary first, by its policy".to_owned();
+        let why = reason!(routers_leave_first);
         return Err(rule(RoleRule::WrongPhase, why));
     }
     let fence = draft.revision;
@@ -45,7 +47,7 @@ pub(in crate::state) fn open(
         Some(_) => None,
         None => end_of_last(draft, name, &role),
     };
-    let outcome = format!("fence {fence} for the {} from {holder}", kind.name());
+    let outcome = reason!(fenced, fence, kind = kind.name(), holder);
     let (key, mut row) = prepared.unwrap_or_else(|| {
         let row = new_operation(draft, kind.clone(), &holder, reason.clone());
         ((name.clone(), fence), row)
@@ -77,7 +79,7 @@ pub(super) fn new_operation(
     draft: &Draft<'_>,
     kind: FenceKind,
     holder: &InstanceName,
-    reason: String,
+    reason: Reason,
 ) -> Operation {
     Operation {
         kind,
@@ -99,8 +101,7 @@ pub(super) fn new_operation(
 pub(super) fn not_paused(draft: &Draft<'_>, role: &ServiceRole) -> Result<(), Rejection> {
     match &role.paused {
         Some(pause) if draft.by.role == Role::Node => {
-            let why =
-                format!("{} paused it at revision {}: {}", pause.by, pause.since, pause.reason);
+            let why = reason!(paused_by, by = pause.by, revision = pause.since, why = pause.reason);
             Err(rule(RoleRule::Paused, why))
         }
         _ => Ok(()),
@@ -118,7 +119,7 @@ pub(super) fn check_kind(
     }
     let Some(to) = kind.wanted() else { return Ok(()) };
     if role.holder.as_ref() == Some(to) {
-        return Err(rule(RoleRule::NotFree, format!("{to} is the primary already")));
+        return Err(rule(RoleRule::NotFree, reason!(primary_already, instance = to)));
     }
     electable(spec, role, to).map_err(|why| rule(RoleRule::NotFree, why))
 }
@@ -180,7 +181,7 @@ pub(super) fn cut(
     let (_, mut role) = load(draft, name)?;
     let open = this_fence(&role, fence)?;
     if !open.kind.is_planned() {
-        let why = "it is a failover: its standbys are detached already".to_owned();
+        let why = reason!(standbys_detached_already);
         return Err(rule(RoleRule::WrongPhase, why));
     }
     if !open.uncut {
@@ -189,13 +190,13 @@ pub(super) fn cut(
     let resigned =
         holder_proof(&role) == Some(Proof::Resigned) || leaves_out(Mutant::CutAfterResign);
     let Some(holder) = role.holder.clone().filter(|_| resigned) else {
-        let why = "the primary has not resigned: its standbys still need what it writes".to_owned();
+        let why = reason!(not_resigned);
         return Err(rule(RoleRule::NotOut, why));
     };
     cut_now(&mut role, &holder, draft.revision);
     save(draft, name, role);
-    let outcome = format!("standbys detach under fence {fence}");
-    draft.note("role.cut", name.as_str(), &format!("{holder} resigned"), &outcome);
+    let outcome = reason!(standbys_detach, fence);
+    draft.note("role.cut", name.as_str(), reason!(holder_resigned, holder), &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -214,14 +215,14 @@ pub(super) fn take_over(
     name: &ServiceName,
     planned: Revision,
     verdict: String,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
     check_text("verdict", &verdict, MAX_NAME_BYTES)?;
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let (_, mut role) = load(draft, name)?;
     let open = this_fence(&role, planned)?;
     if !open.kind.is_planned() {
-        let why = "it is a failover already".to_owned();
+        let why = reason!(failover_already);
         return Err(rule(RoleRule::WrongPhase, why));
     }
     not_paused(draft, &role)?;
@@ -234,9 +235,9 @@ pub(super) fn take_over(
         row.by = draft.by.to_string();
     }
     let fence = draft.revision;
-    let outcome = format!("a failover ({verdict}) with fence {fence} takes over the switchover");
+    let outcome = reason!(failover_takes_over, verdict, fence);
     let Some(holder) = role.holder.clone() else {
-        return Err(rule(RoleRule::FenceNotOpen, "there is no primary".to_owned()));
+        return Err(rule(RoleRule::FenceNotOpen, reason!(no_primary)));
     };
     if let Some(open) = &mut role.fence {
         open.receipts.retain(|_, receipt| receipt.proof == Proof::Resigned);
@@ -269,15 +270,15 @@ pub(super) fn fetch(
         let receipt = open.receipts.get(who).filter(|receipt| receipt.proof == Proof::Recruited);
         receipt
             .and_then(|receipt| receipt.position)
-            .ok_or_else(|| rule(RoleRule::NotFree, format!("{who} is no recruit of fence {fence}")))
+            .ok_or_else(|| rule(RoleRule::NotFree, reason!(no_recruit, instance = who, fence)))
     };
     let (own, source) = (recruit(to)?, recruit(&from)?);
     if own.covers(&source) {
-        let why = format!("{from} is not ahead of {to}");
+        let why = reason!(not_ahead, from, to);
         return Err(rule(RoleRule::NotFree, why));
     }
     let revision = draft.revision;
-    let outcome = format!("from {from}, up to {source}");
+    let outcome = reason!(fetch_ordered, from, position = source);
     role.order(to, Order::Fetch { fence, from, upto: source }, revision);
     if draft.rows().roles().get(name).is_some_and(|was| **was == role) {
         return Ok(Reply::Unchanged { revision: role.changed });
@@ -293,9 +294,9 @@ pub(super) fn close(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     fence: Revision,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let (service, mut role) = load(draft, name)?;
     if role.fence.is_none() && plan::is_this(draft, name, &role, fence) {
         return plan::give_up(draft, name, role, reason);
@@ -303,11 +304,11 @@ pub(super) fn close(
     let open = this_fence(&role, fence)?;
     crate::state::pair::may_close_fence(draft.rows(), name)?;
     if let Some(proof) = holder_proof(&role) {
-        let why = format!("the primary has {proof}: grant it again, or another");
+        let why = reason!(primary_has_ended, proof);
         return Err(rule(RoleRule::TooLate, why));
     }
     if role.lapse_counts(service.spec.policy.mode) && role.lapsed.is_some() {
-        let why = "the primary's lease has lapsed: grant it again, or another".to_owned();
+        let why = reason!(primary_has_lapsed);
         return Err(rule(RoleRule::TooLate, why));
     }
     if let Some(holder) = &role.holder {
@@ -320,7 +321,7 @@ pub(super) fn close(
     lead(&mut role, draft.revision);
     save(draft, name, role);
     draft.set_operation(&key, Some(row));
-    draft.note("role.closed", name.as_str(), reason, &format!("fence {fence} is given up"));
+    draft.note("role.closed", name.as_str(), reason, reason!(fence_aborted, fence));
     Ok(Reply::Done { revision: draft.revision })
 }
 

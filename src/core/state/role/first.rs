@@ -10,6 +10,8 @@ use super::judge::electable;
 use super::row::{InstanceRow, ServiceRole};
 use super::{grant, load, owed, rule};
 use crate::id::{InstanceName, ServiceName};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{CompleteProof, DataIdentity, OutProof, SyncSet};
 use crate::spec::{Mode, ServiceSpec};
@@ -38,14 +40,14 @@ pub(super) fn grant(
         fit.then(|| other.clone())
     };
     let (epoch, fit) = (draft.epoch(), role.instances.iter().filter_map(fit).collect());
-    let runs = if own.out_of_recovery { ", as it runs" } else { "" };
+    let runs = if own.out_of_recovery { reason!(as_it_runs) } else { Reason::NONE };
     let (out, complete) = (OutProof::NoHolder, CompleteProof::First);
-    let outcome = format!("{candidate} under epoch {epoch}{runs}: {out}; {complete}");
+    let outcome = reason!(granted_first, candidate, epoch, runs, out, complete);
     establish(draft, &service, role, candidate, fit);
     if own.out_of_recovery {
         acts_already(draft, name);
     }
-    draft.note("role.granted", name.as_str(), "first grant", &outcome);
+    draft.note("role.granted", name.as_str(), reason!(first_grant), &outcome);
     Ok(Reply::Granted { epoch, revision: draft.revision })
 }
 
@@ -95,42 +97,40 @@ fn judge(
     spec: &ServiceSpec,
     role: &ServiceRole,
     candidate: &InstanceName,
-) -> Result<DataIdentity, String> {
+) -> Result<DataIdentity, Reason> {
     missing(draft, spec, role)?;
     let data = |name: &InstanceName| role.instances.get(name).and_then(|row| row.data);
     let Some(own) = data(candidate) else {
-        return Err(format!("{candidate} has no data directory"));
+        return Err(reason!(no_data_directory, candidate));
     };
     let others = role.instances.iter().filter(|(name, _)| *name != candidate);
     for (name, other) in others.filter_map(|(name, row)| Some((name, row.data?))) {
         if other.system != own.system {
             let (ours, theirs) = (own.system, other.system);
-            return Err(format!(
-                "{candidate} is of database system {ours}, {name} of {theirs}: they are no copies"
-            ));
+            return Err(reason!(other_system, candidate, ours, name, theirs));
         }
         if other.out_of_recovery {
-            return Err(format!("{name} is or was a primary: only it can be adopted"));
+            return Err(reason!(other_was_primary, instance = name));
         }
         if highest(&other) > highest(&own) {
-            return Err(format!("{name} has seen a higher epoch than {candidate}"));
+            return Err(reason!(higher_epoch_seen, instance = name, candidate));
         }
         // What runs as a primary is ahead of its copies, whatever it reported and when.
         if own.out_of_recovery {
             continue;
         }
-        let unknown = |who: &InstanceName| format!("where the WAL of {who} ends is not known");
+        let unknown = |who: &InstanceName| reason!(wal_end_unknown, instance = who);
         let theirs = other.position.ok_or_else(|| unknown(name))?;
         if !own.position.ok_or_else(|| unknown(candidate))?.covers(&theirs) {
-            return Err(format!("{name} is ahead of {candidate}"));
+            return Err(reason!(ahead_of_candidate, instance = name, candidate));
         }
     }
     if highest(&own) >= draft.epoch() {
-        let why = "comes from a later life of the cluster than this one";
-        return Err(format!("the epoch that {candidate} has seen {why}"));
+        let why = reason!(of_later_incarnation);
+        return Err(reason!(epoch_seen, candidate, why));
     }
     if draft.rows().cluster().grants_held_ms > 0 && !own.out_of_recovery {
-        return Err("a lease of the cluster's life before may still be believed in".to_owned());
+        return Err(reason!(old_lease_may_hold));
     }
     Ok(own)
 }
@@ -140,7 +140,7 @@ fn highest(data: &DataIdentity) -> crate::id::Epoch {
 }
 
 /// Every declared instance must have an agent whose start was accepted and whose session is open.
-fn missing(draft: &Draft<'_>, spec: &ServiceSpec, role: &ServiceRole) -> Result<(), String> {
+fn missing(draft: &Draft<'_>, spec: &ServiceSpec, role: &ServiceRole) -> Result<(), Reason> {
     let sessions = draft.rows().sessions();
     let absent: Vec<_> = spec
         .instances
@@ -155,5 +155,5 @@ fn missing(draft: &Draft<'_>, spec: &ServiceSpec, role: &ServiceRole) -> Result<
     if absent.is_empty() {
         return Ok(());
     }
-    Err(format!("not all instances have reported: {} missing", absent.join(", ")))
+    Err(reason!(instances_unreported, instances = absent))
 }

@@ -9,10 +9,12 @@ use super::row::{Approval, Operation};
 use super::{by_cluster, load, plan};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::{FenceKind, Loss};
 use crate::spec::OnViolation;
-use crate::state::describe::{clip, not_found};
+use crate::state::describe::{clipped, not_found};
 use crate::state::journal::Draft;
 use crate::state::windows::Freeze;
 
@@ -27,7 +29,7 @@ pub(in crate::state) fn hold_back(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     (freeze, candidate): (Revision, InstanceName),
-    (verdict, reason): (String, String),
+    (verdict, reason): (String, Reason),
     seen: Epoch,
 ) -> Result<Reply, Rejection> {
     by_cluster(draft)?;
@@ -42,7 +44,7 @@ pub(in crate::state) fn hold_back(
     }
     let freeze =
         Freeze(freeze, rows.windows().get(&freeze).ok_or_else(|| not_found("freeze", freeze))?)
-            .to_string();
+            .reason();
     let case = Case::in_rows(rows, name, &service.spec, &role, None);
     // What the policy lets this failover lose without a further question.
     let loss = match &case.policy.loss_bound {
@@ -52,15 +54,11 @@ pub(in crate::state) fn hold_back(
             bytes: None,
         },
     };
-    let why = format!("{verdict}: {reason}");
+    let why = reason!(about, subject = verdict, why = reason);
     let reply = plan::open(draft, name, FenceKind::Failover { verdict, to: None }, seen, reason)?;
     let (id, key) = (draft.revision, (name.clone(), draft.revision));
-    let outcome = format!(
-        "would have failed over to {candidate}, but {freeze} holds; approval {id} is asked for"
-    );
-    let question =
-        clip(&format!("fail over, likely to {candidate}, though {freeze} holds?"), MAX_TEXT_BYTES)
-            .to_owned();
+    let outcome = reason!(held_back_by_freeze, candidate, freeze, id);
+    let question = clipped(reason!(ask_despite_freeze, candidate, freeze), MAX_TEXT_BYTES);
     let terms = Terms {
         overrides: vec![Override::Freeze],
         ..Terms::new(&service.spec.policy.approvals, draft.at)

@@ -10,6 +10,8 @@ use crate::authz::{Principal, Role};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_FAILOVERS_KEPT;
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{CompleteProof, FenceKind, HolderInstant, Loss, OutProof, Phase, SyncSet};
 use crate::spec::{Mode, ServiceSpec};
@@ -45,7 +47,7 @@ pub(super) fn grant(
         let many = role.failovers.len().saturating_sub(MAX_FAILOVERS_KEPT);
         role.failovers.drain(..many);
     }
-    let outcome = format!("{candidate} under epoch {epoch}: {out}; {complete}");
+    let outcome = reason!(granted, candidate, epoch, out, complete);
     let recruits = recruits(&service.spec, &role, &candidate);
     match open {
         Some((owed, sets)) => {
@@ -59,7 +61,7 @@ pub(super) fn grant(
     take_role(draft, name, role, candidate);
     let miss = judge_goal(draft, &service.spec, key.1, &mut row);
     draft.set_operation(&key, Some(row));
-    draft.note("role.granted", name.as_str(), &format!("fence {fence}"), &outcome);
+    draft.note("role.granted", name.as_str(), reason!(fence, fence), &outcome);
     if let Some(miss) = miss {
         draft.note("operation.missed", &format!("{name}/{}", key.1), "", &miss);
     }
@@ -72,7 +74,7 @@ fn judge_goal(
     spec: &ServiceSpec,
     id: Revision,
     row: &mut Operation,
-) -> Option<String> {
+) -> Option<Reason> {
     let annex = draft.rows().annexes().get(&spec.name);
     let region = annex.and_then(|annex| annex.region_of(id));
     let granted = spec.instance(row.to.as_ref()?)?;
@@ -81,7 +83,7 @@ fn judge_goal(
         *to = Some(granted.name.clone());
     }
     let miss = row.miss().filter(|_| draft.level() >= ANNEX_LEVEL)?;
-    Some(region.map_or(miss.clone(), |region| format!("not in region {region}: {miss}")))
+    Some(region.map_or(miss.clone(), |region| reason!(not_in_region, region, miss)))
 }
 
 /// What a grant rests on.
@@ -112,7 +114,7 @@ fn judge(
     let complete = case.complete(&bid.candidate, bid.loss);
     let complete = complete.map_err(|Missing { rule: name, why }| rule(name, why))?;
     if out == OutProof::Approved && !case.is_loss_approved(&bid.candidate, bid.loss) {
-        let why = "the loss is above what the approval allows: ask again".to_owned();
+        let why = reason!(loss_above_approval);
         return Err(rule(RoleRule::LossBound, why));
     }
     let open = owed::by_grant(draft.rows(), &case, &bid.candidate, (out, complete));

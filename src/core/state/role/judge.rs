@@ -12,11 +12,13 @@ use super::owed::{Owed, Whole};
 use super::row::{Approval, Fence, ServiceRole};
 use crate::id::{InstanceName, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::RoleRule;
 use crate::role::{Armed, CompleteProof, Loss, OutProof, Position, Proof, Receipt, SyncSet};
 use crate::spec::{LossBound, OnViolation, Policy, Scope, ServiceSpec};
 use crate::state::State;
-use crate::state::describe::worded;
+use crate::state::legacy::sentences::at_level;
 use crate::state::session::Session;
 use crate::state::tables::Tables;
 use crate::state::version::{BOUND_WORDS_LEVEL, REPORTS_LEVEL};
@@ -60,7 +62,7 @@ pub struct Missing {
     /// `NotComplete` or `LossBound`.
     pub rule: RoleRule,
     /// What is missing.
-    pub why: String,
+    pub why: Reason,
 }
 
 impl<'a> Case<'a> {
@@ -133,13 +135,13 @@ impl<'a> Case<'a> {
     ///
     /// # Errors
     /// What is missing.
-    pub fn out(&self, candidate: &InstanceName) -> Result<OutProof, String> {
+    pub fn out(&self, candidate: &InstanceName) -> Result<OutProof, Reason> {
         let again = self.role.holder.as_ref() == Some(candidate);
         let why = match (self.proven_out(), self.unproven().next().filter(|_| !again)) {
             (Ok(proof), None) => return Ok(proof),
             (Err(why), None) => why,
-            (Ok(_), Some(name)) => format!("nothing has proved yet that {name} stopped"),
-            (Err(why), Some(name)) => format!("{why}; nothing has proved yet that {name} stopped"),
+            (Ok(_), Some(name)) => reason!(stop_unproven, instance = name),
+            (Err(why), Some(name)) => reason!(also_stop_unproven, why, instance = name),
         };
         if self.consent().is_some_and(|approval| approval.without_out) {
             return Ok(OutProof::Approved);
@@ -148,8 +150,8 @@ impl<'a> Case<'a> {
     }
 
     /// What proves the end of the old holder, without an approval.
-    pub(crate) fn proven_out(&self) -> Result<OutProof, String> {
-        let Some(fence) = &self.role.fence else { return Err("no role change is open".into()) };
+    pub(crate) fn proven_out(&self) -> Result<OutProof, Reason> {
+        let Some(fence) = &self.role.fence else { return Err(reason!(no_role_change)) };
         let Some(holder) = &self.role.holder else { return Ok(OutProof::NoHolder) };
         match fence.receipts.get(holder) {
             Some(receipt) if receipt.proof == Proof::Resigned => return Ok(OutProof::Resigned),
@@ -191,35 +193,31 @@ impl<'a> Case<'a> {
             && (self.said.is_none() || unpaused)
     }
 
-    fn why_not_out(&self, fence: &Fence, holder: &InstanceName) -> String {
+    fn why_not_out(&self, fence: &Fence, holder: &InstanceName) -> Reason {
         let mut why = match fence.receipts.get(holder) {
-            Some(_) => vec![format!("the end of {holder}'s processes was not seen for certain")],
-            None => vec![format!("{holder} has not said that it stopped")],
+            Some(_) => vec![reason!(end_not_certain, holder)],
+            None => vec![reason!(no_stop_receipt, holder)],
         };
         for set in &self.role.ack_sets {
             match set.quorum() {
-                None => {
-                    let (new, old) =
-                        ("its commits may wait for no standby", "its commits may wait for nobody");
-                    why.push(worded(self.level, new, old).to_owned());
-                }
+                None => why.push(at_level(self.level, reason!(commits_may_be_unprotected))),
                 Some(_) if set.is_met_by(fence.receipts.keys()) => {}
                 Some(need) => {
                     let have = fence.receipts.keys().filter(|name| set.members.contains(*name));
-                    why.push(format!("{} of {need} receipts from the set {set}", have.count()));
+                    why.push(reason!(too_few_receipts, have = have.count(), need, set));
                 }
             }
         }
         if self.role.lapse_counts(self.policy.mode) {
             why.push(match (self.role.lapsed, self.role.paused.is_some()) {
-                (None, _) => "its lease has not lapsed".to_owned(),
-                (_, true) => "the service is paused, so that a lapse proves nothing".to_owned(),
-                (Some(Armed::Weak), _) => "its lease lapsed, but its fencer was weak".to_owned(),
-                _ => "its lease lapsed, but its last renewal still went by a pause".to_owned(),
+                (None, _) => reason!(lease_not_lapsed),
+                (_, true) => reason!(lapse_under_pause),
+                (Some(Armed::Weak), _) => reason!(lapse_of_weak_fencer),
+                _ => reason!(lapse_after_paused_renewal),
             });
         }
         why.extend(self.why_not_from_afar());
-        why.join("; ")
+        reason!(several, reasons = why)
     }
 
     /// COMPLETE: the candidate holds everything that may have been acknowledged, or what it may lack
@@ -228,12 +226,12 @@ impl<'a> Case<'a> {
     /// # Errors
     /// What is missing.
     pub fn complete(&self, candidate: &InstanceName, loss: Loss) -> Result<CompleteProof, Missing> {
-        let missing = |why: String| Missing { rule: RoleRule::NotComplete, why };
+        let missing = |why: Reason| Missing { rule: RoleRule::NotComplete, why };
         let Some(fence) = &self.role.fence else {
-            return Err(missing("no role change is open".to_owned()));
+            return Err(missing(reason!(no_role_change)));
         };
         let Some(own) = fence.receipts.get(candidate) else {
-            return Err(missing(format!("{candidate} has no receipt of this fence")));
+            return Err(missing(reason!(no_receipt, candidate)));
         };
         if self.holds_resign(fence, own) {
             return Ok(CompleteProof::HoldsResign);
@@ -354,18 +352,18 @@ impl<'a> Case<'a> {
         self.role.fence.as_ref()?.receipts.get(instance)?.position
     }
 
-    fn why_above(&self, loss: Loss) -> String {
-        let show = |value: Option<u64>| value.map_or("unknown".to_owned(), |v| v.to_string());
+    fn why_above(&self, loss: Loss) -> Reason {
         let bound = &self.policy.loss_bound;
         let bytes = match bound.max_bytes {
-            LossBound::ANY_BYTES if self.level >= BOUND_WORDS_LEVEL => String::new(),
-            most => format!(" and {most} bytes"),
+            LossBound::ANY_BYTES if self.level >= BOUND_WORDS_LEVEL => Reason::NONE,
+            most => reason!(and_bytes, most),
         };
-        format!(
-            "the loss could be {} ms and {} bytes; the policy allows {} ms{bytes}",
-            show(loss.ms),
-            show(loss.bytes),
-            bound.max_ms
+        reason!(
+            loss_above_bound,
+            ms = loss.ms,
+            bytes = loss.bytes,
+            most_ms = bound.max_ms,
+            most_bytes = bytes
         )
     }
 
@@ -373,15 +371,15 @@ impl<'a> Case<'a> {
     ///
     /// # Errors
     /// What is in the way.
-    pub fn free(&self, candidate: &InstanceName) -> Result<(), String> {
+    pub fn free(&self, candidate: &InstanceName) -> Result<(), Reason> {
         electable(self.spec, self.role, candidate)?;
         self.is_spared(candidate)?;
         if leaves_out(Mutant::FreeReceipt) {
             return Ok(());
         }
-        let fence = self.role.fence.as_ref().ok_or("no role change is open")?;
+        let fence = self.role.fence.as_ref().ok_or(reason!(no_role_change))?;
         let Some(receipt) = fence.receipts.get(candidate) else {
-            return Err(format!("{candidate} has no receipt of this fence"));
+            return Err(reason!(no_receipt, candidate));
         };
         let was_holder = self.role.holder.as_ref() == Some(candidate);
         match receipt.proof {
@@ -389,7 +387,7 @@ impl<'a> Case<'a> {
             Proof::Resigned if was_holder => Ok(()),
             // It holds its own writes wherever they end, as long as its disk is there.
             Proof::Stopped if was_holder && self.has_data(candidate) => Ok(()),
-            proof => Err(format!("{candidate} is {proof}, and where its WAL ends is not known")),
+            proof => Err(reason!(receipt_without_position, candidate, proof)),
         }
     }
 }
@@ -399,23 +397,20 @@ pub fn electable(
     spec: &ServiceSpec,
     role: &ServiceRole,
     candidate: &InstanceName,
-) -> Result<(), String> {
+) -> Result<(), Reason> {
     let Some(declared) = spec.instances.iter().find(|instance| instance.name == *candidate) else {
-        return Err(format!("{candidate} is not declared"));
+        return Err(reason!(not_declared, name = candidate));
     };
     if !declared.electable() {
-        return Err(format!("{candidate} has priority 0: it is never promoted"));
+        return Err(reason!(priority_zero, candidate));
     }
     if !spec.may_lead(declared) && !leaves_out(Mutant::PrimaryRegions) {
         let (region, allowed) = (&declared.locality.region, &spec.policy.placement.primary_regions);
-        let allowed = allowed.join(", ");
-        return Err(format!(
-            "{candidate} is in region {region}, and the primary may be in {allowed} only"
-        ));
+        return Err(reason!(outside_primary_regions, candidate, region, allowed));
     }
     match role.instances.get(candidate) {
-        None => Err(format!("{candidate} has never reported")),
-        Some(row) if row.quarantined.is_some() => Err(format!("{candidate} is quarantined")),
+        None => Err(reason!(never_reported, candidate)),
+        Some(row) if row.quarantined.is_some() => Err(reason!(candidate_quarantined, candidate)),
         Some(_) => Ok(()),
     }
 }
@@ -429,13 +424,12 @@ fn lacks(
     candidate: &InstanceName,
     own: Option<Position>,
     level: u32,
-) -> Option<String> {
+) -> Option<Reason> {
     let Some(need) = set.quorum() else {
-        let (new, old) = ("commits waited for no standby", "commits waited for nobody");
-        return Some(worded(level, new, old).to_owned());
+        return Some(at_level(level, reason!(commits_were_unprotected)));
     };
     let Some(own) = own else {
-        return Some(format!("where the WAL of {candidate} ends is not known"));
+        return Some(reason!(wal_end_unknown, instance = candidate));
     };
     let holds = |receipt: &Receipt| receipt.position.filter(|_| receipt.proof != Proof::Detached);
     let recruits: BTreeMap<_, _> = fence
@@ -445,7 +439,7 @@ fn lacks(
         .filter_map(|(name, receipt)| Some((name, holds(receipt)?)))
         .collect();
     if !set.is_met_by(recruits.keys().copied()) {
-        return Some(format!("{} of {need} recruits from the set {set}", recruits.len()));
+        return Some(reason!(too_few_recruits, have = recruits.len(), need, set));
     }
     let ahead: BTreeSet<_> = recruits
         .iter()
@@ -453,5 +447,5 @@ fn lacks(
         .map(|(name, _)| name)
         .collect();
     let ahead = ahead.first()?;
-    Some(format!("{ahead} is ahead of {candidate}: let it fetch first"))
+    Some(reason!(must_fetch_first, ahead, candidate))
 }

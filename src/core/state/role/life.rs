@@ -9,11 +9,13 @@ use std::collections::BTreeSet;
 use super::row::{Operation, ServiceRole};
 use super::{enter, holder, out, owed};
 use crate::id::{InstanceName, ServiceName, SessionId};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::Rejection;
 use crate::role::{Armed, Phase};
 use crate::spec::{ServiceSpec, TopologyKind};
-use crate::state::describe::worded;
 use crate::state::journal::Draft;
+use crate::state::legacy::sentences::at_level;
 use crate::state::session::End;
 
 /// A session ends; if it is the lease of a role, so does the lease.
@@ -32,12 +34,16 @@ pub(in crate::state) fn session_ended(draft: &mut Draft<'_>, id: SessionId, how:
     let fencer = if armed { lease.fencer } else { Armed::Weak };
     role.lapsed = Some(fencer);
     role.changed = draft.revision;
-    let none = worded(draft.level(), "none", "nobody");
-    let holder = role.holder.as_ref().map_or(none, |holder| holder.as_str()).to_owned();
-    let outcome =
-        format!("the lease of {holder} under epoch {} ended, {}", role.epoch, fencer.as_str());
+    let none = at_level(draft.level(), reason!(none));
+    let holder = role.holder.as_ref().map_or(none, |holder| holder.as_str().into());
+    let outcome = reason!(lease_ended, holder, epoch = role.epoch, fencer = fencer.as_str());
     draft.set_role(&name, Some(role));
-    draft.note("role.lapsed", name.as_str(), &format!("session {id}: {how:?}"), &outcome);
+    draft.note(
+        "role.lapsed",
+        name.as_str(),
+        reason!(session_ended, session = id, how = format!("{:?}", how)),
+        &outcome,
+    );
 }
 
 /// Whether the last committed renewal of this epoch said that its fencer holds what it guards (C4).
@@ -92,7 +98,7 @@ pub(in crate::state) fn begin_anew(draft: &mut Draft<'_>) {
     }
 }
 
-fn in_use(what: &str, name: &str, by: String) -> Rejection {
+fn in_use(what: &str, name: &str, by: Reason) -> Rejection {
     Rejection::InUse { what: what.to_owned(), name: name.to_owned(), by }
 }
 
@@ -104,16 +110,16 @@ pub(in crate::state) fn may_change(draft: &Draft<'_>, spec: &ServiceSpec) -> Res
     if let Some(holder) = &role.holder {
         let was = rows.services().get(&spec.name).map(|row| row.spec.policy.mode);
         if was.is_some_and(|mode| mode != spec.policy.mode) {
-            let by = format!("instance {holder} is its primary under the present mode");
+            let by = reason!(primary_under_mode, holder);
             return Err(in_use("mode of service", name, by));
         }
         if spec.topology != TopologyKind::ActivePassive {
-            return Err(in_use("service", name, format!("instance {holder} is its primary")));
+            return Err(in_use("service", name, reason!(has_primary, holder)));
         }
         // If the primary crashed there, nothing could be promoted that has everything.
         let region = spec.instance(holder).map(|one| &one.locality.region);
         if let Some(region) = region.filter(|it| spec.policy.placement.rank(it).is_none()) {
-            let by = format!("instance {holder} is its primary there: switch over first");
+            let by = reason!(primary_in_region, holder);
             return Err(in_use("region", region, by));
         }
     }
@@ -121,11 +127,11 @@ pub(in crate::state) fn may_change(draft: &Draft<'_>, spec: &ServiceSpec) -> Res
     let missing = concerned(role).into_iter().find(|name| !declared.contains(*name));
     missing.map_or(Ok(()), |instance| {
         let by = if role.holder.as_ref() == Some(instance) {
-            "it is the primary"
+            reason!(is_primary)
         } else if role.counts(instance) {
-            "it is in a sync set that is not covered by another"
+            reason!(in_uncovered_set)
         } else {
-            "a role change is under way"
+            reason!(role_change_under_way)
         };
         Err(in_use("instance", instance.as_str(), by.to_owned()))
     })
@@ -158,12 +164,12 @@ pub(in crate::state) fn change(draft: &mut Draft<'_>, spec: &ServiceSpec) {
 pub(in crate::state) fn may_delete(draft: &Draft<'_>, name: &ServiceName) -> Result<(), Rejection> {
     let Some(role) = draft.rows().roles().get(name) else { return Ok(()) };
     if let Some(fence) = &role.fence {
-        let by = format!("a {} is under way", fence.kind.name());
+        let by = reason!(kind_under_way, kind = fence.kind.name());
         return Err(in_use("service", name.as_str(), by));
     }
     match (&role.lease, &role.holder) {
         (Some(_), Some(holder)) => {
-            let by = format!("instance {holder} holds its lease");
+            let by = reason!(lease_held, holder);
             Err(in_use("service", name.as_str(), by))
         }
         _ => Ok(()),

@@ -14,6 +14,8 @@ use super::judge::Case;
 use crate::id::InstanceName;
 use crate::lease::Rules;
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{CompleteProof, HolderInstant, Loss, OutProof, Position, Proof, Watermark};
 use crate::state::role::holder::{DENSE_MARKS, LastRenewal};
 use crate::state::version::REGIONS_LEVEL;
@@ -44,7 +46,7 @@ impl Case<'_> {
     ///
     /// # Errors
     /// What the log says.
-    pub(super) fn is_not_below(&self, candidate: &InstanceName, named: Loss) -> Result<(), String> {
+    pub(super) fn is_not_below(&self, candidate: &InstanceName, named: Loss) -> Result<(), Reason> {
         if self.said.is_none() {
             return Ok(());
         }
@@ -57,7 +59,7 @@ impl Case<'_> {
         if covers(named.ms, must.ms) && covers(named.bytes, must.bytes) {
             return Ok(());
         }
-        Err(format!("{named} is named, and by the log it could be {must}"))
+        Err(reason!(loss_understated, named, possible = must))
     }
 
     /// What it could lose, in milliseconds, if the holder ended when it was heard last. No proof rests on

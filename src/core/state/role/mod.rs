@@ -50,10 +50,13 @@ use crate::authz::{Principal, Role};
 use crate::command::RoleCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_PHASES};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Phase, Proof};
 use crate::spec::TopologyKind;
-use crate::state::describe::{check_text, not_found, worded};
+use crate::state::describe::{check_text, not_found};
+use crate::state::legacy::sentences::at_level;
 use crate::state::version::REGIONS_LEVEL;
 use crate::state::{OperationKey, annex};
 
@@ -157,8 +160,8 @@ pub(in crate::state) fn active(
     }
     Err(Rejection::Invalid {
         field: "service".to_owned(),
-        problem: format!("{name} is active-active"),
-        fix: "only active-passive services have one primary".to_owned(),
+        problem: reason!(is_active_active, service = name),
+        fix: reason!(fix_needs_active_passive),
     })
 }
 
@@ -180,7 +183,7 @@ fn load_held(
 ) -> Result<(Arc<Service>, ServiceRole, InstanceName), Rejection> {
     let (service, role) = load(draft, name)?;
     let Some(holder) = role.holder.clone() else {
-        let why = format!("{name} has no primary to change: it needs its first grant");
+        let why = reason!(needs_first_grant, service = name);
         return Err(rule(RoleRule::NotAdopted, why));
     };
     same_epoch(&role, seen)?;
@@ -197,11 +200,10 @@ fn save(draft: &mut Draft<'_>, name: &ServiceName, mut role: ServiceRole) {
 fn this_fence(role: &ServiceRole, fence: Revision) -> Result<&Fence, Rejection> {
     match &role.fence {
         Some(open) if open.fence == fence => Ok(open),
-        Some(open) => Err(rule(
-            RoleRule::FenceNotOpen,
-            format!("fence {} is open, not fence {fence}", open.fence),
-        )),
-        None => Err(rule(RoleRule::FenceNotOpen, "no role change is open".to_owned())),
+        Some(open) => {
+            Err(rule(RoleRule::FenceNotOpen, reason!(other_fence_open, open = open.fence, fence)))
+        }
+        None => Err(rule(RoleRule::FenceNotOpen, reason!(no_role_change))),
     }
 }
 
@@ -210,7 +212,7 @@ fn no_fence(role: &ServiceRole) -> Result<(), Rejection> {
         None => Ok(()),
         Some(fence) => {
             let (kind, since) = (fence.kind.name(), fence.fence);
-            Err(rule(RoleRule::FenceOpen, format!("a {kind} is under way since revision {since}")))
+            Err(rule(RoleRule::FenceOpen, reason!(under_way_since, kind, since)))
         }
     }
 }
@@ -234,8 +236,8 @@ fn speaks_for(
     }
     Err(Rejection::Invalid {
         field: "instance".to_owned(),
-        problem: format!("{by} does not speak for {service}/{instance}"),
-        fix: "use the certificate of that instance's agent".to_owned(),
+        problem: reason!(not_agent_of_instance, by, service, instance),
+        fix: reason!(fix_agent_certificate),
     })
 }
 
@@ -244,7 +246,7 @@ pub(in crate::state) fn by_cluster(draft: &Draft<'_>) -> Result<(), Rejection> {
     if draft.by.role == Role::Node {
         return Ok(());
     }
-    Err(rule(RoleRule::WrongPhase, format!("{} does not run operations", draft.by)))
+    Err(rule(RoleRule::WrongPhase, reason!(not_the_cluster, by = draft.by)))
 }
 
 /// Refuses all but the holder's agent and the cluster itself.
@@ -257,8 +259,7 @@ fn holder_or_cluster(
         Some(holder) if draft.by.role != Role::Node => speaks_for(draft.by, service, holder),
         Some(_) => Ok(()),
         None => {
-            let (new, old) = ("the role was never granted", "nobody has been granted the role");
-            let why = worded(draft.level(), new, old).to_owned();
+            let why = at_level(draft.level(), reason!(never_granted));
             Err(rule(RoleRule::NotAdopted, why))
         }
     }
@@ -275,7 +276,7 @@ fn operation_in(
     };
     let mut row = Operation::clone(row);
     if row.history.len() >= MAX_PHASES && matches!(phase, Phase::Fence | Phase::Approval) {
-        let what = "phases of an operation".to_owned();
+        let what = reason!(limit_phases);
         return Err(Rejection::Quota { what, limit: MAX_PHASES as u64 });
     }
     enter(draft, &mut row, phase);
@@ -287,7 +288,7 @@ fn enter(draft: &Draft<'_>, row: &mut Operation, phase: Phase) {
     row.history.push((phase, draft.revision, draft.at));
 }
 
-fn rule(rule: RoleRule, why: String) -> Rejection {
+fn rule(rule: RoleRule, why: Reason) -> Rejection {
     Rejection::RoleRule { rule, why }
 }
 

@@ -9,11 +9,14 @@ use super::{
 use crate::authz::Role;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{Loss, Lsn, Phase};
 use crate::spec::{Mode, OnViolation};
-use crate::state::describe::{check_text, worded};
+use crate::state::describe::check_reason;
 use crate::state::journal::Draft;
+use crate::state::legacy::sentences::at_level;
 
 /// The canary returned: routes open. Said again after a fence that was given up, it opens them again.
 pub(super) fn promoted(
@@ -28,7 +31,7 @@ pub(super) fn promoted(
     same_epoch(&role, epoch)?;
     no_fence(&role)?;
     if role.lapse_counts(service.spec.policy.mode) && role.lapsed.is_some() {
-        let why = "the primary's lease has lapsed".to_owned();
+        let why = reason!(lease_lapsed);
         return Err(rule(RoleRule::TooLate, why));
     }
     let same = role.promoted.is_some_and(|was| was.timeline == timeline && was.switch == switch);
@@ -54,8 +57,8 @@ pub(super) fn promoted(
     // What was closed for a switchover stays closed for it, whatever its primary went through since.
     role.routes_open = !is_drained;
     role.confirmed = true;
-    let none = worded(draft.level(), "none", "nobody");
-    let holder = role.holder.as_ref().map_or(none, |holder| holder.as_str()).to_owned();
+    let none = at_level(draft.level(), reason!(none));
+    let holder = role.holder.as_ref().map_or(none, |holder| holder.as_str().into());
     save(draft, name, role);
     if service.spec.policy.mode == Mode::Lease {
         owed::settle(draft, name);
@@ -63,7 +66,7 @@ pub(super) fn promoted(
     if let Some((key, row)) = repair {
         draft.set_operation(&key, Some(row));
     }
-    let outcome = format!("{holder} under epoch {epoch}, timeline {timeline} from {switch}");
+    let outcome = reason!(promoted, holder, epoch, timeline, switch);
     draft.note("role.promoted", name.as_str(), "", &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
@@ -86,8 +89,8 @@ pub(super) fn advance(
     if draft.by.role != Role::Node {
         return Err(Rejection::Invalid {
             field: "phase".to_owned(),
-            problem: format!("{} does not run operations", draft.by),
-            fix: "the cluster advances them by itself".to_owned(),
+            problem: reason!(not_the_cluster, by = draft.by),
+            fix: reason!(fix_cluster_advances_operations),
         });
     }
     let key = (name.clone(), operation);
@@ -98,12 +101,12 @@ pub(super) fn advance(
         return Ok(Reply::Unchanged { revision: draft.revision });
     }
     if !matches!((was, phase), (Phase::Promote, Phase::Repair) | (Phase::Repair, Phase::Done)) {
-        return Err(rule(RoleRule::WrongPhase, format!("{phase} does not follow {was}")));
+        return Err(rule(RoleRule::WrongPhase, reason!(phase_does_not_follow, phase, was)));
     }
     let row = operation_in(draft, &key, phase)?;
     draft.set_operation(&key, Some(row));
     let resource = format!("{name}/{operation}");
-    draft.note("operation.advanced", &resource, "", &format!("from {was} to {phase}"));
+    draft.note("operation.advanced", &resource, "", reason!(advanced, from = was, to = phase));
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -112,7 +115,7 @@ pub(super) struct Ask {
     pub candidate: InstanceName,
     pub loss: Loss,
     pub without_out: bool,
-    pub question: String,
+    pub question: Reason,
 }
 
 pub(super) fn ask(
@@ -121,7 +124,7 @@ pub(super) fn ask(
     fence: Revision,
     ask: Ask,
 ) -> Result<Reply, Rejection> {
-    check_text("question", &ask.question, MAX_TEXT_BYTES)?;
+    check_reason("question", &ask.question, MAX_TEXT_BYTES)?;
     let (service, role) = load(draft, name)?;
     let open = this_fence(&role, fence)?;
     let (key, Ask { candidate, loss, without_out, question }) =
@@ -133,7 +136,7 @@ pub(super) fn ask(
     let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
     case.is_not_below(&candidate, loss).map_err(|why| rule(RoleRule::LossBound, why))?;
     if case.policy.loss_bound.on_violation == OnViolation::Refuse {
-        let why = "the policy is to refuse and not to ask".to_owned();
+        let why = reason!(policy_refuses);
         return Err(rule(RoleRule::LossBound, why));
     }
     let mut row = operation_in(draft, &key, Phase::Approval)?;
@@ -145,11 +148,11 @@ pub(super) fn ask(
         return Ok(Reply::Unchanged { revision: asked.id });
     }
     let id = draft.revision;
-    let outcome = format!("{id}: {candidate} as primary? {question}");
+    let outcome = reason!(asked_without_terms, id, candidate, question);
     row.approval =
         Some(Approval { id, candidate, loss, without_out, question, answer: None, terms: None });
     draft.set_operation(&key, Some(row));
-    draft.note("approval.opened", name.as_str(), &format!("fence {fence}"), &outcome);
+    draft.note("approval.opened", name.as_str(), reason!(fence, fence), &outcome);
     Ok(Reply::Done { revision: id })
 }
 
@@ -159,9 +162,9 @@ pub(super) fn answer(
     name: &ServiceName,
     approval: Revision,
     granted: bool,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let (_, role) = load(draft, name)?;
     let missing = || not_found("approval", format!("{name}/{approval}"));
     let key = (name.clone(), role.fence.as_ref().ok_or_else(missing)?.operation);
@@ -170,7 +173,7 @@ pub(super) fn answer(
     let asked = asked.filter(|asked| asked.id == approval).ok_or_else(missing)?;
     if let Some(Answer { by, granted, .. }) = &asked.answer {
         let said = if *granted { "granted" } else { "denied" };
-        return Err(rule(RoleRule::WrongPhase, format!("{by} has {said} it already")));
+        return Err(rule(RoleRule::WrongPhase, reason!(answered_already, by, said)));
     }
     let mut row: Operation = operation_in(draft, &key, Phase::Fence)?;
     let by = draft.by.to_string();
@@ -179,7 +182,12 @@ pub(super) fn answer(
     }
     draft.set_operation(&key, Some(row));
     let said = if granted { "granted" } else { "denied" };
-    draft.note("approval.answered", name.as_str(), &reason, &format!("{approval}: {said}"));
+    draft.note(
+        "approval.answered",
+        name.as_str(),
+        &reason,
+        reason!(about, subject = approval, why = said),
+    );
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -187,9 +195,9 @@ pub(super) fn pause(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     paused: bool,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     active(draft, name)?;
     let role = draft.rows().roles().get(name);
     let mut role = role.map_or_else(|| ServiceRole::new(draft.revision), |row| (**row).clone());
@@ -200,9 +208,9 @@ pub(super) fn pause(
     role.paused = paused.then(|| Pause { since, by, reason: reason.clone() });
     save(draft, name, role);
     let (what, outcome) = if paused {
-        ("service.paused", "the cluster changes no role by itself")
+        ("service.paused", reason!(paused))
     } else {
-        ("service.resumed", "the cluster acts by itself again")
+        ("service.resumed", reason!(resumed))
     };
     draft.note(what, name.as_str(), &reason, outcome);
     Ok(Reply::Done { revision: draft.revision })

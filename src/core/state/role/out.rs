@@ -14,6 +14,8 @@ use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::lease::Rules;
 use crate::limits::MAX_TEXT_BYTES;
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{AgentStart, Armed, HolderInstant, OutProof};
 use crate::spec::{Mode, ServiceSpec};
@@ -71,21 +73,20 @@ impl Case<'_> {
     ///
     /// # Errors
     /// Why time proves nothing.
-    pub fn hold_limit_ms(&self) -> Result<u64, &'static str> {
+    pub fn hold_limit_ms(&self) -> Result<u64, Reason> {
         let last = self.last().filter(|last| last.epoch == self.role.epoch);
-        let last = last.ok_or("it has not renewed its lease in this epoch")?;
+        let last = last.ok_or(reason!(no_renewal_in_epoch))?;
         if last.report.armed != Armed::Armed {
-            return Err("its fencer is weak");
+            return Err(reason!(fencer_weak));
         }
         if last.report.hold_limit_ms == 0 {
-            return Err("its last renewal named no hold limit");
+            return Err(reason!(no_hold_limit));
         }
         let session = self.role.instances.get(&last.instance).map(|row| row.session);
         if session != Some(last.session) && !leaves_out(Mutant::HoldOfThisStart) {
-            return Err("its agent has started again since its last renewal");
+            return Err(reason!(agent_restarted_since_renewal));
         }
-        let earlier =
-            self.earlier_limit_ms().ok_or("an earlier fencer of this epoch had no hold limit")?;
+        let earlier = self.earlier_limit_ms().ok_or(reason!(earlier_fencer_unlimited))?;
         Ok(last.report.hold_limit_ms.max(last.ttl_ms).max(earlier))
     }
 
@@ -136,25 +137,25 @@ impl Case<'_> {
     }
 
     /// What these two proofs lack, where the service has them.
-    pub(super) fn why_not_from_afar(&self) -> Vec<String> {
+    pub(super) fn why_not_from_afar(&self) -> Vec<Reason> {
         let hold = match self.hold_limit_ms() {
-            Ok(ms) => Some(format!("its hold limit of {ms} ms has not passed under a fence")),
+            Ok(ms) => Some(reason!(hold_not_over, ms)),
             Err(why) => (self.spec.policy.placement.hold_limit_ms > 0)
-                .then(|| format!("time proves nothing: {why}")),
+                .then(|| reason!(time_proves_nothing, why)),
         };
         let hook = self.hook_call().map(|call| match &call.end {
-            None => "the fence hook runs".to_owned(),
-            Some((_, detail)) => format!("the fence hook failed: {detail}"),
+            None => reason!(hook_runs),
+            Some((_, detail)) => reason!(hook_failed, detail),
         });
         hold.into_iter().chain(hook).collect()
     }
 
     /// D14: an instance gets no role while a hook may still switch its host off.
-    pub(super) fn is_spared(&self, instance: &InstanceName) -> Result<(), String> {
+    pub(super) fn is_spared(&self, instance: &InstanceName) -> Result<(), Reason> {
         let call = self.outs.and_then(|row| row.call.as_ref());
         let runs = call.is_some_and(|call| call.end.is_none() && call.instance == *instance);
         if runs && !leaves_out(Mutant::HookEnds) {
-            return Err(format!("the fence hook may still switch the host of {instance} off"));
+            return Err(reason!(hook_may_strike, instance));
         }
         Ok(())
     }
@@ -205,13 +206,13 @@ pub(super) fn lapse(
     let is_last =
         case.last().is_some_and(|last| (last.session, last.number) == (seen.session, seen.seen));
     let Some(end) = case.hold_end().filter(|_| is_last && waited_ms >= limit_ms) else {
-        let why = format!("the leader has not waited {limit_ms} ms after the last renewal");
+        let why = reason!(leader_has_not_waited, limit_ms);
         return Err(rule(RoleRule::NotOut, why));
     };
     change(draft, name, |row| row.lapsed = Some((fence, end)));
     save(draft, name, role);
-    let outcome = format!("no renewal for {limit_ms} ms: the fencer has ended the primary");
-    draft.note("role.hold_lapsed", name.as_str(), &format!("fence {fence}"), &outcome);
+    let outcome = reason!(hold_lapsed, limit_ms);
+    draft.note("role.hold_lapsed", name.as_str(), reason!(fence, fence), &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
 
@@ -227,22 +228,14 @@ pub(super) fn begin_hook(
     let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
     let runs = case.outs.and_then(|row| row.call.as_ref()).is_some_and(|call| call.end.is_none());
     let Some(instance) = role.holder.clone().filter(|_| !runs && case.proven_out().is_err()) else {
-        return Err(rule(
-            RoleRule::WrongPhase,
-            "the old primary is out, or a hook runs already".to_owned(),
-        ));
+        return Err(rule(RoleRule::WrongPhase, reason!(hook_needless)));
     };
     let (id, resource) = (draft.revision, at(name, &instance));
     change(draft, name, |row| {
         row.call = Some(HookCall { id, fence, instance, timeout_ms, end: None })
     });
     save(draft, name, role);
-    draft.note(
-        "hook.begun",
-        &resource,
-        &format!("fence {fence}"),
-        "its host is to be switched off",
-    );
+    draft.note("hook.begun", &resource, reason!(fence, fence), reason!(hook_begun));
     Ok(Reply::Done { revision: id })
 }
 
@@ -261,7 +254,7 @@ pub(super) fn end_hook(
     };
     // The detail becomes part of a question, which has one text for all its reasons.
     let detail = clip(&detail, MAX_TEXT_BYTES / 4);
-    let outcome = if is_off { "its host is verified to be off" } else { "nothing is proved" };
+    let outcome = if is_off { reason!(host_is_off) } else { reason!(nothing_proved) };
     draft.note("hook.ended", &at(name, &call.instance), detail, outcome);
     call.end = Some((is_off, detail.to_owned()));
     change(draft, name, |row| row.call = Some(call));

@@ -22,9 +22,11 @@ use super::{by_cluster, enter, fence, load, load_held, operation_in, rule, save}
 use crate::command::{Command, RoleCommand};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Phase};
-use crate::state::describe::check_text;
+use crate::state::describe::check_reason;
 use crate::state::journal::Draft;
 use crate::state::version::REGIONS_LEVEL;
 use crate::state::{OperationKey, State};
@@ -56,7 +58,7 @@ pub fn failover(
     service: ServiceName,
     (verdict, to): (String, Option<InstanceName>),
     seen: Epoch,
-    reason: String,
+    reason: Reason,
 ) -> Command {
     let is_abroad = |to: &InstanceName| {
         let holder = state.roles().get(&service)?.holder.as_ref()?;
@@ -107,19 +109,19 @@ pub(in crate::state) fn open(
     name: &ServiceName,
     kind: FenceKind,
     seen: Epoch,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, mut role, holder) = load_held(draft, name, seen)?;
     let outcome = match (kind.is_planned(), prepared(draft, name, &role)) {
         (true, Some(((_, since), row))) => return Err(under_way(since, &row)),
         (true, None) => {
-            format!("a switchover from {holder} is announced; it serves and checkpoints")
+            reason!(switchover_announced, holder)
         }
         // A failover ends whatever else was only announced.
         (false, _) => {
             fence::not_paused(draft, &role)?;
-            format!("a failover from {holder} is announced; no instance is fenced yet")
+            reason!(failover_announced, holder)
         }
     };
     fence::check_kind(&service.spec, &role, &kind)?;
@@ -145,7 +147,7 @@ pub(in crate::state) fn open_for(
     name: &ServiceName,
     kind: FenceKind,
     seen: Epoch,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
     let reply = open(draft, name, kind, seen, reason)?;
     let key = (name.clone(), draft.revision);
@@ -167,27 +169,27 @@ pub(super) fn drain(
     let found = prepared(draft, name, &role)
         .filter(|((_, id), row)| *id == operation && row.kind.is_planned());
     let Some((key, mut row)) = found else {
-        let why = format!("no switchover {operation} is announced");
+        let why = reason!(switchover_not_announced, operation);
         return Err(rule(RoleRule::FenceNotOpen, why));
     };
     if row.phase == Phase::Drain {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
     if !role.routes_open {
-        let why = "the primary is in no route: its promotion is not verified".to_owned();
+        let why = reason!(primary_not_routed);
         return Err(rule(RoleRule::WrongPhase, why));
     }
     role.routes_open = false;
     enter(draft, &mut row, Phase::Drain);
     save(draft, name, role);
     draft.set_operation(&key, Some(row));
-    let outcome = format!("operation {operation}: routers are to leave the primary, which serves");
+    let outcome = reason!(routes_closed, operation);
     draft.note("role.drained", name.as_str(), "", &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
 
 fn under_way(since: Revision, row: &Operation) -> Rejection {
-    rule(RoleRule::FenceOpen, format!("a {} is under way since revision {since}", row.kind.name()))
+    rule(RoleRule::FenceOpen, reason!(under_way_since, kind = row.kind.name(), since))
 }
 
 /// The announced operation that this fence is for. Any other failover begins an operation of its own.
@@ -222,10 +224,10 @@ pub(super) fn give_up(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     mut role: ServiceRole,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
     let Some(operation) = role.operation else {
-        return Err(rule(RoleRule::FenceNotOpen, "no role change is open".to_owned()));
+        return Err(rule(RoleRule::FenceNotOpen, reason!(no_role_change)));
     };
     let key = (name.clone(), operation);
     let was = draft.rows().operations().get(&key).map(|row| row.phase);
@@ -238,7 +240,7 @@ pub(super) fn give_up(
     }
     save(draft, name, role);
     draft.set_operation(&key, Some(row));
-    let outcome = format!("operation {operation} is given up before its fence");
+    let outcome = reason!(aborted_before_fence, operation);
     draft.note("role.closed", name.as_str(), reason, &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }

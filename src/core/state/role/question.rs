@@ -16,10 +16,12 @@ use crate::calendar::Span;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Loss, Phase, Position};
 use crate::spec::{Approvals, OnViolation};
-use crate::state::describe::clip;
+use crate::state::describe::clipped;
 use crate::state::journal::Draft;
 use crate::state::windows::freeze_in;
 use crate::time::WallMs;
@@ -38,10 +40,10 @@ pub struct Question {
     pub overrides: Vec<Override>,
     /// The question in one sentence.
     #[n(3)]
-    pub text: String,
+    pub text: Reason,
     /// The question that this one replaces, and why that is void.
     #[n(4)]
-    pub replaces: Option<(Revision, String)>,
+    pub replaces: Option<(Revision, Reason)>,
 }
 
 /// A rule that people can override. `primary_regions` and `data_regions` are not among them.
@@ -97,7 +99,7 @@ pub struct Vote {
     pub by: Principal,
     /// Why.
     #[n(1)]
-    pub reason: String,
+    pub reason: Reason,
     /// It also allows an unproven fence.
     #[n(2)]
     pub unproven_fence: bool,
@@ -135,10 +137,10 @@ pub struct Terms {
     pub votes: Vec<Vote>,
     /// The question that this one replaces, and why that is void.
     #[n(9)]
-    pub replaces: Option<(Revision, String)>,
+    pub replaces: Option<(Revision, Reason)>,
     /// Why it ended before its fence; empty: it did not.
     #[n(10)]
-    pub withdrawn: String,
+    pub withdrawn: Reason,
 }
 
 impl Terms {
@@ -166,12 +168,12 @@ impl Approval {
     }
 
     /// Why no yes to it counts any more, whatever the candidate holds.
-    pub fn why_stale(&self, rules: &Approvals, now: WallMs) -> Option<&'static str> {
+    pub fn why_stale(&self, rules: &Approvals, now: WallMs) -> Option<Reason> {
         let terms = self.terms.as_ref()?;
         if terms.expires_at.is_some_and(|at| at <= now) && !leaves_out(Mutant::ApprovalExpires) {
-            return Some("it has expired");
+            return Some(reason!(approval_expired));
         }
-        (terms.rules != *rules).then_some("policy.approvals has changed")
+        (terms.rules != *rules).then_some(reason!(approval_rules_changed))
     }
 
     /// The ceiling that this plan breaks. A value that was unknown to people may be anything.
@@ -180,27 +182,20 @@ impl Approval {
         candidate: &InstanceName,
         holds: Option<Position>,
         loss: Loss,
-    ) -> Option<String> {
+    ) -> Option<Reason> {
         if self.candidate != *candidate {
-            return Some(format!("the candidate is {candidate} now, and was {}", self.candidate));
+            return Some(reason!(candidate_changed, candidate, was = self.candidate));
         }
         let least = self.terms.as_ref().and_then(|terms| terms.least);
         if let Some(least) = least.filter(|least| !holds.is_some_and(|at| at.covers(least)))
             && !leaves_out(Mutant::CeilingsBind)
         {
-            return Some(format!(
-                "{candidate} holds less WAL than the {} that was shown",
-                least.end
-            ));
+            return Some(reason!(candidate_holds_less, candidate, shown = least.end));
         }
         let above = |value: Option<u64>, most: Option<u64>, unit| match (value, most?) {
             (Some(value), most) if value <= most => None,
-            (Some(value), most) => {
-                Some(format!("the loss is {value} {unit}, above the ceiling of {most}"))
-            }
-            (None, most) => {
-                Some(format!("the loss is unknown now, and its ceiling was {most} {unit}"))
-            }
+            (Some(value), most) => Some(reason!(loss_above_ceiling, value, unit, most)),
+            (None, most) => Some(reason!(loss_unknown_now, most, unit)),
         };
         above(loss.ms, self.loss.ms, "ms").or_else(|| above(loss.bytes, self.loss.bytes, "bytes"))
     }
@@ -213,8 +208,8 @@ pub(in crate::state) fn admitted(rules: &Approvals, by: &Principal) -> Result<()
     }
     Err(Rejection::Invalid {
         field: "policy.approvals.approvers".to_owned(),
-        problem: format!("{} is not among them", by.name),
-        fix: format!("ask one of {}", rules.approvers.join(", ")),
+        problem: reason!(not_an_approver, name = by.name),
+        fix: reason!(fix_ask_approvers, approvers = rules.approvers),
     })
 }
 
@@ -234,7 +229,7 @@ pub(super) fn ask(
         Phase::Fence => operation_in(draft, &key, Phase::Approval)?,
         _ if was.phase == Phase::Approval || was.is_announced_failover() => Operation::clone(was),
         phase => {
-            return Err(rule(RoleRule::WrongPhase, format!("the operation is in phase {phase}")));
+            return Err(rule(RoleRule::WrongPhase, reason!(in_phase, phase)));
         }
     };
     let Question { candidate, holds, overrides, text, replaces } = question;
@@ -247,11 +242,11 @@ pub(super) fn ask(
     electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
     let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
     if case.policy.loss_bound.on_violation == OnViolation::Refuse {
-        return Err(rule(RoleRule::LossBound, "the policy is to refuse and not to ask".to_owned()));
+        return Err(rule(RoleRule::LossBound, reason!(policy_refuses)));
     }
     let loss = case.loss_to_show(&candidate, holds);
     let without_out = overrides.contains(&Override::UnprovenFence);
-    let why = replaces.as_ref().map_or(String::new(), |(id, why)| format!("{id} is void: {why}"));
+    let why = replaces.as_ref().map_or(Reason::NONE, |(id, why)| reason!(replaces_void, id, why));
     let freeze = role
         .holder
         .as_ref()
@@ -266,8 +261,8 @@ pub(super) fn ask(
         replaces,
         ..Terms::new(&service.spec.policy.approvals, draft.at)
     };
-    let (id, question) = (draft.revision, clip(&text, MAX_TEXT_BYTES).to_owned());
-    let outcome = format!("{id}: {question} At most {loss} are lost.");
+    let (id, question) = (draft.revision, clipped(text, MAX_TEXT_BYTES));
+    let outcome = reason!(asked, id, question, loss);
     let terms = Some(Box::new(terms));
     if let (None, FenceKind::Failover { to, .. }) = (&role.fence, &mut row.kind) {
         *to = Some(candidate.clone());
@@ -293,7 +288,7 @@ pub(super) fn withdraw_for_renewal(draft: &mut Draft<'_>, name: &ServiceName) {
         && !leaves_out(Mutant::RenewalWithdraws)
     {
         let role = ServiceRole::clone(role);
-        plan::give_up(draft, name, role, "the primary has renewed its lease")
+        plan::give_up(draft, name, role, &reason!(primary_renewed))
             .expect("the operation was just read");
     }
 }

@@ -4,6 +4,8 @@
 use super::row::{Fence, InstanceRow};
 use super::{at, fence, load, rule, save, speaks_for};
 use crate::id::ServiceName;
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{DirectiveNumber, Proof, Receipt};
 use crate::state::journal::Draft;
@@ -17,16 +19,16 @@ pub(super) fn record(
     let (_, mut role) = load(draft, name)?;
     let instance = receipt.instance.clone();
     speaks_for(draft.by, name, &instance)?;
-    let Some(fence) = &mut role.fence else { return Err(void("no role change is open")) };
+    let Some(fence) = &mut role.fence else { return Err(void(reason!(no_role_change))) };
     let Some(row) = role.instances.get_mut(&instance) else {
-        return Err(void("this instance has never started"));
+        return Err(void(reason!(never_started)));
     };
     if let Some(why) = row.quarantined.clone() {
         return Err(Rejection::InstanceQuarantined { instance: instance.to_string(), why });
     }
     counts(fence, row, &receipt, role.holder.as_ref() == Some(&instance))?;
     if receipt.position.is_some_and(|position| position.epoch > role.epoch) {
-        return Err(void("its WAL carries an epoch that was never granted here"));
+        return Err(void(reason!(epoch_never_granted)));
     }
     if let Some(was) = fence.receipts.get(&instance)
         && !rises(was, &receipt)?
@@ -42,9 +44,9 @@ pub(super) fn record(
         data.position = receipt.position.or(data.position);
         data.epoch = data.position.map_or(data.epoch, |position| data.epoch.max(position.epoch));
     }
-    let end = receipt.position.map_or(String::new(), |position| format!(" at {position}"));
-    let how = if receipt.is_proven { ", proven" } else { "" };
-    let outcome = format!("{}{end}{how}, for fence {}", receipt.proof, receipt.fence);
+    let end = receipt.position.map_or(Reason::NONE, |position| reason!(at_position, position));
+    let how = if receipt.is_proven { reason!(proven) } else { Reason::NONE };
+    let outcome = reason!(receipt, proof = receipt.proof, end, how, fence = receipt.fence);
     let resigned = receipt.proof == Proof::Resigned && fence.uncut;
     fence.receipts.insert(instance.clone(), receipt);
     if resigned && draft.rows().cluster().feature_level >= PREPARE_LEVEL {
@@ -67,24 +69,32 @@ fn counts(
     let of_this = receipt.fence == fence.fence && (!resigned || fence.kind.is_planned());
     let taken_over = resigned && Some(receipt.fence) == fence.taken_over;
     if !of_this && !taken_over {
-        return Err(void(&format!("it is for fence {}, not {}", receipt.fence, fence.fence)));
+        return Err(void(reason!(
+            receipt_of_other_fence,
+            fence = receipt.fence,
+            open = fence.fence
+        )));
     }
     if receipt.boot != row.boot || receipt.nonce != row.nonce {
-        return Err(void(&format!("it is of start {}, not of {}", receipt.boot, row.boot)));
+        return Err(void(reason!(
+            receipt_of_other_start,
+            start = receipt.boot,
+            present = row.boot
+        )));
     }
     if row.directive.order.fence() != Some(fence.fence) {
-        return Err(void("this instance was not asked for one"));
+        return Err(void(reason!(receipt_not_asked)));
     }
     let fits = match receipt.proof {
         Proof::Detached | Proof::Recruited => !is_holder,
         Proof::Stopped | Proof::Resigned => is_holder,
     };
     if !fits {
-        let who = if is_holder { "the primary" } else { "a standby" };
-        return Err(void(&format!("{who} cannot be {}", receipt.proof)));
+        let who = if is_holder { reason!(the_primary) } else { reason!(a_standby) };
+        return Err(void(reason!(wrong_proof, who, proof = receipt.proof)));
     }
     if matches!(receipt.proof, Proof::Recruited | Proof::Resigned) && receipt.position.is_none() {
-        return Err(void("it does not say where its WAL ends"));
+        return Err(void(reason!(receipt_lacks_position)));
     }
     Ok(())
 }
@@ -92,7 +102,7 @@ fn counts(
 /// Whether a receipt says more than the one before.
 fn rises(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
     if was.generation != new.generation {
-        return Err(void("its data was replaced under the pledge"));
+        return Err(void(reason!(data_replaced_under_pledge)));
     }
     if new.proof < was.proof {
         return Ok(false);
@@ -104,7 +114,7 @@ fn rises(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
     };
     if back {
         // The same proof with less of it is one that was delayed on its way.
-        return if new.proof == was.proof { Ok(false) } else { Err(void("its WAL went back")) };
+        return if new.proof == was.proof { Ok(false) } else { Err(void(reason!(wal_went_back))) };
     }
     Ok(new.proof > was.proof
         || new.position > was.position
@@ -112,6 +122,6 @@ fn rises(was: &Receipt, new: &Receipt) -> Result<bool, Rejection> {
         || new.fence > was.fence)
 }
 
-fn void(why: &str) -> Rejection {
-    rule(RoleRule::ReceiptVoid, why.to_owned())
+fn void(why: impl Into<Reason>) -> Rejection {
+    rule(RoleRule::ReceiptVoid, why.into())
 }

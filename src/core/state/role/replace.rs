@@ -12,9 +12,11 @@ use super::{at, load, no_fence, not_found, save};
 use crate::id::{InstanceName, Nonce, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::{AgentStart, Directive, Order};
-use crate::state::describe::check_text;
+use crate::state::describe::check_reason;
 use crate::state::journal::Draft;
 
 /// Stands for the disk of a host that is lost. No disk has this number.
@@ -29,29 +31,26 @@ pub(super) fn replace(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     instance: &InstanceName,
-    reason: &str,
+    reason: &Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let (_, mut role) = load(draft, name)?;
     no_fence(&role)?;
     let revision = draft.revision;
-    let in_use = |by: &str| Rejection::InUse {
-        what: "instance".to_owned(),
-        name: at(name, instance),
-        by: by.to_owned(),
-    };
+    let in_use =
+        |by: Reason| Rejection::InUse { what: "instance".to_owned(), name: at(name, instance), by };
     let Some(holder) = role.holder.clone() else {
-        return Err(in_use("the first primary is not chosen yet: just start the new host"));
+        return Err(in_use(reason!(no_first_primary)));
     };
     if holder == *instance {
-        return Err(in_use("it is the primary: fail over first"));
+        return Err(in_use(reason!(primary_cannot_be_replaced)));
     }
     let epoch = role.epoch;
     let Some(row) = role.instances.get_mut(instance) else {
         return Err(not_found("instance that ever reported", at(name, instance)));
     };
     if row.quarantined.is_none() && draft.rows().sessions().contains_key(&row.session) {
-        return Err(in_use("its agent is connected: it is not lost"));
+        return Err(in_use(reason!(agent_connected)));
     }
     if row.disk == LOST {
         return Ok(Reply::Unchanged { revision: role.changed });
@@ -59,7 +58,7 @@ pub(super) fn replace(
     (row.disk, row.nonce, row.quarantined) = (LOST, Nonce(0), None);
     row.directive = Directive { epoch, revision, order: Order::Follow { upstream: holder } };
     save(draft, name, role);
-    let outcome = "its host is lost: a new one without data takes its place";
+    let outcome = reason!(instance_replaced);
     draft.note("instance.replaced", &at(name, instance), reason, outcome);
     Ok(Reply::Done { revision })
 }

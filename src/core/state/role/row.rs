@@ -9,6 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::question::Terms;
 use crate::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::{
     Armed, CompleteProof, DataIdentity, Directive, DirectiveNumber, FenceKind, Loss, Lsn, Order,
     OutProof, Phase, Receipt, SyncSet,
@@ -150,7 +152,7 @@ pub struct InstanceRow {
     pub pledged: DirectiveNumber,
     /// Why it has no role until it is cloned anew.
     #[n(8)]
-    pub quarantined: Option<String>,
+    pub quarantined: Option<Reason>,
     /// What it is to be.
     #[n(9)]
     pub directive: Directive,
@@ -181,7 +183,7 @@ pub struct Pause {
     pub by: String,
     /// Why.
     #[n(2)]
-    pub reason: String,
+    pub reason: Reason,
 }
 
 /// One run of a failover or a switchover.
@@ -195,7 +197,7 @@ pub struct Operation {
     pub by: String,
     /// Why.
     #[n(2)]
-    pub reason: String,
+    pub reason: Reason,
     /// Primary before.
     #[n(3)]
     pub from: Option<InstanceName>,
@@ -238,16 +240,17 @@ impl Operation {
 
     /// How it has missed its goal; `None`: it has not, or has granted nothing. Any primary is the goal of a
     /// failover that the cluster has begun.
-    pub fn miss(&self) -> Option<String> {
+    pub fn miss(&self) -> Option<Reason> {
         let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
         let was_promoted = self.history.iter().any(|(phase, ..)| *phase == Phase::Repair);
         match self.kind.wanted().filter(|wanted| is_asked && *wanted != to) {
-            Some(wanted) => Some(format!("{wanted} was asked for, and the role went to {to}")),
+            Some(wanted) => Some(reason!(missed_wanted, wanted, to)),
             None if is_asked && self.from.as_ref() == Some(to) => {
-                Some(format!("the role went back to the old primary {to}"))
+                Some(reason!(missed_back_to_old, to))
             }
-            None => (self.phase.is_over() && !was_promoted)
-                .then(|| format!("{to} got the role, and lost it before it took writes")),
+            None => {
+                (self.phase.is_over() && !was_promoted).then(|| reason!(missed_not_promoted, to))
+            }
         }
     }
 }
@@ -270,7 +273,7 @@ pub struct Approval {
     pub without_out: bool,
     /// What people are asked.
     #[n(4)]
-    pub question: String,
+    pub question: Reason,
     /// What they said, once it is decided.
     #[n(5)]
     pub answer: Option<Answer>,
@@ -290,7 +293,7 @@ pub struct Answer {
     pub by: String,
     /// Why.
     #[n(2)]
-    pub reason: String,
+    pub reason: Reason,
 }
 
 impl ServiceRole {

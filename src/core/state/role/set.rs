@@ -9,6 +9,7 @@ use super::row::ServiceRole;
 use super::{holder_or_cluster, load, no_fence, rule, same_epoch, save};
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_UNCOVERED_SETS;
+use crate::reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{Order, SyncSet};
 use crate::spec::{Mode, Policy, ServiceSpec, TooFewSync};
@@ -24,7 +25,7 @@ pub(super) fn change(
     let (service, mut role) = load(draft, name)?;
     no_fence(&role)?;
     let (Some(holder), Some(present)) = (role.holder.clone(), role.set.clone()) else {
-        let why = format!("{name} has no primary with a sync set");
+        let why = reason!(no_primary_with_set, service = name);
         return Err(rule(RoleRule::NotAdopted, why));
     };
     same_set(name, &present, seen)?;
@@ -34,15 +35,15 @@ pub(super) fn change(
         return Ok(Reply::Unchanged { revision: present.revision });
     }
     if !case.is_confirmed() {
-        let why = format!("{holder} has not taken up its grant yet");
+        let why = reason!(grant_not_taken_up, holder);
         return Err(rule(RoleRule::WrongPhase, why));
     }
     if role.uncovered_sets.len() >= MAX_UNCOVERED_SETS {
-        let what = format!("sync sets of {name} that are not covered yet");
+        let what = reason!(limit_uncovered_sets, service = name);
         return Err(Rejection::Quota { what, limit: MAX_UNCOVERED_SETS as u64 });
     }
     let set = SyncSet { epoch: role.epoch, revision: draft.revision, members, k };
-    let outcome = format!("{set}; it was {present}");
+    let outcome = reason!(set_changed, set, was = present);
     role.ack_sets.push(set.clone());
     role.uncovered_sets.push(set.clone());
     role.set = Some(set.clone());
@@ -68,33 +69,33 @@ fn check(
     members: &BTreeSet<InstanceName>,
     k: u32,
 ) -> Result<(), Rejection> {
-    let invalid = |field: &str, problem: String, fix: &str| {
-        let (field, fix) = (field.to_owned(), fix.to_owned());
+    let invalid = |field: &str, problem, fix| {
+        let field = field.to_owned();
         Err(Rejection::Invalid { field, problem, fix })
     };
     if policy.mode != Mode::Quorum {
-        let problem = "in lease mode no commit waits".to_owned();
-        return invalid("members", problem, "use mode = \"quorum\"");
+        let problem = reason!(lease_mode_has_no_set);
+        return invalid("members", problem, reason!(fix_quorum_mode));
     }
     let (_, least) = spec.acknowledgements(policy, holder, members);
     if members.is_empty() && k == 0 {
         if policy.on_too_few_sync == TooFewSync::Degrade || least == 0 {
             return Ok(());
         }
-        let problem = "no commit would wait, and the policy is to block".to_owned();
-        return invalid("members", problem, "use on_too_few_sync = \"degrade\"");
+        let problem = reason!(policy_blocks);
+        return invalid("members", problem, reason!(fix_degrade));
     }
     for member in members {
         let declared = spec.peers(holder).any(|peer| peer.name == *member);
         let row = role.instances.get(member);
         if !declared || row.is_none_or(|row| row.quarantined.is_some()) {
-            let problem = format!("{member} cannot acknowledge for {holder}");
-            return invalid("members", problem, "name standbys that report and are sound");
+            let problem = reason!(cannot_acknowledge, member, holder);
+            return invalid("members", problem, reason!(fix_sound_standbys));
         }
     }
     if k < least || k as usize > members.len() {
-        let problem = format!("{k} of {} members", members.len());
-        return invalid("k", problem, "use at least min_sync_standbys, at most all of them");
+        let problem = reason!(k_of_members, k, member_count = members.len());
+        return invalid("k", problem, reason!(fix_k));
     }
     Ok(())
 }
@@ -111,7 +112,7 @@ pub(super) fn covered(
     same_epoch(&role, epoch)?;
     no_fence(&role)?;
     let Some(present) = role.set.clone() else {
-        let why = format!("{name} has no sync set");
+        let why = reason!(no_sync_set, service = name);
         return Err(rule(RoleRule::WrongPhase, why));
     };
     same_set(name, &present, set)?;
@@ -119,7 +120,7 @@ pub(super) fn covered(
         return Ok(Reply::Unchanged { revision: role.changed });
     }
     let ended = role.uncovered_sets.iter().filter(|old| **old != present).count();
-    let outcome = format!("{present} covers {ended} sets of before");
+    let outcome = reason!(set_covered, set = present, ended_count = ended);
     role.ack_sets = vec![present.clone()];
     role.uncovered_sets = vec![present];
     // It returned under this epoch's names, so the holder acts.

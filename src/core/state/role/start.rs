@@ -19,6 +19,8 @@ use super::row::{InstanceRow, RoleLease, ServiceRole};
 use super::{active, at, not_found, out, replace, rule, save, speaks_for};
 use crate::id::{InstanceName, Nonce, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{AgentStart, Directive, DirectiveNumber, Order};
 use crate::spec::Mode;
@@ -37,7 +39,7 @@ enum Judged {
     /// The next one.
     Next,
     /// Of a disk that went back in time.
-    Old(String),
+    Old(Reason),
 }
 
 pub(super) fn accept(
@@ -104,8 +106,8 @@ pub(super) fn accept(
     if old.as_deref() == Some(&role) {
         return Ok(Reply::StartAccepted { boot, lease_revision: told, revision });
     }
-    let bound = if is_bound { ", bound as the lease" } else { "" };
-    let outcome = format!("start {boot}, session {}{bound}", start.session);
+    let bound = if is_bound { reason!(bound_as_lease) } else { Reason::NONE };
+    let outcome = reason!(agent_started, start = boot, session = start.session, bound);
     // A lease that is not this session stays: the old one must end first (E2), or proves by its end
     // that the holder is out.
     let keep = role.lease.as_ref().map(|lease| lease.session);
@@ -149,11 +151,7 @@ fn is_claimed(
     if !held || !draft.rows().sessions().contains_key(&row.session) {
         return Ok(());
     }
-    let by = format!(
-        "another agent speaks for it, with session {}; two agents have the same instance in their \
-         configuration, or that one's host was lost a moment ago",
-        row.session
-    );
+    let by = reason!(instance_claimed, session = row.session);
     Err(Rejection::InUse { what: "instance".to_owned(), name: at(name, instance), by })
 }
 
@@ -169,11 +167,7 @@ fn is_of_this_cluster(
     match (start.data, ours) {
         (Some(theirs), Some(ours)) if theirs.system != ours.system => Err(rule(
             RoleRule::OtherCluster,
-            format!(
-                "the data directory of {instance} is of database system {}, the service's is {}: \
-                 nothing there is started or changed; move it away to have {instance} cloned",
-                theirs.system, ours.system
-            ),
+            reason!(data_of_other_system, instance, theirs = theirs.system, ours = ours.system),
         )),
         _ => Ok(()),
     }
@@ -186,13 +180,13 @@ fn judge(life: Life, role: &ServiceRole, instance: &InstanceName, start: &AgentS
         if start.boot == 0 || life != Life::Established {
             return Judged::New;
         }
-        return Judged::Old(format!("it presents start {}, and the log knows of none", start.boot));
+        return Judged::Old(reason!(start_unknown, start = start.boot));
     };
     if is_cloned_anew(role, instance, row, start) {
         return Judged::New;
     }
     if start.disk != row.disk && !leaves_out(Mutant::StartsJudged) {
-        return Judged::Old("its counter lies on another disk than the recorded one".to_owned());
+        return Judged::Old(reason!(other_disk));
     }
     let same = start.nonce == row.nonce;
     let fits = start.boot == row.boot || same && start.boot.saturating_add(1) == row.boot;
@@ -201,11 +195,11 @@ fn judge(life: Life, role: &ServiceRole, instance: &InstanceName, start: &AgentS
     }
     if !fits {
         let (recorded, got) = (row.boot, start.boot);
-        return Judged::Old(format!("it presents start {got}, and {recorded} is recorded"));
+        return Judged::Old(reason!(start_out_of_turn, got, recorded));
     }
     if start.seen < row.pledged {
         let (pledged, seen) = (row.pledged.revision, start.seen.revision);
-        return Judged::Old(format!("it pledged by directive {pledged} and knows of {seen} only"));
+        return Judged::Old(reason!(pledge_forgotten, pledged, seen));
     }
     if same { Judged::Same } else { Judged::Next }
 }
@@ -333,7 +327,7 @@ fn quarantine(
     instance: &InstanceName,
     start: &AgentStart,
     mut role: ServiceRole,
-    why: String,
+    why: Reason,
 ) -> Reply {
     let revision = draft.revision;
     let mut row = role.instances.remove(instance).unwrap_or(InstanceRow {
@@ -355,6 +349,6 @@ fn quarantine(
     }
     role.instances.insert(instance.clone(), row);
     save(draft, name, role);
-    draft.note("agent.quarantined", &at(name, instance), &why, "no role until it is cloned anew");
+    draft.note("agent.quarantined", &at(name, instance), &why, reason!(instance_quarantined_now));
     Reply::StartQuarantined { why, revision }
 }

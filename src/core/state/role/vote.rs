@@ -10,10 +10,12 @@ use crate::authz::Principal;
 use crate::id::{Revision, ServiceName};
 use crate::limits::{MAX_APPROVERS, MAX_PHASES, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::Phase;
 use crate::spec::Approvals;
-use crate::state::describe::check_text;
+use crate::state::describe::check_reason;
 use crate::state::journal::Draft;
 use crate::state::version::DRILLS_LEVEL;
 
@@ -22,14 +24,14 @@ pub(super) fn cast(
     name: &ServiceName,
     id: Revision,
     say: Say,
-    reason: String,
+    reason: Reason,
 ) -> Result<Reply, Rejection> {
-    check_text("reason", &reason, MAX_TEXT_BYTES)?;
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let (service, role) = load(draft, name)?;
     let rules = &service.spec.policy.approvals;
     let (operation, mut row, mut asked) = find(draft, name, id)?;
     if let Some(why) = asked.why_stale(rules, draft.at) {
-        return Err(too_late(format!("approval {id} is void: {why}")));
+        return Err(too_late(reason!(approval_void, id, why)));
     }
     let outcome = add(draft, &mut asked, (rules, (&row.by, row.kind.name())), say, &reason)?;
     let opens = asked.is_granted() && role.fence.is_none();
@@ -45,7 +47,12 @@ pub(super) fn cast(
     let (kind, epoch) = (row.kind.clone(), role.epoch);
     draft.set_operation(&(name.clone(), operation), Some(row));
     save(draft, name, role);
-    draft.note("approval.answered", name.as_str(), &reason, &format!("{id}: {outcome}"));
+    draft.note(
+        "approval.answered",
+        name.as_str(),
+        &reason,
+        reason!(about, subject = id, why = outcome),
+    );
     if opens {
         fence::open(draft, name, kind, epoch, reason)?;
     }
@@ -59,8 +66,8 @@ pub(in crate::state) fn add(
     asked: &mut Approval,
     (rules, requester): (&Approvals, (&str, &str)),
     say: Say,
-    reason: &str,
-) -> Result<String, Rejection> {
+    reason: &Reason,
+) -> Result<Reason, Rejection> {
     admitted(rules, draft.by)?;
     let is_yes = matches!(say, Say::Yes | Say::YesUnproven);
     if is_yes && rules.two_person && !leaves_out(Mutant::TwoPerson) {
@@ -82,7 +89,7 @@ pub(in crate::state) fn add(
     Ok(outcome)
 }
 
-fn too_late(why: String) -> Rejection {
+fn too_late(why: Reason) -> Rejection {
     rule(RoleRule::WrongPhase, why)
 }
 
@@ -97,18 +104,12 @@ fn find(
             && operation == id
             && row.approval.as_ref().is_none_or(|asked| asked.id != id)
         {
-            return Err(too_late(format!(
-                "{id} is no open question: operation {id} is in phase {}",
-                row.phase
-            )));
+            return Err(too_late(reason!(no_open_approval, id, phase = row.phase)));
         }
         let Some(asked) = &row.approval else { continue };
         let terms = asked.terms.as_deref();
         if let Some((_, why)) = terms.and_then(|it| it.replaces.as_ref()).filter(|it| it.0 == id) {
-            return Err(too_late(format!(
-                "approval {id} is void: {why}; {} took its place",
-                asked.id
-            )));
+            return Err(too_late(reason!(approval_replaced, id, why, successor = asked.id)));
         }
         if asked.id != id {
             continue;
@@ -117,11 +118,11 @@ fn find(
             return Ok((operation, Operation::clone(row), asked.clone()));
         }
         let why = match (&row.to, terms.filter(|it| !it.withdrawn.is_empty())) {
-            (Some(to), _) => format!("{to} was granted the role"),
+            (Some(to), _) => reason!(role_was_granted, instance = to),
             (None, Some(terms)) => terms.withdrawn.clone(),
-            (None, None) => format!("operation {operation} was given up"),
+            (None, None) => reason!(operation_was_aborted, operation),
         };
-        return Err(too_late(format!("approval {id} is not asked any more: {why}")));
+        return Err(too_late(reason!(approval_not_asked, id, why)));
     }
     Err(not_found("approval", format!("{name}/{id}")))
 }
@@ -133,8 +134,8 @@ fn not_requester((requester, kind): (&str, &str), by: &Principal) -> Result<(), 
     }
     Err(Rejection::Invalid {
         field: "policy.approvals.two_person".to_owned(),
-        problem: format!("{} asked for this {kind}, and cannot approve it too", by.name),
-        fix: "ask another approver".to_owned(),
+        problem: reason!(requester_cannot_approve, name = by.name, kind),
+        fix: reason!(fix_other_approver),
     })
 }
 
@@ -145,20 +146,20 @@ fn in_turn(asked: &Approval, say: Say) -> Result<(), Rejection> {
         return Ok(());
     }
     let said = if *granted { "granted" } else { "denied" };
-    Err(too_late(format!("{by} has {said} it already")))
+    Err(too_late(reason!(answered_already, by, said)))
 }
 
 /// Keeps the newest word of each person.
-fn note(terms: &mut Terms, by: &Principal, say: Say, reason: &str) -> Result<(), Rejection> {
+fn note(terms: &mut Terms, by: &Principal, say: Say, reason: &Reason) -> Result<(), Rejection> {
     let before = terms.votes.len();
     terms.votes.retain(|vote| vote.by.name != by.name);
     match say {
         Say::Withdraw if terms.votes.len() == before => {
-            Err(too_late(format!("{} has not said yes", by.name)))
+            Err(too_late(reason!(no_yes_to_withdraw, name = by.name)))
         }
         Say::Withdraw | Say::No => Ok(()),
         _ if terms.votes.len() >= MAX_APPROVERS => {
-            Err(Rejection::Quota { what: "approvers".to_owned(), limit: MAX_APPROVERS as u64 })
+            Err(Rejection::Quota { what: reason!(limit_approvers), limit: MAX_APPROVERS as u64 })
         }
         Say::Yes | Say::YesUnproven => {
             let unproven_fence = say == Say::YesUnproven;
@@ -172,12 +173,12 @@ fn note(terms: &mut Terms, by: &Principal, say: Say, reason: &str) -> Result<(),
 fn count(
     asked: &mut Approval,
     terms: &Terms,
-    (by, say, reason): (&Principal, Say, &str),
-) -> String {
+    (by, say, reason): (&Principal, Say, &Reason),
+) -> Reason {
     if say == Say::No {
         asked.answer =
             Some(Answer { granted: false, by: by.to_string(), reason: reason.to_owned() });
-        return "denied".to_owned();
+        return reason!(denied);
     }
     let need = if leaves_out(Mutant::VotesCounted) { 1 } else { terms.rules.needed as usize };
     let mut overrides = terms.overrides.clone();
@@ -195,8 +196,8 @@ fn count(
     });
     let overrides: Vec<_> = overrides.iter().map(ToString::to_string).collect();
     match (say, asked.is_granted()) {
-        (Say::Withdraw, _) => format!("a yes is withdrawn, {} of {need} stay", people.len()),
-        (_, true) => format!("granted, overriding [{}]", overrides.join(", ")),
-        (_, false) => format!("yes, {} of {need}", people.len()),
+        (Say::Withdraw, _) => reason!(vote_withdrawn, have = people.len(), need),
+        (_, true) => reason!(approval_granted, overrides = overrides),
+        (_, false) => reason!(vote_counted, have = people.len(), need),
     }
 }

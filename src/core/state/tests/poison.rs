@@ -6,6 +6,7 @@ use crate::command::Scope as Touches;
 use crate::command::{ClusterCommand, RoleCommand, ServiceCommand, SessionCommand};
 use crate::effect::Change;
 use crate::id::Epoch;
+use crate::reason::Reason;
 use crate::reply::Rejection;
 use crate::role::{AgentStart, Armed, DataIdentity, DirectiveNumber, Position};
 use crate::state::journal::Draft;
@@ -45,7 +46,7 @@ fn a_corrupted_entry_quarantines_one_service_alike_on_two_replicas_and_others_go
         assert!(bench.run(put_service(bills)).reply.revision().is_some());
         bench.open(1);
 
-        let reason = "looked at it".to_owned();
+        let reason = Reason::from("looked at it");
         let release =
             Command::Service(orders.name.clone(), ServiceCommand::ReleaseQuarantine { reason });
         assert!(bench.run(release).reply.revision().is_some());
@@ -95,7 +96,7 @@ fn rolled_back(handler: impl FnOnce(&mut Draft<'_>) -> Result<Reply, Rejection>)
     let why = bench.state.attempt(revision, &by, handler).unwrap_err();
     assert_eq!(bench.state.encode_snapshot(), before);
     bench.state.check().unwrap();
-    why
+    why.to_string()
 }
 
 fn first_election(
@@ -184,7 +185,7 @@ fn a_broken_rule_of_a_role_is_rolled_back_and_nothing_else_is_touched() {
             Ok(Reply::Done { revision })
         });
         let why = why.unwrap_err();
-        assert!(why.starts_with(rule), "{why}, not {rule}");
+        assert!(why.recorded().starts_with(rule), "{why}, not {rule}");
         assert_eq!(bench.state.encode_snapshot(), before);
     }
 }
@@ -195,7 +196,7 @@ fn an_unreadable_entry_of_a_role_lets_only_its_service_stand_still() {
     let name = with_primary(&mut bench);
     bench.run(put_service(service_spec("bills")));
     let pause =
-        Command::Role(name.clone(), RoleCommand::SetPause { paused: true, reason: String::new() });
+        Command::Role(name.clone(), RoleCommand::SetPause { paused: true, reason: Reason::NONE });
     let mut entry = Entry::new(WallMs(5), bench.by.clone(), None, &pause);
     entry.body.pop();
     bench.raw(&entry.encode());

@@ -205,19 +205,19 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             };
             let mut seen = role.epoch;
             seen.revision.0 += u64::from(off);
-            Command::Role(service, RoleCommand::OpenFence { kind, seen, reason })
+            Command::Role(service, RoleCommand::OpenFence { kind, seen, reason: reason.into() })
         }
         Step::Plan { to, off } => {
             let mut seen = role.epoch;
             seen.revision.0 += u64::from(off);
             let to = (to < 3).then(|| instance(to));
-            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason })
+            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason: reason.into() })
         }
         Step::Drain => Command::Role(service, RoleCommand::CloseRoutes { operation }),
         Step::Cut => Command::Role(service, RoleCommand::CutStandbys { fence }),
         Step::TakeOver => Command::Role(
             service,
-            RoleCommand::TakeOverFence { fence, verdict: "gone".into(), reason },
+            RoleCommand::TakeOverFence { fence, verdict: "gone".into(), reason: reason.into() },
         ),
         Step::Fetch { to, from } => Command::Role(
             service,
@@ -241,7 +241,7 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
         }
         Step::Close => {
             let fence = if role.fence.is_some() { fence } else { operation };
-            Command::Role(service, RoleCommand::CloseFence { fence, reason })
+            Command::Role(service, RoleCommand::CloseFence { fence, reason: reason.into() })
         }
         Step::Set { members, k } => {
             let members = (0..3).filter(|at| members & (1 << at) != 0).map(instance).collect();
@@ -265,16 +265,27 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             let (candidate, loss) = (instance(who), Loss::default());
             Command::Role(
                 service,
-                RoleCommand::OpenApproval { fence, candidate, loss, without_out, question: reason },
+                RoleCommand::OpenApproval {
+                    fence,
+                    candidate,
+                    loss,
+                    without_out,
+                    question: reason.into(),
+                },
             )
         }
         Step::Answer { granted } => {
             let row = state.operations().get(&(name, operation));
             let asked = row.and_then(|row| row.approval.as_ref());
             let approval = asked.map_or(Revision(1), |asked| asked.id);
-            Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason })
+            Command::Role(
+                service,
+                RoleCommand::AnswerApproval { approval, granted, reason: reason.into() },
+            )
         }
-        Step::Pause { on } => Command::Role(service, RoleCommand::SetPause { paused: on, reason }),
+        Step::Pause { on } => {
+            Command::Role(service, RoleCommand::SetPause { paused: on, reason: reason.into() })
+        }
         Step::Renew { who, knows, says } => {
             let session = newest(who);
             let number = state.sessions().get(&session).map_or(1, |row| row.renewed.0 + 1);
@@ -302,7 +313,7 @@ fn command_of(state: &State, step: &Step) -> (Principal, Command) {
             let incarnation = Incarnation { counter: state.incarnation().counter + 1, id: 8 };
             Command::Cluster(ClusterCommand::BeginIncarnation {
                 incarnation,
-                reason,
+                reason: reason.into(),
                 hold_ms: Some(0),
             })
         }

@@ -276,12 +276,12 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
             };
             Command::Role(
                 service,
-                RoleCommand::OpenFence { kind, seen: epoch(words.next()), reason },
+                RoleCommand::OpenFence { kind, seen: epoch(words.next()), reason: reason.into() },
             )
         }
         "plan" => {
             let (to, seen) = (words.option("to").parse().ok(), epoch(words.next()));
-            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason })
+            Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason: reason.into() })
         }
         "drain" => {
             Command::Role(service, RoleCommand::CloseRoutes { operation: revision(words.next()) })
@@ -289,7 +289,10 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
         "cut" => Command::Role(service, RoleCommand::CutStandbys { fence: revision(words.next()) }),
         "take-over" => {
             let (fence, verdict) = (revision(words.next()), "primary_gone".to_owned());
-            Command::Role(service, RoleCommand::TakeOverFence { fence, verdict, reason })
+            Command::Role(
+                service,
+                RoleCommand::TakeOverFence { fence, verdict, reason: reason.into() },
+            )
         }
         "receipt" => {
             let receipt = Box::new(receipt(words));
@@ -322,7 +325,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
         ),
         "close-fence" => Command::Role(
             service,
-            RoleCommand::CloseFence { fence: revision(words.next()), reason },
+            RoleCommand::CloseFence { fence: revision(words.next()), reason: reason.into() },
         ),
         "set" => Command::Role(
             service,
@@ -377,10 +380,13 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
             RoleCommand::AnswerApproval {
                 approval: revision(words.next()),
                 granted: words.next() == "yes",
-                reason,
+                reason: reason.into(),
             },
         ),
-        _ => Command::Role(service, RoleCommand::SetPause { paused: words.next() == "on", reason }),
+        _ => Command::Role(
+            service,
+            RoleCommand::SetPause { paused: words.next() == "on", reason: reason.into() },
+        ),
     })
 }
 

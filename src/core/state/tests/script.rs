@@ -253,7 +253,7 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
             verb: Verb::Backup,
             resource: words.next().to_owned(),
             outcome: "done".into(),
-            reason: words.option("reason").to_owned(),
+            reason: words.option("reason").into(),
         }),
         "refused" => Command::Cluster(ClusterCommand::RecordRefusals {
             refusals: vec![Refusal {
@@ -282,7 +282,7 @@ fn command(verb: &str, words: &mut Words<'_>) -> Command {
         ),
         "release" => Command::Service(
             words.next().parse().unwrap(),
-            ServiceCommand::ReleaseQuarantine { reason: words.option("reason").to_owned() },
+            ServiceCommand::ReleaseQuarantine { reason: words.option("reason").into() },
         ),
         "assign" => Command::Service(
             words.next().parse().unwrap(),

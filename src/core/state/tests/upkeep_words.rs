@@ -47,7 +47,7 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
                         .iter()
                         .map(|it| it.parse().unwrap())
                         .collect(),
-                    reason: words.option("reason").to_owned(),
+                    reason: words.option("reason").into(),
                 },
             )
         }
@@ -65,16 +65,13 @@ pub(super) fn command(verb: &str, words: &mut Words<'_>) -> Option<Command> {
         ),
         "end-work" => Command::Work(
             words.next().parse().unwrap(),
-            WorkCommand::End {
-                work: number(words.next()),
-                reason: words.option("reason").to_owned(),
-            },
+            WorkCommand::End { work: number(words.next()), reason: words.option("reason").into() },
         ),
         "replace" => Command::Role(
             words.next().parse().unwrap(),
             RoleCommand::ReplaceInstance {
                 instance: words.next().parse().unwrap(),
-                reason: words.option("reason").to_owned(),
+                reason: words.option("reason").into(),
             },
         ),
         _ => return None,
@@ -89,7 +86,7 @@ pub(super) fn row(name: &ServiceName, row: Option<&Upkeep>) -> String {
     let mut out = format!("  upkeep {name} [{}]", set.collect::<Vec<_>>().join(", "));
     if let Some(work) = &row.work {
         let left: Vec<_> = work.left().map(|name| name.as_str()).collect();
-        let end = work.end.as_deref().unwrap_or("open");
+        let end = work.end.clone().unwrap_or_else(|| "open".into());
         let (kind, id, turn) = (work.kind.name(), work.id, work.turn);
         write!(out, " {kind} {id} left [{}] {turn:?} {end}", left.join(", ")).unwrap();
     }

@@ -29,10 +29,10 @@ impl World {
         match open {
             Some((id, Stage::Ask)) if !is_calm && self.random.chance(600) => {
                 self.cutovers.approved.insert(id);
-                self.change_cutover(CutoverChange::Approve { id, reason });
+                self.change_cutover(CutoverChange::Approve { id, reason: reason.into() });
             }
             Some((id, _)) if !is_calm && self.random.chance(30) => {
-                self.change_cutover(CutoverChange::GiveUp { id, reason });
+                self.change_cutover(CutoverChange::GiveUp { id, reason: reason.into() });
             }
             None if !is_calm && self.random.chance(500) => self.begin_cutover(),
             _ => {}
@@ -62,7 +62,7 @@ impl World {
             1 => Depth::Rehearsal,
             _ => Depth::Whole,
         };
-        let begin = CutoverChange::Begin { goal, depth, reason: "because".to_owned() };
+        let begin = CutoverChange::Begin { goal, depth, reason: "because".into() };
         self.later(wait, Place::World, move |world| world.change_cutover(begin));
     }
 

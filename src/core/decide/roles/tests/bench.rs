@@ -238,8 +238,10 @@ impl Bench {
 
     pub fn open_fence(&mut self, kind: FenceKind) {
         let (seen, reason) = (self.role().epoch, "because".to_owned());
-        let reply =
-            self.apply(Command::Role(service(), RoleCommand::OpenFence { kind, seen, reason }));
+        let reply = self.apply(Command::Role(
+            service(),
+            RoleCommand::OpenFence { kind, seen, reason: reason.into() },
+        ));
         assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     }
 

@@ -6,6 +6,7 @@ use super::bench::*;
 use crate::command::{Command, RoleCommand};
 use crate::id::Revision;
 use crate::lease::skew::SkewVerdict;
+use crate::reason::Reason;
 use crate::role::observe::{Observation, Probe, Run};
 use crate::spec::Mode;
 use crate::time::WallMs;
@@ -78,7 +79,7 @@ fn news_and_changed_rows_end_a_rest_at_once() {
     assert!(!rests(&declared, 0));
 
     let mut paused = calm();
-    let reason = "by hand".to_owned();
+    let reason = Reason::from("by hand");
     paused.apply(Command::Role(service(), RoleCommand::SetPause { paused: true, reason }));
     assert!(!rests(&paused, 0));
 }

@@ -8,6 +8,7 @@ use crate::authz::{Principal, Role};
 use crate::command::{Command, Expect, RoleCommand, SessionCommand, SpecCommand};
 use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Staged, Way};
 use crate::id::Nonce;
+use crate::reason;
 use crate::reply::Reply;
 use crate::role::AgentStart;
 use crate::role::observe::Run;
@@ -88,7 +89,11 @@ impl Bench {
     }
 
     fn given_up(&self) -> String {
-        self.cutover().end.as_ref().map(|end| end.given_up.join("; ")).unwrap_or_default()
+        self.cutover()
+            .end
+            .as_ref()
+            .map(|end| reason!(several, reasons = end.given_up).to_string())
+            .unwrap_or_default()
     }
 
     fn serves(&self) -> bool {

@@ -17,6 +17,7 @@ use crate::decide::schedule::Schedule;
 use crate::drill::{Destination, Fault, Guards, Lost, Measured, Plan, Step, Targets};
 use crate::id::{Nonce, Revision};
 use crate::lease::skew::SkewVerdict;
+use crate::reason::Reason;
 use crate::reply::Reply;
 use crate::role::observe::Run;
 use crate::spec::{Mode, ServiceSpec, SyncScope};
@@ -149,7 +150,12 @@ impl Site {
     fn finish(&mut self) -> (Outcome, String) {
         for _ in 0..2_000 {
             if self.newest().stage == Stage::Over {
-                return self.newest().outcome.clone().unwrap();
+                return self
+                    .newest()
+                    .outcome
+                    .clone()
+                    .map(|(outcome, why)| (outcome, why.to_string()))
+                    .unwrap();
             }
             self.run(1_000);
         }
@@ -350,13 +356,13 @@ fn work_that_is_over_keeps_no_drill_from_starting() {
     let (kind, reason) = (crate::role::WorkKind::Reload, "why".to_owned());
     let begin = Command::Work(
         service(),
-        WorkCommand::Begin { kind, instances: [].into(), reason: reason.clone() },
+        WorkCommand::Begin { kind, instances: [].into(), reason: reason.clone().into() },
     );
     let work = site.bench.apply(begin).revision().unwrap();
-    site.bench.apply(Command::Work(service(), WorkCommand::End { work, reason }));
+    site.bench.apply(Command::Work(service(), WorkCommand::End { work, reason: reason.into() }));
     site.ask(plan(&[AWAY]), false);
     site.run(30_000);
-    assert_eq!(site.newest().outcome, Some((Outcome::Passed, String::new())));
+    assert_eq!(site.newest().outcome, Some((Outcome::Passed, Reason::NONE)));
 }
 
 #[test]

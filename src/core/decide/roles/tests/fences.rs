@@ -22,8 +22,10 @@ fn failing(mode: Mode, violation: OnViolation) -> Bench {
 fn answer(bench: &mut Bench, granted: bool) {
     let approval = bench.operation().approval.as_ref().unwrap().id;
     let (service, reason) = (service(), "yes".to_owned());
-    let reply = bench
-        .apply(Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason }));
+    let reply = bench.apply(Command::Role(
+        service,
+        RoleCommand::AnswerApproval { approval, granted, reason: reason.into() },
+    ));
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
 }
 
@@ -276,8 +278,10 @@ fn a_wish_for_whoever_cannot_be_primary_is_refused_and_nothing_is_fenced() {
     for (wished, why) in [("a", "a is the primary already"), ("d", "d is not declared")] {
         let kind = FenceKind::Failover { verdict: "operator".into(), to: Some(name(wished)) };
         let (seen, reason) = (bench.role().epoch, "a test".to_owned());
-        let reply =
-            bench.apply(Command::Role(service(), RoleCommand::OpenFence { kind, seen, reason }));
+        let reply = bench.apply(Command::Role(
+            service(),
+            RoleCommand::OpenFence { kind, seen, reason: reason.into() },
+        ));
         let Reply::Rejected(refused) = reply else { panic!("{wished}: {reply:?}") };
         assert!(refused.to_string().contains(why), "{refused}");
         assert!(bench.role().fence.is_none());

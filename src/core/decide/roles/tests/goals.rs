@@ -20,7 +20,7 @@ fn to_region(gone: &[&'static str]) -> Bench {
             kind: FenceKind::Switchover { to: Some(name("b")) },
             region: "us".to_owned(),
             seen: bench.role().epoch,
-            reason: "storm".to_owned(),
+            reason: "storm".into(),
         },
     ));
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
@@ -43,7 +43,10 @@ fn another_instance_of_the_region_reaches_the_goal() {
 fn a_role_that_goes_back_to_the_old_primary_is_a_miss() {
     let bench = to_region(&["b", "c"]);
     let miss = bench.operation().miss().unwrap();
-    assert_eq!((bench.holder(), miss.as_str()), ("a", "b was asked for, and the role went to a"));
+    assert_eq!(
+        (bench.holder(), &*miss.recorded()),
+        ("a", "b was asked for, and the role went to a")
+    );
 }
 
 #[test]

@@ -23,7 +23,7 @@ fn approve(bench: &mut Bench) {
     let (service, reason) = (service(), "yes".to_owned());
     let reply = bench.apply(Command::Role(
         service,
-        RoleCommand::AnswerApproval { approval, granted: true, reason },
+        RoleCommand::AnswerApproval { approval, granted: true, reason: reason.into() },
     ));
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
 }

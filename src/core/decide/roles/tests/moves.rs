@@ -18,8 +18,8 @@ fn begin(bench: &mut Bench, kind: MoveKind, region: &str, zone: &str) -> String 
     ))
 }
 
-fn end(bench: &Bench) -> Option<&str> {
-    bench.state.moves().values().last()?.end.as_deref()
+fn end(bench: &Bench) -> Option<String> {
+    bench.state.moves().values().last()?.end.as_ref().map(ToString::to_string)
 }
 
 #[test]
@@ -31,7 +31,10 @@ pub fn a_failover_avoids_a_closed_zone_until_the_failback() {
             assert_eq!(begin(&mut bench, MoveKind::Failback, "", "z1"), "");
         }
         bench.cut(&["a"], true, 3_000);
-        assert_eq!((bench.holder(), end(&bench)), (holder, Some("0 services have moved")));
+        assert_eq!(
+            (bench.holder(), end(&bench).as_deref()),
+            (holder, Some("0 services have moved"))
+        );
     }
 }
 
@@ -40,14 +43,14 @@ fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothin
     let mut bench = Bench::without_eu(|policy| policy.approvals.two_person = true);
     assert_eq!(begin(&mut bench, MoveKind::Planned, "eu", ""), "");
     bench.run(6_000);
-    assert_eq!(end(&bench), Some("0 services have moved, 1 stay where they are"));
+    assert_eq!(end(&bench).as_deref(), Some("0 services have moved, 1 stay where they are"));
     assert_eq!(begin(&mut bench, MoveKind::Forced, "eu", ""), "");
     bench.run(20_000);
     assert!(end(&bench).is_none() && bench.vote("ann", Say::Yes).contains("cannot approve"));
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     bench.run(1_000);
     assert_eq!(
-        (bench.holder(), end(&bench), bench.state.moves().len()),
+        (bench.holder(), end(&bench).as_deref(), bench.state.moves().len()),
         ("c", Some("1 services have moved"), 1)
     );
 }

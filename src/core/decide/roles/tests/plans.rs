@@ -13,8 +13,10 @@ const FIVE_MINUTES: u64 = 300_000;
 
 pub fn announce(bench: &mut Bench, to: Option<&str>) -> Revision {
     let (service, seen, reason) = (service(), bench.role().epoch, "upgrade".to_owned());
-    let command =
-        Command::Role(service, RoleCommand::PlanSwitchover { to: to.map(name), seen, reason });
+    let command = Command::Role(
+        service,
+        RoleCommand::PlanSwitchover { to: to.map(name), seen, reason: reason.into() },
+    );
     let reply = bench.apply(command);
     assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
     bench.role().operation.unwrap()

@@ -5,6 +5,7 @@ use super::plans::announce;
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Expect, RoleCommand, SpecCommand};
 use crate::id::InstanceName;
+use crate::reason::Reason;
 use crate::role::{CompleteProof, FenceKind, Phase, Proof};
 use crate::spec::{Mode, Scope, ServiceSpec, SyncScope};
 
@@ -141,8 +142,10 @@ pub fn the_primary_stays_in_its_regions() {
     // People cannot name it either.
     let kind = FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) };
     let (seen, reason) = (bench.role().epoch, "because".to_owned());
-    let reply =
-        bench.apply(Command::Role(service(), RoleCommand::OpenFence { kind, seen, reason }));
+    let reply = bench.apply(Command::Role(
+        service(),
+        RoleCommand::OpenFence { kind, seen, reason: reason.into() },
+    ));
     assert!(format!("{reply:?}").contains("may be in eu only"), "{reply:?}");
     bench.agents.get_mut("a").unwrap().cut = true;
     bench.run(60_000);
@@ -172,7 +175,7 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
     bench.says("a", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
     let begin = |bench: &mut Bench, to: &str| {
         let (service, to, seen) = (service(), Some(name(to)), bench.role().epoch);
-        let reason = "because".to_owned();
+        let reason = Reason::from("because");
         let reply =
             bench.apply(Command::Role(service, RoleCommand::PlanSwitchover { to, seen, reason }));
         let id = reply.revision().unwrap();

@@ -135,7 +135,10 @@ impl Fleet {
         let kind =
             self.state.operations()[&(service.clone(), role.operation.unwrap())].kind.clone();
         let (seen, reason) = (role.epoch, "so".to_owned());
-        self.apply(Command::Role(service.clone(), RoleCommand::OpenFence { kind, seen, reason }));
+        self.apply(Command::Role(
+            service.clone(),
+            RoleCommand::OpenFence { kind, seen, reason: reason.into() },
+        ));
         let fence = self.state.revision();
         for (one, proof) in [("a", Proof::Resigned), ("b", Proof::Recruited)] {
             let row = &role.instances[&name(one)];
@@ -205,8 +208,8 @@ impl Fleet {
         self.begun()
     }
 
-    fn end(&self) -> Option<&str> {
-        self.state.moves().values().last()?.end.as_deref()
+    fn end(&self) -> Option<String> {
+        self.state.moves().values().last()?.end.as_ref().map(ToString::to_string)
     }
 }
 
@@ -220,7 +223,7 @@ pub fn the_canary_moves_alone_and_the_others_follow_by_tier_within_the_bound() {
     assert_eq!(fleet.after(&["s1"]), ["s2"]);
     assert_eq!(fleet.after(&["s0", "s2"]), ["s3", "s4"]);
     assert_eq!(fleet.after(&["s3", "s4"]), NONE);
-    assert_eq!(fleet.end(), Some("6 services have moved"));
+    assert_eq!(fleet.end().as_deref(), Some("6 services have moved"));
 }
 
 #[test]
@@ -237,9 +240,12 @@ pub fn a_failure_lets_running_switchovers_end_and_begins_no_other() {
     assert_eq!(fleet.begun(), ["s5"]);
     assert_eq!(fleet.after(&["s5"]), ["s0", "s1"]);
     fleet.fail("s0");
-    assert_eq!((fleet.begun(), fleet.end()), (vec![], None));
+    assert_eq!((fleet.begun(), fleet.end().as_deref()), (vec![], None));
     assert_eq!(fleet.after(&["s1"]), NONE);
-    assert_eq!(fleet.end(), Some("s0 did not move; 2 services have moved, 3 were not begun"));
+    assert_eq!(
+        fleet.end().as_deref(),
+        Some("s0 did not move; 2 services have moved, 3 were not begun")
+    );
 }
 
 #[test]
@@ -248,5 +254,8 @@ fn a_canary_that_fails_ends_the_round() {
     assert_eq!(fleet.begun(), ["s5"]);
     fleet.fail("s5");
     assert_eq!(fleet.begun(), NONE);
-    assert_eq!(fleet.end(), Some("s5 did not move; 0 services have moved, 5 were not begun"));
+    assert_eq!(
+        fleet.end().as_deref(),
+        Some("s5 did not move; 0 services have moved, 5 were not begun")
+    );
 }

@@ -5,6 +5,7 @@ use super::plans::announce;
 use crate::command::{Command, RoleCommand};
 use crate::decide::facts::Routers;
 use crate::id::Revision;
+use crate::reason::Reason;
 use crate::role::{FenceKind, Phase};
 use crate::spec::{AwaitRouters, Mode, ServiceSpec};
 
@@ -82,7 +83,7 @@ fn with_nobody_who_follows_nothing_is_waited_for() {
 #[test]
 fn a_switchover_that_is_given_up_lets_routers_in_again() {
     let (mut bench, id) = prepared(100);
-    let reason = "no".to_owned();
+    let reason = Reason::from("no");
     bench.apply(Command::Role(service(), RoleCommand::CloseFence { fence: id, reason }));
     assert_eq!((bench.role().routes_open, bench.operation().phase), (true, Phase::GivenUp));
     bench.proposals();

@@ -16,7 +16,7 @@ fn dead(seen: &mut Observation) {
 
 fn pause(bench: &mut Bench, paused: bool) {
     let (service, reason) = (service(), "by hand".to_owned());
-    bench.apply(Command::Role(service, RoleCommand::SetPause { paused, reason }));
+    bench.apply(Command::Role(service, RoleCommand::SetPause { paused, reason: reason.into() }));
 }
 
 #[test]
@@ -90,7 +90,10 @@ fn a_dead_primary_that_nobody_can_follow_is_granted_again_if_it_does_not_help_it
     assert!(asked.without_out && asked.candidate == name("a"), "{asked:?}");
     let (service, reason) = (service(), "yes".to_owned());
     let (approval, granted) = (asked.id, true);
-    unseen.apply(Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason }));
+    unseen.apply(Command::Role(
+        service,
+        RoleCommand::AnswerApproval { approval, granted, reason: reason.into() },
+    ));
     unseen.decide_for(&["a"], 600);
     assert_eq!((unseen.proposals(), unseen.holder()), (vec!["GrantRole".to_owned()], "a"));
 }

@@ -89,7 +89,7 @@ fn the_renewals_of_a_dead_servers_agent_do_not_withdraw_the_question() {
     bench.agents.get_mut("a").unwrap().world.accepted = true;
     bench.run(1_000);
     assert_eq!(
-        (bench.operation().phase, bench.terms().withdrawn.as_str()),
+        (bench.operation().phase, &*bench.terms().withdrawn.recorded()),
         (Phase::GivenUp, "the primary is back")
     );
 }
