@@ -3,6 +3,7 @@
 //! A command names what it saw (a revision, a renewal number, an epoch), so that `apply` can judge
 //! it from the log alone. None carries a local clock; wall time is for people.
 
+mod approval;
 mod cluster;
 mod election;
 mod entry;
@@ -16,6 +17,7 @@ mod tests;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+pub use self::approval::ApprovalCommand;
 pub use self::cluster::{ClusterCommand, Refusal};
 pub use self::election::ElectionCommand;
 pub use self::entry::{ENTRY_VERSION, Entry, Request, Scope};
@@ -83,6 +85,9 @@ pub enum Command {
     /// A restore or an upgrade of a service.
     #[n(11)]
     Cutover(#[n(0)] ServiceName, #[n(1)] Box<CutoverChange>),
+    /// An approval request of any kind.
+    #[n(12)]
+    Approval(#[n(0)] ServiceName, #[n(1)] ApprovalCommand),
 }
 
 impl Command {
@@ -118,6 +123,7 @@ impl Command {
             Self::Drill(command) => command.level(),
             Self::Pair(..) => PAIRS_LEVEL,
             Self::Cutover(_, change) => change.level(),
+            Self::Approval(_, command) => command.level(),
         };
         u16::try_from(level).expect("feature levels are small")
     }
@@ -137,6 +143,7 @@ impl Command {
             Self::Drill(command) => command.attempt(),
             Self::Pair(_, change) => change.attempt(),
             Self::Cutover(_, change) => change.attempt(),
+            Self::Approval(_, command) => command.attempt(),
         }
     }
 
@@ -151,6 +158,7 @@ impl Command {
             | Self::Work(service, _)
             | Self::Move(MoveCommand::Step { service, .. })
             | Self::Pair(service, _)
+            | Self::Approval(service, _)
             | Self::Cutover(service, _) => Scope::Service(service.clone()),
             Self::Election(election, _) => Scope::Election(election.clone()),
             Self::Session(_) => Scope::Sessions,

@@ -3,10 +3,12 @@
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+use super::LossBound;
 use super::validate::Problems;
 use super::{LoweredSync, Policy, ServiceSpec, TooFewSync};
 use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES};
 use crate::reason;
+use crate::reason::{Field as _, Value};
 
 /// A shorter time would ask again faster than a person can read the question.
 const LEAST_EXPIRY_MS: u64 = 10_000;
@@ -48,6 +50,30 @@ impl Approvals {
 }
 
 impl Policy {
+    /// The value of a key that [`Self::weakened_by`] names.
+    pub fn value_of(&self, key: &str) -> Value {
+        let LossBound { max_ms, max_bytes, on_violation } = self.loss_bound;
+        match key {
+            "loss_bound" if max_bytes == LossBound::ANY_BYTES => {
+                reason!(loss_bound_in_ms, max_ms, on_violation).value()
+            }
+            "loss_bound" => reason!(loss_bound_in_both, max_ms, max_bytes, on_violation).value(),
+            "approvals.two_person" => self.approvals.two_person.value(),
+            "approvals.needed" => self.approvals.needed.value(),
+            "approvals.approvers" => reason!(targets, targets = self.approvals.approvers).value(),
+            "approvals.expire_ms" => self.approvals.expire_ms.value(),
+            "mode" => self.mode.value(),
+            "sync_standbys" => self.sync_standbys.value(),
+            "min_sync_standbys" => self.min_sync_standbys.value(),
+            "on_too_few_sync" => self.on_too_few_sync.value(),
+            "on_lowered_sync" => self.on_lowered_sync.value(),
+            "max_failover_scope" => self.max_failover_scope.value(),
+            "sync_scope" => self.placement.sync_scope.value(),
+            "hold_limit_ms" => self.placement.hold_limit_ms.value(),
+            _ => reason!(unknown).value(),
+        }
+    }
+
     /// The fields in which `new` can lose more than this policy, or asks fewer people.
     pub fn weakened_by(&self, new: &Self) -> Vec<&'static str> {
         let (was, now) = (&self.approvals, &new.approvals);

@@ -9,19 +9,23 @@ use std::collections::BTreeMap;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::describe::check_reason;
+use super::approvals::ballot;
+use super::describe::{check_reason, not_found};
 use super::journal::Draft;
-use super::role::question::admitted;
+use super::role::question::{Say, Terms, admitted};
+use super::role::row::Approval;
 use super::tables::Tables;
+use super::version::APPROVALS_LEVEL;
 use super::{State, service};
 use crate::authz::Principal;
-use crate::id::ServiceName;
+use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_APPROVERS, MAX_TEXT_BYTES};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::spec::{Policy, ServiceSpec};
+use crate::role::Loss;
+use crate::spec::{Approvals, Policy, ServiceSpec};
 use crate::time::WallMs;
 
 /// A yes to a change is not kept for a later emergency: it counts for a day.
@@ -36,6 +40,102 @@ pub struct Allowance {
     /// The people who allowed it, and when.
     #[n(1)]
     pub people: BTreeMap<String, WallMs>,
+    /// The approval request, from feature level 18 on. `people` is empty then.
+    #[serde(skip)]
+    #[n(2)]
+    pub approval: Option<Box<Approval>>,
+}
+
+impl Allowance {
+    pub(super) fn of(policy: Policy, approval: Approval) -> Self {
+        Self { policy, people: BTreeMap::new(), approval: Some(Box::new(approval)) }
+    }
+
+    /// The approvers whose yes counts now.
+    fn approvers(&self, rules: &Approvals, now: WallMs) -> Vec<&String> {
+        let Some(asked) = &self.approval else {
+            return self
+                .people
+                .iter()
+                .filter(|(_, at)| is_recent(**at, now))
+                .map(|(name, _)| name)
+                .collect();
+        };
+        let terms = asked
+            .terms
+            .iter()
+            .filter(|_| !asked.is_denied() && asked.why_stale(rules, now).is_none());
+        terms.flat_map(|terms| &terms.votes).map(|vote| &vote.by.name).collect()
+    }
+}
+
+/// A request without votes. It names the new values, because an approver may not have the file.
+pub(super) fn request(
+    name: &ServiceName,
+    (in_force, new): (&Policy, &Policy),
+    id: Revision,
+    now: WallMs,
+) -> Approval {
+    let change = |key| {
+        reason!(policy_key_changes, key, from = in_force.value_of(key), to = new.value_of(key))
+    };
+    let changes: Vec<_> = in_force.weakened_by(new).into_iter().map(change).collect();
+    let expires_at = Some(WallMs(now.0.saturating_add(LASTS_MS)));
+    Approval {
+        id,
+        candidate: InstanceName::parse(name.as_str()).expect("all names have the same rules"),
+        loss: Loss { ms: None, bytes: None },
+        without_out: false,
+        question: reason!(ask_policy, changes),
+        answer: None,
+        terms: Some(Box::new(Terms { expires_at, ..Terms::new(&in_force.approvals, now) })),
+    }
+}
+
+/// Counts a vote. The operator who applies the policy is not known yet, and `two_person` may discount that
+/// yes. So a request that is granted takes further ones.
+fn count(
+    draft: &Draft<'_>,
+    asked: &mut Approval,
+    rules: &Approvals,
+    say: Say,
+    reason: &Reason,
+) -> Result<Reason, Rejection> {
+    let expires_at = asked.terms.as_ref().and_then(|terms| terms.expires_at);
+    asked.answer.take_if(|answer| answer.granted);
+    let say = if say == Say::YesUnproven { Say::Yes } else { say };
+    let outcome = ballot::add(draft, asked, (rules, ("", "policy")), say, reason)?;
+    asked.terms.get_or_insert_default().expires_at = expires_at;
+    Ok(outcome)
+}
+
+/// A vote on the request of a service.
+pub(super) fn vote(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    say: Say,
+    reason: &Reason,
+) -> Result<Reply, Rejection> {
+    let service = service::open(draft, name)?;
+    let rules = &service.spec.policy.approvals;
+    let row = draft
+        .rows()
+        .allowances()
+        .get(name)
+        .and_then(|row| Some((row.policy.clone(), row.approval.clone()?)));
+    let (policy, mut asked) = row.ok_or_else(|| not_found("approval", name))?;
+    if let Some(why) = asked.why_stale(rules, draft.at) {
+        return Err(ballot::too_late(reason!(approval_void, id = asked.id, why)));
+    }
+    let outcome = count(draft, &mut asked, rules, say, reason)?;
+    draft.note(
+        "approval.answered",
+        name.as_str(),
+        reason,
+        reason!(about, subject = asked.id, why = outcome),
+    );
+    draft.set_allowance(name, Some(Allowance::of(policy, *asked)));
+    Ok(Reply::Done { revision: draft.revision })
 }
 
 impl State {
@@ -72,21 +172,33 @@ pub(super) fn allow(
         });
     }
     let known = draft.rows().allowances().get(&name).filter(|row| row.policy == policy);
-    let mut people = known.map(|row| row.people.clone()).unwrap_or_default();
-    people.retain(|_, at| is_recent(*at, draft.at));
-    people.insert(draft.by.name.clone(), draft.at);
-    if people.len() > MAX_APPROVERS {
-        return Err(Rejection::Quota {
-            what: reason!(limit_approvers),
-            limit: MAX_APPROVERS as u64,
-        });
-    }
-    draft.set_allowance(&name, Some(Allowance { policy, people }));
+    let (rules, by) = (&old.spec.policy.approvals, &draft.by.name);
+    let row = if draft.level() >= APPROVALS_LEVEL {
+        // A request that holds only this person's yes begins anew, and counts for a whole day again.
+        let joined =
+            known.filter(|row| row.approvers(rules, draft.at).iter().any(|name| *name != by));
+        let new = || request(&name, (&old.spec.policy, &policy), draft.revision, draft.at);
+        let mut asked = joined.and_then(|row| row.approval.as_deref().cloned()).unwrap_or_else(new);
+        count(draft, &mut asked, rules, Say::Yes, reason)?;
+        Allowance::of(policy, asked)
+    } else {
+        let mut people = known.map(|row| row.people.clone()).unwrap_or_default();
+        people.retain(|_, at| is_recent(*at, draft.at));
+        people.insert(by.clone(), draft.at);
+        if people.len() > MAX_APPROVERS {
+            return Err(Rejection::Quota {
+                what: reason!(limit_approvers),
+                limit: MAX_APPROVERS as u64,
+            });
+        }
+        Allowance { policy, people, approval: None }
+    };
+    draft.set_allowance(&name, Some(row));
     draft.note("policy.allowed", name.as_str(), reason, reason!(policy_change, keys = weaker));
     Ok(Reply::Done { revision: draft.revision })
 }
 
-fn is_recent(at: WallMs, now: WallMs) -> bool {
+pub(super) fn is_recent(at: WallMs, now: WallMs) -> bool {
     now.0.saturating_sub(at.0) < LASTS_MS
 }
 
@@ -105,11 +217,9 @@ pub(super) fn check(
         return Ok(());
     };
     let row = rows.allowances().get(&spec.name).filter(|row| row.policy == spec.policy);
-    let people = row.into_iter().flat_map(|row| &row.people);
-    let counts = |(name, at): &(&String, &WallMs)| {
-        is_recent(**at, now) && !(rules.two_person && **name == by.name)
-    };
-    let (have, need) = (people.filter(counts).count(), rules.needed);
+    let people = row.map(|row| row.approvers(rules, now)).unwrap_or_default();
+    let counts = |name: &&String| !(rules.two_person && **name == by.name);
+    let (have, need) = (people.into_iter().filter(counts).count(), rules.needed);
     if have >= need as usize {
         return Ok(());
     }

@@ -217,7 +217,7 @@ impl State {
     /// An entry that was refused before its envelope was read, so its sender is unknown.
     fn refused_unread(&self, refused: Rejection) -> Outcome {
         let mut journal = Journal::default();
-        let note = refusals::note("unknown", "entry", "unreadable", "", &outcome_of(&refused));
+        let note = refusals::note("unknown", "entry", "unreadable", "", outcome_of(&refused));
         journal.refused.push((note, refused.rule().to_owned(), 1));
         Outcome { at: self.at, reply: Reply::Rejected(refused), journal }
     }
@@ -285,7 +285,7 @@ fn refuse(
         || matches!(refused, Rejection::SerialStale { .. });
     if !normal {
         let who = entry.by.to_string();
-        let note = refusals::note(&who, attempt, resource, "", &outcome_of(&refused));
+        let note = refusals::note(&who, attempt, resource, "", outcome_of(&refused));
         journal.refused.push((note, refused.rule().to_owned(), 1));
     }
     Outcome { at: entry.at, reply: Reply::Rejected(refused), journal }

@@ -98,6 +98,17 @@ pub(super) fn check_expect(
     }
 }
 
+/// A reason whose recorded sentence has more than `most` bytes is kept as the beginning of that sentence.
+pub(super) fn clipped(reason: Reason, most: usize) -> Reason {
+    let text = reason.recorded();
+    if text.len() > most { clip(&text, most).into() } else { reason }
+}
+
+/// [`check_text`] for a reason, by its recorded sentence.
+pub(super) fn check_reason(field: &str, reason: &Reason, most: usize) -> Result<(), Rejection> {
+    check_text(field, &reason.recorded(), most)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -108,15 +119,4 @@ mod tests {
         assert_eq!(clip("äöü", 3), "ä");
         assert_eq!(clip("äöü", 1), "");
     }
-}
-
-/// A reason whose recorded sentence has more than `most` bytes is kept as the beginning of that sentence.
-pub(super) fn clipped(reason: Reason, most: usize) -> Reason {
-    let text = reason.recorded();
-    if text.len() > most { clip(&text, most).into() } else { reason }
-}
-
-/// [`check_text`] for a reason, by its recorded sentence.
-pub(super) fn check_reason(field: &str, reason: &Reason, most: usize) -> Result<(), Rejection> {
-    check_text(field, &reason.recorded(), most)
 }

@@ -21,6 +21,12 @@ use crate::timing::TtlAsk;
 type Handled = Result<Reply, Rejection>;
 
 pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Handled {
+    let reply = handle(draft, command)?;
+    super::operations::track(draft);
+    Ok(reply)
+}
+
+fn handle(draft: &mut Draft<'_>, command: Command) -> Handled {
     match command {
         Command::Cluster(command) => of_cluster(draft, command),
         Command::Session(command) => of_session(draft, command),
@@ -34,6 +40,7 @@ pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Handled {
         Command::Drill(command) => of_drill(draft, command),
         Command::Pair(name, change) => pair::run(draft, &name, *change),
         Command::Cutover(name, change) => cutover::run(draft, &name, *change),
+        Command::Approval(name, command) => super::approvals::run(draft, &name, command),
     }
 }
 

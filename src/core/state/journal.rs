@@ -164,6 +164,17 @@ impl<'a> Draft<'a> {
         self.tables
     }
 
+    /// The rows that this entry has written, as they were before it.
+    pub fn touched(&self) -> &Touched {
+        &self.journal.rows
+    }
+
+    /// The reason in the entry's last audit record.
+    pub fn why(&self) -> &Reason {
+        static NONE: Reason = Reason::NONE;
+        self.journal.notes.last().map_or(&NONE, |note| &note.why)
+    }
+
     /// The epoch of everything this entry grants.
     pub fn epoch(&self) -> Epoch {
         let incarnation = self.tables.cluster().incarnation.counter;

@@ -18,6 +18,7 @@
 //!   way to write rows, and to undo a write.
 //! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`], [`election`]: a row each, and its
 //!   handlers.
+//! - [`operations`] one record for each operation of any kind; [`approvals`] the approval requests of any kind.
 //! - `apply` the way of one entry, and `dispatch` the handler of each command; [`invariants`] what must be
 //!   true after it; `hash` the rolling hash.
 //! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.
@@ -27,6 +28,7 @@
 pub mod allowance;
 pub mod annex;
 mod apply;
+pub mod approvals;
 pub mod audit;
 pub mod cluster;
 pub mod cutover;
@@ -42,6 +44,7 @@ mod journal;
 pub mod legacy;
 pub mod moves;
 pub(crate) mod numbered;
+pub mod operations;
 pub mod pair;
 pub mod partition;
 pub mod recovery;

@@ -241,7 +241,7 @@ pub(super) fn begin(draft: &mut Draft<'_>, wish: Wish) -> Result<Reply, Rejectio
     }
     let (id, skipped) = same.map_or((round, BTreeSet::new()), |(id, row)| (id, row.skipped));
     let outcome = reason!(move_begun, id, state = if closes { "closed" } else { "open" });
-    draft.note("move.begun", &wish.area.to_string(), &wish.marked_reason(), &outcome);
+    draft.note("move.begun", &wish.area.to_string(), wish.marked_reason(), &outcome);
     let (by, at, begun) = (draft.by.to_string(), draft.at, BTreeMap::new());
     draft.set_move(&id, Some(Move { wish, by, at, round, begun, skipped, end: None, closes }));
     Ok(Reply::Done { revision: id })

@@ -51,6 +51,8 @@ tables! {
     20 cutovers, set_cutover: ServiceName => super::cutover::row::Cutover;
     /// The levels of agents, and the goals of operations.
     21 annexes, set_annex: ServiceName => super::annex::Annex;
+    /// The operations of all kinds, from feature level 18 on. [`State::all_operations`] has them at each level.
+    22 operation_records, set_operation_record: super::operations::RecordKey => super::operations::OperationRecord;
     /// Elections.
     3 elections, set_election_without_index: ElectionName => super::election::Election;
 }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use regent_core::command::{ClusterCommand, Command, Entry};
-use regent_core::effect::Applied;
+use regent_core::effect::{Applied, Change};
 use regent_core::state::State;
 use regent_core::state::version::NUMBERED_LEVEL;
 
@@ -32,6 +32,17 @@ fn apply(state: &mut State, most: u32, bytes: &[u8]) -> Applied {
     state.apply(revision, &entry.encode())
 }
 
+/// Only the numbered encoding has room for the approval request of a cutover.
+fn changes(applied: &Applied) -> Vec<Change> {
+    let mut changes = applied.changes.clone();
+    for change in &mut changes {
+        if let Change::Cutover(_, Some(row)) = change {
+            std::sync::Arc::make_mut(row).approval = None;
+        }
+    }
+    changes
+}
+
 #[test]
 fn recorded_logs_give_the_same_decisions_in_both_encodings() {
     let mut numbered_count = 0;
@@ -44,15 +55,13 @@ fn recorded_logs_give_the_same_decisions_in_both_encodings() {
             let new = apply(&mut numbered, NUMBERED_LEVEL, &bytes);
             let place = format!("{profile}, seed {seed}, revision {}", new.revision);
             assert_eq!(
-                (&old.reply, &old.changes, &old.clocks),
-                (&new.reply, &new.changes, &new.clocks),
+                (&old.reply, &changes(&old), &old.clocks),
+                (&new.reply, &changes(&new), &new.clocks),
                 "{place}"
             );
             let records = |applied: &Applied| -> Vec<_> {
                 let records = applied.audit.iter().filter(|it| it.what != "cluster.feature_level");
-                records
-                    .map(|it| [it.what.clone(), it.why.to_string(), it.outcome.to_string()])
-                    .collect()
+                records.map(|it| (it.what.clone(), it.why.clone(), it.outcome.clone())).collect()
             };
             assert_eq!(records(&old), records(&new), "{place}");
             numbered_count += usize::from(numbered.level() == NUMBERED_LEVEL);

@@ -2,7 +2,7 @@
 //! not all instances come back from their swap.
 
 use super::{Action, Look};
-use crate::command::Command;
+use crate::command::{ApprovalCommand, Command};
 use crate::cutover::Stage;
 use crate::id::InstanceName;
 use crate::reason;
@@ -46,6 +46,17 @@ impl Look<'_> {
         if let Some(reason) = row.broken_by(self.role).or(silent).or(deaf) {
             let text = format!("cutover {} is given up: {reason}", row.id);
             return Some(self.change(CutoverChange::GiveUp { id: row.id, reason }, text));
+        }
+        if let Some(asked) = row.binding_approval()
+            && let Some(why) = asked.why_stale(&self.spec.policy.approvals, self.view.wall)
+            && self.role.fence.is_none()
+        {
+            let text = format!(
+                "cutover {}: approval {} is void, and is asked again: {why}",
+                row.id, asked.id
+            );
+            let again = ApprovalCommand::AskAgain { approval: asked.id };
+            return Some(Action::Do(Command::Approval(self.name.clone(), again), text));
         }
         if !row.stops_writes() {
             return None;

@@ -3,6 +3,7 @@
 
 mod abroad;
 mod answers;
+mod approvals;
 mod barred;
 mod bench;
 mod calm;
@@ -15,6 +16,7 @@ mod lives;
 mod losses;
 mod moves;
 mod mutants;
+mod operations;
 mod outs;
 mod plans;
 mod promotions;

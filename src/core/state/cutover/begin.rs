@@ -73,6 +73,7 @@ pub(super) fn begin(
         approvers: BTreeSet::new(),
         kept,
         end: None,
+        approval: None,
     };
     if is_restore && depth == Depth::Whole {
         roles::set_timeline_aside(draft, name, row.timeline);

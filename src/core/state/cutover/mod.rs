@@ -4,6 +4,7 @@
 //! It must never enter `Swap` before each instance has reported its server as stopped, and never give up
 //! after that.
 
+pub(super) mod approval;
 mod begin;
 pub mod row;
 
@@ -15,13 +16,12 @@ use serde::{Deserialize, Serialize};
 use self::row::{Cutover, End, Kept};
 use super::describe::{check_reason, clip, clipped, invalid, not_found};
 use super::journal::Draft;
-use super::role::question::admitted;
 use super::role::{self, by_cluster, cutover as roles};
 use super::service::Service;
 use super::version::{ANNEX_LEVEL, CUTOVERS_LEVEL};
 use crate::cutover::{CutoverReport, Depth, Goal, History, Said, Stage, Staged};
 use crate::id::{InstanceName, Revision, ServiceName};
-use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES, MAX_TEXT_BYTES};
+use crate::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
@@ -278,37 +278,11 @@ impl<'d, 'a> Run<'d, 'a> {
         self.row.progress.insert(instance, clip(text, MAX_TEXT_BYTES).to_owned());
     }
 
-    /// R5: the people who guard the policy also allow a loss by a cutover, once they can read what it is.
-    fn approve(mut self, reason: &Reason) -> Result<Reply, Rejection> {
-        check_reason("reason", reason, MAX_TEXT_BYTES)?;
-        let (rules, by) = (&self.service.spec.policy.approvals, self.draft.by);
-        if !self.row.is_open() || self.row.stage != Stage::Ask {
-            let problem = reason!(cutover_needs_no_approver, cutover = self.row.id);
-            return Err(invalid("id", problem, reason!(fix_see_cutover)));
-        }
-        admitted(rules, by)?;
-        if rules.two_person && self.row.by.split_once('/').is_some_and(|(_, it)| it == by.name) {
-            let problem = reason!(is_requester, name = by.name);
-            return Err(invalid(
-                "policy.approvals.two_person",
-                problem,
-                reason!(fix_other_approver),
-            ));
-        }
-        if self.row.approvers.len() < MAX_APPROVERS {
-            self.row.approvers.insert(by.name.clone());
-        }
-        self.note("cutover.approved", reason);
-        self.go_on();
-        Ok(self.save())
-    }
-
     /// Enters each stage that waits for nothing more.
     fn go_on(&mut self) {
         let service = self.service.clone();
         while self.row.is_open() && self.row.due.is_empty() {
-            let needed = service.spec.policy.approvals.needed as usize;
-            if self.row.stage == Stage::Ask && self.row.approvers.len() < needed {
+            if self.waits_for_approvers() {
                 return;
             }
             match (self.row.next_stage(&service.spec), self.broken()) {

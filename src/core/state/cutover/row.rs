@@ -9,9 +9,12 @@ use crate::cutover::{CutoverOrder, Depth, Goal, Stage, Staged, Way};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
+use crate::role::Loss;
+use crate::spec::Approvals;
 use crate::spec::ServiceSpec;
 use crate::state::role::judge::electable;
-use crate::state::role::row::ServiceRole;
+use crate::state::role::question::Terms;
+use crate::state::role::row::{Approval, ServiceRole};
 use crate::time::WallMs;
 
 /// One cutover.
@@ -71,6 +74,10 @@ pub struct Cutover {
     /// How it ended; `None`: it goes on.
     #[n(17)]
     pub end: Option<End>,
+    /// Its newest approval request, from feature level 18 on. `approvers` repeats the names of its votes.
+    #[serde(skip)]
+    #[n(18)]
+    pub approval: Option<Box<Approval>>,
 }
 
 /// The data that a cutover has put aside.
@@ -99,6 +106,31 @@ pub struct End {
 }
 
 impl Cutover {
+    /// The approval request while it holds the cutover up, or could: until the next stage destroys data.
+    pub fn binding_approval(&self) -> Option<&Approval> {
+        self.approval
+            .as_deref()
+            .filter(|_| self.is_open() && matches!(self.stage, Stage::Ask | Stage::Ready))
+    }
+
+    /// A request without votes. The notes have the loss that the agents found.
+    pub(in crate::state) fn request(
+        &self,
+        id: Revision,
+        rules: &Approvals,
+        now: WallMs,
+    ) -> Approval {
+        Approval {
+            id,
+            candidate: self.builder.clone(),
+            loss: Loss { ms: None, bytes: None },
+            without_out: false,
+            question: reason!(ask_cutover, goal = self.title()),
+            answer: None,
+            terms: Some(Box::new(Terms::new(rules, now))),
+        }
+    }
+
     /// Whether it goes on.
     pub fn is_open(&self) -> bool {
         self.end.is_none()

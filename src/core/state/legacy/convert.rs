@@ -4,7 +4,10 @@
 //! that entry too, and must end with the same hash.
 
 use super::snapshot;
+use super::yeses::{of_allowance, of_cutover};
 use crate::state::State;
+use crate::state::allowance::Allowance;
+use crate::state::cutover::row::Cutover;
 use crate::state::version::NUMBERED_LEVEL;
 
 /// Call it with a state that was last written in a positional format.
@@ -13,6 +16,18 @@ pub(in crate::state) fn if_due(state: &mut State) {
         return;
     }
     keep_sentences(state);
+    let (revision, now, tables) = (state.revision, state.at, &mut state.tables);
+    tables.operation_records = tables.all_told().collect();
+    let rules = |name| tables.services.get(name).map(|row| &row.spec.policy);
+    let cutovers = tables.cutovers.iter().map(|(name, row)| {
+        let approval = rules(name).and_then(|policy| of_cutover(row, &policy.approvals, now));
+        (name.clone(), Cutover { approval: approval.map(Box::new), ..Cutover::clone(row) })
+    });
+    let allowances = tables.allowances.iter().filter_map(|(name, row)| {
+        let approval = of_allowance(name, row, rules(name)?, (revision, now))?;
+        Some((name.clone(), Allowance::of(row.policy.clone(), approval)))
+    });
+    (tables.cutovers, tables.allowances) = (cutovers.collect(), allowances.collect());
 }
 
 /// One replica holds a code where another, which has read a snapshot, holds its sentence. The numbered

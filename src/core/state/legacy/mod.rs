@@ -10,6 +10,7 @@ pub(crate) mod policy;
 pub(crate) mod report;
 pub(crate) mod sentences;
 pub(in crate::state) mod snapshot;
+pub(in crate::state) mod yeses;
 
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;

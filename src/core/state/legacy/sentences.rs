@@ -3,6 +3,7 @@
 //! No line of these files may change, and none may be added: `reason/english.txt` has today's wording.
 
 use crate::reason::Reason;
+use crate::state::operations::OperationOutcome;
 use crate::state::version::UPKEEP_LEVEL;
 
 /// Lines of the form `code = "template"`.
@@ -21,5 +22,16 @@ pub(in crate::state) fn at_level(level: u32, reason: Reason) -> Reason {
         Some("commits_may_be_unprotected") => "its commits may wait for nobody".into(),
         Some("commits_were_unprotected") => "commits waited for nobody".into(),
         _ => reason,
+    }
+}
+
+/// How a move ended. A row from below level 18 says that in its sentence only.
+pub(in crate::state) fn outcome_of_move(end: &Reason) -> OperationOutcome {
+    if end.contains("gave it up") || end.contains("was ended by") {
+        OperationOutcome::Aborted
+    } else if end.recorded().ends_with("services have moved") {
+        OperationOutcome::Done
+    } else {
+        OperationOutcome::Missed
     }
 }

@@ -71,7 +71,7 @@ pub enum PairChange {
         #[n(2)]
         reason: Reason,
     },
-    /// The leader ends a hand-over before its assignment.
+    /// The leader or an operator ends a hand-over before its assignment.
     #[n(4)]
     GiveUp {
         #[n(0)]
@@ -172,7 +172,9 @@ pub(super) fn run(
             hand_over::open(draft, row, &partition, side(&was, &to)?, &reason)?;
         }
         PairChange::GiveUp { hand_over, reason } => {
-            super::role::by_cluster(draft)?;
+            if draft.level() < super::version::OPERATIONS_LEVEL {
+                super::role::by_cluster(draft)?;
+            }
             if row.moving().is_some_and(|open| open.id == hand_over) {
                 hand_over::give_up(draft, row, &reason);
             }

@@ -15,12 +15,13 @@ use crate::role::{FenceKind, HolderInstant, Loss};
 use crate::site::{Beat, Heard, Side, Stream};
 use crate::spec::Approvals;
 use crate::state::State;
+use crate::state::approvals::ballot;
 use crate::state::describe::not_found;
 use crate::state::journal::Draft;
 use crate::state::role::judge::Case;
 use crate::state::role::question::{Say, Terms};
 use crate::state::role::row::Approval;
-use crate::state::role::{self, vote};
+use crate::state::role::{self};
 use crate::state::tables::Tables;
 use crate::time::{Micros, WallMs};
 use crate::timing::TtlAsk;
@@ -202,7 +203,7 @@ pub(super) fn vote(
 ) -> Result<(), Rejection> {
     let mut open = undecided(draft, pair, id)?;
     let site = pair.spec.sites[open.lost].clone();
-    let outcome = vote::add(
+    let outcome = ballot::add(
         draft,
         &mut open.asked,
         (&rules(draft.rows(), &site), (&open.by, "takeover")),

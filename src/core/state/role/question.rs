@@ -150,7 +150,7 @@ impl Terms {
         terms
     }
 
-    pub(super) fn counts_from(&mut self, now: WallMs) {
+    pub(in crate::state) fn counts_from(&mut self, now: WallMs) {
         let ms = self.rules.expire_ms;
         self.expires_at = (ms > 0).then(|| WallMs(now.0.saturating_add(ms)));
     }

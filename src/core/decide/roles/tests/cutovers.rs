@@ -19,7 +19,7 @@ use crate::state::cutover::row::Cutover;
 const UPGRADE: Goal = Goal::Upgrade { version: 18, way: Way::Physical };
 const ALL: [&str; 3] = ["a", "b", "c"];
 
-fn restore() -> Goal {
+pub(super) fn restore() -> Goal {
     Goal::Restore { of: service(), to: None, delayed: None }
 }
 
@@ -28,15 +28,15 @@ fn agent(who: &str) -> Principal {
 }
 
 impl Bench {
-    fn cutover(&self) -> &Cutover {
+    pub(super) fn cutover(&self) -> &Cutover {
         &self.state.cutovers()[&service()]
     }
 
-    fn change(&mut self, by: &Principal, change: CutoverChange) -> Reply {
+    pub(super) fn change(&mut self, by: &Principal, change: CutoverChange) -> Reply {
         self.apply_as(by, Command::Cutover(service(), Box::new(change)))
     }
 
-    fn begin(&mut self, goal: Goal, depth: Depth) -> Reply {
+    pub(super) fn begin(&mut self, goal: Goal, depth: Depth) -> Reply {
         let begin = CutoverChange::Begin { goal, depth, reason: "why".into() };
         self.change(&Principal::new(Role::Operator, "ann"), begin)
     }
@@ -68,7 +68,7 @@ impl Bench {
         }
     }
 
-    fn go(&mut self, ms: u64, until: impl Fn(&Cutover) -> bool) {
+    pub(super) fn go(&mut self, ms: u64, until: impl Fn(&Cutover) -> bool) {
         for who in ALL.into_iter().cycle().take(3 * (ms / TICK) as usize) {
             if until(self.cutover()) {
                 return;
@@ -88,7 +88,7 @@ impl Bench {
         bench
     }
 
-    fn given_up(&self) -> String {
+    pub(super) fn given_up(&self) -> String {
         self.cutover()
             .end
             .as_ref()
@@ -96,12 +96,12 @@ impl Bench {
             .unwrap_or_default()
     }
 
-    fn serves(&self) -> bool {
+    pub(super) fn serves(&self) -> bool {
         self.role().routes_open && self.agents.get(self.holder()).is_some_and(|sim| sim.world.open)
     }
 }
 
-fn is_refused(reply: &Reply, why: &str) -> bool {
+pub(super) fn is_refused(reply: &Reply, why: &str) -> bool {
     matches!(reply, Reply::Rejected(refused) if refused.to_string().contains(why))
 }
 
@@ -225,7 +225,7 @@ fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
         let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
         let reply = bench.change(&Principal::new(Role::Approver, person), approve);
         assert_eq!(
-            (is_refused(&reply, "has asked for it"), bench.cutover().stage),
+            (is_refused(&reply, "asked for this restore"), bench.cutover().stage),
             (person == "ann", stage)
         );
     }

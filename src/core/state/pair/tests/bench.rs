@@ -132,7 +132,11 @@ impl Bench {
 
     /// Both sites have a primary, and the log waits for their records.
     pub fn surveying() -> Self {
-        let mut bench = Self::undeclared();
+        Self::surveying_at(FEATURE_LEVEL)
+    }
+
+    fn surveying_at(level: u32) -> Self {
+        let mut bench = Self::at_level(level);
         done(bench.declare(shop()));
         Side::BOTH.into_iter().for_each(|side| bench.adopt(side));
         bench
@@ -140,7 +144,11 @@ impl Bench {
 
     /// Each partition is open at its home, and both streams flow.
     pub fn calm() -> Self {
-        let mut bench = Self::surveying();
+        Self::calm_at(FEATURE_LEVEL)
+    }
+
+    pub fn calm_at(level: u32) -> Self {
+        let mut bench = Self::surveying_at(level);
         for side in Side::BOTH {
             done(
                 bench.report(side, Fact::Surveyed(Survey { is_whole: true, ..Survey::default() })),

@@ -168,9 +168,22 @@ fn the_leader_gives_a_hand_over_up_as_soon_as_a_site_is_fenced() {
 }
 
 #[test]
-fn only_the_cluster_gives_a_hand_over_up() {
-    let mut bench = Bench::shutting();
+fn below_the_level_of_operations_only_the_cluster_gives_a_hand_over_up() {
+    let mut bench = Bench::calm_at(crate::state::version::OPERATIONS_LEVEL - 1);
+    done(bench.ask_to_move("emea", US));
     let hand_over = bench.pair().moving().unwrap().id;
     refused(bench.change(PairChange::GiveUp { hand_over, reason: "a test".into() }), "");
     assert!(bench.pair().moving().is_some());
+}
+
+#[test]
+fn the_record_of_a_hand_over_has_its_requester_and_an_operator_can_abort_it() {
+    let mut bench = Bench::shutting();
+    let (key, record) = bench.state.operation_records().last_key_value().unwrap();
+    assert_eq!((record.kind.as_str(), record.stage()), ("hand-over", "shuts"));
+    assert!(!record.by.is_empty() && !record.reason.is_empty(), "{record:?}");
+    let abort = bench.state.abort_command(key.clone(), record.family, "too slow".into()).unwrap();
+    done(bench.apply_as(&super::bench::person("ann"), abort));
+    is_given_up(&bench, "too slow");
+    assert_eq!(bench.state.operation_records().values().last().unwrap().stage(), "given-up");
 }

@@ -1,0 +1,201 @@
+//! Approval requests of cutovers and of weaker policies, and their conversion at feature level 18.
+
+use regent_formats::Format;
+
+use super::bench::*;
+use super::cutovers::{is_refused, restore};
+use crate::authz::{Principal, Role};
+use crate::command::{ApprovalCommand, ClusterCommand, Command, Expect, SpecCommand};
+use crate::cutover::{Depth, Stage};
+use crate::id::Revision;
+use crate::reply::Reply;
+use crate::spec::{Approvals, Mode, ServiceSpec};
+use crate::state::State;
+use crate::state::cutover::CutoverChange;
+use crate::state::role::question::Say;
+use crate::state::version::APPROVALS_LEVEL;
+
+const EXPIRE_MS: u64 = 20_000;
+
+fn guarded() -> ServiceSpec {
+    let mut spec = spec(Mode::Quorum);
+    spec.policy.approvals =
+        Approvals { needed: 2, two_person: true, expire_ms: EXPIRE_MS, ..Approvals::default() };
+    spec
+}
+
+fn weaker() -> Box<ServiceSpec> {
+    let mut spec = guarded();
+    spec.policy.approvals.needed = 1;
+    Box::new(spec)
+}
+
+fn approver(name: &str) -> Principal {
+    Principal::new(Role::Approver, name)
+}
+
+impl Bench {
+    fn restore_asks(level: u32) -> Self {
+        let mut bench = Self::established_at(guarded(), level);
+        bench.begin(restore(), Depth::Whole);
+        bench.go(5_000, |row| row.stage == Stage::Ask);
+        bench
+    }
+
+    /// The kind, the id and the number of votes of each open request.
+    fn open_requests(&self) -> Vec<(&'static str, Revision, usize)> {
+        let open = self.state.approval_requests().filter(|it| it.is_open);
+        open.map(|it| (it.kind, it.approval.id, it.approval.terms.as_ref().unwrap().votes.len()))
+            .collect()
+    }
+
+    fn cast(&mut self, person: &str, approval: Revision, say: Say) -> Reply {
+        let vote = ApprovalCommand::Vote { approval, say, reason: "read".into() };
+        self.apply_as(&approver(person), Command::Approval(service(), vote))
+    }
+
+    fn allow_weaker(&mut self, person: &str) {
+        let allow = SpecCommand::AllowPolicy { spec: weaker(), reason: "read".into() };
+        assert!(self.apply_as(&approver(person), Command::Spec(allow)).revision().is_some());
+    }
+
+    fn apply_weaker(&mut self, person: &str) -> Reply {
+        let put = SpecCommand::Put { spec: weaker(), expect: Expect::Any, settings: None };
+        self.apply_as(&Principal::new(Role::Operator, person), Command::Spec(put))
+    }
+
+    pub(super) fn raise_level(&mut self) {
+        self.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: APPROVALS_LEVEL }));
+    }
+}
+
+#[test]
+fn the_request_of_a_restore_expires_and_is_asked_again_without_its_votes() {
+    let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
+    let [("restore", first, 0)] = bench.open_requests()[..] else { panic!("no request") };
+    bench.cast("bob", first, Say::Yes);
+    bench.go(EXPIRE_MS + 1_000, |_| false);
+    let [("restore", second, 0)] = bench.open_requests()[..] else { panic!("{:?}", bench.lines) };
+    assert!(is_refused(&bench.cast("cy", first, Say::Yes), "it has expired"));
+    bench.cast("cy", second, Say::Yes);
+    assert_eq!(bench.cutover().stage, Stage::Ask);
+    bench.cast("bob", second, Say::Yes);
+    bench.go(9_000, |row| !row.is_open());
+    assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), Stage::Swap));
+}
+
+#[test]
+fn a_yes_that_expires_or_is_withdrawn_before_the_stop_stops_no_server() {
+    for withdraws in [false, true] {
+        let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
+        let id = bench.open_requests()[0].1;
+        bench.cast("bob", id, Say::Yes);
+        bench.cast("cy", id, Say::Yes);
+        assert_eq!((bench.cutover().stage, bench.open_requests()), (Stage::Ready, vec![]));
+        if withdraws {
+            bench.cast("cy", id, Say::Withdraw);
+        } else {
+            bench.run(EXPIRE_MS + 1_000);
+        }
+        bench.go(3_000, |_| false);
+        assert!(bench.cutover().stage == Stage::Ready && bench.serves());
+
+        let id = bench.open_requests()[0].1;
+        bench.cast("bob", id, Say::Yes);
+        bench.cast("cy", id, Say::Yes);
+        assert_eq!(bench.cutover().stage, Stage::Stop);
+        assert!(is_refused(&bench.cast("cy", id, Say::Withdraw), "waits for no approver"));
+    }
+}
+
+#[test]
+fn a_denial_aborts_the_restore() {
+    let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
+    bench.cast("bob", bench.open_requests()[0].1, Say::No);
+    assert_eq!(bench.given_up(), "approver/bob denied it: read");
+    assert!(bench.open_requests().is_empty() && bench.serves());
+}
+
+#[test]
+fn a_weaker_policy_is_a_request_that_names_its_values() {
+    let mut bench = Bench::established(guarded());
+    bench.allow_weaker("bob");
+    let [("policy", id, 1)] = bench.open_requests()[..] else { panic!("no request") };
+    let question = bench.state.approval_requests().next().unwrap().approval.question.to_string();
+    assert_eq!(question, "allow a weaker policy? approvals.needed from 2 to 1");
+    bench.run(EXPIRE_MS + 1_000);
+    bench.cast("cy", id, Say::Yes);
+    assert!(bench.open_requests().is_empty());
+    assert!(is_refused(&bench.apply_weaker("cy"), "1 of 2"));
+    bench.cast("dee", id, Say::Yes);
+    assert!(bench.apply_weaker("cy").revision().is_some());
+}
+
+#[test]
+fn a_denied_policy_cannot_be_applied_and_its_next_request_has_none_of_its_votes() {
+    let mut bench = Bench::established(guarded());
+    bench.allow_weaker("bob");
+    let id = bench.open_requests()[0].1;
+    bench.allow_weaker("cy");
+    bench.cast("dee", id, Say::No);
+    assert!(is_refused(&bench.apply_weaker("ann"), "0 of 2"));
+    bench.allow_weaker("bob");
+    assert!(matches!(bench.open_requests()[..], [("policy", next, 1)] if next > id));
+}
+
+fn with_yeses_below_the_level() -> Bench {
+    let mut bench = Bench::restore_asks(APPROVALS_LEVEL - 1);
+    let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
+    bench.change(&approver("bob"), approve);
+    bench.allow_weaker("bob");
+    bench
+}
+
+#[test]
+fn yeses_from_below_the_level_count_after_it_has_risen() {
+    let mut bench = with_yeses_below_the_level();
+    let cutover = bench.cutover().id;
+    assert_eq!(bench.open_requests(), [("restore", cutover, 1)]);
+    bench.raise_level();
+    let policy = bench.state.revision();
+    assert_eq!(bench.open_requests(), [("restore", cutover, 1), ("policy", policy, 1)]);
+    bench.cast("cy", cutover, Say::Yes);
+    bench.go(9_000, |row| !row.is_open());
+    assert_eq!((bench.given_up(), bench.cutover().stage), (String::new(), Stage::Swap));
+    bench.cast("cy", policy, Say::Yes);
+    assert!(bench.apply_weaker("ann").revision().is_some());
+}
+
+/// One replica holds codes, the other one has read their sentences from a snapshot.
+#[test]
+fn replicas_with_and_without_a_snapshot_are_byte_equal_after_the_level_has_risen() {
+    let (mut one, mut other) = (with_yeses_below_the_level(), with_yeses_below_the_level());
+    other.state = State::decode_snapshot(&other.state.encode_snapshot()).unwrap();
+    let has_codes =
+        |bench: &Bench| bench.state.audit().records().any(|it| it.outcome.code().is_some());
+    assert!(has_codes(&one) && !has_codes(&other));
+    for bench in [&mut one, &mut other] {
+        bench.raise_level();
+        bench.cast("cy", bench.cutover().id, Say::No);
+    }
+    assert!(one.state.encode_snapshot() == other.state.encode_snapshot());
+}
+
+/// serde makes no value for these parts of a snapshot.
+#[test]
+fn formats_of_records_requests_and_reasons_are_read_and_written_as_each_release_did() {
+    let mut bench = Bench::restore_asks(APPROVALS_LEVEL);
+    bench.cast("bob", bench.open_requests()[0].1, Say::Yes);
+    bench.allow_weaker("bob");
+    bench.switchover(Some("b"));
+    bench.run(2_000);
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(
+        env!("CARGO_MANIFEST_DIR"),
+        "snapshot-11-records",
+        &State::encode_snapshot,
+        &decode,
+    )
+    .without(&["index", "by_owner", "mixer"])
+    .check_cases(vec![("records", bench.state)]);
+}

@@ -1,0 +1,133 @@
+//! The records of operations follow the rows of each family.
+
+use super::bench::*;
+use super::cutovers::restore;
+use crate::authz::{Principal, Role};
+use crate::command::{Command, Expect, MoveCommand, ServiceCommand, WorkCommand};
+use crate::cutover::{Depth, Stage};
+use crate::limits::MAX_OPERATIONS_PER_SERVICE;
+use crate::role::WorkKind;
+use crate::spec::Mode;
+use crate::state::moves::{Area, MoveKind, Wish};
+use crate::state::operations::{OperationOutcome, OperationRecord, RecordKey};
+use crate::state::version::OPERATIONS_LEVEL;
+
+fn ann() -> Principal {
+    Principal::new(Role::Operator, "ann")
+}
+
+impl Bench {
+    fn newest_record(&self) -> (RecordKey, OperationRecord) {
+        let all = self.state.all_operations();
+        let (key, record) = all.iter().max_by_key(|(key, _)| key.1).unwrap();
+        (key.clone(), OperationRecord::clone(record))
+    }
+
+    fn stage_names(&self) -> Vec<String> {
+        self.newest_record().1.stages.into_iter().map(|stage| stage.name).collect()
+    }
+
+    fn abort_newest(&mut self) {
+        let (key, record) = self.newest_record();
+        let command = self.state.abort_command(key, record.family, "enough".into()).unwrap();
+        assert!(self.apply_as(&ann(), command).revision().is_some());
+    }
+
+    fn begin_reload(&mut self) {
+        let begin = WorkCommand::Begin {
+            kind: WorkKind::Reload,
+            instances: [].into(),
+            reason: "new key".into(),
+        };
+        self.apply_as(&ann(), Command::Work(service(), begin));
+    }
+
+    fn begin_evacuation(&mut self) {
+        let area = Area {
+            region: spec(Mode::Quorum).instances[0].locality.region.clone(),
+            zone: String::new(),
+        };
+        let wish = Wish {
+            kind: MoveKind::Planned,
+            area,
+            to_region: String::new(),
+            parallel: 1,
+            reason: "storm".into(),
+        };
+        self.apply_as(&ann(), Command::Move(MoveCommand::Begin { wish: Box::new(wish) }));
+    }
+}
+
+#[test]
+fn a_switchover_has_its_goal_its_stages_with_times_and_its_end() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.switchover(Some("b"));
+    assert_eq!(bench.newest_record().1.end, None);
+    bench.run(3_000);
+    let (_, record) = bench.newest_record();
+    assert_eq!(
+        (record.kind.as_str(), record.goal.to_string()),
+        ("switchover", "b is the primary".into())
+    );
+    let stages: Vec<_> =
+        record.stages.iter().map(|it| (it.name.as_str(), it.revision, it.at)).collect();
+    let phases = bench
+        .operation()
+        .history
+        .iter()
+        .map(|(phase, revision, at)| (phase.as_str(), *revision, *at));
+    assert_eq!(stages, phases.collect::<Vec<_>>());
+    assert_eq!(record.end.unwrap().outcome, OperationOutcome::Done);
+}
+
+#[test]
+fn each_family_is_aborted_by_its_record_at_each_level() {
+    type Begin = fn(&mut Bench);
+    let begins: [(&str, Begin); 4] = [
+        ("switchover", |bench| bench.switchover(Some("b"))),
+        ("reload", Bench::begin_reload),
+        ("evacuation", Bench::begin_evacuation),
+        ("restore", |bench| drop(bench.begin(restore(), Depth::Whole))),
+    ];
+    for level in [OPERATIONS_LEVEL - 1, OPERATIONS_LEVEL] {
+        for (kind, begin) in begins {
+            let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+            begin(&mut bench);
+            assert_eq!(bench.newest_record().1.end, None, "{kind}");
+            bench.abort_newest();
+            let (_, record) = bench.newest_record();
+            assert_eq!((record.kind.as_str(), record.stage()), (kind, "given-up"));
+            let end = record.end.unwrap();
+            assert_eq!(end.outcome, OperationOutcome::Aborted, "{kind}");
+            assert!(level < OPERATIONS_LEVEL || !end.why.is_empty(), "{kind}");
+        }
+    }
+}
+
+#[test]
+fn a_cutover_that_is_open_while_the_level_rises_keeps_its_stages() {
+    let mut bench = Bench::established_at(spec(Mode::Quorum), OPERATIONS_LEVEL - 1);
+    bench.begin(restore(), Depth::Whole);
+    bench.go(5_000, |row| row.stage == Stage::Copy);
+    let before = bench.newest_record();
+    assert!(bench.state.operation_records().is_empty());
+    bench.raise_level();
+    assert_eq!(bench.newest_record(), before);
+    bench.go(9_000, |row| !row.is_open());
+    assert_eq!(
+        bench.stage_names(),
+        ["check", "build", "copy", "ready", "stop", "seal", "swap", "done"]
+    );
+}
+
+#[test]
+fn records_outlive_their_rows_up_to_a_limit_and_go_with_their_service() {
+    let mut bench = Bench::new(spec(Mode::Quorum));
+    for _ in 0..MAX_OPERATIONS_PER_SERVICE + 5 {
+        bench.begin_reload();
+        bench.abort_newest();
+    }
+    assert_eq!(bench.state.operation_records().len(), MAX_OPERATIONS_PER_SERVICE + 1);
+    bench.apply(Command::Service(service(), ServiceCommand::Delete { expect: Expect::Any }));
+    assert_eq!(bench.state.operation_records().len(), 0);
+}

@@ -1,0 +1,156 @@
+//! Approval requests of all kinds (protocol.md H): a role change, a takeover, a cutover, a weaker policy.
+//!
+//! A request lives in the row that waits for it, so that one entry counts the last yes and acts on it. All
+//! kinds share the type [`Approval`], the count in `ballot`, one command, and one list.
+
+pub(super) mod ballot;
+
+use std::borrow::Cow;
+
+use super::describe::check_reason;
+use super::journal::Draft;
+use super::legacy::yeses;
+use super::pair::PairChange;
+use super::pair::row::TakeoverStage;
+use super::role::row::Approval;
+use super::version::APPROVALS_LEVEL;
+use super::{State, allowance, cutover, pair, role};
+use crate::command::ApprovalCommand;
+use crate::id::{Revision, ServiceName};
+use crate::limits::MAX_TEXT_BYTES;
+use crate::reply::{Rejection, Reply};
+use crate::role::Phase;
+
+/// What waits for an approval.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// The failover or switchover with this id.
+    RoleChange(Revision),
+    /// The takeover of a lost site. It has the id of the request.
+    Takeover,
+    /// The cutover with this id.
+    Cutover(Revision),
+    /// A weaker policy.
+    Policy,
+}
+
+/// An approval request, and what it belongs to.
+#[derive(Clone, Debug)]
+pub struct ApprovalRequest<'a> {
+    /// The service or pair.
+    pub service: &'a ServiceName,
+    /// What waits for it.
+    pub subject: Subject,
+    /// The kind of that operation, or `policy`.
+    pub kind: &'static str,
+    /// The primary or the site that a yes gives up.
+    pub from: Option<&'a str>,
+    /// The question, its terms and its votes.
+    pub approval: Cow<'a, Approval>,
+    /// Whether it waits for votes.
+    pub is_open: bool,
+}
+
+impl State {
+    /// The approval requests of all kinds that the rows still hold.
+    pub fn approval_requests(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+        self.of_role_changes()
+            .chain(self.of_takeovers())
+            .chain(self.of_cutovers())
+            .chain(self.of_policies())
+    }
+
+    fn of_role_changes(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+        self.operations().iter().filter_map(|((service, id), row)| {
+            let asked = row.approval.as_ref()?;
+            let waits = matches!(row.phase, Phase::Prepare | Phase::Fence | Phase::Approval);
+            Some(ApprovalRequest {
+                service,
+                subject: Subject::RoleChange(*id),
+                kind: row.kind.name(),
+                from: row.from.as_ref().map(|name| name.as_str()),
+                approval: Cow::Borrowed(asked),
+                is_open: waits && asked.answer.is_none(),
+            })
+        })
+    }
+
+    fn of_takeovers(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+        self.pairs().iter().filter_map(|(service, pair)| {
+            let row = pair.takeover.as_ref()?;
+            Some(ApprovalRequest {
+                service,
+                subject: Subject::Takeover,
+                kind: "takeover",
+                from: Some(pair.spec.sites[row.lost].as_str()),
+                approval: Cow::Borrowed(&row.asked),
+                is_open: row.stage == TakeoverStage::Asked && row.asked.answer.is_none(),
+            })
+        })
+    }
+
+    fn of_cutovers(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+        self.cutovers().iter().filter_map(|(service, row)| {
+            let approval = if self.level() >= APPROVALS_LEVEL {
+                Cow::Borrowed(row.approval.as_deref()?)
+            } else {
+                let rules = &self.services().get(service)?.spec.policy.approvals;
+                let mut asked = yeses::of_cutover(row, rules, self.at)?;
+                asked.terms.get_or_insert_default().expires_at = None;
+                Cow::Owned(asked)
+            };
+            Some(ApprovalRequest {
+                service,
+                subject: Subject::Cutover(row.id),
+                kind: row.goal.name(),
+                from: None,
+                is_open: row.is_open() && approval.answer.is_none(),
+                approval,
+            })
+        })
+    }
+
+    fn of_policies(&self) -> impl Iterator<Item = ApprovalRequest<'_>> {
+        self.allowances().iter().filter_map(|(service, row)| {
+            let asked = row.approval.as_deref()?;
+            let rules = &self.services().get(service)?.spec.policy.approvals;
+            Some(ApprovalRequest {
+                service,
+                subject: Subject::Policy,
+                kind: "policy",
+                from: None,
+                approval: Cow::Borrowed(asked),
+                is_open: asked.answer.is_none() && asked.why_stale(rules, self.at).is_none(),
+            })
+        })
+    }
+}
+
+pub(super) fn run(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    command: ApprovalCommand,
+) -> Result<Reply, Rejection> {
+    let (id, say, reason) = match command {
+        ApprovalCommand::Vote { approval, say, reason } => (approval, say, reason),
+        ApprovalCommand::AskAgain { approval } => {
+            return cutover::approval::ask_again(draft, name, approval);
+        }
+    };
+    check_reason("reason", &reason, MAX_TEXT_BYTES)?;
+    let rows = draft.rows();
+    let is_it = |asked: &Approval| {
+        asked.id == id
+            || asked.terms.as_ref().and_then(|it| it.replaces.as_ref()).is_some_and(|it| it.0 == id)
+    };
+    if rows.pairs().contains_key(name) {
+        pair::run(draft, name, PairChange::Vote { question: id, say, reason })
+    } else if rows.cutovers().get(name).and_then(|row| row.approval.as_deref()).is_some_and(is_it) {
+        cutover::approval::vote(draft, name, id, say, &reason)
+    } else if rows.allowances().get(name).and_then(|row| row.approval.as_deref()).is_some_and(is_it)
+    {
+        allowance::vote(draft, name, say, &reason)
+    } else {
+        role::vote::cast(draft, name, id, say, reason)
+    }
+}
