@@ -406,7 +406,7 @@ fn with_details(mut error: CliError, status: &Status) -> CliError {
     let Some(refused) = Refused::from_status(status) else { return error };
     error.reason = refused.reason.map(Box::new);
     if !refused.rule.is_empty() {
-        error.rule = Some(refused.rule);
+        error.rule = Some(refused.rule.into());
     }
     // What the node advises is more precise than what the code alone suggests.
     if !refused.hint.is_empty() {

@@ -58,7 +58,7 @@ pub struct CliError {
     /// What to do next.
     pub hint: Option<String>,
     /// Name of the rule that refused, when a node named one.
-    pub rule: Option<String>,
+    pub rule: Option<Box<str>>,
     /// The gRPC status, when a node gave one.
     pub code: Option<tonic::Code>,
     /// What the node's log calls the request, when a node answered it.

@@ -56,9 +56,9 @@ pub enum Command {
     #[command(subcommand)]
     Database(command::database::Verb),
     /// Make another instance primary, with an orderly stop of the old one
-    Switchover(command::operations::Switchover),
+    Switchover(command::role_change::Switchover),
     /// Make another instance primary, because the old one is gone
-    Failover(command::operations::Failover),
+    Failover(command::role_change::Failover),
     /// Move the primaries of all services out of a region or a zone
     Evacuate(command::evacuate::Evacuate),
     /// Move home what an evacuation took away
@@ -66,7 +66,7 @@ pub enum Command {
     /// Show evacuations and failbacks, approve one, or give one up
     #[command(subcommand)]
     Moves(command::evacuate::moves::Verb),
-    /// Show failovers and switchovers, or give one up
+    /// Show what is going on: operations of all kinds. Or abort one
     #[command(subcommand)]
     Operations(command::operations::Verb),
     /// Show what the leader knows of a service, what it would do, and what prevents it
@@ -85,9 +85,9 @@ pub enum Command {
     /// Deny an approval
     Deny(command::approvals::Answer),
     /// Stop Regent from acting on a service, for maintenance
-    Pause(command::operations::Pause),
+    Pause(command::role_change::Pause),
     /// End a pause
-    Resume(command::operations::Pause),
+    Resume(command::role_change::Pause),
     /// Set times in which Regent asks approvers instead of failing over
     #[command(subcommand)]
     Freeze(command::windows::Verb),

@@ -7,8 +7,8 @@ use crate::args::{Cli, Command};
 use crate::command::{
     agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill, election,
     evacuate, explain, haproxy_sync, instances, internal, lab, members, operations, partitions,
-    pgbouncer_sync, pki, recover, recovery, restore, routes, server, services, simulate, status,
-    wait, windows, work,
+    pgbouncer_sync, pki, recover, recovery, restore, role_change, routes, server, services,
+    simulate, status, wait, windows, work,
 };
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
@@ -27,8 +27,8 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Reload(args) => work::reload(context, args).await,
             Command::Reinit(args) => work::reinit(context, args).await,
             Command::Database(verb) => database::run(context, verb).await,
-            Command::Switchover(args) => operations::switchover(context, args).await,
-            Command::Failover(args) => operations::failover(context, args).await,
+            Command::Switchover(args) => role_change::switchover(context, args).await,
+            Command::Failover(args) => role_change::failover(context, args).await,
             Command::Evacuate(args) => evacuate::evacuate(context, args).await,
             Command::Failback(args) => evacuate::failback(context, args).await,
             Command::Moves(verb) => evacuate::moves::run(context, verb).await,
@@ -40,8 +40,8 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Approvals(verb) => approvals::run(context, verb).await,
             Command::Approve(args) => approvals::approve(context, args).await,
             Command::Deny(args) => approvals::deny(context, args).await,
-            Command::Pause(args) => operations::pause(context, args, true).await,
-            Command::Resume(args) => operations::pause(context, args, false).await,
+            Command::Pause(args) => role_change::pause(context, args, true).await,
+            Command::Resume(args) => role_change::pause(context, args, false).await,
             Command::Freeze(verb) => windows::run(context, "freeze", verb).await,
             Command::Maintenance(verb) => windows::run(context, "maintenance", verb).await,
             Command::Simulate(args) => simulate::run(context, args).await,

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use regent_core::command::{Command, RoleCommand};
 use regent_core::id::{Revision, ServiceName};
-use regent_core::role::Phase;
-use regent_core::state::role::row::Approval;
+use regent_core::state::approvals::{ApprovalRequest, Subject};
 use regent_rpc::hook;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
@@ -27,6 +26,9 @@ const AT_ONCE: usize = 8;
 /// The result of a fence hook is proposed this often. After that the leader takes the call for failed.
 const RECORD_TRIES: u32 = 8;
 
+/// The service and the id of an approval request.
+type RequestKey = (ServiceName, Revision);
+
 impl NodeContext {
     /// Announces each open question at least once, until the node stops. A new leader announces it again.
     pub async fn announce_forever(self: Arc<Self>) {
@@ -34,14 +36,15 @@ impl NodeContext {
             return std::future::pending().await;
         }
         let (mut tasks, places) = (JoinSet::new(), Arc::new(Semaphore::new(AT_ONCE)));
-        let mut known: BTreeMap<Revision, AbortHandle> = BTreeMap::new();
+        let mut known: BTreeMap<RequestKey, AbortHandle> = BTreeMap::new();
         loop {
             tokio::time::sleep(LOOK).await;
             while tasks.try_join_next().is_some() {}
             let mut over = std::mem::take(&mut known);
             for (id, facts) in self.open_questions() {
                 let announce = || tasks.spawn(self.clone().announce(facts, places.clone()));
-                known.insert(id, over.remove(&id).unwrap_or_else(announce));
+                let task = over.remove(&id).unwrap_or_else(announce);
+                known.insert(id, task);
             }
             over.values().for_each(AbortHandle::abort);
         }
@@ -61,30 +64,16 @@ impl NodeContext {
         }
     }
 
-    fn open_questions(&self) -> Vec<(Revision, Value)> {
+    fn open_questions(&self) -> Vec<(RequestKey, Value)> {
         if !self.leadership.is_here() {
             return Vec::new();
         }
         let state = self.state.read();
-        let open = state.operations().iter().filter_map(|((service, _), row)| {
-            let waits = matches!(row.phase, Phase::Prepare | Phase::Fence | Phase::Approval);
-            let asked = row.approval.as_ref().filter(|asked| waits && asked.answer.is_none())?;
-            Some(self.facts_of(service, row.from.as_ref().map(|name| name.as_str()), asked))
-        });
-        let sites = state.pairs().iter().filter_map(|(name, pair)| {
-            let open = pair.question().filter(|it| it.asked.answer.is_none())?;
-            Some(self.facts_of(name, Some(pair.spec.sites[open.lost].as_str()), &open.asked))
-        });
-        open.chain(sites).collect()
+        state.approval_requests().filter(|it| it.is_open).map(|it| self.facts_of(&it)).collect()
     }
 
-    /// What the hook is told of a question. `from` is the primary or the site that would be replaced.
-    fn facts_of(
-        &self,
-        service: &ServiceName,
-        from: Option<&str>,
-        asked: &Approval,
-    ) -> (Revision, Value) {
+    fn facts_of(&self, request: &ApprovalRequest<'_>) -> (RequestKey, Value) {
+        let ApprovalRequest { service, subject, kind, from, approval: asked, .. } = request;
         let terms = asked.terms.as_deref();
         let facts = json!({
             "cluster": self.config.cluster,
@@ -92,12 +81,13 @@ impl NodeContext {
             "approval": asked.id.0,
             "question": asked.question.to_string(),
             "from": from,
-            "candidate": asked.candidate.as_str(),
+            "kind": kind,
+            "candidate": (*subject != Subject::Policy).then_some(asked.candidate.as_str()),
             "loss_ms": asked.loss.ms,
             "likely_ms": terms.and_then(|terms| terms.likely_ms),
             "needed": terms.map_or(1, |terms| terms.rules.needed),
         });
-        (asked.id, facts)
+        (((*service).clone(), asked.id), facts)
     }
 
     /// Runs the fence hook for a call that this node has put into the log, and records its end (D14).

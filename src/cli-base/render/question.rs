@@ -65,6 +65,37 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
     )
 }
 
+/// The request of a cutover or of a weaker policy. `notes` are the findings of the cutover.
+pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String]) -> String {
+    let (terms, mut head) = (asked.terms.clone().unwrap_or_default(), Table::pairs());
+    head.pair("question", &asked.question);
+    head.pair("asked by", format!("{}: {}", row.by, row.reason));
+    head.pair("since", text::instant(terms.asked_at_ms));
+    if terms.replaces > 0 {
+        head.pair("replaces", format!("{}: {}", terms.replaces, terms.replaced_because));
+    }
+    for (at, note) in notes.iter().enumerate() {
+        head.pair(if at == 0 { "findings" } else { " " }, note);
+    }
+    head.pair("needs", needs(&terms));
+    let (yes, no, later) = match row.kind.as_str() {
+        "policy" => ("an operator may apply this policy", "the policy stays", "it ends at"),
+        _ => (
+            "the data of the service is replaced or removed",
+            "the operation is aborted",
+            "it is asked anew at",
+        ),
+    };
+    let (say, mut answers) =
+        (|verb| format!("regent {verb} {} {} --reason ...", row.service, asked.id), Table::pairs());
+    answers.pair(&say("approve"), yes);
+    answers.pair(&say("deny"), no);
+    let expiry = (terms.expires_at_ms > 0)
+        .then(|| format!("; {later} {}", text::instant(terms.expires_at_ms)));
+    answers.pair("no answer", format!("the service stays as it is{}", expiry.unwrap_or_default()));
+    format!("{head}\n{answers}")
+}
+
 fn old_primary(seen: &v1::ExplainResponse, name: &str, terms: &v1::ApprovalTerms) -> String {
     let fact =
         seen.instances.iter().find(|one| one.instance == name).and_then(|one| one.fact.as_ref());
@@ -219,6 +250,7 @@ pub fn as_json(asked: &v1::Approval) -> Value {
         "loss": { "ms": loss.ms, "bytes": loss.bytes },
         "without_out": asked.without_out,
         "question": asked.question,
+        "question_reason": asked.question_reason.as_ref().map(super::json::reason),
         "answer": answer,
         "likely_ms": terms.likely_ms,
         "ends_after_ms": terms.ends_after_ms,

@@ -139,6 +139,11 @@ pub fn operation(row: &v1::Operation) -> Value {
         "phase": row.phase,
         "over": row.over,
         "missed": row.missed,
+        "goal": row.goal.as_ref().map(super::json::reason),
+        "end": row.end.as_ref().map(super::json::reason),
+        "why": row.why.as_ref().map(super::json::reason),
+        "out_proof": row.out_proof.as_ref().map(super::json::reason),
+        "complete_proof": row.complete_proof.as_ref().map(super::json::reason),
         "history": history.collect::<Vec<_>>(),
         "approval": approval,
     })
@@ -238,12 +243,22 @@ pub fn roles(roles: &[v1::Role]) -> Table {
     table
 }
 
+/// Whether the operation is a failover or a switchover.
+pub fn is_role_change(row: &v1::Operation) -> bool {
+    matches!(row.kind.as_str(), "failover" | "switchover")
+}
+
+/// A cluster below feature level 18 keeps no time for some stages.
+fn time_of(began: &v1::PhaseBegan) -> String {
+    if began.at_ms == 0 { String::new() } else { text::instant(began.at_ms) }
+}
+
 /// Operations for people.
 pub fn operations(rows: &[v1::Operation]) -> Table {
     let mut table =
         Table::new(["service", "operation", "kind", "phase", "from", "to", "began", "by", "why"]);
     for row in rows {
-        let began = row.history.first().map(|began| text::instant(began.at_ms));
+        let began = row.history.first().map(time_of);
         let why = if row.verdict.is_empty() { &row.reason } else { &row.verdict };
         table.row([
             row.service.clone(),
@@ -263,23 +278,23 @@ pub fn operations(rows: &[v1::Operation]) -> Table {
 /// One operation for people.
 pub fn operation_text(row: &v1::Operation) -> String {
     let mut head = Table::pairs();
-    head.pair("operation", format!("{} of {}", row.id, row.service));
+    let of = if row.service.is_empty() { String::new() } else { format!(" of {}", row.service) };
+    head.pair("operation", format!("{}{of}", row.id));
     head.pair("kind", &row.kind);
+    if let Some(goal) = &row.goal {
+        head.pair("goal", &goal.text);
+    }
     head.pair("phase", &row.phase);
     if !row.missed.is_empty() {
         head.pair("missed", &row.missed);
+    } else if let Some(end) = &row.end {
+        head.pair("end", &end.text);
     }
     head.pair("by", &row.by);
     head.pair("reason", &row.reason);
-    head.pair("verdict", &row.verdict);
-    if !row.wanted.is_empty() {
-        head.pair("wanted", &row.wanted);
+    if is_role_change(row) {
+        role_change_pairs(&mut head, row);
     }
-    head.pair("primary", format!("{} -> {}", or_dash(&row.from), or_dash(&row.to)));
-    head.pair("epoch", row.epoch.as_ref().map(text::epoch).unwrap_or_default());
-    head.pair("old one is out", &row.out);
-    head.pair("new one is complete", &row.complete);
-    head.pair("loss at most", loss_text(row.loss.as_ref()));
     if let Some(approval) = &row.approval {
         head.pair("asked", format!("approval {}: {}", approval.id, approval.question));
         if let Some(terms) = approval.terms.as_ref().filter(|terms| !terms.withdrawn.is_empty()) {
@@ -292,16 +307,28 @@ pub fn operation_text(row: &v1::Operation) -> String {
     }
     let mut history = Table::new(["phase", "revision", "at", "took"]);
     for (at, began) in row.history.iter().enumerate() {
-        let next = row.history.get(at + 1);
+        let next = row.history.get(at + 1).filter(|next| began.at_ms > 0 && next.at_ms > 0);
         let took = next.map(|next| duration::human(next.at_ms.saturating_sub(began.at_ms)));
         history.row([
             began.phase.clone(),
             began.revision.to_string(),
-            text::instant(began.at_ms),
+            time_of(began),
             took.unwrap_or_default(),
         ]);
     }
     format!("{head}\n{history}")
+}
+
+fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
+    head.pair("verdict", &row.verdict);
+    if !row.wanted.is_empty() {
+        head.pair("wanted", &row.wanted);
+    }
+    head.pair("primary", format!("{} -> {}", or_dash(&row.from), or_dash(&row.to)));
+    head.pair("epoch", row.epoch.as_ref().map(text::epoch).unwrap_or_default());
+    head.pair("old one is out", &row.out);
+    head.pair("new one is complete", &row.complete);
+    head.pair("loss at most", loss_text(row.loss.as_ref()));
 }
 
 fn or_dash(name: &str) -> &str {

@@ -8,6 +8,7 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
 
+use super::database;
 use super::election::Read;
 use super::{declaration, explain, explanation, partitions};
 use crate::connect::Cluster;
@@ -19,7 +20,7 @@ use crate::render::{json, question, role};
 /// The verbs of `approvals`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List the approvals that Regent asks for
+    /// List the approval requests of failovers, takeovers, restores and weaker policies
     List {
         /// Only of this service; default: of all
         #[arg(default_value = "", hide_default_value = true)]
@@ -85,13 +86,8 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Withdraw(args) => return withdraw(context, &cluster, args).await,
         Verb::Allow { file, reason } => return allow(context, &cluster, &file, reason).await,
     };
-    let request = v1::ListApprovalsRequest { service, read: read.to_wire(), all };
-    let answer = cluster
-        .ask("list the approvals", |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).list_approvals(request).await }
-        })
-        .await?;
+    let answer =
+        list(&cluster, v1::ListApprovalsRequest { service, read: read.to_wire(), all }).await?;
     context.out.table(
         || {
             json!({
@@ -108,17 +104,52 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     Ok(())
 }
 
+async fn list(
+    cluster: &Cluster,
+    request: v1::ListApprovalsRequest,
+) -> Outcome<v1::ListApprovalsResponse> {
+    let call = |channel| {
+        let request = request.clone();
+        async move { OperationServiceClient::new(channel).list_approvals(request).await }
+    };
+    cluster.ask("list the approvals", call).await
+}
+
+/// The screens of the open requests that belong to no role change.
+async fn other_screens(cluster: &Cluster, rows: &[v1::Operation]) -> Outcome<Vec<String>> {
+    let mut screens = Vec::new();
+    for (row, asked) in rows.iter().filter_map(|row| Some((row, row.approval.as_ref()?))) {
+        let notes = match row.kind.as_str() {
+            "policy" => Vec::new(),
+            _ => database::newest(cluster, &row.service).await?.notes,
+        };
+        screens.push(question::plain_screen(row, asked, &notes));
+    }
+    Ok(screens)
+}
+
 async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
     if let [pair] = &partitions::find(cluster, service, None).await[..] {
         return partitions::show::question(context, pair);
     }
     let seen = explanation::ask(cluster, service).await?;
     let open = seen.operation.as_ref().filter(|row| !row.over && row.to.is_empty());
-    let Some(asked) = open.and_then(|row| row.approval.clone()) else {
+    let asked = open.and_then(|row| row.approval.as_ref());
+    let request = v1::ListApprovalsRequest { service: service.to_owned(), ..Default::default() };
+    let mut others = list(cluster, request).await?.operations;
+    others.retain(|row| !role::is_role_change(row));
+    if asked.is_none() && others.is_empty() {
         return Err(CliError::refused(format!("nothing is asked about {service}"))
             .hint("`regent explain` shows what it waits for"));
+    }
+    let screens = other_screens(cluster, &others).await?;
+    let value = || {
+        let mut value = explain::as_json(&seen);
+        value["other_requests"] = others.iter().map(role::operation).collect();
+        value
     };
-    context.out.value(|| explain::as_json(&seen), || question::screen(service, &seen, &asked));
+    let first = asked.map(|asked| question::screen(service, &seen, asked));
+    context.out.value(value, || first.into_iter().chain(screens).collect::<Vec<_>>().join("\n"));
     Ok(())
 }
 
@@ -143,8 +174,16 @@ pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, 
 }
 
 fn table(rows: &[v1::Operation]) -> Table {
-    let mut table =
-        Table::new(["service", "approval", "operation", "candidate", "loss", "question", "answer"]);
+    let mut table = Table::new([
+        "service",
+        "approval",
+        "operation",
+        "kind",
+        "candidate",
+        "loss",
+        "question",
+        "answer",
+    ]);
     for row in rows {
         let Some(approval) = &row.approval else { continue };
         let answer = approval.answer.as_ref().map(|answer| {
@@ -155,8 +194,13 @@ fn table(rows: &[v1::Operation]) -> Table {
             row.service.clone(),
             approval.id.to_string(),
             row.id.to_string(),
+            row.kind.clone(),
             approval.candidate.clone(),
-            question::loss_text(approval.loss.as_ref()),
+            if row.from.is_empty() {
+                String::new()
+            } else {
+                question::loss_text(approval.loss.as_ref())
+            },
             approval.question.clone(),
             answer.unwrap_or_default(),
         ]);
@@ -213,13 +257,21 @@ fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::Answer
         Some(false) => format!("approval {id} is denied"),
         None => format!("approval {id} needs {}", question::needs(&terms)),
     });
-    if let Some(asked) = asked.filter(|_| decided == Some(true)) {
+    if let Some(asked) = asked.filter(|it| decided == Some(true) && promotes(it)) {
         let then = match asked.without_out {
             true => "no proof of the old primary's end is waited for",
             false => "the promotion needs a proof of the old primary's end, or --unproven-fence",
         };
         context.out.note(&format!("{then}; {}", question::goes_on(&terms)));
     }
+}
+
+/// Whether a yes makes another primary. An older node sends no code, and asks nothing else.
+fn promotes(asked: &v1::Approval) -> bool {
+    asked
+        .question_reason
+        .as_ref()
+        .is_none_or(|it| !matches!(it.code.as_str(), "ask_cutover" | "ask_policy"))
 }
 
 async fn withdraw(context: &Context, cluster: &Cluster, args: Answer) -> Outcome {

@@ -256,8 +256,8 @@ fn exported(line: &str) -> Option<AuditRecord> {
         who: text("who")?,
         what: text("what")?,
         resource: text("resource")?,
-        why: text("why")?,
-        outcome: text("outcome")?,
+        why: text("why")?.into(),
+        outcome: text("outcome")?.into(),
         before: hash("before")?,
         hash: hash("hash")?,
     })

@@ -70,7 +70,8 @@ fn miss(row: &v1::Operation) -> Option<String> {
 
 /// The operation, and whether the primary of its grant takes writes.
 async fn look(cluster: &Cluster, service: &str, operation: u64) -> Outcome<(v1::Operation, bool)> {
-    let request = v1::ShowOperationRequest { service: service.to_owned(), operation, read: None };
+    let request =
+        v1::ShowOperationRequest { service: service.to_owned(), operation, ..Default::default() };
     let answer = cluster.ask("show the operation", |channel| {
         let request = request.clone();
         async move { OperationServiceClient::new(channel).show_operation(request).await }

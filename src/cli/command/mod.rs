@@ -26,6 +26,7 @@ pub mod pki;
 pub mod recover;
 pub mod recovery;
 pub mod restore;
+pub mod role_change;
 pub mod routes;
 pub mod server;
 pub mod services;

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::declaration::text_of;
 use super::election::Read;
-use super::{operations, partitions};
+use super::{partitions, role_change};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::{self, Declaration};
@@ -308,7 +308,7 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
             .because("there is no such service")
             .hint("`regent services list` shows those there are"));
     };
-    let roles = operations::roles(&cluster, &name, &read).await.unwrap_or_default();
+    let roles = role_change::roles(&cluster, &name, &read).await.unwrap_or_default();
     context.out.value(
         || {
             json!({

@@ -9,7 +9,7 @@ use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use super::election::Read;
-use super::{operations, windows};
+use super::{role_change, windows};
 use crate::connect::{Cluster, from_status};
 use crate::context::Context;
 use crate::duration;
@@ -56,7 +56,7 @@ pub async fn run(context: &Context, _args: Args) -> Outcome {
     let read = Read { max_age: Some(Duration::from_secs(86_400)) };
     let roles = match (best.leader, best.services) {
         (0, _) | (_, 0) => Vec::new(),
-        _ => operations::roles(&cluster, "", &read).await.unwrap_or_default(),
+        _ => role_change::roles(&cluster, "", &read).await.unwrap_or_default(),
     };
     let mut windows = match best.feature_level {
         DRILLS_LEVEL.. if best.leader != 0 => {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+use regent_core::reason::Reason;
 use regent_core::spec::Problem;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
@@ -53,8 +54,8 @@ impl<'t> Reader<'t> {
     ) {
         self.problems.push(Problem {
             field: field.into(),
-            problem: problem.into(),
-            fix: fix.into(),
+            problem: Reason::from(problem.into()),
+            fix: Reason::from(fix.into()),
         });
     }
 

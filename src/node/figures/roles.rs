@@ -1,7 +1,7 @@
 //! Figures of roles and agents: how many services and instances are how. Which ones they are,
 //! `regent status` and `regent explain` say: names that people choose are no labels here.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prometheus_client::metrics::family::Family;
 use regent_core::decide::roles::verdict::{self, Verdict};
@@ -53,11 +53,6 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &State) {
             role.lease.as_ref().is_some_and(|lease| context.clocks.believed_live(lease.session))
         };
         count_role(&mut roles, role, live(role));
-        let newest = role.operation.and_then(|id| state.operations().get(&(name.clone(), id)));
-        let asked = newest
-            .filter(|row| !row.phase.is_over() && row.to.is_none())
-            .and_then(|row| row.approval.as_ref());
-        roles.add("asking", asked.is_some_and(|it| it.answer.is_none()));
         if !leads {
             continue;
         }
@@ -76,6 +71,9 @@ pub(super) fn fill(metrics: &Metrics, context: &NodeContext, state: &State) {
             lag = lag.max(fact.map_or(0, |fact| fact.observation.replay_lag_bytes));
         }
     }
+    let asking: BTreeSet<_> =
+        state.approval_requests().filter(|it| it.is_open).map(|it| it.service).collect();
+    asking.iter().for_each(|_| roles.add("asking", true));
     roles.show(&metrics.roles, &ROLES);
     metrics.verdicts.get_or_create(&Kind { kind: NOBODY }).set(gauge(without));
     let found = context.reports.verdicts();

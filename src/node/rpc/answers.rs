@@ -1,14 +1,18 @@
 //! The calls of `regent.v1.OperationService` that approvers make.
 
 use regent_core::authz::Verb;
+use regent_core::command::ApprovalCommand;
 use regent_core::command::{Command, RoleCommand, SpecCommand};
 use regent_core::id::{Revision, ServiceName};
+use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, Reply};
+use regent_core::state::cutover::CutoverChange;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::question::Say;
+use regent_core::state::version::APPROVALS_LEVEL;
 use regent_core::state::version::REGIONS_LEVEL;
 use regent_rpc::convert::common::{positive, service_name};
-use regent_rpc::convert::operation::approval_out;
+use regent_rpc::convert::records::request_out;
 use regent_rpc::convert::status;
 use regent_rpc::convert::topology::applied_spec;
 use regent_rpc::pb::v1;
@@ -40,17 +44,18 @@ impl OperationHandler {
         let (service, approval) = (name.clone(), Revision(positive("approval", request.approval)?));
         self.0.reads.linearizable(until).await?;
         // Below that level each yes stands in for the proof, if the question lacks it.
-        let command = match request.granted {
-            granted if self.is_pair(&name) => {
-                let yes = if request.unproven_fence { Say::YesUnproven } else { Say::Yes };
-                let say = if granted { yes } else { Say::No };
+        let yes = if request.unproven_fence { Say::YesUnproven } else { Say::Yes };
+        let say = if request.granted { yes } else { Say::No };
+        let command = match (self.vote(&name, approval, say, &reason)?, request.granted) {
+            (Some(vote), _) => vote,
+            _ if self.is_pair(&name) => {
                 pairs::command(&name, PairChange::Vote { question: approval, say, reason })
             }
-            true if request.unproven_fence && self.0.knows_regions().is_ok() => Command::Role(
+            (_, true) if request.unproven_fence && self.0.knows_regions().is_ok() => Command::Role(
                 service,
                 RoleCommand::CastVote { approval, say: Say::YesUnproven, reason },
             ),
-            granted => {
+            (_, granted) => {
                 Command::Role(service, RoleCommand::AnswerApproval { approval, granted, reason })
             }
         };
@@ -68,12 +73,45 @@ impl OperationHandler {
         let (service, approval) = (name.clone(), Revision(positive("approval", request.approval)?));
         self.0.reads.linearizable(until).await?;
         let say = Say::Withdraw;
-        let command = match self.is_pair(&name) {
-            true => pairs::command(&name, PairChange::Vote { question: approval, say, reason }),
-            false => Command::Role(service, RoleCommand::CastVote { approval, say, reason }),
+        let command = match self.vote(&name, approval, say, &reason)? {
+            Some(vote) => vote,
+            None if self.is_pair(&name) => {
+                pairs::command(&name, PairChange::Vote { question: approval, say, reason })
+            }
+            None => Command::Role(service, RoleCommand::CastVote { approval, say, reason }),
         };
         let reply = self.0.write(caller, request.request, &command).await?;
         self.answered(&name, approval, &reply, until).await
+    }
+
+    /// The command for a vote of any kind. `None`: the cluster is below that level, and the request belongs to
+    /// a role change or a takeover.
+    fn vote(
+        &self,
+        name: &ServiceName,
+        approval: Revision,
+        say: Say,
+        reason: &Reason,
+    ) -> Result<Option<Command>, Status> {
+        let (state, reason) = (self.0.state.read(), reason.clone());
+        if state.level() >= APPROVALS_LEVEL {
+            return Ok(Some(Command::Approval(
+                name.clone(),
+                ApprovalCommand::Vote { approval, say, reason },
+            )));
+        }
+        match (state.cutovers().get(name).filter(|row| row.id == approval), say) {
+            (None, _) => Ok(None),
+            (Some(_), Say::Yes | Say::YesUnproven) => Ok(Some(Command::Cutover(
+                name.clone(),
+                Box::new(CutoverChange::Approve { id: approval, reason }),
+            ))),
+            (Some(_), Say::No | Say::Withdraw) => {
+                let why =
+                    format!("a cutover takes only a yes below feature level {APPROVALS_LEVEL}");
+                Err(status::refused("feature_level", why, "end it with `regent operations abort`"))
+            }
+        }
     }
 
     fn is_pair(&self, name: &ServiceName) -> bool {
@@ -90,10 +128,9 @@ impl OperationHandler {
         self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         let state = self.0.state.read();
-        let asked = state.operations_of(service).filter_map(|(_, row)| row.approval.as_ref());
-        let of_pair =
-            state.pairs().get(service).and_then(|pair| Some(&pair.takeover.as_ref()?.asked));
-        let approval = asked.chain(of_pair).find(|asked| asked.id == id).map(approval_out);
+        let found =
+            state.approval_requests().find(|it| it.service == service && it.approval.id == id);
+        let approval = found.and_then(|it| request_out(&state, &it).approval);
         Ok(v1::AnswerApprovalResponse { stamp, approval })
     }
 

@@ -22,6 +22,7 @@ pub mod page;
 pub mod pairs;
 pub mod peer;
 pub mod raft;
+mod records;
 pub mod rights;
 mod role_change;
 pub mod routing;

@@ -10,12 +10,12 @@ use regent_core::command::{Command, RoleCommand, WorkCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::state::State;
-use regent_core::state::role::plan;
+use regent_core::state::approvals::ApprovalRequest;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::windows::Freeze;
 use regent_rpc::convert::common::{freshness, instance_name, service_name, text};
 use regent_rpc::convert::operation::{instance_view, operation_out, role_out, said_out};
-use regent_rpc::convert::pairs::takeover_out;
+use regent_rpc::convert::records::request_out;
 use regent_rpc::convert::topology::life_text;
 use regent_rpc::convert::upkeep::kind_in;
 use regent_rpc::convert::{Invalid, status};
@@ -25,6 +25,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::page::page;
+use super::records;
 use crate::agents::service_rows::Rows;
 use crate::context::NodeContext;
 use crate::error_status::RETRY_AFTER;
@@ -97,7 +98,6 @@ impl OperationHandler {
         state: &State,
         service: Option<&ServiceName>,
         after: Option<(ServiceName, Revision)>,
-        wanted: impl Fn(&v1::Operation) -> bool,
     ) -> (Vec<v1::Operation>, bool) {
         let from = match (after, service) {
             (Some(after), _) => Bound::Excluded(after),
@@ -107,7 +107,7 @@ impl OperationHandler {
         let rows = state.operations().range((from, Bound::Unbounded));
         let rows = rows.take_while(|((of, _), _)| service.is_none_or(|one| one == of));
         let rows = rows.map(|((of, id), row)| operation_out(of, *id, row));
-        page(rows.filter(wanted))
+        page(rows)
     }
 
     async fn set_pause<T>(
@@ -222,22 +222,7 @@ impl OperationService for OperationHandler {
     ) -> Result<Response<v1::AbortOperationResponse>, Status> {
         let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
         let request = request.into_inner();
-        let (service, reason) =
-            (service_name("service", &request.service)?, reason(&request.reason)?);
-        let role = self.role(&service, caller.until).await?;
-        let wanted = |operation: Revision| [0, operation.0].contains(&request.operation);
-        let open = role.fence.as_ref().map(|open| (open.operation, open.fence));
-        // One that is announced has no fence yet: its own number stands for it.
-        let open = open.or_else(|| {
-            let state = self.0.state.read();
-            plan::unfenced(&state, &service, &role).map(|id| (id, id))
-        });
-        let Some((_, fence)) = open.filter(|(operation, _)| wanted(*operation)) else {
-            let why = format!("no such role change of {:?} is open", service.as_str());
-            let hint = "see `regent operations list`; after the grant only a new one leads back";
-            return Err(status::refused("fence_not_open", why, hint));
-        };
-        let command = Command::Role(service, RoleCommand::CloseFence { fence, reason });
+        let command = self.abort_command(&request, caller.until).await?;
         let reply = self.0.write(caller, request.request, &command).await?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(v1::AbortOperationResponse { stamp }))
@@ -256,7 +241,13 @@ impl OperationService for OperationHandler {
         };
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
-        let (operations, more) = Self::operations(&state, service.as_ref(), after, |_| true);
+        let (operations, more) = if request.all_kinds {
+            let after =
+                after.map_or((None, Revision(request.after)), |(name, id)| (Some(name), id));
+            records::list(&state, service.as_ref(), after, request.open_since.map(Revision))
+        } else {
+            Self::operations(&state, service.as_ref(), after)
+        };
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListOperationsResponse { stamp, operations, more }))
     }
@@ -267,21 +258,10 @@ impl OperationService for OperationHandler {
     ) -> Result<Response<v1::ShowOperationResponse>, Status> {
         let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
-        let service = service_name("service", &request.service)?;
+        let service = records::service_or_move(&request.service, request.operation)?;
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
-        let id = match request.operation {
-            0 => state.roles().get(&service).and_then(|role| role.operation),
-            id => Some(Revision(id)),
-        };
-        let found = id.and_then(|id| {
-            let row = state.operations().get(&(service.clone(), id))?;
-            Some(operation_out(&service, id, row))
-        });
-        let Some(operation) = found else {
-            let name = id.map_or_else(|| service.to_string(), |id| format!("{service} {id}"));
-            return Err(status::not_found("operation", &name));
-        };
+        let operation = records::show(&state, service, request.operation, request.all_kinds)?;
         let (stamp, operation) = (Some(self.0.stamp(&state, age_ms)), Some(operation));
         Ok(Response::new(v1::ShowOperationResponse { stamp, operation }))
     }
@@ -401,20 +381,11 @@ impl OperationService for OperationHandler {
         let service = one_or_all(&request.service)?;
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
-        let wanted = |row: &v1::Operation| {
-            let open = |approval: &v1::Approval| {
-                approval.answer.is_none() && !row.over && row.to.is_empty()
-            };
-            row.approval.as_ref().is_some_and(|approval| request.all || open(approval))
+        let is_wanted = |it: &ApprovalRequest<'_>| {
+            service.as_ref().is_none_or(|one| one == it.service) && (request.all || it.is_open)
         };
-        let (mut operations, more) = Self::operations(&state, service.as_ref(), None, wanted);
-        let pairs = state
-            .pairs()
-            .values()
-            .filter(|it| service.as_ref().is_none_or(|one| *one == it.spec.name));
-        let takeovers =
-            pairs.filter_map(|pair| Some(takeover_out(&state, pair, pair.takeover.as_ref()?)));
-        operations.extend(takeovers.filter(wanted));
+        let (operations, more) =
+            page(state.approval_requests().filter(is_wanted).map(|it| request_out(&state, &it)));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListApprovalsResponse { stamp, operations, more }))
     }

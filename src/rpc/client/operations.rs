@@ -194,6 +194,8 @@ impl Client {
                 read: freshness_out(read),
                 after_service: after_service.clone(),
                 after,
+                all_kinds: false,
+                open_since: None,
             };
             async move { api(&calls).list_operations(request(message, left)).await }
         })
@@ -215,6 +217,7 @@ impl Client {
                 service: service.to_string(),
                 operation: operation.map_or(0, |operation| operation.0),
                 read: freshness_out(read),
+                all_kinds: false,
             };
             async move { api(&calls).show_operation(request(message, left)).await }
         })

@@ -87,6 +87,7 @@ pub fn cutover_out(row: &Cutover) -> v1::Cutover {
         due: row.due.iter().map(|name| (name.to_string(), said(name))).collect(),
         notes: sentences(&row.notes),
         approvers: row.approvers.iter().cloned().collect(),
+        approval: row.binding_approval().filter(|it| it.answer.is_none()).map_or(0, |it| it.id.0),
         state: state.to_owned(),
         given_up: row.end.as_ref().map(|end| sentences(&end.given_up)).unwrap_or_default(),
         ended_ms: row.end.as_ref().map_or(0, |end| end.at.0),

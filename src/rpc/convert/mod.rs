@@ -17,6 +17,7 @@ pub mod operation;
 pub mod page;
 pub mod pairs;
 pub mod reason;
+pub mod records;
 pub mod role;
 #[cfg(test)]
 mod role_tests;

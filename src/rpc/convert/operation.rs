@@ -12,6 +12,7 @@ use regent_core::time::Reading;
 use super::common::{epoch_out, locality_out};
 use super::election::report_out;
 use super::observe::observation_out;
+use super::reason::reason_out;
 use super::role::{data_out, directive_out, position_out, receipt_out, set_out};
 use super::topology::approvals_out;
 use crate::pb::v1;
@@ -155,6 +156,11 @@ pub fn operation_out(service: &ServiceName, id: Revision, row: &Operation) -> v1
             })
             .collect(),
         approval: row.approval.as_ref().map(approval_out),
+        why: reason_out(&row.reason),
+        out_proof: row.out.and_then(|proof| reason_out(&proof.reason())),
+        complete_proof: row.complete.and_then(|proof| reason_out(&proof.reason())),
+        goal: None,
+        end: None,
     }
 }
 
@@ -202,6 +208,7 @@ pub fn approval_out(approval: &Approval) -> v1::Approval {
         loss: Some(loss_out(approval.loss)),
         without_out: approval.without_out,
         question: approval.question.to_string(),
+        question_reason: reason_out(&approval.question),
         terms: approval.terms.as_deref().map(terms_out),
         answer: approval.answer.as_ref().map(|answer| v1::ApprovalAnswer {
             granted: answer.granted,

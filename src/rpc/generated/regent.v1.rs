@@ -6435,9 +6435,10 @@ pub struct FailoverResponse {
 pub struct AbortOperationRequest {
     #[prost(message, optional, tag = "1")]
     pub request: ::core::option::Option<RequestId>,
+    /// Empty for an evacuation or a failback.
     #[prost(string, tag = "2")]
     pub service: ::prost::alloc::string::String,
-    /// The id of the operation to give up. 0: the one that is open.
+    /// The id of the operation to abort. 0: the role change that is open.
     #[prost(uint64, tag = "3")]
     pub operation: u64,
     #[prost(string, tag = "4")]
@@ -6460,6 +6461,13 @@ pub struct ListOperationsRequest {
     pub after_service: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub after: u64,
+    /// False: only failovers and switchovers. True: all kinds. A node of an older release ignores it.
+    #[prost(bool, tag = "5")]
+    pub all_kinds: bool,
+    /// Only with `all_kinds`. Set: send only the operations that are under way, and those that ended after this
+    /// revision.
+    #[prost(uint64, optional, tag = "6")]
+    pub open_since: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListOperationsResponse {
@@ -6475,11 +6483,14 @@ pub struct ListOperationsResponse {
 pub struct ShowOperationRequest {
     #[prost(string, tag = "1")]
     pub service: ::prost::alloc::string::String,
-    /// The id of the operation. 0: the newest one.
+    /// The id of an operation of any kind. 0: the newest role change.
     #[prost(uint64, tag = "2")]
     pub operation: u64,
     #[prost(message, optional, tag = "3")]
     pub read: ::core::option::Option<Read>,
+    /// True: 0 names the newest operation of any kind.
+    #[prost(bool, tag = "4")]
+    pub all_kinds: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShowOperationResponse {
@@ -6814,6 +6825,8 @@ pub struct Operation {
     /// The revision of the entry that began the operation. It serves as the operation's id.
     #[prost(uint64, tag = "2")]
     pub id: u64,
+    /// "failover", "switchover", "restart", "reload", "reinit", "evacuation", "failback", "drill", "restore",
+    /// "upgrade", "back", "discard", "hand-over" or "takeover". `ListApprovals` also sends "policy".
     #[prost(string, tag = "3")]
     pub kind: ::prost::alloc::string::String,
     /// For a failover: what the leader saw, in one word. "operator": a person asked for the failover.
@@ -6852,6 +6865,19 @@ pub struct Operation {
     /// How it has missed its goal. Empty: it has not.
     #[prost(string, tag = "18")]
     pub missed: ::prost::alloc::string::String,
+    /// What it is to reach.
+    #[prost(message, optional, tag = "19")]
+    pub goal: ::core::option::Option<Reason>,
+    /// Why it was aborted or has missed its goal, or its result. Not set: it is under way, or gave no reason.
+    #[prost(message, optional, tag = "20")]
+    pub end: ::core::option::Option<Reason>,
+    /// `reason`, `out` and `complete` as codes with fields.
+    #[prost(message, optional, tag = "21")]
+    pub why: ::core::option::Option<Reason>,
+    #[prost(message, optional, tag = "22")]
+    pub out_proof: ::core::option::Option<Reason>,
+    #[prost(message, optional, tag = "23")]
+    pub complete_proof: ::core::option::Option<Reason>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Loss {
@@ -6888,6 +6914,9 @@ pub struct Approval {
     /// Not set: it was asked below feature level 11.
     #[prost(message, optional, tag = "7")]
     pub terms: ::core::option::Option<ApprovalTerms>,
+    /// `question` as a code with fields.
+    #[prost(message, optional, tag = "8")]
+    pub question_reason: ::core::option::Option<Reason>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ApprovalTerms {
@@ -7127,7 +7156,8 @@ pub mod operation_service_client {
                 .insert(GrpcMethod::new("regent.v1.OperationService", "Failover"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives up the open role change. Refused once the log has a proof that the old primary has ended.
+        /// Aborts an operation of any kind. For a role change it is refused once the log has a proof that the
+        /// old primary has ended.
         pub async fn abort_operation(
             &mut self,
             request: impl tonic::IntoRequest<super::AbortOperationRequest>,
@@ -7503,7 +7533,8 @@ pub mod operation_service_server {
             tonic::Response<super::FailoverResponse>,
             tonic::Status,
         >;
-        /// Gives up the open role change. Refused once the log has a proof that the old primary has ended.
+        /// Aborts an operation of any kind. For a role change it is refused once the log has a proof that the
+        /// old primary has ended.
         async fn abort_operation(
             &self,
             request: tonic::Request<super::AbortOperationRequest>,
@@ -12220,6 +12251,9 @@ pub struct Cutover {
     /// The cutover whose former data lies beside each data directory. 0: none.
     #[prost(uint64, tag = "14")]
     pub kept: u64,
+    /// The id of the approval request that it waits for. 0: none, or the cluster is below feature level 18.
+    #[prost(uint64, tag = "15")]
+    pub approval: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CutoverStage {

@@ -21,7 +21,7 @@ pub fn headline(service: &str, it: &v1::Cutover) -> String {
     if it.state != "open" {
         return format!("after cutover {id}, these have yet to swap: {:?}", it.due.keys());
     }
-    if stage(it) == "ask" {
+    if stage(it) == "ask" || it.approval > 0 {
         return format!(
             "cutover {id} waits for approvers: `regent database show {service}`, then \
              `regent database approve {service} {id} --reason ...`"

@@ -13,7 +13,7 @@ use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 
 use super::run;
 use crate::command::election::Read;
-use crate::command::{operations, services};
+use crate::command::{role_change, services};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
@@ -93,7 +93,7 @@ async fn lead(context: &Context, cluster: &Cluster, to: u64) {
 async fn look(cluster: &Cluster) -> Outcome<Vec<Answers>> {
     let read = Read { max_age: None };
     // Without the roles every region would look free.
-    let roles = operations::roles(cluster, "", &read).await;
+    let roles = role_change::roles(cluster, "", &read).await;
     let mut roles = roles.ok_or_else(|| {
         CliError::unreachable("cannot read which instances are primary")
             .hint("try again, and check that your certificate may read operations")

@@ -110,8 +110,11 @@ pub async fn operation(
     service: &str,
     id: u64,
 ) -> Outcome<Option<v1::Operation>> {
-    let request =
-        v1::ShowOperationRequest { service: service.to_owned(), operation: id, read: None };
+    let request = v1::ShowOperationRequest {
+        service: service.to_owned(),
+        operation: id,
+        ..Default::default()
+    };
     let what = format!("show an operation of {service:?}");
     let answer = cluster.ask(&what, |channel| {
         let request = request.clone();

@@ -1,5 +1,4 @@
-//! `regent switchover`, `failover`, `pause`, `resume` and `operations ...`: changes the primary, or
-//! stops Regent from doing so.
+//! `regent switchover`, `failover`, `pause` and `resume`: changes the primary, or stops Regent from doing so.
 
 use regent_core::state::version::PLACEMENT_LEVEL;
 use regent_rpc::pb::v1;
@@ -10,13 +9,13 @@ use serde_json::json;
 use super::election::Read;
 use super::goal::{self, Follow};
 use super::windows;
-use super::work::{self, UNLOGGED};
+use super::work::UNLOGGED;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
 use crate::instant;
 use crate::level::needs_level;
-use crate::render::{json, role};
+use crate::render::json;
 
 /// The reason of a dry run that names none.
 const DRY_RUN: &str = "a dry run";
@@ -113,45 +112,6 @@ pub struct Pause {
     /// Reason, for the audit chain
     #[arg(long)]
     pub reason: String,
-}
-
-/// The verbs of `operations`.
-#[derive(Debug, clap::Subcommand)]
-pub enum Verb {
-    /// List failovers and switchovers
-    List {
-        /// Only of this service; default: of all
-        #[arg(default_value = "", hide_default_value = true)]
-        service: String,
-        #[command(flatten)]
-        read: Read,
-    },
-    /// Show one operation, phase by phase
-    Show {
-        /// The service
-        service: String,
-        /// Number of the operation; default: the newest
-        #[arg(default_value_t = 0, hide_default_value = true)]
-        operation: u64,
-        #[command(flatten)]
-        read: Read,
-    },
-    /// Show the role of a service, its operation, and every change of them
-    Watch {
-        /// The service
-        service: String,
-    },
-    /// Give up a role change, as long as the old primary can go on, or a restart, reload or reinit
-    Abort {
-        /// The service
-        service: String,
-        /// Only the operation or the work with this number; default: all that is under way
-        #[arg(default_value_t = 0, hide_default_value = true)]
-        operation: u64,
-        /// Reason, for the audit chain
-        #[arg(long)]
-        reason: String,
-    },
 }
 
 /// An older node would overlook the region, and choose an instance anywhere.
@@ -288,18 +248,6 @@ pub async fn pause(context: &Context, args: Pause, paused: bool) -> Outcome {
     Ok(())
 }
 
-/// Runs a verb of `operations`.
-pub async fn run(context: &Context, verb: Verb) -> Outcome {
-    match verb {
-        Verb::List { service, read } => list(context, service, read).await,
-        Verb::Show { service, operation, read } => show(context, service, operation, read).await,
-        Verb::Watch { service } => watch(context, service).await,
-        Verb::Abort { service, operation, reason } => {
-            abort(context, service, operation, reason).await
-        }
-    }
-}
-
 /// The roles of all services, or of one, for verbs whose own answer is another: `None` when they
 /// cannot be had (an older node, a certificate without the right), which must not spoil that answer.
 pub async fn roles(cluster: &Cluster, service: &str, read: &Read) -> Option<Vec<v1::Role>> {
@@ -322,148 +270,4 @@ pub async fn roles(cluster: &Cluster, service: &str, read: &Read) -> Option<Vec<
             _ => return Some(roles),
         }
     }
-}
-
-async fn list(context: &Context, service: String, read: Read) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let mut request = v1::ListOperationsRequest {
-        service,
-        read: read.to_wire(),
-        ..v1::ListOperationsRequest::default()
-    };
-    let mut all = v1::ListOperationsResponse::default();
-    loop {
-        let page = cluster
-            .ask("list the operations", |channel| {
-                let request = request.clone();
-                async move { OperationServiceClient::new(channel).list_operations(request).await }
-            })
-            .await?;
-        all.stamp = all.stamp.or(page.stamp);
-        let more = page.more;
-        let Some(last) = page.operations.last() else { break };
-        (request.after_service, request.after) = (last.service.clone(), last.id);
-        all.operations.extend(page.operations);
-        if !more {
-            break;
-        }
-    }
-    context.out.table(
-        || {
-            json!({
-                "stamp": json::stamp(&all.stamp),
-                "operations": all.operations.iter().map(role::operation).collect::<Vec<_>>(),
-            })
-        },
-        || role::operations(&all.operations),
-    );
-    Ok(())
-}
-
-async fn show(context: &Context, service: String, operation: u64, read: Read) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let request =
-        v1::ShowOperationRequest { service: service.clone(), operation, read: read.to_wire() };
-    let answer = cluster
-        .ask(&format!("show an operation of {service:?}"), |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).show_operation(request).await }
-        })
-        .await?;
-    let row = answer.operation.unwrap_or_default();
-    context.out.value(
-        || json!({ "stamp": json::stamp(&answer.stamp), "operation": role::operation(&row) }),
-        || role::operation_text(&row),
-    );
-    Ok(())
-}
-
-async fn abort(context: &Context, service: String, operation: u64, reason: String) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    // First the work: it would begin its switchover again.
-    let was_work = work::give_up(context, &cluster, &service, operation, &reason).await?;
-    if was_work && operation != 0 {
-        return Ok(());
-    }
-    let request = v1::AbortOperationRequest {
-        request: cluster.request(),
-        service: service.clone(),
-        operation,
-        reason,
-    };
-    let answer = cluster
-        .ask(&format!("give up the role change of {service:?}"), |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).abort_operation(request).await }
-        })
-        .await;
-    // Most work has no role change under way.
-    let answer = match answer {
-        Err(_) if was_work => return Ok(()),
-        other => other?,
-    };
-    context.out.value(
-        || json!({ "service": service, "stamp": json::stamp(&answer.stamp) }),
-        || format!("the role change of {service} is given up"),
-    );
-    Ok(())
-}
-
-async fn watch(context: &Context, service: String) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    tokio::select! {
-        result = watch_forever(context, &cluster, &service) => result,
-        _ = tokio::signal::ctrl_c() => Ok(()),
-    }
-}
-
-/// Each message is the whole of it, so after a break the watch just begins anew elsewhere; what was
-/// printed last is not printed again.
-async fn watch_forever(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
-    let mut last = None;
-    loop {
-        let request = v1::WatchOperationsRequest { service: service.to_owned() };
-        let mut stream = cluster
-            .ask(&format!("watch {service:?}"), |channel| {
-                let request = request.clone();
-                async move { OperationServiceClient::new(channel).watch_operations(request).await }
-            })
-            .await?;
-        while let Ok(Some(message)) = stream.message().await {
-            let shown = Some((message.role.clone(), message.operation.clone()));
-            if shown != last {
-                print(context, service, &message);
-                last = shown;
-            }
-        }
-        cluster.prefer_next();
-        // A node that ends each watch at once must not be asked in a hot loop.
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-}
-
-fn print(context: &Context, service: &str, seen: &v1::WatchOperationsResponse) {
-    let revision = seen.stamp.unwrap_or_default().revision;
-    context.out.value(
-        || {
-            json!({
-                "revision": revision,
-                "role": seen.role.as_ref().map(role::role),
-                "operation": seen.operation.as_ref().map(role::operation),
-            })
-        },
-        || {
-            let Some(found) = &seen.role else {
-                return format!("r{revision} {service}: no agent has started");
-            };
-            let primary = if found.holder.is_empty() { "no instance" } else { &found.holder };
-            let operation = seen.operation.as_ref().filter(|row| !row.over);
-            let operation =
-                operation.map(|row| format!(", {} {}: {}", row.kind, row.id, row.phase));
-            let note = role::note(found);
-            let note = if note.is_empty() { note } else { format!(" ({note})") };
-            let operation = operation.unwrap_or_default();
-            format!("r{revision} {service}: {primary} is primary{operation}{note}")
-        },
-    );
 }

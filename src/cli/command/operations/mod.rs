@@ -1,0 +1,242 @@
+//! `regent operations ...`: lists, shows, watches and aborts operations of all kinds.
+
+mod watch;
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use serde_json::json;
+
+use super::election::Read;
+use super::work;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+use crate::render::{json, role};
+
+const KINDS: [&str; 14] = [
+    "failover",
+    "switchover",
+    "restart",
+    "reload",
+    "reinit",
+    "evacuation",
+    "failback",
+    "drill",
+    "restore",
+    "upgrade",
+    "back",
+    "discard",
+    "hand-over",
+    "takeover",
+];
+
+/// The verbs of `operations`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// List failovers, switchovers, restarts, moves, drills, restores, upgrades and hand-overs
+    #[command(after_help = "\
+Examples:
+  regent operations list --open
+  regent operations list orders --kind failover,switchover
+")]
+    List {
+        /// Only of this service; default: of all
+        #[arg(default_value = "", hide_default_value = true)]
+        service: String,
+        /// Only those that are under way
+        #[arg(long)]
+        open: bool,
+        /// Only of these kinds
+        #[arg(long, value_delimiter = ',', value_parser = KINDS, hide_possible_values = true)]
+        kind: Vec<String>,
+        #[command(flatten)]
+        read: Read,
+    },
+    /// Show one operation, stage by stage
+    Show {
+        /// The service, or the number of an operation
+        service: String,
+        /// Number of the operation; default: the newest
+        #[arg(default_value_t = 0, hide_default_value = true)]
+        operation: u64,
+        #[command(flatten)]
+        read: Read,
+    },
+    /// Show each stage of each operation as it begins, and the role of a service
+    Watch {
+        /// Only of this service; default: of all
+        #[arg(default_value = "", hide_default_value = true)]
+        service: String,
+    },
+    /// Abort an operation of any kind, as long as it can go back
+    Abort {
+        /// The service, or the number of an operation
+        service: String,
+        /// Number of the operation; default: the restart, reload, reinit and role change that are under
+        /// way, or else the only open operation
+        #[arg(default_value_t = 0, hide_default_value = true)]
+        operation: u64,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
+}
+
+/// Runs a verb of `operations`.
+pub async fn run(context: &Context, verb: Verb) -> Outcome {
+    let cluster = &Cluster::open(&context.globals)?;
+    match verb {
+        Verb::List { service, open, kind, read } => {
+            let mut all =
+                fetch(cluster, &service, open.then_some(u64::MAX), read.to_wire()).await?;
+            all.operations
+                .retain(|row| !(open && row.over) && (kind.is_empty() || kind.contains(&row.kind)));
+            let rows = || all.operations.iter().map(role::operation).collect::<Vec<_>>();
+            let value = || json!({ "stamp": json::stamp(&all.stamp), "operations": rows() });
+            context.out.table(value, || role::operations(&all.operations));
+            Ok(())
+        }
+        Verb::Show { service, operation, read } => {
+            show(context, cluster, resolve(cluster, service, operation).await?, read).await
+        }
+        Verb::Watch { service } => watch::run(context, cluster, &service).await,
+        Verb::Abort { service, operation, reason } => {
+            abort(context, cluster, resolve(cluster, service, operation).await?, reason).await
+        }
+    }
+}
+
+/// All pages of the operations of one service, or of all.
+async fn fetch(
+    cluster: &Cluster,
+    service: &str,
+    open_since: Option<u64>,
+    read: Option<v1::Read>,
+) -> Outcome<v1::ListOperationsResponse> {
+    let mut request = v1::ListOperationsRequest {
+        service: service.to_owned(),
+        read,
+        all_kinds: true,
+        open_since,
+        ..v1::ListOperationsRequest::default()
+    };
+    let mut all = v1::ListOperationsResponse::default();
+    loop {
+        let page = cluster
+            .ask("list the operations", |channel| {
+                let request = request.clone();
+                async move { OperationServiceClient::new(channel).list_operations(request).await }
+            })
+            .await?;
+        all.stamp = all.stamp.or(page.stamp);
+        all.operations.extend(page.operations);
+        match all.operations.last() {
+            Some(last) if page.more => {
+                (request.after_service, request.after) = (last.service.clone(), last.id)
+            }
+            _ => return Ok(all),
+        }
+    }
+}
+
+/// A number alone names an operation, unless a service with operations has that name.
+async fn resolve(cluster: &Cluster, service: String, operation: u64) -> Outcome<(String, u64)> {
+    let (Ok(id), 0) = (service.parse::<u64>(), operation) else { return Ok((service, operation)) };
+    let all = fetch(cluster, "", None, None).await?.operations;
+    if all.iter().any(|row| row.service == service) {
+        return Ok((service, 0));
+    }
+    Ok((all.into_iter().find(|row| row.id == id).map(|row| row.service).unwrap_or_default(), id))
+}
+
+async fn show(
+    context: &Context,
+    cluster: &Cluster,
+    (service, operation): (String, u64),
+    read: Read,
+) -> Outcome {
+    let what = if service.is_empty() {
+        format!("show operation {operation}")
+    } else {
+        format!("show an operation of {service:?}")
+    };
+    let request =
+        v1::ShowOperationRequest { service, operation, read: read.to_wire(), all_kinds: true };
+    let answer = cluster
+        .ask(&what, |channel| {
+            let request = request.clone();
+            async move { OperationServiceClient::new(channel).show_operation(request).await }
+        })
+        .await?;
+    let row = answer.operation.unwrap_or_default();
+    context.out.value(
+        || json!({ "stamp": json::stamp(&answer.stamp), "operation": role::operation(&row) }),
+        || role::operation_text(&row),
+    );
+    Ok(())
+}
+
+/// The operation that an abort without a number means, if no work is open. `None`: a role change.
+fn only_open<'a>(service: &str, open: &'a [v1::Operation]) -> Outcome<Option<&'a v1::Operation>> {
+    match open {
+        _ if open.iter().any(role::is_role_change) => Ok(None),
+        [] | [_] => Ok(open.first()),
+        _ => {
+            let names: Vec<_> = open.iter().map(|row| format!("{} {}", row.kind, row.id)).collect();
+            Err(CliError::usage(format!("{service} has several open operations"))
+                .because(names.join(", "))
+                .hint("name the number of one"))
+        }
+    }
+}
+
+async fn abort(
+    context: &Context,
+    cluster: &Cluster,
+    (service, operation): (String, u64),
+    reason: String,
+) -> Outcome {
+    let mut open = fetch(cluster, &service, Some(u64::MAX), None).await?.operations;
+    open.retain(|row| !row.over && row.service == service);
+    // First the work: it would begin its switchover again. Pairs and moves have none.
+    let has_work =
+        !service.is_empty() && super::partitions::find(cluster, &service, None).await.is_empty();
+    let was_work =
+        has_work && work::give_up(context, cluster, &service, operation, &reason).await?;
+    if was_work && operation != 0 {
+        return Ok(());
+    }
+    let named = match operation {
+        0 if was_work => None,
+        0 => only_open(&service, &open)?,
+        id => open.iter().find(|row| row.id == id && !role::is_role_change(row)),
+    };
+    let what = match named {
+        Some(row) => format!("{} {}", row.kind, row.id),
+        None if service.is_empty() => format!("operation {operation}"),
+        None => format!("the role change of {service}"),
+    };
+    let operation = named.map_or(operation, |row| row.id);
+    let request = v1::AbortOperationRequest {
+        request: cluster.request(),
+        service: service.clone(),
+        operation,
+        reason,
+    };
+    let answer = cluster
+        .ask(&format!("give up {what}"), |channel| {
+            let request = request.clone();
+            async move { OperationServiceClient::new(channel).abort_operation(request).await }
+        })
+        .await;
+    // Most work has no role change under way.
+    let answer = match answer {
+        Err(_) if was_work => return Ok(()),
+        other => other?,
+    };
+    context.out.value(
+        || json!({ "service": service, "stamp": json::stamp(&answer.stamp) }),
+        || format!("{what} is given up"),
+    );
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! `regent operations watch`. The role of a service comes in a stream, and the other operations are polled.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use serde_json::{Value, json};
+
+use super::super::partitions;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::Outcome;
+use crate::render::role;
+
+/// A record lists all its stages, so a slower poll would miss none.
+const POLL: Duration = Duration::from_millis(250);
+
+/// What the stream has sent last. Each line of JSON repeats it.
+type LastRole = Mutex<v1::WatchOperationsResponse>;
+
+pub(super) async fn run(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
+    let has_role = !service.is_empty() && partitions::find(cluster, service, None).await.is_empty();
+    let last = LastRole::default();
+    tokio::select! {
+        result = follow_role(context, cluster, service, &last), if has_role => result,
+        result = poll(context, cluster, service, has_role.then_some(&last)) => result,
+        _ = tokio::signal::ctrl_c() => Ok(()),
+    }
+}
+
+/// Prints the present stage of each open operation, and then each new stage. With `last`, the stream has the
+/// role changes.
+async fn poll(
+    context: &Context,
+    cluster: &Cluster,
+    service: &str,
+    last: Option<&LastRole>,
+) -> Outcome {
+    let (mut since, mut printed) = (None, BTreeMap::new());
+    loop {
+        let all = super::fetch(cluster, service, since.or(Some(u64::MAX)), None).await?;
+        let (revision, before) =
+            (all.stamp.unwrap_or_default().revision, std::mem::take(&mut printed));
+        for row in all.operations.iter().filter(|row| last.is_none() || !role::is_role_change(row))
+        {
+            let key = (row.service.clone(), row.id);
+            let known = match (before.get(&key), since) {
+                (Some((_, phase)), _) if *phase == row.phase => row.history.len(),
+                (Some((count, _)), _) => usize::min(*count, row.history.len().saturating_sub(1)),
+                (None, Some(since)) if row.id > since => 0,
+                (None, _) => row.history.len().saturating_sub(usize::from(!row.over)),
+            };
+            if known < row.history.len() {
+                let seen =
+                    last.map(|last| last.lock().unwrap_or_else(PoisonError::into_inner).clone());
+                let value = || line(revision, &seen.unwrap_or_default(), Some(row));
+                context.out.value(value, || stages_text(row, known));
+            }
+            printed.insert(key, (row.history.len(), row.phase.clone()));
+        }
+        since = Some(revision);
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+fn stages_text(row: &v1::Operation, known: usize) -> String {
+    let of = if row.service.is_empty() { String::new() } else { format!(" {}:", row.service) };
+    let stage = |began: &v1::PhaseBegan| {
+        format!("r{}{of} {} {}: {}", began.revision.max(row.id), row.kind, row.id, began.phase)
+    };
+    let lines: Vec<_> = row.history.iter().skip(known).map(stage).collect();
+    let end = row.end.as_ref().map(|why| format!(" ({})", why.text)).unwrap_or_default();
+    lines.join("\n") + &end
+}
+
+/// `operation` is the newest role change, and `changed` the operation that this line is about.
+fn line(
+    revision: u64,
+    seen: &v1::WatchOperationsResponse,
+    changed: Option<&v1::Operation>,
+) -> Value {
+    json!({
+        "revision": revision,
+        "role": seen.role.as_ref().map(role::role),
+        "operation": seen.operation.as_ref().map(role::operation),
+        "changed": changed.map(role::operation),
+    })
+}
+
+/// Each message is the whole of it, so after a break the watch just begins anew elsewhere; what was
+/// printed last is not printed again.
+async fn follow_role(
+    context: &Context,
+    cluster: &Cluster,
+    service: &str,
+    last: &LastRole,
+) -> Outcome {
+    loop {
+        let request = v1::WatchOperationsRequest { service: service.to_owned() };
+        let mut stream = cluster
+            .ask(&format!("watch {service:?}"), |channel| {
+                let request = request.clone();
+                async move { OperationServiceClient::new(channel).watch_operations(request).await }
+            })
+            .await?;
+        while let Ok(Some(message)) = stream.message().await {
+            let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+            if last.stamp.is_none()
+                || (&last.role, &last.operation) != (&message.role, &message.operation)
+            {
+                print(context, service, &message);
+                *last = message;
+            }
+        }
+        cluster.prefer_next();
+        // A node that ends each watch at once must not be asked in a hot loop.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn print(context: &Context, service: &str, seen: &v1::WatchOperationsResponse) {
+    let revision = seen.stamp.unwrap_or_default().revision;
+    context.out.value(
+        || line(revision, seen, seen.operation.as_ref()),
+        || {
+            let Some(found) = &seen.role else {
+                return format!("r{revision} {service}: no agent has started");
+            };
+            let primary = if found.holder.is_empty() { "no instance" } else { &found.holder };
+            let operation = seen.operation.as_ref().filter(|row| !row.over);
+            let operation =
+                operation.map(|row| format!(", {} {}: {}", row.kind, row.id, row.phase));
+            let note = role::note(found);
+            let note = if note.is_empty() { note } else { format!(" ({note})") };
+            let operation = operation.unwrap_or_default();
+            format!("r{revision} {service}: {primary} is primary{operation}{note}")
+        },
+    );
+}

@@ -1,0 +1,115 @@
+//! Lists, shows and aborts operations of any kind.
+
+use std::ops::Bound;
+
+use regent_core::command::{Command, RoleCommand};
+use regent_core::id::{Revision, ServiceName};
+use regent_core::reply::Rejection;
+use regent_core::state::State;
+use regent_core::state::operations::{Family, OperationRecord, RecordKey, keys_of};
+use regent_core::state::role::plan;
+use regent_core::state::version::OPERATIONS_LEVEL;
+use regent_rpc::convert::common::service_name;
+use regent_rpc::convert::records::record_out;
+use regent_rpc::convert::status;
+use regent_rpc::pb::v1;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::operation::{OperationHandler, reason};
+use super::page::page;
+
+/// A move has no service, so an id is enough for it.
+pub(super) fn service_or_move(service: &str, id: u64) -> Result<Option<ServiceName>, Status> {
+    Ok(if service.is_empty() && id > 0 { None } else { Some(service_name("service", service)?) })
+}
+
+/// One page of the records after the key `after`.
+pub(super) fn list(
+    state: &State,
+    service: Option<&ServiceName>,
+    after: RecordKey,
+    open_since: Option<Revision>,
+) -> (Vec<v1::Operation>, bool) {
+    let all = state.all_operations();
+    let from = after.max(keys_of(service).start().clone());
+    // Below feature level 18 few rows know the revision of their end.
+    let is_wanted = |record: &OperationRecord| {
+        let has_ended_since = |since| record.changed() > since || record.changed() == Revision(0);
+        record.end.is_none() || open_since.is_none_or(has_ended_since)
+    };
+    let rows = all.range((Bound::Excluded(from), Bound::Unbounded));
+    let rows = rows.take_while(|((of, _), _)| service.is_none() || of.as_ref() == service);
+    page(
+        rows.filter(|(_, record)| is_wanted(record))
+            .map(|(key, record)| record_out(state, key, record)),
+    )
+}
+
+/// The operation with this id. 0: the newest one.
+pub(super) fn show(
+    state: &State,
+    service: Option<ServiceName>,
+    id: u64,
+    all_kinds: bool,
+) -> Result<v1::Operation, Status> {
+    let all = state.all_operations();
+    let found = all.range(keys_of(service.as_ref())).rev().find(|((_, own), record)| match id {
+        0 => all_kinds || record.family == Family::RoleChange,
+        id => own.0 == id,
+    });
+    found.map(|(key, record)| record_out(state, key, record)).ok_or_else(|| {
+        let parts = [service.map(|name| name.to_string()), (id > 0).then(|| id.to_string())];
+        status::not_found("operation", &parts.into_iter().flatten().collect::<Vec<_>>().join(" "))
+    })
+}
+
+impl OperationHandler {
+    pub(super) async fn abort_command(
+        &self,
+        request: &v1::AbortOperationRequest,
+        until: Instant,
+    ) -> Result<Command, Status> {
+        let (service, reason) =
+            (service_or_move(&request.service, request.operation)?, reason(&request.reason)?);
+        let key = (service.clone(), Revision(request.operation));
+        self.0.reads.linearizable(until).await?;
+        let record = self.0.state.read().all_operations().get(&key).cloned();
+        if let Some(record) = record.filter(|record| record.family != Family::RoleChange) {
+            let state = self.0.state.read();
+            may_abort(&state, key.1, &record)?;
+            return state.abort_command(key, record.family, reason).ok_or_else(|| {
+                let hint = "answer it with `regent deny`, or take a yes back with `regent approvals withdraw`";
+                status::refused("wrong_phase", "only approvers can end a takeover", hint)
+            });
+        }
+        let service = service
+            .ok_or_else(|| status::not_found("operation", &request.operation.to_string()))?;
+        let role = self.role(&service, until).await?;
+        let open = role.fence.as_ref().map(|open| (open.operation, open.fence));
+        let open = open
+            .or_else(|| plan::unfenced(&self.0.state.read(), &service, &role).map(|id| (id, id)));
+        let Some((_, fence)) = open.filter(|(id, _)| [0, id.0].contains(&request.operation)) else {
+            let why = format!("no such role change of {:?} is open", service.as_str());
+            let hint = "see `regent operations list`; after the grant only a new one leads back";
+            return Err(status::refused("fence_not_open", why, hint));
+        };
+        Ok(Command::Role(service, RoleCommand::CloseFence { fence, reason }))
+    }
+}
+
+/// Some handlers take a late abort without a word. An operator must hear that nothing was aborted.
+fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<(), Status> {
+    if record.family == Family::HandOver && state.level() < OPERATIONS_LEVEL {
+        return Err(status::rejected(&Rejection::FeatureLevel {
+            need: OPERATIONS_LEVEL,
+            have: state.level(),
+        }));
+    }
+    // An evacuation keeps its area closed after its last step, and the abort opens the area.
+    if record.end.is_some() && !state.moves().get(&id).is_some_and(|row| row.closes) {
+        let why = format!("{} {id} has ended already: {}", record.kind, record.stage());
+        return Err(status::refused("too_late", why, "see `regent operations list --open`"));
+    }
+    Ok(())
+}

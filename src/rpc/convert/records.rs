@@ -1,0 +1,119 @@
+//! Converts operations and approval requests of any kind for the wire.
+
+use regent_core::id::{Revision, ServiceName};
+use regent_core::state::State;
+use regent_core::state::approvals::{ApprovalRequest, Subject};
+use regent_core::state::operations::{
+    Family, OperationOutcome, OperationRecord, RecordKey, StageBegan,
+};
+
+use super::operation::{approval_out, operation_out};
+use super::pairs::takeover_out;
+use super::reason::reason_out;
+use crate::pb::v1;
+
+/// What only the row of the family has: instances, proofs, the loss and the approval request.
+fn details(
+    state: &State,
+    service: &ServiceName,
+    id: Revision,
+    family: Family,
+) -> Option<v1::Operation> {
+    match family {
+        Family::RoleChange => {
+            Some(operation_out(service, id, state.operations().get(&(service.clone(), id))?))
+        }
+        Family::Takeover => {
+            let pair = state.pairs().get(service)?;
+            Some(takeover_out(state, pair, pair.takeover.as_ref().filter(|it| it.asked.id == id)?))
+        }
+        Family::Cutover => {
+            let row = state.cutovers().get(service).filter(|row| row.id == id)?;
+            Some(v1::Operation {
+                approval: row.approval.as_deref().map(approval_out),
+                ..Default::default()
+            })
+        }
+        Family::Work | Family::Move | Family::Drill | Family::HandOver => None,
+    }
+}
+
+/// An operation of any kind.
+pub fn record_out(
+    state: &State,
+    (service, id): &RecordKey,
+    record: &OperationRecord,
+) -> v1::Operation {
+    let stage = |it: &StageBegan| v1::PhaseBegan {
+        phase: it.name.clone(),
+        revision: it.revision.0,
+        at_ms: it.at.0,
+    };
+    let missed = record.end.as_ref().filter(|end| end.outcome == OperationOutcome::Missed);
+    let details = service
+        .as_ref()
+        .and_then(|service| details(state, service, *id, record.family))
+        .unwrap_or_default();
+    let is_role_change = record.family == Family::RoleChange;
+    v1::Operation {
+        service: service.as_ref().map(ToString::to_string).unwrap_or_default(),
+        id: id.0,
+        kind: record.kind.clone(),
+        by: record.by.clone(),
+        reason: record.reason.to_string(),
+        why: reason_out(&record.reason),
+        goal: reason_out(&record.goal),
+        phase: record.stage().to_owned(),
+        over: record.end.is_some(),
+        end: record.end.as_ref().and_then(|end| reason_out(&end.why)),
+        // A role change shows a miss as soon as it is granted, and its history ends with its own last phase.
+        missed: if is_role_change {
+            details.missed.clone()
+        } else {
+            missed.map(|end| end.why.to_string()).unwrap_or_default()
+        },
+        history: if is_role_change {
+            details.history.clone()
+        } else {
+            record.stages.iter().map(stage).collect()
+        },
+        ..details
+    }
+}
+
+/// An approval request, inside the operation that waits for it. A weaker policy has no operation, and gets the
+/// id of its request.
+pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operation {
+    let (service, asked) = (request.service, &request.approval);
+    let of_family = match request.subject {
+        Subject::RoleChange(id) => details(state, service, id, Family::RoleChange),
+        Subject::Takeover => details(state, service, asked.id, Family::Takeover),
+        Subject::Cutover(id) => state.cutovers().get(service).map(|row| v1::Operation {
+            id: id.0,
+            by: row.by.clone(),
+            reason: row.reason.to_string(),
+            phase: row.stage.to_string(),
+            over: !row.is_open(),
+            ..Default::default()
+        }),
+        Subject::Policy => None,
+    };
+    let of_policy = || {
+        let first = asked.terms.as_ref().and_then(|terms| terms.votes.first());
+        v1::Operation {
+            id: asked.id.0,
+            by: first.map(|vote| vote.by.to_string()).unwrap_or_default(),
+            reason: first.map(|vote| vote.reason.to_string()).unwrap_or_default(),
+            phase: "approval".to_owned(),
+            over: !request.is_open,
+            ..Default::default()
+        }
+    };
+    let mut row = of_family.unwrap_or_else(of_policy);
+    (row.service, row.kind) = (service.to_string(), request.kind.to_owned());
+    let approval = row.approval.get_or_insert_with(|| approval_out(asked));
+    if request.subject == Subject::Policy {
+        approval.candidate.clear();
+    }
+    row
+}
