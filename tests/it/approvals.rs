@@ -32,7 +32,7 @@ approvals = { needed = 2, approvers = ["ann", "bob", "cy"], two_person = true }
 "#;
 
 /// The command line with the certificate of a person.
-fn person(cluster: &Cluster, role: Role, name: &str, line: &str) -> Command {
+pub fn person(cluster: &Cluster, role: Role, name: &str, line: &str) -> Command {
     let request = pki::Request { force: true, ..pki::Request::new(role, name) };
     let files = pki::issue(&cluster.lab.pki_dir(), &request).unwrap();
     let mut command = Command::new(REGENT);
@@ -48,7 +48,7 @@ fn person(cluster: &Cluster, role: Role, name: &str, line: &str) -> Command {
 }
 
 #[track_caller]
-fn says(cluster: &Cluster, (role, name): (Role, &str), line: &str, wanted: &str) {
+pub fn says(cluster: &Cluster, (role, name): (Role, &str), line: &str, wanted: &str) {
     let Output { stdout, stderr, .. } = person(cluster, role, name, line).output().unwrap();
     let said = String::from_utf8([stdout, stderr].concat()).unwrap();
     println!("{name}$ regent {line}\n{said}");

@@ -15,7 +15,10 @@ use regent_lab::databases::{SERVICE, signal_agent, start_agent};
 use regent_lab::process::{Fault, Process};
 use regent_lab::{Connections, Plan, Profile};
 
+use crate::approvals::says;
 use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
+use crate::database::cutover::approvals::{BOB, COUNT, CY};
+use crate::database::cutover::site::{Site, well};
 use crate::database::load::Load;
 use crate::database::rig::{Rig, TTL};
 use crate::exhausted::fill_the_log;
@@ -292,6 +295,57 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
     load.progress(100).await;
     rig.redundant().await;
     load.all_kept(&rig).await;
+}
+
+#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
+async fn a_restore_and_its_first_yes_stay_open_while_the_level_rises() {
+    let program = Program::previous("previous-restore");
+    let mut site =
+        Site::up_from("previous-restore", &program.path, Mode::Quorum, |text, _| text).await;
+    let load = Load::start(&site.rig).await;
+    // A new start of an agent aborts a cutover, so the agents go first.
+    program.install_new();
+    for at in 0..3 {
+        replace_agent(&mut site.rig, at).await;
+        site.rig.redundant().await;
+    }
+    let moment = site.guard_and_delete(0).await;
+    let id = site.restore_until_it_asks(&moment).await;
+    says(
+        &site.rig.cluster,
+        BOB,
+        &format!("database approve orders {id} --reason read"),
+        "approved by bob",
+    );
+
+    for node in 1..=3 {
+        stop(&site.rig.cluster, node).await;
+        start(&mut site.rig.cluster, node).await;
+        load.progress(50).await;
+    }
+    let cluster = &site.rig.cluster;
+    until("the new level", async || {
+        cluster
+            .connections
+            .status(1)
+            .await
+            .into_iter()
+            .any(|status| status.feature_level == FEATURE_LEVEL)
+    })
+    .await;
+    load.progress(50).await;
+    load.all_kept(&site.rig).await;
+    assert_eq!(site.request()["votes"][0]["by"], "approver/bob");
+    says(cluster, BOB, "operations list --open", "restore");
+    says(cluster, CY, &format!("approve orders {id} --reason read"), "is granted");
+    well(&site.database("show", "--wait"));
+    assert_eq!(site.sql(site.rig.redundant().await, COUNT).await, "500");
+    assert_same_state(cluster).await;
+
+    // The previous release verifies the records with codes too.
+    let mut verify = std::process::Command::new(&program.previous);
+    verify.args(["lab", "exec", "--dir"]).arg(&cluster.lab.dir).args(["--", "audit", "verify"]);
+    assert!(well(&verify.output().unwrap()).contains("the chain verifies"));
 }
 
 #[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]

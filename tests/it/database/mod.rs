@@ -31,7 +31,7 @@ mod asks;
 mod blind;
 mod blocked;
 mod cut;
-mod cutover;
+pub mod cutover;
 mod dba;
 mod death;
 mod degraded;

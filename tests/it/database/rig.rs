@@ -149,7 +149,7 @@ impl Rig {
     }
 
     async fn make(what: &str, mode: Mode, network: bool, haproxy: Front) -> Self {
-        let (mut rig, ground) = Self::lay(what, mode, network, haproxy).await;
+        let (mut rig, ground) = Self::lay(what, REGENT.as_ref(), mode, (network, haproxy)).await;
         rig.start(&ground).await;
         rig
     }
@@ -157,10 +157,20 @@ impl Rig {
     /// Three nodes and a declared service of three instances, of which none has data, nor an agent
     /// that runs: [`Rig::start`] starts those.
     pub async fn laid_out(what: &str, mode: Mode) -> (Self, Ground) {
-        Self::lay(what, mode, false, Front::Off).await
+        Self::laid_out_from(what, REGENT.as_ref(), mode).await
     }
 
-    async fn lay(what: &str, mode: Mode, network: bool, haproxy: Front) -> (Self, Ground) {
+    /// The same, from the file `binary`, which the test may replace.
+    pub async fn laid_out_from(what: &str, binary: &Path, mode: Mode) -> (Self, Ground) {
+        Self::lay(what, binary, mode, (false, Front::Off)).await
+    }
+
+    async fn lay(
+        what: &str,
+        binary: &Path,
+        mode: Mode,
+        (network, haproxy): (bool, Front),
+    ) -> (Self, Ground) {
         let turn = turn().await;
         let scratch = Scratch::new(what);
         let wanted = Wanted {
@@ -173,7 +183,8 @@ impl Rig {
             sites: false,
         };
         let ground = Ground::survey(&wanted).unwrap();
-        let (mut lab, _) = regent_lab::up(&plan(&scratch, network)).await.unwrap();
+        let plan = Plan { binary: binary.into(), ..plan(&scratch, network) };
+        let (mut lab, _) = regent_lab::up(&plan).await.unwrap();
         if let Err(error) = lay_out(&mut lab, &wanted, &ground, &|_| {}).await {
             let _ = regent_lab::down(&lab.dir).await;
             panic!("lay out: {error}");

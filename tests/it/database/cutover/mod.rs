@@ -2,8 +2,9 @@
 //!
 //! [`site`] has the lab. `REGENT_UPGRADE_TO` names the version of the upgrades; it is 18 by default.
 
+pub mod approvals;
 mod harmless;
 mod histories;
 mod restores;
-mod site;
+pub mod site;
 mod upgrades;

@@ -52,7 +52,17 @@ pub fn give(path: &Path, like: &Path) {
 impl Site {
     /// `change` gets the text of each agent's file, with the directory of its instance.
     pub async fn up(what: &str, mode: Mode, change: impl Fn(String, &Path) -> String) -> Self {
-        let (mut rig, _) = Rig::laid_out(what, mode).await;
+        Self::up_from(what, REGENT.as_ref(), mode, change).await
+    }
+
+    /// The same, from the file `binary`, which the test may replace.
+    pub async fn up_from(
+        what: &str,
+        binary: &Path,
+        mode: Mode,
+        change: impl Fn(String, &Path) -> String,
+    ) -> Self {
+        let (mut rig, _) = Rig::laid_out_from(what, binary, mode).await;
         let (instances, store) = (rig.instances().to_vec(), rig.dir().join("store"));
         fs::create_dir(&store).unwrap();
         give(&store, &instances[0].dir);
@@ -77,7 +87,7 @@ impl Site {
         }
         let (lab, secret) = (rig.cluster.lab.databases.clone().unwrap(), store.join("password"));
         fs::write(&secret, &lab.password).unwrap();
-        let mut init = Command::new(REGENT);
+        let mut init = Command::new(binary);
         init.args(["agent", "init", "--app-user", &lab.user, "--app-database", &lab.dbname]);
         well(
             &init
