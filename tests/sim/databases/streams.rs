@@ -216,6 +216,10 @@ impl World {
             stream.accepted = Some(Accepted { session, nonce, since });
             let i = stream.instance;
             self.twin_is_accepted(i);
+            // A twin whose answer is lost says its start again, and must stay a stranger to the lease.
+            if i >= self.plan.instances && self.random.chance(400) {
+                return self.break_stream(id);
+            }
         }
         if matches!(outcome, Event::AskRefused | Event::HelloRefused { .. }) {
             self.say(|| format!("refused: {ask:?}: {reply:?}"));

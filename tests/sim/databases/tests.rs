@@ -49,9 +49,9 @@ const ENOUGH: u64 = 1_000;
 
 /// Seeds that notice a rule late in the search. They are tried first, and only save time.
 const LATE: [(Mutant, u64); 6] = [
-    (Mutant::SuccessorIsEmpty, 97),
-    (Mutant::NamesThroughNobody, 82),
-    (Mutant::RenewalAfterStop, 158),
+    (Mutant::SuccessorIsEmpty, 412),
+    (Mutant::NamesThroughNobody, 159),
+    (Mutant::RenewalAfterStop, 182),
     (Mutant::StrangerWaits, 364),
     (Mutant::ProofOfThisBoot, 191),
     (Mutant::BelievedFromRound, 600),
