@@ -5,7 +5,7 @@ use std::time::Duration;
 use regent_core::agent::machine::{Effect, Event, Job};
 use regent_core::id::Revision;
 use regent_core::role::observe::Observation;
-use regent_engine::Postmaster;
+use regent_engine::ServerProcess;
 use regent_rpc::client::{AgentSender, SessionLease};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{DeclaredSettings, Pending, Postmaster, Settings};
+use regent_engine::{DeclaredSettings, Pending, ServerProcess, Settings};
 use regent_rpc::client::AgentSender;
 use regent_rpc::convert::upkeep::{SettingsCheck, SettingsChecked};
 use tokio::sync::{mpsc, watch};
@@ -73,7 +73,8 @@ async fn declare(
     guard: &Guard,
     settings: DeclaredSettings,
 ) -> Option<String> {
-    let postmaster: Option<&dyn Postmaster> = if guard.is_running() { Some(guard) } else { None };
+    let postmaster: Option<&dyn ServerProcess> =
+        if guard.is_running() { Some(guard) } else { None };
     match engine.declare(settings, postmaster).await {
         Ok(refused) if refused.is_empty() => None,
         Ok(refused) => {

@@ -15,7 +15,7 @@ use regent_core::site::SiteOrder;
 use regent_core::spec::InstanceSpec;
 use regent_core::time::Micros;
 use regent_engine::{
-    Database, Discovery, MemberName, Postmaster, Source, StartAs, SyncNames, Upstream,
+    Database, Discovery, MemberName, ServerProcess, Source, StartAs, SyncNames, Upstream,
 };
 use regent_fencer::Arm;
 use regent_fencer::wire::{Bound, Notice, StartCommand, StopMode, Target};
@@ -85,7 +85,7 @@ pub struct Tools {
 }
 
 #[async_trait::async_trait]
-impl Postmaster for Guard {
+impl ServerProcess for Guard {
     async fn reload(&self) -> std::io::Result<()> {
         self.signal(Target::Postmaster, Notice::Reload).await.map_err(std::io::Error::other)
     }

@@ -14,7 +14,7 @@
 
 use std::time::Duration;
 
-use regent_engine::{Child, Postmaster, Sender};
+use regent_engine::{Child, Sender, ServerProcess};
 use regent_fencer::wire::StopMode;
 
 use crate::children;
@@ -79,7 +79,7 @@ pub(crate) fn laggards(senders: &[Sender]) -> Vec<i32> {
 }
 
 /// These streams cannot come back, because a server that stops refuses new ones.
-async fn end_laggards(laggards: &[i32], server: &dyn Postmaster) {
+async fn end_laggards(laggards: &[i32], server: &dyn ServerProcess) {
     tokio::time::sleep(PATIENCE).await;
     for pid in laggards {
         tracing::warn!(pid, "the stop does not wait for a standby that is far behind");
@@ -97,7 +97,7 @@ async fn end_laggards(laggards: &[i32], server: &dyn Postmaster) {
 }
 
 /// Ends the streams to the other site, as long as the stop lasts.
-async fn end_links(is_site: bool, server: &dyn Postmaster) {
+async fn end_links(is_site: bool, server: &dyn ServerProcess) {
     if !is_site {
         return;
     }
@@ -117,7 +117,7 @@ fn waits_for_archiver(children: &[Child]) -> bool {
 }
 
 /// Ends the streams of receivers that are no instances, if they have not confirmed the last WAL soon.
-async fn end_other_receivers(server: &dyn Postmaster) {
+async fn end_other_receivers(server: &dyn ServerProcess) {
     tokio::time::sleep(OTHERS_WITHIN).await;
     let mut told = Vec::new();
     loop {
@@ -137,7 +137,7 @@ async fn end_other_receivers(server: &dyn Postmaster) {
 
 /// Waits until the processes of `before` the stop have ended. Until then each client is told why it is
 /// refused, and goes on to its next host.
-async fn end_latecomers(postmaster: Option<i32>, before: &[i32], server: &dyn Postmaster) {
+async fn end_latecomers(postmaster: Option<i32>, before: &[i32], server: &dyn ServerProcess) {
     let Some(postmaster) = postmaster else { return };
     loop {
         tokio::time::sleep(LOOK).await;

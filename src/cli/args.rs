@@ -83,7 +83,7 @@ pub enum Command {
     /// Grant an approval
     Approve(command::approvals::Approve),
     /// Deny an approval
-    Deny(command::approvals::Answer),
+    Deny(command::approvals::VoteArgs),
     /// Stop Regent from acting on a service, for maintenance
     Pause(command::role_change::Pause),
     /// End a pause

@@ -17,7 +17,7 @@ use crate::orders::{StartAs, StartCommand, SyncNames, Upstream};
 
 /// Control over the server's processes: the fencer owns them, and the agent passes the calls on.
 #[async_trait]
-pub trait Postmaster: Send + Sync {
+pub trait ServerProcess: Send + Sync {
     /// Makes the server read its settings again (SIGHUP to the postmaster).
     async fn reload(&self) -> io::Result<()>;
     /// Ends one process of the server (SIGTERM); `pid` is what the server itself calls it. One that
@@ -106,7 +106,7 @@ pub trait Engine: Send + Sync {
     async fn write_epoch(
         &self,
         epoch: Epoch,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError>;
 
@@ -119,7 +119,7 @@ pub trait Engine: Send + Sync {
     async fn promote(
         &self,
         timeline: u32,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Switch, ChangeError>;
 
@@ -135,7 +135,7 @@ pub trait Engine: Send + Sync {
     /// When that is not certain in time; what is on disk stays erased.
     async fn detach(
         &self,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError>;
 
@@ -145,7 +145,7 @@ pub trait Engine: Send + Sync {
     /// When the server still has an upstream, or is not done in time.
     async fn recruit(
         &self,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Position, ChangeError>;
 
@@ -157,7 +157,7 @@ pub trait Engine: Send + Sync {
     async fn may_follow(
         &self,
         upstream: &Upstream,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<bool, ChangeError>;
 
@@ -168,7 +168,7 @@ pub trait Engine: Send + Sync {
     async fn follow(
         &self,
         upstream: &Upstream,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
 
     /// Opens the sessions that a change of roles needs and that are not open: clients may take all other
@@ -187,7 +187,7 @@ pub trait Engine: Send + Sync {
     async fn set_sync_names(
         &self,
         names: &SyncNames,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError>;
 
@@ -198,7 +198,7 @@ pub trait Engine: Send + Sync {
     async fn open_clients(
         &self,
         refused: &[Override],
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError>;
 
@@ -209,7 +209,7 @@ pub trait Engine: Send + Sync {
     /// When that is not so in time.
     async fn greet_clients(
         &self,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError>;
 
@@ -219,7 +219,7 @@ pub trait Engine: Send + Sync {
     /// When that is not so in time.
     async fn close_clients(
         &self,
-        postmaster: &dyn Postmaster,
+        server: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError>;
 

@@ -2,13 +2,13 @@
 //!
 //! An engine never starts, stops or signals the server: the fencer owns the process. The engine
 //! returns a [`StartCommand`]. To reload the server or to end one of its processes, the engine asks
-//! the [`Postmaster`] that its caller passes in. The engine decides nothing either: the agent
+//! the [`ServerProcess`] that its caller passes in. The engine decides nothing either: the agent
 //! orders when to promote, which upstream to follow and which names to set. All SQL is in
 //! `postgres`.
 //!
 //! | file | what it has |
 //! |---|---|
-//! | `engine` | the trait [`Engine`], for role changes, and [`Postmaster`] |
+//! | `engine` | the trait [`Engine`], for role changes, and [`ServerProcess`] |
 //! | `capability` | one trait each for probes, settings, slots, rebuilds, the archive, staging and sites |
 //! | `facts` | what an engine reports |
 //! | `checks` | what it finds wrong before that does harm |
@@ -33,7 +33,9 @@ pub use capability::{
     SiteError, SiteSession, Sites, Slots, StageError, Stager,
 };
 pub use checks::{Demand, Health, Pending, Replay, Review, list as demands_text};
-pub use engine::{Child, Engine, Postmaster, Turn};
+/// The name of [`ServerProcess`] in earlier releases.
+pub use engine::ServerProcess as Postmaster;
+pub use engine::{Child, Engine, ServerProcess, Turn};
 pub use error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
 pub use facts::{
     Cause, CleanStop, Cluster, ClusterState, Copied, Discovery, GenerationId, HistoryEntry,

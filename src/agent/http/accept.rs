@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
-use super::{Shared, check};
+use super::{SharedPage, check};
 
 /// Connections at once: each load balancer keeps one, or makes one for each check.
 const MAX_CONNECTIONS: usize = 512;
@@ -52,7 +52,7 @@ impl Accepted {
     ///
     /// # Errors
     /// The listener's.
-    pub fn new(listener: TcpListener, page: Shared) -> io::Result<Self> {
+    pub fn new(listener: TcpListener, page: SharedPage) -> io::Result<Self> {
         let address = listener.local_addr()?;
         let (tx, http) = mpsc::channel(16);
         tokio::spawn(accept_forever(listener, page, tx));
@@ -62,7 +62,7 @@ impl Accepted {
 
 async fn accept_forever(
     listener: TcpListener,
-    page: Shared,
+    page: SharedPage,
     http: mpsc::Sender<(Bounded, SocketAddr)>,
 ) {
     let room = Room::new(MAX_CONNECTIONS);
@@ -104,7 +104,7 @@ async fn accept_forever(
     }
 }
 
-async fn answer(stream: TcpStream, page: &Shared) -> io::Result<()> {
+async fn answer(stream: TcpStream, page: &SharedPage) -> io::Result<()> {
     let mut reader = BufReader::new(stream.take(MAX_LINE));
     let mut line = String::new();
     reader.read_line(&mut line).await?;

@@ -24,7 +24,7 @@ use tokio::net::TcpListener;
 use crate::roster::Roster;
 use crate::status::{Page, Published};
 
-type Shared = Arc<Mutex<Page>>;
+type SharedPage = Arc<Mutex<Page>>;
 
 /// What a check asks for beside the path.
 #[derive(Deserialize)]
@@ -73,14 +73,14 @@ fn parse_bytes(text: &str) -> Option<u64> {
 ///
 /// # Errors
 /// The listener's.
-pub async fn serve(listener: TcpListener, shared: Shared) -> std::io::Result<()> {
+pub async fn serve(listener: TcpListener, shared: SharedPage) -> std::io::Result<()> {
     let app = paths(shared.clone());
     axum::serve(accept::Accepted::new(listener, shared)?, app).await
 }
 
 /// HAProxy asks with OPTIONS unless told otherwise.
-fn asked(yes: fn(&Published, &Wanted) -> bool) -> MethodRouter<Shared> {
-    let answer = move |State(page): State<Shared>, Query(wanted): Query<Wanted>| async move {
+fn asked(yes: fn(&Published, &Wanted) -> bool) -> MethodRouter<SharedPage> {
+    let answer = move |State(page): State<SharedPage>, Query(wanted): Query<Wanted>| async move {
         let page = page.lock();
         let now = page.of_partition(regent_fencer::clock::now(), wanted.partition.as_deref());
         let code = match yes(&now, &wanted) && wanted.is_tagged(&page.roster) {
@@ -101,7 +101,7 @@ fn is_replica(now: &Published, wanted: &Wanted) -> bool {
 }
 
 /// A word means what it means to Patroni; what Regent has no like of is not there.
-fn paths(shared: Shared) -> Router {
+fn paths(shared: SharedPage) -> Router {
     let mut app = Router::new();
     for path in ["/", "/primary", "/master", "/leader", "/read-write"] {
         app = app.route(path, asked(is_primary));
@@ -138,15 +138,15 @@ fn paths(shared: Shared) -> Router {
         .with_state(shared)
 }
 
-fn page_of(text: fn(&Published, &Roster) -> serde_json::Value) -> MethodRouter<Shared> {
-    let answer = move |State(page): State<Shared>| async move {
+fn page_of(text: fn(&Published, &Roster) -> serde_json::Value) -> MethodRouter<SharedPage> {
+    let answer = move |State(page): State<SharedPage>| async move {
         let page = page.lock();
         Json(text(&page.at(regent_fencer::clock::now()), &page.roster))
     };
     axum::routing::get(answer)
 }
 
-async fn metrics_page(State(page): State<Shared>) -> impl IntoResponse {
+async fn metrics_page(State(page): State<SharedPage>) -> impl IntoResponse {
     let (service, now) = {
         let page = page.lock();
         (page.roster.service.clone(), page.at(regent_fencer::clock::now()))

@@ -10,7 +10,7 @@ use super::*;
 use crate::roster::Member;
 use crate::site::Partitions;
 
-fn page(published: Published) -> Shared {
+fn page(published: Published) -> SharedPage {
     let tags = vec![("zone", "a".to_owned()), ("nofailover", "false".to_owned())];
     let member = |name: &str, leads| Member {
         name: name.into(),

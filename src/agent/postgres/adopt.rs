@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use regent_engine::postgres::{Ask, Postgres, Running, Survey};
+use regent_engine::postgres::{AdoptChoices, Postgres, Running, Survey};
 use regent_engine::{DiskError, RebuildError};
 use regent_rpc::tls::Tls;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -28,7 +28,7 @@ const LOOK: Duration = Duration::from_millis(5);
 #[derive(Clone, Debug)]
 pub struct AdoptOptions {
     /// What the engine is told.
-    pub ask: Ask,
+    pub ask: AdoptChoices,
     /// Do it; else only say what would be done.
     pub apply: bool,
     /// Only what a primary that runs can be given without an interruption: roles, and the passfile that
@@ -119,7 +119,9 @@ pub async fn adopt(
         stopped = Some(Instant::now());
         stop(running, options.stop_within).await?;
     }
-    postgres.adopt(&Ask { config_file: Some(survey.config_file()), ..options.ask.clone() }).await?;
+    postgres
+        .adopt(&AdoptChoices { config_file: Some(survey.config_file()), ..options.ask.clone() })
+        .await?;
     let stopped_for = stopped.map(|at| at.elapsed());
     Ok(Adoption { survey, done: true, prepared: true, stopped_for })
 }

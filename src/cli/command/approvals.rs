@@ -37,7 +37,7 @@ pub enum Verb {
         service: String,
     },
     /// Take your own yes back, as long as the new primary is not granted
-    Withdraw(Answer),
+    Withdraw(VoteArgs),
     /// Allow a weaker policy for a service that approvers guard; an operator then applies the same file
     Allow {
         /// The declaration; - reads the standard input
@@ -53,7 +53,7 @@ pub enum Verb {
 #[derive(Debug, clap::Args)]
 pub struct Approve {
     #[command(flatten)]
-    answer: Answer,
+    answer: VoteArgs,
     /// Wait for no proof that the old primary has ended. What it still acknowledges is lost
     #[arg(long)]
     unproven_fence: bool,
@@ -67,7 +67,7 @@ Examples:
   regent approve orders 1043 --reason acceptable
   regent deny orders 1043 --reason wait
 ")]
-pub struct Answer {
+pub struct VoteArgs {
     /// The service
     pub service: String,
     /// The approval's number, as `regent approvals list` shows it
@@ -214,11 +214,11 @@ pub async fn approve(context: &Context, args: Approve) -> Outcome {
 }
 
 /// Runs `deny`.
-pub async fn deny(context: &Context, args: Answer) -> Outcome {
+pub async fn deny(context: &Context, args: VoteArgs) -> Outcome {
     answer(context, args, false, false).await
 }
 
-async fn answer(context: &Context, args: Answer, granted: bool, unproven_fence: bool) -> Outcome {
+async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence: bool) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let request = v1::AnswerApprovalRequest {
         request: cluster.request(),
@@ -274,8 +274,8 @@ fn promotes(asked: &v1::Approval) -> bool {
         .is_none_or(|it| !matches!(it.code.as_str(), "ask_cutover" | "ask_policy"))
 }
 
-async fn withdraw(context: &Context, cluster: &Cluster, args: Answer) -> Outcome {
-    let Answer { service, approval, reason } = args;
+async fn withdraw(context: &Context, cluster: &Cluster, args: VoteArgs) -> Outcome {
+    let VoteArgs { service, approval, reason } = args;
     let request =
         v1::WithdrawApprovalRequest { request: cluster.request(), service, approval, reason };
     let answered = cluster.ask("withdraw the yes", |channel| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
 use crate::facts::{Copied, GenerationId, HistoryFile, LostTransactions, Relation, SourceLine};
 use crate::orders::{Secrets, Source, Upstream};
@@ -54,7 +54,7 @@ pub trait Rebuilds: Send + Sync {
         &self,
         upstream: &Upstream,
         line: &SourceLine,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
 
     /// Keeps a copy of what only this instance has, says which commits that were, and makes the

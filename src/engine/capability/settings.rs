@@ -6,7 +6,7 @@ use async_trait::async_trait;
 
 use super::probes::Served;
 use crate::checks::{Pending, Review};
-use crate::engine::{Postmaster, Turn};
+use crate::engine::{ServerProcess, Turn};
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::facts::{LoweredSession, Override};
 use crate::orders::{DeclaredSettings, Source};
@@ -39,7 +39,7 @@ pub trait Settings: Send + Sync {
     async fn declare(
         &self,
         wanted: DeclaredSettings,
-        postmaster: Option<&dyn Postmaster>,
+        postmaster: Option<&dyn ServerProcess>,
     ) -> Result<Vec<(String, String)>, ChangeError>;
 
     /// The settings of the running server that wait for a restart.
@@ -63,7 +63,7 @@ pub trait Settings: Send + Sync {
     async fn served(
         &self,
         last: Option<&Served>,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<Option<Served>, ChangeError>;
 
     /// Waits until no other standby of `source` restarts, and until this standby has replayed that `source`
@@ -86,7 +86,7 @@ pub trait Settings: Send + Sync {
         &self,
         refused: &[Override],
         sessions: &[LoweredSession],
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError>;
 
@@ -97,6 +97,6 @@ pub trait Settings: Send + Sync {
     async fn admit(
         &self,
         role: Option<&str>,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError>;
 }

@@ -9,7 +9,7 @@ use regent_core::spec::Check;
 
 use crate::capability::{Archiver, Probes, Rebuilds, Served, Settings, Slots};
 use crate::checks::{Health, Pending, Replay, Review};
-use crate::engine::{Postmaster, Turn};
+use crate::engine::{ServerProcess, Turn};
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
 use crate::facts::{
     Cause, Copied, GenerationId, HistoryFile, Login, LostTransactions, Lowered, LoweredSession,
@@ -85,7 +85,7 @@ impl Settings for Postgres {
     async fn declare(
         &self,
         wanted: DeclaredSettings,
-        postmaster: Option<&dyn Postmaster>,
+        postmaster: Option<&dyn ServerProcess>,
     ) -> Result<Vec<(String, String)>, ChangeError> {
         Postgres::declare(self, wanted, postmaster).await
     }
@@ -101,7 +101,7 @@ impl Settings for Postgres {
     async fn served(
         &self,
         last: Option<&Served>,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<Option<Served>, ChangeError> {
         Postgres::served(self, last, postmaster).await
     }
@@ -118,7 +118,7 @@ impl Settings for Postgres {
         &self,
         refused: &[Override],
         sessions: &[LoweredSession],
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
         Postgres::shut_out(self, refused, sessions, postmaster, within).await
@@ -127,7 +127,7 @@ impl Settings for Postgres {
     async fn admit(
         &self,
         role: Option<&str>,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError> {
         Postgres::admit(self, role, postmaster).await
     }
@@ -195,7 +195,7 @@ impl Rebuilds for Postgres {
         &self,
         upstream: &Upstream,
         line: &SourceLine,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError> {
         Postgres::restream(self, upstream, line, postmaster).await
     }

@@ -29,7 +29,7 @@ use super::wal::{
 };
 use super::{DeclaredSettings, basebackup};
 use crate::checks::{Pending, Replay, Review};
-use crate::engine::{Engine, Postmaster, Turn};
+use crate::engine::{Engine, ServerProcess, Turn};
 use crate::error::{ChangeError, CommitError, DiskError, RebuildError, SqlError};
 use crate::facts::{
     Cause, CleanStop, Copied, Discovery, GenerationId, HistoryFile, Login, LostTransactions,
@@ -92,7 +92,7 @@ impl Engine for Postgres {
     async fn write_epoch(
         &self,
         epoch: Epoch,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError> {
         // Writes in any case: a transaction that changed nothing would return without a wait.
@@ -116,7 +116,7 @@ impl Engine for Postgres {
     async fn promote(
         &self,
         timeline: u32,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Switch, ChangeError> {
         standby::promote(self, timeline, postmaster, after(within)).await
@@ -128,7 +128,7 @@ impl Engine for Postgres {
 
     async fn detach(
         &self,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError> {
         let began = Instant::now();
@@ -138,7 +138,7 @@ impl Engine for Postgres {
 
     async fn recruit(
         &self,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Position, ChangeError> {
         standby::recruit(self, postmaster, after(within)).await
@@ -147,7 +147,7 @@ impl Engine for Postgres {
     async fn may_follow(
         &self,
         upstream: &Upstream,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<bool, ChangeError> {
         timeline_fork::may_follow(self, upstream, postmaster, after(within)).await
@@ -156,7 +156,7 @@ impl Engine for Postgres {
     async fn follow(
         &self,
         upstream: &Upstream,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError> {
         standby::follow(self, upstream, postmaster).await
     }
@@ -168,7 +168,7 @@ impl Engine for Postgres {
     async fn set_sync_names(
         &self,
         names: &SyncNames,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<Duration, ChangeError> {
         let began = Instant::now();
@@ -179,7 +179,7 @@ impl Engine for Postgres {
     async fn open_clients(
         &self,
         refused: &[Override],
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
         hba_rules::settle(&self.options, self.programs()).await;
@@ -188,7 +188,7 @@ impl Engine for Postgres {
 
     async fn greet_clients(
         &self,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
         hba_rules::settle(&self.options, self.programs()).await;
@@ -197,7 +197,7 @@ impl Engine for Postgres {
 
     async fn close_clients(
         &self,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
         hba_rules::settle(&self.options, self.programs()).await;
@@ -254,7 +254,7 @@ impl Postgres {
     pub async fn declare(
         &self,
         wanted: DeclaredSettings,
-        postmaster: Option<&dyn Postmaster>,
+        postmaster: Option<&dyn ServerProcess>,
     ) -> Result<Vec<(String, String)>, ChangeError> {
         declared::apply(self, wanted, postmaster).await
     }
@@ -324,7 +324,7 @@ impl Postgres {
         &self,
         upstream: &Upstream,
         line: &SourceLine,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError> {
         standby::restream(self, upstream, postmaster).await?;
         crate::postgres::wal::restore_command::allow_if_needed(self, line).await
@@ -381,7 +381,7 @@ impl Postgres {
         &self,
         refused: &[Override],
         sessions: &[LoweredSession],
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
         within: Duration,
     ) -> Result<(), ChangeError> {
         synchronous_commit::shut_out(self, refused, sessions, postmaster, after(within)).await

@@ -48,6 +48,8 @@ pub use environment::Environment;
 pub use instance::Postgres;
 pub use names::{REPLICATION, slot_name};
 pub use options::{Access, Archive, Declared, Options};
-pub use pgdata::adopt::{Ask, Survey};
+/// The name of [`AdoptChoices`] in earlier releases.
+pub use pgdata::adopt::AdoptChoices as Ask;
+pub use pgdata::adopt::{AdoptChoices, Survey};
 pub use pgdata::pg_control::Running;
 pub use programs::Programs;

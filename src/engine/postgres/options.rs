@@ -81,12 +81,12 @@ pub struct Options {
     /// The backup program; with it the server archives its WAL.
     pub archive: Option<Archive>,
     /// What the agent changes while it runs.
-    pub shared: Arc<Shared>,
+    pub shared: Arc<LiveOptions>,
 }
 
 /// What all copies of an instance's options see of each other.
 #[derive(Debug, Default)]
-pub struct Shared {
+pub struct LiveOptions {
     /// The access rules that let a superuser in, although the instance is closed.
     pub(super) admitted: parking_lot::Mutex<BTreeMap<crate::postgres::options::Purpose, String>>,
     /// A standby without an upstream keeps its declared delay.

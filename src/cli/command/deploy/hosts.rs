@@ -2,12 +2,53 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::str::FromStr;
 
 use regent_core::id::ServiceName;
 
-use super::Args;
 use crate::error::{CliError, Outcome};
+
+/// Options of `deploy`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+A host is NAME=IP, NAME=IP@ZONE or NAME=IP@REGION/ZONE. Its instance gets its name.
+
+Examples:
+  regent deploy --dir prod --trust-domain example.org --service orders db1=10.0.0.1 db2=10.0.0.2 db3=10.0.0.3
+  regent deploy --dir prod --trust-domain example.org --service orders a=::2@a b=::3@b --node c=::4@c
+
+Copy the folder of each host to that host, and run its script `install` there as root.
+")]
+pub struct Args {
+    /// Hosts with a node and an instance of PostgreSQL
+    #[arg(value_name = "HOST")]
+    hosts: Vec<Host>,
+    /// A host with a node alone
+    #[arg(long, value_name = "HOST")]
+    node: Vec<Host>,
+    /// A host with an instance alone
+    #[arg(long, value_name = "HOST")]
+    database: Vec<Host>,
+    /// The directory to make. It holds the key of the authority: keep it safe
+    #[arg(long, value_name = "DIR")]
+    pub(super) dir: PathBuf,
+    /// Name of the cluster [default: the name of --dir]
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
+    /// Name of the service that the instances form
+    #[arg(long, value_name = "NAME")]
+    service: Option<ServiceName>,
+    /// PostgreSQL's data directory on the hosts [default: /var/lib/postgresql/SERVICE]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<String>,
+    /// PostgreSQL's port
+    #[arg(long, default_value_t = 5432, value_parser = clap::value_parser!(u16).range(1..))]
+    port: u16,
+    /// Your name, for the certificate of the first admin
+    #[arg(long, value_name = "NAME", default_value = "admin")]
+    admin: String,
+}
 
 /// One machine.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -115,7 +115,7 @@ pub(super) fn run(
             vote::cast(draft, name, approval, if granted { Say::Yes } else { Say::No }, reason)
         }
         RoleCommand::OpenApproval { fence, candidate, loss, without_out, question } => {
-            let ask = operation::Ask { candidate, loss, without_out, question };
+            let ask = operation::PlainQuestion { candidate, loss, without_out, question };
             operation::ask(draft, name, fence, ask)
         }
         RoleCommand::AnswerApproval { approval, granted, reason } => {

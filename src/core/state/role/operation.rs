@@ -111,7 +111,7 @@ pub(super) fn advance(
 }
 
 /// What people are asked.
-pub(super) struct Ask {
+pub(super) struct PlainQuestion {
     pub candidate: InstanceName,
     pub loss: Loss,
     pub without_out: bool,
@@ -122,12 +122,12 @@ pub(super) fn ask(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     fence: Revision,
-    ask: Ask,
+    ask: PlainQuestion,
 ) -> Result<Reply, Rejection> {
     check_reason("question", &ask.question, MAX_TEXT_BYTES)?;
     let (service, role) = load(draft, name)?;
     let open = this_fence(&role, fence)?;
-    let (key, Ask { candidate, loss, without_out, question }) =
+    let (key, PlainQuestion { candidate, loss, without_out, question }) =
         ((name.clone(), open.operation), ask);
     if !service.spec.instances.iter().any(|declared| declared.name == candidate) {
         return Err(not_found("instance", super::at(name, &candidate)));

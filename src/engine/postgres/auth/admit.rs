@@ -8,7 +8,7 @@ use postgres_protocol::escape::escape_literal;
 use tokio::time::Instant;
 
 use super::pg_hba;
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError};
 use crate::postgres::config::reload_proof;
 use crate::postgres::connection::link::get;
@@ -25,7 +25,7 @@ impl Postgres {
     pub async fn admit(
         &self,
         role: Option<&str>,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<(), ChangeError> {
         let by = Instant::now() + WITHIN;
         if let Some(role) = role {

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::{ClientConfig, DigitallySignedStruct, Error, SignatureScheme, crypto};
 
 use crate::capability::Served;
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 use crate::postgres::config::reload_proof;
 use crate::postgres::connection::link::get;
@@ -100,7 +100,7 @@ impl Postgres {
     pub async fn served(
         &self,
         last: Option<&Served>,
-        postmaster: &dyn Postmaster,
+        postmaster: &dyn ServerProcess,
     ) -> Result<Option<Served>, ChangeError> {
         let by = Instant::now() + WITHIN;
         let rows = self.monitor(by).await?.rows_again("read the files for TLS", FILES, by).await?;

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::ChangeError;
 use crate::facts::Override;
 use crate::postgres::Programs;
@@ -39,7 +39,7 @@ const CROWD: &str = "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.u
 /// Ends all sessions that are not Regent's; how many there were.
 pub(crate) async fn end_sessions(
     link: &Link,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<usize, ChangeError> {
     end(link, CLIENTS, postmaster, by).await
@@ -48,7 +48,7 @@ pub(crate) async fn end_sessions(
 async fn end(
     link: &Link,
     whose: &str,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<usize, ChangeError> {
     let rows = link.rows("end the sessions of clients", &format!("{END} {whose}"), by).await?;
@@ -90,7 +90,7 @@ pub(crate) async fn put(pg: &Postgres, doors: Doors<'_>) -> Result<(), ChangeErr
 pub(crate) async fn open(
     pg: &Postgres,
     doors: Doors<'_>,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     put(pg, doors).await?;
@@ -115,7 +115,7 @@ async fn has_clients(pg: &Postgres, by: Instant) -> Result<bool, ChangeError> {
 /// those that are only logging in.
 pub(crate) async fn close(
     pg: &Postgres,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     put(pg, Doors::Closed).await?;
@@ -153,7 +153,7 @@ pub(crate) async fn close(
 /// Processes of the server that are in no view: they log in, or start, or never are.
 async fn unlisted(
     link: &Link,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<BTreeSet<i32>, ChangeError> {
     let children = postmaster.children().await.map_err(ChangeError::Signal)?;

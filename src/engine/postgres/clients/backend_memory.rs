@@ -77,7 +77,7 @@ fn base(pid: i32) -> Result<u64, String> {
 
 /// The processes that the first one has made. A process that comes or goes meanwhile may hide
 /// another one. The next look, a moment later, sees both. A caller that must not miss any process
-/// asks [`crate::Postmaster::children`] instead.
+/// asks [`crate::ServerProcess::children`] instead.
 pub(crate) fn processes(postmaster: i32) -> Result<Vec<Process>, String> {
     // One that has ended meanwhile has no session.
     Ok(children(postmaster)?.into_iter().filter_map(process).collect())

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::admission;
 use super::backend_memory::{VariableAddress, children, level_of, process, processes};
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 use crate::facts::{Lowered, LoweredSession, Override};
 use crate::postgres::connection::link::{For, Link, get};
@@ -148,7 +148,7 @@ pub(crate) async fn shut_out(
     pg: &Postgres,
     refused: &[Override],
     sessions: &[LoweredSession],
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     admission::put(pg, admission::Doors::Open(refused)).await?;

@@ -12,7 +12,7 @@ use super::declared_file::file;
 use super::managed::Managed;
 use super::{overridden, standby_minimums, trial_start};
 use crate::checks::Pending;
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::orders::DeclaredSettings;
 use crate::postgres::auth::hba_rules;
@@ -58,7 +58,7 @@ pub(crate) async fn judge(
 pub(crate) async fn apply(
     pg: &Postgres,
     wanted: DeclaredSettings,
-    postmaster: Option<&dyn Postmaster>,
+    postmaster: Option<&dyn ServerProcess>,
 ) -> Result<Vec<(String, String)>, ChangeError> {
     let was = pg.options.declared.now();
     if let Some(postmaster) = postmaster {

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::alter_system::{self, asked, auto_conf};
 use super::managed::Managed;
 use super::required::{self, Need};
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
@@ -109,7 +109,10 @@ impl Postgres {
 }
 
 /// Brings the files of a running server in line with what Regent needs now, and with what the site asks now.
-pub(crate) async fn settle(pg: &Postgres, postmaster: &dyn Postmaster) -> Result<(), ChangeError> {
+pub(crate) async fn settle(
+    pg: &Postgres,
+    postmaster: &dyn ServerProcess,
+) -> Result<(), ChangeError> {
     let plan = |options: &Options, programs: &crate::postgres::Programs| {
         let mut managed = Managed::load(&options.data_dir, programs.owner)?;
         if managed.get("port").is_empty() {

@@ -22,7 +22,7 @@ use std::os::unix::fs::MetadataExt;
 use tokio::time::Instant;
 
 use super::reload_proof::{Files, ReloadedFiles, shows, signals_are_done};
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::ChangeError;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::FILE;
@@ -41,7 +41,7 @@ async fn files(pg: &Postgres) -> Result<Files, ChangeError> {
 /// Tells the server to read its files, which are written.
 pub(crate) async fn tell(
     pg: &Postgres,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
 ) -> Result<ReloadedFiles, ChangeError> {
     let files = files(pg).await?;
     postmaster.reload().await.map_err(ChangeError::Signal)?;
@@ -57,7 +57,7 @@ pub(crate) async fn is_newest(pg: &Postgres, told: &ReloadedFiles) -> Result<boo
 /// files, too.
 pub(crate) async fn has_read(
     pg: &Postgres,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     mut told: ReloadedFiles,
     (setting, value): (&'static str, &str),
     by: Instant,

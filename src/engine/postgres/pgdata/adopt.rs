@@ -44,7 +44,7 @@ SELECT 'standbys=' || coalesce(string_agg(application_name, ', '), '') FROM pg_s
 
 /// What the operator says beside the agent's file.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct AdoptChoices {
     /// The superuser that makes Regent's roles.
     pub superuser: String,
     /// `postgresql.conf`, where it is not found by itself.
@@ -78,7 +78,7 @@ pub struct Survey {
 async fn psql(
     programs: &Programs,
     running: &Running,
-    ask: &Ask,
+    ask: &AdoptChoices,
     sql: &str,
     within: Duration,
 ) -> Result<String, RebuildError> {
@@ -96,7 +96,7 @@ async fn psql(
 async fn facts(
     programs: &Programs,
     running: &Running,
-    ask: &Ask,
+    ask: &AdoptChoices,
 ) -> Result<BTreeMap<String, String>, RebuildError> {
     let out = psql(programs, running, ask, FACTS, QUESTION).await?;
     let lines = out.lines().filter_map(|line| line.split_once('='));
@@ -107,7 +107,7 @@ async fn facts(
 pub(crate) async fn survey(
     options: &Options,
     programs: &Programs,
-    ask: &Ask,
+    ask: &AdoptChoices,
 ) -> Result<Survey, DiskError> {
     let dir = &options.data_dir;
     let mut survey = Survey {
@@ -231,7 +231,7 @@ impl Survey {
     }
 
     /// What the server says.
-    fn server(&mut self, options: &Options, ask: &Ask, facts: &BTreeMap<String, String>) {
+    fn server(&mut self, options: &Options, ask: &AdoptChoices, facts: &BTreeMap<String, String>) {
         let fact = |key: &str| facts.get(key).map(String::as_str).unwrap_or_default();
         for (key, path) in [
             ("config_file", &mut self.files.config),
@@ -296,7 +296,7 @@ impl Survey {
     }
 
     /// Rules that go out of force.
-    fn access(&mut self, options: &Options, ask: &Ask) -> Result<(), DiskError> {
+    fn access(&mut self, options: &Options, ask: &AdoptChoices) -> Result<(), DiskError> {
         let text = durable::read(&self.files.hba)?.unwrap_or_default();
         let kept: Vec<_> =
             options.client_hba.iter().flat_map(|line| conf_files::rules(line)).collect();
@@ -338,7 +338,7 @@ pub(crate) async fn make_ready(
     options: &Options,
     programs: &Programs,
     survey: &Survey,
-    ask: &Ask,
+    ask: &AdoptChoices,
 ) -> Result<(), RebuildError> {
     let Some(running) = &survey.running else { return Ok(()) };
     if !survey.is_standby {
@@ -368,7 +368,7 @@ fn keep(options: &Options, programs: &Programs, file: &Path, name: &str) -> Resu
 pub(crate) async fn adopt(
     options: &Options,
     programs: &Programs,
-    ask: &Ask,
+    ask: &AdoptChoices,
 ) -> Result<GenerationId, RebuildError> {
     let survey = survey(options, programs, ask).await?;
     let dir = &options.data_dir;

@@ -7,7 +7,7 @@ use crate::facts::GenerationId;
 use crate::orders::Secret;
 use crate::postgres::config::review;
 use crate::postgres::instance::Postgres;
-use crate::postgres::{Ask, Running, Survey};
+use crate::postgres::{AdoptChoices, Running, Survey};
 
 impl Postgres {
     /// Makes a role that may log in, and a database that it owns. Only while no server runs on the
@@ -36,7 +36,7 @@ impl Postgres {
     ///
     /// # Errors
     /// When what is there cannot be read.
-    pub async fn survey(&self, ask: &Ask) -> Result<Survey, DiskError> {
+    pub async fn survey(&self, ask: &AdoptChoices) -> Result<Survey, DiskError> {
         adopt::survey(&self.options, self.programs(), ask).await
     }
 
@@ -44,7 +44,11 @@ impl Postgres {
     ///
     /// # Errors
     /// When the superuser cannot log in, or the server refuses.
-    pub async fn adopt_running(&self, survey: &Survey, ask: &Ask) -> Result<(), RebuildError> {
+    pub async fn adopt_running(
+        &self,
+        survey: &Survey,
+        ask: &AdoptChoices,
+    ) -> Result<(), RebuildError> {
         adopt::make_ready(&self.options, self.programs(), survey, ask).await
     }
 
@@ -53,7 +57,7 @@ impl Postgres {
     ///
     /// # Errors
     /// What speaks against it, or what failed.
-    pub async fn adopt(&self, ask: &Ask) -> Result<GenerationId, RebuildError> {
+    pub async fn adopt(&self, ask: &AdoptChoices) -> Result<GenerationId, RebuildError> {
         let _turn = self.turn().await;
         adopt::adopt(&self.options, self.programs(), ask).await
     }

@@ -27,7 +27,7 @@ use tokio_postgres::types::PgLsn;
 
 use super::{replay, synchronous_standbys};
 use crate::checks::{Replay, list};
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::facts::Switch;
 use crate::orders::Upstream;
@@ -109,7 +109,7 @@ async fn synced(pg: &Postgres) -> Result<(), ChangeError> {
 /// Ends the stream, and returns when none can begin.
 pub(crate) async fn detach(
     pg: &Postgres,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     if !leaves_out(Mutant::DetachedOnDisk) {
@@ -123,7 +123,7 @@ pub(crate) async fn detach(
 
 async fn end_stream(
     pg: &Postgres,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     // The server need not wait for the disk. This function does, before it returns.
@@ -136,7 +136,7 @@ async fn end_stream(
 pub(crate) async fn end_of_stream(
     pg: &Postgres,
     has_upstream: bool,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<Option<Lsn>, ChangeError> {
     let link = pg.monitor(by).await?;
@@ -160,7 +160,7 @@ pub(crate) async fn end_of_stream(
 /// Steps 2 and 3, after the upstream was erased.
 async fn end_receiver(
     pg: &Postgres,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     let told = reload::tell(pg, postmaster).await?;
@@ -198,7 +198,7 @@ async fn end_receiver(
 async fn replay_all(
     pg: &Postgres,
     link: &Link,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<Lsn, ChangeError> {
     let begun = Instant::now();
@@ -247,7 +247,7 @@ async fn replay_all(
 /// Replays everything and says how far it reaches.
 pub(crate) async fn recruit(
     pg: &Postgres,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<Position, ChangeError> {
     let link = pg.monitor(by).await?;
@@ -264,7 +264,7 @@ pub(crate) async fn recruit(
 pub(crate) async fn follow(
     pg: &Postgres,
     upstream: &Upstream,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
 ) -> Result<(), ChangeError> {
     let upstream = upstream.clone();
     pg.change(move |options, programs| {
@@ -283,7 +283,7 @@ pub(crate) async fn follow(
 pub(crate) async fn promote(
     pg: &Postgres,
     least: u32,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<Switch, ChangeError> {
     let (closed, detached, names) = pg
@@ -346,7 +346,7 @@ pub(crate) async fn promote(
 pub(crate) async fn restream(
     pg: &Postgres,
     upstream: &Upstream,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
 ) -> Result<(), ChangeError> {
     let managed = pg.disk(|options, programs| Managed::load(&options.data_dir, programs.owner));
     let (was, now) = (managed.await?, managed::conninfo(upstream, &pg.options));

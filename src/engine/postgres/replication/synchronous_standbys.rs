@@ -36,7 +36,7 @@ use regent_core::mutant::{Mutant, leaves_out};
 use tokio::time::{Instant, timeout_at};
 
 use super::canary::{CANARY, PROBE, PROBE_NAME};
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, CommitError, DiskError};
 use crate::orders::{self, SyncNames};
 use crate::postgres::config::managed::Managed;
@@ -57,7 +57,7 @@ const NUDGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
 async fn put(
     pg: &Postgres,
     (names, coming): (&SyncNames, &SyncNames),
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     let text = orders::names_text(names);
@@ -79,7 +79,7 @@ async fn put(
 pub(crate) async fn in_use(
     pg: &Postgres,
     names: &str,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     let told = match pg.told_names.lock().await.take() {
@@ -107,7 +107,7 @@ async fn block(
     pg: &Postgres,
     link: &Link,
     coming: &SyncNames,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     put(pg, (&SyncNames::Blocked, coming), postmaster, by).await?;
@@ -157,7 +157,7 @@ async fn released(pg: &Postgres, link: &Link, by: Instant) -> Result<(), ChangeE
 pub(crate) async fn set(
     pg: &Postgres,
     names: &SyncNames,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<(), ChangeError> {
     if let SyncNames::Any { k, members } = names

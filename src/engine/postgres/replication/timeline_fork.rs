@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::identify_system;
 use super::protocol::Stream;
 use super::standby::{self, is_to};
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::error::{ChangeError, SqlError};
 use crate::orders::{Source, Upstream};
 use crate::postgres::config::managed::{self, Managed};
@@ -28,7 +28,7 @@ use crate::postgres::wal::{pg_wal, waldump};
 pub(crate) async fn may_follow(
     pg: &Postgres,
     upstream: &Upstream,
-    postmaster: &dyn Postmaster,
+    postmaster: &dyn ServerProcess,
     by: Instant,
 ) -> Result<bool, ChangeError> {
     let load = pg.disk(|options, programs| Managed::load(&options.data_dir, programs.owner));

@@ -46,7 +46,7 @@ use super::options::{Options, Purpose};
 use super::pgdata::durable;
 use super::programs::Programs;
 pub use crate::capability::Progress;
-use crate::engine::Postmaster;
+use crate::engine::ServerProcess;
 use crate::facts::Copied;
 use crate::orders::{MemberName, Source, Upstream};
 use error::refused;
@@ -105,7 +105,7 @@ impl Copy {
 /// What one agent does for cutovers. Its server ends when it is dropped.
 pub struct Staging {
     live: Arc<Postgres>,
-    postmaster: Arc<dyn Postmaster>,
+    postmaster: Arc<dyn ServerProcess>,
     me: InstanceName,
     staged: Option<(Copy, Server)>,
     follower: Option<logical::Follower>,
@@ -117,7 +117,7 @@ pub struct Staging {
 
 impl Staging {
     /// Of the instance `me`, whose own server `postmaster` signals.
-    pub fn new(live: Arc<Postgres>, postmaster: Arc<dyn Postmaster>, me: InstanceName) -> Self {
+    pub fn new(live: Arc<Postgres>, postmaster: Arc<dyn ServerProcess>, me: InstanceName) -> Self {
         Self {
             live,
             postmaster,

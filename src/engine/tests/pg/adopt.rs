@@ -8,14 +8,14 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use regent_engine::postgres::Ask;
+use regent_engine::postgres::AdoptChoices;
 use regent_engine::{Engine, StartAs, SyncNames};
 
 use crate::disk::by_hand;
 use crate::rig::{LONG, Node, Rig, epoch, give};
 
-fn ask(replace_access: bool) -> Ask {
-    Ask { superuser: "postgres".to_owned(), config_file: None, replace_access }
+fn ask(replace_access: bool) -> AdoptChoices {
+    AdoptChoices { superuser: "postgres".to_owned(), config_file: None, replace_access }
 }
 
 fn done(node: &Node, program: &str, args: &[&str]) {
@@ -60,7 +60,7 @@ async fn a_cluster_with_its_configuration_elsewhere_is_adopted_and_what_does_not
     );
     put(&etc.join("conf.d/own.conf"), "work_mem = '9MB'\n");
     give(&etc);
-    let says = async |node: &Node, ask: &Ask, what: &str| {
+    let says = async |node: &Node, ask: &AdoptChoices, what: &str| {
         let obstacles = node.pg.survey(ask).await.unwrap().obstacles.join("; ");
         assert!(obstacles.contains(what), "{what}: {obstacles}");
         assert!(node.pg.adopt(ask).await.is_err());

@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 use regent_core::id::{Epoch, Revision};
 use regent_engine::postgres::{Options, Postgres, TlsFiles};
 use regent_engine::{
-    Child as Process, Engine, MemberName, Observation, Postmaster, Secret, Secrets, Source,
+    Child as Process, Engine, MemberName, Observation, Secret, Secrets, ServerProcess, Source,
     StartAs, StartCommand, SyncNames, Upstream,
 };
 use regent_template::Template;
@@ -34,7 +34,7 @@ static COUNT: AtomicU32 = AtomicU32::new(0);
 pub struct Handle(pub i32);
 
 #[async_trait]
-impl Postmaster for Handle {
+impl ServerProcess for Handle {
     async fn reload(&self) -> io::Result<()> {
         kill(Pid::from_raw(self.0), Signal::SIGHUP).map_err(io::Error::from)
     }
