@@ -10,6 +10,7 @@ use crate::id::{Epoch, Incarnation, NodeId, RenewalNumber, Revision, SessionId};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_text;
+use crate::state::numbered;
 
 /// The answer to one command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -483,6 +484,26 @@ impl Rejection {
 }
 
 impl Reply {
+    /// For the node that forwarded the entry. The positional form has no room for codes, so the numbered form
+    /// of a rejection follows it, where an older release does not look.
+    pub fn to_forwarded(&self) -> Vec<u8> {
+        let mut bytes = postcard::to_stdvec(self).expect("a reply has no type postcard refuses");
+        if matches!(self, Self::Rejected(_)) {
+            numbered::append(&mut bytes, self);
+        }
+        bytes
+    }
+
+    /// Reads what [`Self::to_forwarded`] of any release has written.
+    ///
+    /// # Errors
+    /// The positional form cannot be read.
+    pub fn from_forwarded(bytes: &[u8]) -> postcard::Result<Self> {
+        let (plain, rest) = postcard::take_from_bytes(bytes)?;
+        let coded = (!rest.is_empty()).then(|| numbered::decode(rest).ok()).flatten();
+        Ok(coded.map_or(plain, |(coded, _)| coded))
+    }
+
     /// The revision at which the command, or an equal one before it, took effect, if it did.
     pub fn revision(&self) -> Option<Revision> {
         match self {

@@ -55,7 +55,7 @@ impl Forwarder {
         let asked = self.stream(leader).ask(ask);
         match tokio::time::timeout_at(until, asked).await {
             Ok(Asked::Answer(Ok(reply))) => Forwarded::Answer(
-                postcard::from_bytes(&reply)
+                Reply::from_forwarded(&reply)
                     .map_err(|_| Status::internal("the leader's reply is unreadable")),
             ),
             Ok(Asked::Answer(Err(status))) => Forwarded::Answer(Err(status)),

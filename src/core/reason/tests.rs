@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::sentence::{self, Catalog};
 use super::*;
 use crate::reason;
+use crate::reply::{Rejection, Reply};
 use crate::state::legacy::sentences::FROZEN;
 use crate::state::numbered;
 
@@ -95,4 +96,14 @@ proptest! {
             prop_assert_eq!(numbered::decode::<Reason>(&again).unwrap(), (reason, 0));
         }
     }
+}
+
+#[test]
+fn a_forwarded_rejection_keeps_its_codes_and_an_older_node_reads_its_sentence() {
+    let reply = Reply::Rejected(Rejection::Poisoned { why: refusal() });
+    let (bytes, of_older_leader) = (reply.to_forwarded(), postcard::to_stdvec(&reply).unwrap());
+    let read = Reply::from_forwarded(&bytes).unwrap();
+    assert_eq!(numbered::encode(&read), numbered::encode(&reply));
+    assert_eq!(postcard::from_bytes::<Reply>(&bytes).unwrap(), reply);
+    assert_eq!(Reply::from_forwarded(&of_older_leader).unwrap(), reply);
 }

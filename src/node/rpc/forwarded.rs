@@ -52,9 +52,7 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
         mux::failure(&Status::invalid_argument("the entry cannot be read"), String::new())
     } else {
         match context.proposer.as_leader(entry, Instant::now() + ttl).await {
-            Ok(reply) => Outcome::Response(
-                postcard::to_stdvec(&reply).expect("a reply has no type postcard refuses").into(),
-            ),
+            Ok(reply) => Outcome::Response(reply.to_forwarded().into()),
             Err(status) => {
                 tracing::debug!(code = ?status.code(), why = status.message(), "refused");
                 mux::failure(&status, String::new())
