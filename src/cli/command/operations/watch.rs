@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::super::partitions;
 use crate::connect::Cluster;
 use crate::context::Context;
-use crate::error::Outcome;
+use crate::error::{Kind, Outcome};
 use crate::render::role;
 
 /// A record lists all its stages, so a slower poll would miss none.
@@ -40,7 +40,14 @@ async fn poll(
 ) -> Outcome {
     let (mut since, mut printed) = (None, BTreeMap::new());
     loop {
-        let all = super::fetch(cluster, service, since.or(Some(u64::MAX)), None).await?;
+        let all = match super::fetch(cluster, service, since.or(Some(u64::MAX)), None).await {
+            // A watch outlasts a time without a leader.
+            Err(error) if since.is_some() && error.kind == Kind::Unreachable => {
+                tokio::time::sleep(POLL).await;
+                continue;
+            }
+            other => other?,
+        };
         let (revision, before) =
             (all.stamp.unwrap_or_default().revision, std::mem::take(&mut printed));
         for row in all.operations.iter().filter(|row| last.is_none() || !role::is_role_change(row))

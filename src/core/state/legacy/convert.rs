@@ -10,9 +10,10 @@ use crate::state::allowance::Allowance;
 use crate::state::cutover::row::Cutover;
 use crate::state::version::NUMBERED_LEVEL;
 
-/// Call it with a state that was last written in a positional format.
+/// Call it with a state that was last written in a positional format. It converts behind a barrier too:
+/// this binary may still write a snapshot there, and a later release takes that one as converted.
 pub(in crate::state) fn if_due(state: &mut State) {
-    if state.level() < NUMBERED_LEVEL || state.barrier().is_some() {
+    if state.level() < NUMBERED_LEVEL {
         return;
     }
     keep_sentences(state);
