@@ -1,5 +1,7 @@
 //! What `deploy` writes is what nodes, agents and clients read.
 
+use std::path::PathBuf;
+
 use clap::Parser as _;
 use regent_agent::AgentConfig;
 use regent_node::config::NodeConfig;
