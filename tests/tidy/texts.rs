@@ -9,6 +9,9 @@ use std::fs;
 /// Literals of the recorded list that no state ever held: texts of a decoder and of a panic.
 const NEVER_STORED: [&str; 2] = ["a table", "{} is no command of a role"];
 
+/// The pieces of a sync set, which the template `sync_set` joins. The golden log has whole sets.
+const JOINED: [&str; 2] = ["{} of", ", {}"];
+
 /// The string literals of more than one word, with `{}` for each placeholder.
 fn sentences(code: &str) -> Vec<String> {
     let code = code.replace("'\"'", "").replace("\\\"", "'");
@@ -43,7 +46,7 @@ fn the_state_machine_keeps_the_sentences_of_the_last_release_without_codes() {
     let then = fs::read_to_string(path).expect("a list");
     let gone: Vec<_> = then
         .lines()
-        .filter(|it| !now.contains(*it) && !NEVER_STORED.contains(it))
+        .filter(|it| !now.contains(*it) && !NEVER_STORED.contains(it) && !JOINED.contains(it))
         .map(str::to_owned)
         .collect();
     super::report("sentences of the state that changed without a feature level", &gone);

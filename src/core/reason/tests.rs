@@ -1,3 +1,4 @@
+//! The sentences and the stored forms of reasons.
 #![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;

@@ -68,7 +68,8 @@ pub struct AuditRecord {
 
 impl AuditRecord {
     /// The hash its fields call for. Each text goes in with its length in front, so that no two
-    /// different records share an encoding. A reason goes in as its recorded sentence, which no release rewords.
+    /// different records share an encoding. A reason goes in as its recorded sentence, which no release
+    /// rewords.
     pub fn computed_hash(&self) -> AuditHash {
         let mut hasher = Sha256::new();
         hasher.update(b"regent audit record 1");

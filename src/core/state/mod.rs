@@ -18,7 +18,8 @@
 //!   way to write rows, and to undo a write.
 //! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`], [`election`]: a row each, and its
 //!   handlers.
-//! - [`operations`] one record for each operation of any kind; [`approvals`] the approval requests of any kind.
+//! - [`operations`] one record for each operation of any kind; [`approvals`] the approval requests of any
+//!   kind.
 //! - `apply` the way of one entry, and `dispatch` the handler of each command; [`invariants`] what must be
 //!   true after it; `hash` the rolling hash.
 //! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.

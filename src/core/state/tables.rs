@@ -11,6 +11,7 @@ use super::cluster::ClusterRow;
 use super::hash::Mixer;
 use super::index::Index;
 use super::journal::Draft;
+use super::operations::{OperationRecord, RecordKey};
 use super::session::Session;
 use super::table::{Before, Slot, Table, tables};
 use super::{OperationKey, PartitionKey, State};
@@ -51,8 +52,9 @@ tables! {
     20 cutovers, set_cutover: ServiceName => super::cutover::row::Cutover;
     /// The levels of agents, and the goals of operations.
     21 annexes, set_annex: ServiceName => super::annex::Annex;
-    /// The operations of all kinds, from feature level 18 on. [`State::all_operations`] has them at each level.
-    22 operation_records, set_operation_record: super::operations::RecordKey => super::operations::OperationRecord;
+    /// The operations of all kinds, from feature level 18 on. [`State::all_operations`] has them at each
+    /// level.
+    22 operation_records, set_operation_record: RecordKey => OperationRecord;
     /// Elections.
     3 elections, set_election_without_index: ElectionName => super::election::Election;
 }

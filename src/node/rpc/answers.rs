@@ -84,8 +84,8 @@ impl OperationHandler {
         self.answered(&name, approval, &reply, until).await
     }
 
-    /// The command for a vote of any kind. `None`: the cluster is below that level, and the request belongs to
-    /// a role change or a takeover.
+    /// The command for a vote of any kind. `None`: the cluster is below that level, and the request belongs
+    /// to a role change or a takeover.
     fn vote(
         &self,
         name: &ServiceName,

@@ -79,7 +79,7 @@ impl OperationHandler {
             let state = self.0.state.read();
             may_abort(&state, key.1, &record)?;
             return state.abort_command(key, record.family, reason).ok_or_else(|| {
-                let hint = "answer it with `regent deny`, or take a yes back with `regent approvals withdraw`";
+                let hint = "see `regent deny` and `regent approvals withdraw`";
                 status::refused("wrong_phase", "only approvers can end a takeover", hint)
             });
         }

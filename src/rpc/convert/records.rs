@@ -81,8 +81,8 @@ pub fn record_out(
     }
 }
 
-/// An approval request, inside the operation that waits for it. A weaker policy has no operation, and gets the
-/// id of its request.
+/// An approval request, inside the operation that waits for it. A weaker policy has no operation, and gets
+/// the id of its request.
 pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operation {
     let (service, asked) = (request.service, &request.approval);
     let of_family = match request.subject {

@@ -219,8 +219,8 @@ impl World {
         Facts { now, session, fencer, is_disk_stalled: false, upstream_answered_ms }
     }
 
-    /// The deadline is that of the fencer's last answer, `status`. Each start of the agent takes the fencer for
-    /// a new run, so that a restarted agent is a stranger to the lease (E2).
+    /// The deadline is that of the fencer's last answer, `status`. Each start of the agent takes the fencer
+    /// for a new run, so that a restarted agent is a stranger to the lease (E2).
     fn fencer_facts(&self, i: usize, status: Status, run: Nonce) -> FencerFacts {
         let host = &self.hosts[i];
         let last_end = host.fencer.receipt.as_ref().map(|receipt| LastEnd {

@@ -167,7 +167,8 @@ impl World {
         let agent = self.agent(i);
         agent.hello = Some(start);
         let Some(open) = agent.opened.take() else { return };
-        // A session whose right ran out is not closed: the news of that could come before the new one is bound.
+        // A session whose right ran out is not closed: the news of that could come before the new one is
+        // bound.
         let ttl_ms = open.ttl_ms;
         let is_outdated = |it: &Open| it.clock.void_reason().is_none() && it.ttl_ms != ttl_ms;
         if let Some(before) = agent.session.replace(open).filter(is_outdated) {

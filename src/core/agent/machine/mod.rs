@@ -1,4 +1,5 @@
-//! The agent's loop, as a pure function from events to effects. The real agent and the simulator both drive it.
+//! The agent's loop, as a pure function from events to effects. The real agent and the simulator both drive
+//! it.
 //!
 //! ```text
 //!  nodes, fencer, probes ──> Event ─┐                ┌─> Effect ──> steps, fencer, nodes, disk, log

@@ -134,8 +134,8 @@ impl Machine {
         self.policy().is_some_and(|policy| may_stay_shut(policy, may_hold))
     }
 
-    /// Such a primary gets its next deadline with the right to serve. The rest of the right by which it served
-    /// is no reason to kill it.
+    /// Such a primary gets its next deadline with the right to serve. The rest of the right by which it
+    /// served is no reason to kill it.
     fn stays_shut(&self) -> bool {
         self.lease.armed_until.is_none() && !self.view.may_serve && self.may_stay_shut()
     }
@@ -164,8 +164,8 @@ impl Machine {
         Arm { epoch, number: self.lease.number, until }
     }
 
-    /// E4: after an end, only a renewal from after that end may start the server again. A renewal from before a
-    /// fence must not start it when that fence is aborted.
+    /// E4: after an end, only a renewal from after that end may start the server again. A renewal from before
+    /// a fence must not start it when that fence is aborted.
     pub(super) fn renounce(&mut self) {
         self.lease.right = Right::default();
         self.lease.crashed_at = self.session().and_then(|it| it.deadline).map(|(number, _)| number);

@@ -230,8 +230,8 @@ impl Machine {
         }
     }
 
-    /// D18: gives the steps the names of the notebook. A step that runs keeps the names that it began with, so
-    /// the change waits for its end. A step that waits for standbys under their former names is aborted.
+    /// D18: gives the steps the names of the notebook. A step that runs keeps the names that it began with,
+    /// so the change waits for its end. A step that waits for standbys under their former names is aborted.
     pub(super) fn rename_streams(&mut self) {
         let (was, now) = (&self.work.stream_names, &self.book.stream_names);
         if was == now {

@@ -1,7 +1,7 @@
 //! Converts the state when the feature level reaches [`NUMBERED_LEVEL`].
 //!
-//! The conversion follows the entry that raises the level, and is no part of its hash: an older release applies
-//! that entry too, and must end with the same hash.
+//! The conversion follows the entry that raises the level, and is no part of its hash: an older release
+//! applies that entry too, and must end with the same hash.
 
 use super::snapshot;
 use super::yeses::{of_allowance, of_cutover};
