@@ -249,25 +249,22 @@ pub fn work(work: &v1::Work) -> Value {
     })
 }
 
-/// A reason: its code, its fields, and its sentence if it has one. A text without a code is a string.
+/// A reason: its code, its fields and its sentence. A text from outside has the code `null`.
 pub fn reason(reason: &v1::Reason) -> Value {
-    if reason.code.is_empty() {
-        return json!(reason.text);
-    }
-    let fields: serde_json::Map<_, _> =
-        reason.fields.iter().map(|field| (field.name.clone(), reason_field(field))).collect();
-    let mut object = json!({ "code": reason.code, "fields": fields });
-    if !reason.text.is_empty() {
-        object["text"] = json!(reason.text);
-    }
-    object
+    let code = (!reason.code.is_empty()).then_some(&reason.code);
+    json!({ "code": code, "fields": reason_fields(reason), "text": reason.text })
+}
+
+fn reason_fields(reason: &v1::Reason) -> serde_json::Map<String, Value> {
+    reason.fields.iter().map(|field| (field.name.clone(), reason_field(field))).collect()
 }
 
 fn reason_field(field: &v1::ReasonField) -> Value {
     use v1::reason_field::Value as Wire;
     match &field.value {
         Some(Wire::Number(number)) => json!(number),
-        Some(Wire::Reason(inner)) => reason(inner),
+        Some(Wire::Reason(inner)) if inner.code.is_empty() => json!(inner.text),
+        Some(Wire::Reason(inner)) => json!({ "code": inner.code, "fields": reason_fields(inner) }),
         Some(Wire::List(list)) => list.items.iter().map(reason_field).collect(),
         None => Value::Null,
     }

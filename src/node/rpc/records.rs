@@ -106,10 +106,13 @@ fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<()
             have: state.level(),
         }));
     }
-    // An evacuation keeps its area closed after its last step, and the abort opens the area.
-    if record.end.is_some() && !state.moves().get(&id).is_some_and(|row| row.closes) {
+    if record.end.is_some() {
         let why = format!("{} {id} has ended already: {}", record.kind, record.stage());
-        return Err(status::refused("too_late", why, "see `regent operations list --open`"));
+        let hint = match state.moves().get(&id).is_some_and(|row| row.closes) {
+            true => "its area is still closed: `regent failback` or `regent moves abort` opens it",
+            false => "see `regent operations list --open`",
+        };
+        return Err(status::refused("too_late", why, hint));
     }
     Ok(())
 }

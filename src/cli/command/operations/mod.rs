@@ -213,10 +213,13 @@ async fn abort(
     };
     let what = match named {
         Some(row) => format!("{} {}", row.kind, row.id),
-        None if service.is_empty() => format!("operation {operation}"),
+        None if operation != 0 && open.iter().all(|row| row.id != operation) => {
+            format!("operation {operation}")
+        }
         None => format!("the role change of {service}"),
     };
     let operation = named.map_or(operation, |row| row.id);
+    let id = named.or_else(|| open.iter().rfind(|row| role::is_role_change(row))).map(|row| row.id);
     let request = v1::AbortOperationRequest {
         request: cluster.request(),
         service: service.clone(),
@@ -231,11 +234,19 @@ async fn abort(
         .await;
     // Most work has no role change under way.
     let answer = match answer {
-        Err(_) if was_work => return Ok(()),
+        Err(_) if was_work => {
+            let open = fetch(cluster, &service, Some(u64::MAX), None).await?.operations;
+            for row in open.iter().filter(|row| !row.over && role::is_role_change(row)) {
+                context
+                    .out
+                    .note(&format!("{} {} could not be aborted, and goes on", row.kind, row.id));
+            }
+            return Ok(());
+        }
         other => other?,
     };
     context.out.value(
-        || json!({ "service": service, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "service": service, "operation": id, "stamp": json::stamp(&answer.stamp) }),
         || format!("{what} is given up"),
     );
     Ok(())

@@ -145,7 +145,7 @@ fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, 
     waiting.retain(|step| {
         !row.begun.contains_key(&step.service) && !row.skipped.contains(&step.service)
     });
-    let (mut hosts, mut runs, mut moved, mut failed) = (Vec::new(), false, 0, None);
+    let (mut hosts, mut runs, mut moved, mut failed) = (Vec::new(), false, 0_usize, None);
     for (name, operation, progress) in begun(state, row) {
         match progress {
             Progress::Moved => moved += 1,

@@ -4,7 +4,7 @@ use super::record::{Family, OperationEnd, OperationOutcome, OperationRecord, Sta
 use crate::id::Revision;
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::Phase;
+use crate::role::{Phase, Turn, WorkKind};
 use crate::state::cutover::row::Cutover;
 use crate::state::drills::{self, Drill};
 use crate::state::legacy::sentences::outcome_of_move;
@@ -83,10 +83,11 @@ pub(super) fn work(row: &Work) -> OperationRecord {
     match (&row.end, row.left().next()) {
         (Some(_), None) => record.ended(Done, Reason::NONE),
         (Some(why), Some(_)) => record.ended(Aborted, why.clone()),
+        (None, _) if !matches!(row.kind, WorkKind::Restart { .. }) => record,
         (None, _) => match row.turn {
-            crate::role::Turn::Undecided => record,
-            crate::role::Turn::Standbys => record.at(untimed("standbys")),
-            crate::role::Turn::Primary => record.at(untimed("primary")),
+            Turn::Undecided => record,
+            Turn::Standbys => record.at(untimed("standbys")),
+            Turn::Primary => record.at(untimed("primary")),
         },
     }
 }

@@ -182,6 +182,10 @@ fn follow(
     old: Option<&OperationRecord>,
     mut now: OperationRecord,
 ) -> OperationRecord {
+    // The row of a finished evacuation gets a second end when its area opens. The first one is the outcome.
+    if let Some(old) = old.filter(|old| old.end.is_some() && now.end.is_some()) {
+        return old.clone();
+    }
     let why = draft.why();
     let mut stages = old.map(|old| old.stages.clone()).unwrap_or_default();
     let known = if now.family.lists_stages() {
@@ -202,7 +206,7 @@ fn follow(
     if let Some(end) =
         now.end.as_mut().filter(|it| it.outcome == OperationOutcome::Aborted && it.why.is_empty())
     {
-        end.why = old.and_then(|old| old.end.as_ref()).map_or(why, |end| &end.why).clone();
+        end.why = why.clone();
     }
     OperationRecord { stages, ..now }
 }

@@ -8,7 +8,7 @@ use crate::cutover::{Depth, Stage};
 use crate::limits::MAX_OPERATIONS_PER_SERVICE;
 use crate::role::WorkKind;
 use crate::spec::Mode;
-use crate::state::moves::{Area, MoveKind, Wish};
+use crate::state::moves::{Area, MoveKind, Steer, Wish};
 use crate::state::operations::{OperationOutcome, OperationRecord, RecordKey};
 use crate::state::version::OPERATIONS_LEVEL;
 
@@ -130,4 +130,21 @@ fn records_outlive_their_rows_up_to_a_limit_and_go_with_their_service() {
     assert_eq!(bench.state.operation_records().len(), MAX_OPERATIONS_PER_SERVICE + 1);
     bench.apply(Command::Service(service(), ServiceCommand::Delete { expect: Expect::Any }));
     assert_eq!(bench.state.operation_records().len(), 0);
+}
+
+#[test]
+fn a_finished_evacuation_stays_done_when_its_area_opens() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.begin_evacuation();
+    let (key, _) = bench.newest_record();
+    let reason = crate::reason!(move_complete, moved_count = 1_u64);
+    let steer = Steer::EndRound(key.1);
+    bench.apply_as(
+        &Principal::cluster(),
+        Command::Move(MoveCommand::Steer { id: key.1, steer, reason }),
+    );
+    let finished = bench.newest_record();
+    assert_eq!(finished.1.stage(), "done");
+    bench.abort_newest();
+    assert_eq!(bench.newest_record(), finished);
 }
