@@ -48,13 +48,12 @@ const HUNT_MS: u64 = 40_000;
 const ENOUGH: u64 = 1_000;
 
 /// Seeds that notice a rule late in the search. They are tried first, and only save time.
-const LATE: [(Mutant, u64); 6] = [
+const LATE: [(Mutant, u64); 5] = [
     (Mutant::SuccessorIsEmpty, 412),
     (Mutant::NamesThroughNobody, 159),
     (Mutant::RenewalAfterStop, 182),
-    (Mutant::StrangerWaits, 364),
-    (Mutant::ProofOfThisBoot, 191),
-    (Mutant::BelievedFromRound, 600),
+    (Mutant::ProofOfThisBoot, 632),
+    (Mutant::BelievedFromRound, 326),
 ];
 
 /// Each rule that is left out, where that is looked for, and what it breaks.
