@@ -77,7 +77,7 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
     for (at, note) in notes.iter().enumerate() {
         head.pair(if at == 0 { "findings" } else { " " }, note);
     }
-    head.pair("needs", needs(&terms));
+    head.pair("needs", needs_of(asked, &terms));
     let (yes, no, later) = match row.kind.as_str() {
         "policy" => ("an operator may apply this policy", "the policy stays", "it ends at"),
         _ => (
@@ -119,6 +119,16 @@ pub fn goes_on(terms: &v1::ApprovalTerms) -> String {
 pub fn needs(terms: &v1::ApprovalTerms) -> String {
     let given: Vec<_> = terms.votes.iter().map(|vote| vote.by.as_str()).collect();
     format!("{}; yes so far: [{}]", approvers(terms), given.join(", "))
+}
+
+/// [`needs`] for a request of any kind. `two_person` discounts the operator who applies a policy.
+pub fn needs_of(asked: &v1::Approval, terms: &v1::ApprovalTerms) -> String {
+    let is_policy = asked.question_reason.as_ref().is_some_and(|it| it.code == "ask_policy");
+    if is_policy {
+        needs(terms).replace("the requester", "the one who applies it")
+    } else {
+        needs(terms)
+    }
 }
 
 /// Whose yes is needed.

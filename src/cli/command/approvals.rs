@@ -25,7 +25,7 @@ pub enum Verb {
         /// Only of this service; default: of all
         #[arg(default_value = "", hide_default_value = true)]
         service: String,
-        /// Include the approvals that were answered
+        /// Include the last request of each operation that is answered or over; the audit chain has all
         #[arg(long)]
         all: bool,
         #[command(flatten)]
@@ -36,7 +36,7 @@ pub enum Verb {
         /// The service
         service: String,
     },
-    /// Take your own yes back, as long as the new primary is not granted
+    /// Take your own yes back, as long as Regent has not acted on it
     Withdraw(VoteArgs),
     /// Allow a weaker policy for a service that approvers guard; an operator then applies the same file
     Allow {
@@ -193,7 +193,7 @@ fn table(rows: &[v1::Operation]) -> Table {
         table.row([
             row.service.clone(),
             approval.id.to_string(),
-            row.id.to_string(),
+            if row.kind == "policy" { String::new() } else { row.id.to_string() },
             row.kind.clone(),
             approval.candidate.clone(),
             if row.from.is_empty() {
@@ -202,7 +202,9 @@ fn table(rows: &[v1::Operation]) -> Table {
                 question::loss_text(approval.loss.as_ref())
             },
             approval.question.clone(),
-            answer.unwrap_or_default(),
+            answer
+                .or((row.over || !row.to.is_empty()).then(|| "no longer asked".to_owned()))
+                .unwrap_or_default(),
         ]);
     }
     table
@@ -255,7 +257,11 @@ fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::Answer
     context.out.value(value, || match decided {
         Some(true) => format!("approval {id} is granted"),
         Some(false) => format!("approval {id} is denied"),
-        None => format!("approval {id} needs {}", question::needs(&terms)),
+        None if !terms.withdrawn.is_empty() => format!("approval {id} is withdrawn"),
+        None => format!(
+            "approval {id} needs {}",
+            question::needs_of(asked.unwrap_or(&Default::default()), &terms)
+        ),
     });
     if let Some(asked) = asked.filter(|it| decided == Some(true) && promotes(it)) {
         let then = match asked.without_out {
@@ -296,8 +302,9 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
             async move { OperationServiceClient::new(channel).allow_policy(request).await }
         })
         .await?;
+    let asked = || answer.approval.as_ref().map(question::as_json);
     context.out.value(
-        || json!({ "weaker": answer.weaker, "stamp": json::stamp(&answer.stamp) }),
+        || json!({ "weaker": answer.weaker, "question": asked(), "stamp": json::stamp(&answer.stamp) }),
         || {
             format!(
                 "{}: you allow this change of {} for a day",
@@ -306,5 +313,20 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
             )
         },
     );
+    let Some((asked, terms)) =
+        answer.approval.as_ref().and_then(|it| Some((it, it.terms.as_ref()?)))
+    else {
+        return Ok(());
+    };
+    if terms.replaces > 0 && terms.votes.len() == 1 {
+        context.out.note(&format!(
+            "warning: it replaces approval {}, whose yeses count no more",
+            terms.replaces
+        ));
+    }
+    context.out.note(&match asked.answer {
+        Some(_) => format!("approval {} is granted: an operator may apply the file", asked.id),
+        None => format!("approval {} needs {}", asked.id, question::needs_of(asked, terms)),
+    });
     Ok(())
 }

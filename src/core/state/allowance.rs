@@ -5,6 +5,7 @@
 //! policy, and ends with the next change of the service.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -92,6 +93,20 @@ pub(super) fn request(
     }
 }
 
+/// A new request. A service has one at most, so it replaces one whose yeses still count, and says so.
+fn replace(draft: &mut Draft<'_>, name: &ServiceName, policies: (&Policy, &Policy)) -> Approval {
+    let mut asked = request(name, policies, draft.revision, draft.at);
+    let counts = |row: &&Arc<Allowance>| !row.approvers(&policies.0.approvals, draft.at).is_empty();
+    let old =
+        draft.rows().allowances().get(name).filter(counts).and_then(|row| row.approval.as_ref());
+    if let Some(id) = old.map(|old| old.id) {
+        let why = reason!(other_policy_requested, by = draft.by);
+        draft.note("approval.withdrawn", name.as_str(), &why, reason!(approval_withdrawn, id));
+        asked.terms.get_or_insert_default().replaces = Some((id, why));
+    }
+    asked
+}
+
 /// Counts a vote. The operator who applies the policy is not known yet, and `two_person` may discount that
 /// yes. So a request that is granted takes further ones.
 fn count(
@@ -105,7 +120,12 @@ fn count(
     asked.answer.take_if(|answer| answer.granted);
     let say = if say == Say::YesUnproven { Say::Yes } else { say };
     let outcome = ballot::add(draft, asked, (rules, ("", "policy")), say, reason)?;
-    asked.terms.get_or_insert_default().expires_at = expires_at;
+    let terms = asked.terms.get_or_insert_default();
+    terms.expires_at = expires_at;
+    // The first yes is the request itself.
+    if say == Say::Withdraw && terms.votes.is_empty() {
+        (terms.withdrawn, terms.expires_at) = (reason!(yes_withdrawn), Some(draft.at));
+    }
     Ok(outcome)
 }
 
@@ -113,6 +133,7 @@ fn count(
 pub(super) fn vote(
     draft: &mut Draft<'_>,
     name: &ServiceName,
+    id: Revision,
     say: Say,
     reason: &Reason,
 ) -> Result<Reply, Rejection> {
@@ -124,9 +145,7 @@ pub(super) fn vote(
         .get(name)
         .and_then(|row| Some((row.policy.clone(), row.approval.clone()?)));
     let (policy, mut asked) = row.ok_or_else(|| not_found("approval", name))?;
-    if let Some(why) = asked.why_stale(rules, draft.at) {
-        return Err(ballot::too_late(reason!(approval_void, id = asked.id, why)));
-    }
+    ballot::may_vote(&asked, id, rules, draft.at)?;
     let outcome = count(draft, &mut asked, rules, say, reason)?;
     draft.note(
         "approval.answered",
@@ -171,14 +190,16 @@ pub(super) fn allow(
             fix: reason!(fix_apply_service),
         });
     }
-    let known = draft.rows().allowances().get(&name).filter(|row| row.policy == policy);
+    let known = draft.rows().allowances().get(&name).cloned().filter(|row| row.policy == policy);
     let (rules, by) = (&old.spec.policy.approvals, &draft.by.name);
     let row = if draft.level() >= APPROVALS_LEVEL {
         // A request that holds only this person's yes begins anew, and counts for a whole day again.
         let joined =
             known.filter(|row| row.approvers(rules, draft.at).iter().any(|name| *name != by));
-        let new = || request(&name, (&old.spec.policy, &policy), draft.revision, draft.at);
-        let mut asked = joined.and_then(|row| row.approval.as_deref().cloned()).unwrap_or_else(new);
+        let mut asked = match joined.and_then(|row| row.approval.as_deref().cloned()) {
+            Some(asked) => asked,
+            None => replace(draft, &name, (&old.spec.policy, &policy)),
+        };
         count(draft, &mut asked, rules, Say::Yes, reason)?;
         Allowance::of(policy, asked)
     } else {

@@ -6,6 +6,7 @@ use regent_core::command::{Command, RoleCommand, SpecCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, Reply};
+use regent_core::state::approvals::Subject;
 use regent_core::state::cutover::CutoverChange;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::question::Say;
@@ -143,7 +144,8 @@ impl OperationHandler {
         let request = request.into_inner();
         let (spec, reason) = (Box::new(applied_spec(request.spec)?), reason(&request.reason)?);
         self.0.reads.linearizable(caller.until).await?;
-        let old = self.0.state.read().services().get(&spec.name).cloned();
+        let (name, until) = (spec.name.clone(), caller.until);
+        let old = self.0.state.read().services().get(&name).cloned();
         let weaker = old.map(|old| old.spec.policy.weakened_by(&spec.policy)).unwrap_or_default();
         let reply = self
             .0
@@ -154,6 +156,12 @@ impl OperationHandler {
             )
             .await?;
         let weaker = weaker.into_iter().map(str::to_owned).collect();
-        Ok(v1::AllowPolicyResponse { stamp: Some(self.0.stamp_at(reply.revision())), weaker })
+        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
+        let (stamp, state) = (Some(self.0.stamp_at(reply.revision())), self.0.state.read());
+        let found = state
+            .approval_requests()
+            .find(|it| *it.service == name && it.subject == Subject::Policy);
+        let approval = found.and_then(|it| request_out(&state, &it).approval);
+        Ok(v1::AllowPolicyResponse { stamp, weaker, approval })
     }
 }

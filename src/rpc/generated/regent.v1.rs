@@ -6669,13 +6669,16 @@ pub struct AllowPolicyRequest {
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AllowPolicyResponse {
     #[prost(message, optional, tag = "1")]
     pub stamp: ::core::option::Option<Stamp>,
     /// The fields in which the policy is weaker than the one in force.
     #[prost(string, repeated, tag = "2")]
     pub weaker: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The request after this yes. Not set below feature level 18.
+    #[prost(message, optional, tag = "3")]
+    pub approval: ::core::option::Option<Approval>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Role {

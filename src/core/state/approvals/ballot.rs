@@ -1,6 +1,7 @@
 //! Counts the votes on an approval request of any kind (protocol.md H1).
 
 use crate::authz::Principal;
+use crate::id::Revision;
 use crate::limits::MAX_APPROVERS;
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
@@ -10,6 +11,7 @@ use crate::spec::Approvals;
 use crate::state::journal::Draft;
 use crate::state::role::question::{Override, Say, Terms, Vote, admitted};
 use crate::state::role::row::{Answer, Approval};
+use crate::time::WallMs;
 
 /// Adds the word of the caller to a question. `requester` is the principal that caused it, with what it asked
 /// for. Returns the outcome for the audit chain.
@@ -118,4 +120,22 @@ fn count(
         (_, true) => reason!(approval_granted, overrides = overrides),
         (_, false) => reason!(vote_counted, have = people.len(), need),
     }
+}
+
+/// Refuses a vote for `id` on a request that has replaced that one, or that is void.
+pub(in crate::state) fn may_vote(
+    asked: &Approval,
+    id: Revision,
+    rules: &Approvals,
+    now: WallMs,
+) -> Result<(), Rejection> {
+    let terms = asked.terms.as_deref();
+    if asked.id != id {
+        let why = terms.and_then(|it| it.replaces.clone()).map(|(_, why)| why).unwrap_or_default();
+        return Err(too_late(reason!(approval_replaced, id, why, successor = asked.id)));
+    }
+    let withdrawn = terms.map(|it| it.withdrawn.clone()).filter(|why| !why.is_empty());
+    withdrawn
+        .or_else(|| asked.why_stale(rules, now))
+        .map_or(Ok(()), |why| Err(too_late(reason!(approval_void, id, why))))
 }

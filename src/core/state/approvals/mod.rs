@@ -149,7 +149,7 @@ pub(super) fn run(
         cutover::approval::vote(draft, name, id, say, &reason)
     } else if rows.allowances().get(name).and_then(|row| row.approval.as_deref()).is_some_and(is_it)
     {
-        allowance::vote(draft, name, say, &reason)
+        allowance::vote(draft, name, id, say, &reason)
     } else {
         role::vote::cast(draft, name, id, say, reason)
     }

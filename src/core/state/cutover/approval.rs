@@ -27,14 +27,7 @@ pub(in crate::state) fn vote(
     role::active(draft, name)?;
     let run =
         Run::newest(draft, name).ok_or_else(|| not_found("approval", format!("{name}/{id}")))?;
-    match run.row.approval.as_deref().filter(|asked| asked.id != id) {
-        Some(asked) => {
-            let replaced = asked.terms.as_ref().and_then(|terms| terms.replaces.clone());
-            let why = replaced.map(|(_, why)| why).unwrap_or_default();
-            Err(ballot::too_late(reason!(approval_replaced, id, why, successor = asked.id)))
-        }
-        None => run.vote(say, reason),
-    }
+    run.vote(Some(id), say, reason)
 }
 
 pub(in crate::state) fn ask_again(
@@ -94,13 +87,11 @@ impl Run<'_, '_> {
         )
     }
 
-    fn vote(mut self, say: Say, reason: &Reason) -> Result<Reply, Rejection> {
+    fn vote(mut self, id: Option<Revision>, say: Say, reason: &Reason) -> Result<Reply, Rejection> {
         let rules = &self.service.spec.policy.approvals;
         let mut asked =
             self.row.binding_approval().ok_or_else(|| self.needs_no_approver())?.clone();
-        if let Some(why) = asked.why_stale(rules, self.draft.at) {
-            return Err(ballot::too_late(reason!(approval_void, id = asked.id, why)));
-        }
+        ballot::may_vote(&asked, id.unwrap_or(asked.id), rules, self.draft.at)?;
         // A cutover has no fence whose proof a yes could waive.
         let say = if say == Say::YesUnproven { Say::Yes } else { say };
         let outcome = ballot::add(
@@ -130,7 +121,7 @@ impl Run<'_, '_> {
     pub(super) fn approve(mut self, reason: &Reason) -> Result<Reply, Rejection> {
         check_reason("reason", reason, MAX_TEXT_BYTES)?;
         if self.draft.level() >= APPROVALS_LEVEL {
-            return self.vote(Say::Yes, reason);
+            return self.vote(None, Say::Yes, reason);
         }
         let (rules, by) = (&self.service.spec.policy.approvals, self.draft.by);
         if !self.row.is_open() || self.row.stage != Stage::Ask {

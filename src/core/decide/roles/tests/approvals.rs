@@ -143,6 +143,24 @@ fn a_denied_policy_cannot_be_applied_and_its_next_request_has_none_of_its_votes(
     assert!(matches!(bench.open_requests()[..], [("policy", next, 1)] if next > id));
 }
 
+#[test]
+fn a_request_for_another_policy_names_the_one_that_it_replaces_and_takes_none_of_its_votes() {
+    let mut bench = Bench::established(guarded());
+    bench.allow_weaker("bob");
+    let first = bench.open_requests()[0].1;
+    let mut spec = weaker();
+    spec.policy.approvals.two_person = false;
+    bench.apply_as(
+        &approver("cy"),
+        Command::Spec(SpecCommand::AllowPolicy { spec, reason: "so".into() }),
+    );
+    assert!(is_refused(&bench.cast("dee", first, Say::Yes), "approver/cy has made a new request"));
+    let [("policy", second, 1)] = bench.open_requests()[..] else { panic!("no request") };
+    bench.cast("cy", second, Say::Withdraw);
+    assert!(bench.open_requests().is_empty());
+    assert!(is_refused(&bench.cast("dee", second, Say::Yes), "was withdrawn"));
+}
+
 fn with_yeses_below_the_level() -> Bench {
     let mut bench = Bench::restore_asks(APPROVALS_LEVEL - 1);
     let approve = CutoverChange::Approve { id: bench.cutover().id, reason: "read".into() };
