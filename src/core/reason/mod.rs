@@ -5,7 +5,7 @@
 //!
 //! # Map
 //!
-//! - [`reason!`] makes one, and [`Field`] says what may stand in it.
+//! - `reason!` makes one, and [`Field`] says what may stand in it.
 //! - `sentence` turns reasons into sentences. `english.txt` has today's wording.
 //! - `codec` has the stored forms.
 

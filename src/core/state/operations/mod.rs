@@ -1,6 +1,6 @@
 //! One record for each operation of any kind: what is going on, who asked for it, and how it ended.
 //!
-//! Each family keeps its own stage machine and its own rows. No handler writes a record: [`track`] makes the
+//! Each family keeps its own stage machine and its own rows. No handler writes a record: `track` makes the
 //! records follow the rows that an entry has written. Records decide nothing. Below feature level 18 no
 //! record is stored, and readers get what the rows tell.
 //!
