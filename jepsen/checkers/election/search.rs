@@ -22,7 +22,8 @@ use crate::tally::Tally;
 
 const RULE: &str = "not-linearizable";
 /// For one election with its bisection. An election of 200 operations takes about a millisecond.
-const TIME_LIMIT: Duration = Duration::from_secs(10);
+/// To refute one can take many seconds, and a planted error needs that.
+const TIME_LIMIT: Duration = Duration::from_secs(40);
 /// After so many searches without an answer, the checker gives the other elections up.
 const MAX_TIMEOUTS: usize = 3;
 /// A finding names the operation that fails, and so many that ended just before it.
