@@ -224,6 +224,7 @@ impl OperationService for OperationHandler {
         let request = request.into_inner();
         let command = self.abort_command(&request, caller.until).await?;
         let reply = self.0.write(caller, request.request, &command).await?;
+        records::has_aborted(&command, &reply, request.operation)?;
         let stamp = Some(self.0.stamp_at(reply.revision()));
         Ok(Response::new(v1::AbortOperationResponse { stamp }))
     }

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use regent_core::command::{Command, RoleCommand};
 use regent_core::id::{Revision, ServiceName};
-use regent_core::reply::Rejection;
+use regent_core::reply::{Rejection, Reply};
 use regent_core::state::State;
 use regent_core::state::operations::{Family, OperationRecord, RecordKey, keys_of};
 use regent_core::state::role::plan;
@@ -115,4 +115,15 @@ fn may_abort(state: &State, id: Revision, record: &OperationRecord) -> Result<()
         return Err(status::refused("too_late", why, hint));
     }
     Ok(())
+}
+
+/// A drill that counts its rows, and a hand-over that is assigned, answer an abort with `Unchanged`.
+pub(super) fn has_aborted(command: &Command, reply: &Reply, id: u64) -> Result<(), Status> {
+    match (command, reply) {
+        (Command::Drill(_) | Command::Pair(..), Reply::Unchanged { .. }) => {
+            let why = format!("operation {id} is past its last stage that can be aborted");
+            Err(status::refused("too_late", why, "see `regent operations show`"))
+        }
+        _ => Ok(()),
+    }
 }
