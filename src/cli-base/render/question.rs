@@ -83,7 +83,7 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
         _ => (
             "the data of the service is replaced or removed",
             "the operation is aborted",
-            "it is asked anew at",
+            "Regent asks again at",
         ),
     };
     let (say, mut answers) =

@@ -38,11 +38,14 @@ async fn poll(
     service: &str,
     last: Option<&LastRole>,
 ) -> Outcome {
-    let (mut since, mut printed) = (None, BTreeMap::new());
+    let (mut since, mut printed, mut is_cut_off) = (None, BTreeMap::new(), false);
     loop {
         let all = match super::fetch(cluster, service, since.or(Some(u64::MAX)), None).await {
             // A watch outlasts a time without a leader.
             Err(error) if since.is_some() && error.kind == Kind::Unreachable => {
+                if !std::mem::replace(&mut is_cut_off, true) {
+                    context.out.note("warning: no leader answers; the watch keeps trying");
+                }
                 tokio::time::sleep(POLL).await;
                 continue;
             }
@@ -67,7 +70,7 @@ async fn poll(
             }
             printed.insert(key, (row.history.len(), row.phase.clone()));
         }
-        since = Some(revision);
+        (since, is_cut_off) = (Some(revision), false);
         tokio::time::sleep(POLL).await;
     }
 }
