@@ -6,5 +6,6 @@ mod model;
 mod search;
 #[cfg(test)]
 mod tests;
+mod thin;
 
 pub(crate) use search::{check, plant};

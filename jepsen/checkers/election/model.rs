@@ -109,6 +109,13 @@ pub(super) fn is_complete(call: &Call<'_>) -> bool {
     }
 }
 
+/// Whether each campaign and each proclamation has a value of its own.
+pub(super) fn has_unique_values(calls: &[Call<'_>]) -> bool {
+    let mut seen = HashSet::new();
+    let mut senders = calls.iter().filter(|call| matches!(&*call.end.f, "campaign" | "proclaim"));
+    senders.all(|call| seen.insert(sent(call)))
+}
+
 /// The steps of one election, as far as they were known when its first `ended` operations had ended.
 pub(super) fn steps(calls: &[Call<'_>], ended: usize, promises: &Promises) -> Vec<Timed> {
     let campaigns = calls.iter().filter(|call| call.end.f == "campaign");

@@ -14,6 +14,7 @@ use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
 use super::model::{self, State, Step, Timed};
+use super::thin::without_implied_reads;
 use crate::call::{Call, group};
 use crate::history::Epoch;
 use crate::plant::{Plant, edited};
@@ -22,8 +23,7 @@ use crate::tally::Tally;
 
 const RULE: &str = "not-linearizable";
 /// For one election with its bisection. An election of 200 operations takes about a millisecond.
-/// To refute one can take many seconds, and a planted error needs that.
-const TIME_LIMIT: Duration = Duration::from_secs(40);
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 /// After so many searches without an answer, the checker gives the other elections up.
 const MAX_TIMEOUTS: usize = 3;
 /// A finding names the operation that fails, and so many that ended just before it.
@@ -80,7 +80,11 @@ pub(crate) fn check(calls: &[Call<'_>], promises: &Promises, tally: &mut Tally) 
             continue;
         }
         let deadline = Instant::now() + TIME_LIMIT;
-        let fits = |ended| is_linearizable(&model::steps(calls, ended, promises), deadline);
+        let may_thin = model::has_unique_values(calls);
+        let fits = |ended| {
+            let steps = model::steps(calls, ended, promises);
+            is_linearizable(&if may_thin { without_implied_reads(&steps) } else { steps }, deadline)
+        };
         match fits(calls.len()) {
             Some(true) => {}
             Some(false) => report(name, &calls[..shortest_failing(calls.len(), fits)], tally),

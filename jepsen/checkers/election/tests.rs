@@ -1,12 +1,13 @@
 //! Compares the search with a correct election, and with a trial of all orders.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::model::{State, Step, Timed};
+use super::model::{self, State, Step, Timed};
 use super::search::is_linearizable;
+use super::thin::without_implied_reads;
 use crate::call::{Call, pair};
 use crate::history::{Epoch, Kind, Op, Workload};
 use crate::promises::Promises;
@@ -17,6 +18,11 @@ type Act = (u8, u64, u64, bool);
 
 fn acts(most: usize) -> impl Strategy<Value = Vec<Act>> {
     prop::collection::vec((0..9u8, 0..30u64, 0..30u64, prop::bool::weighted(0.2)), 1..most)
+}
+
+fn acts_with_many_reads() -> impl Strategy<Value = Vec<Act>> {
+    let act = prop_oneof![0..9u8, Just(8), Just(8)];
+    prop::collection::vec((act, 0..45u64, 0..45u64, prop::bool::weighted(0.2)), 1..30)
 }
 
 /// The history of a correct election.
@@ -123,6 +129,25 @@ proptest! {
         let calls = pair(&ops);
         prop_assert_eq!(accepts(&ops), some_order_fits(State::default(), &calls, &calls));
     }
+
+    #[test]
+    fn implied_reads_do_not_change_the_answer(
+        acts in acts_with_many_reads(),
+        (victim, other) in (0..20usize, 0..20usize),
+    ) {
+        let mut ops = correct(&acts);
+        let mut reads: Vec<_> = ops.iter_mut().filter(|op| op.kind == Kind::Ok && op.f == "read").collect();
+        if victim.max(other) < reads.len() {
+            let answer = (reads[other].epoch, reads[other].value.clone());
+            (reads[victim].epoch, reads[victim].value) = answer;
+        }
+        let calls = pair(&ops);
+        let steps = model::steps(&calls, calls.len(), &Promises::default());
+        let fits = |steps: &[Timed]| {
+            is_linearizable(steps, Instant::now() + Duration::from_secs(60)).expect("a small history")
+        };
+        prop_assert_eq!(fits(&without_implied_reads(&steps)), fits(&steps));
+    }
 }
 
 #[test]
@@ -131,4 +156,17 @@ fn a_search_that_runs_out_of_time_gives_no_answer() {
     let mut steps = vec![Timed { step: read(Epoch::default()), from_ns: 0, until_ns: 1 }; 40];
     steps.push(Timed { step: read(Epoch(1, 1)), from_ns: 2, until_ns: 3 });
     assert_eq!(is_linearizable(&steps, Instant::now()), None);
+}
+
+#[test]
+fn a_stale_read_among_forty_readers_is_refuted() {
+    let mut acts = vec![(0, 1, 1, false)];
+    acts.extend((1..=40).map(|nth| (8, 10 * nth - 5, 500, false)));
+    acts.extend([(9, 0, 0, true); 60]);
+    acts.push((8, 1, 1, false));
+    let mut ops = correct(&acts);
+    assert!(accepts(&ops));
+    let last = ops.last_mut().expect("the last read");
+    (last.epoch, last.value) = (None, Value::Null);
+    assert!(!accepts(&ops));
 }
