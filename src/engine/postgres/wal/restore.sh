@@ -5,7 +5,8 @@ setsid /bin/sh -c "$1" &
 call=$!
 {
   while [ -e regent.archive ]; do sleep 0.05; done
-  kill -s KILL -- "-$call"
+  # A call that has only just begun has no process group yet.
+  kill -s KILL -- "-$call" "$call"
 } 2>/dev/null &
 watch=$!
 wait "$call"

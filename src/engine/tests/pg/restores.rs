@@ -1,6 +1,7 @@
 //! How a standby gets its WAL when the archive hangs, and when the primary has removed that WAL.
 
 use std::fs;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use regent_engine::{Engine, Source, StartAs, Upstream};
@@ -13,7 +14,7 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
     let (archive, hangs) = (rig.base.join("archive"), rig.base.join("hangs"));
     let primary = rig.primary("a").await;
     let command = format!(
-        "test -e '{0}' && echo %f >>'{0}' && sleep 600; cp {1}/%f %p",
+        "test -e '{0}' && echo $$ >>'{0}' && sleep 600; cp {1}/%f %p",
         hangs.display(),
         archive.display()
     );
@@ -60,6 +61,12 @@ async fn a_standby_asks_the_archive_only_for_wal_that_is_gone_and_no_role_change
     }
     standby.pg.detach(&handle, LONG).await.unwrap();
     standby.pg.recruit(&handle, LONG).await.unwrap();
+    // The script polls its marker. It would miss a marker that `restream` lays again at once.
+    let call = Path::new("/proc").join(fs::read_to_string(&hangs).unwrap().trim());
+    while call.exists() {
+        assert!(began.elapsed() < LONG, "the call that hangs is not killed");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 
     fs::remove_file(&hangs).unwrap();
     standby.pg.follow(&upstream, &handle).await.unwrap();
