@@ -15,17 +15,26 @@ const TAIL_BYTES: u64 = 64 << 10;
 const REASON_CHARS: usize = 130;
 
 impl Tools {
-    /// Before a start: reports the condition, if the last starts have failed.
+    /// Before a start: logs the last error of a server that died, or reports the condition if several starts
+    /// in a row have failed.
     pub(crate) async fn tell_failed_starts(&self) {
-        if !self.input.starts_fail {
+        let is_first_try = self.input.has_died && self.input.failure_count == 0;
+        if !is_first_try && !self.input.starts_fail {
             return;
         }
         let (log, data_dir) = (self.log.clone(), self.data_dir.clone());
         let found = tokio::task::spawn_blocking(move || cause(log, &data_dir)).await;
-        let (reason, log) = found.ok().flatten().map_or_else(
-            || (String::new(), self.log.clone()),
-            |(reason, log)| (format!(" ({reason})"), log),
-        );
+        let (reason, log) = found.ok().flatten().unzip();
+        let log = log.unwrap_or_else(|| self.log.clone());
+        if !self.input.starts_fail {
+            tracing::warn!(
+                last_fatal = reason,
+                log = %log.display(),
+                "PostgreSQL did not shut down in order: starting it again"
+            );
+            return;
+        }
+        let reason = reason.map(|reason| format!(" ({reason})")).unwrap_or_default();
         let detail = format!("PostgreSQL ends at each start{reason}: read {}", log.display());
         drop(self.reports.send(Report::Condition(ConditionKind::StartsFail, Some(detail))));
     }

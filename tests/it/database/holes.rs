@@ -120,12 +120,12 @@ async fn a_commit_that_was_cancelled_or_never_returned_is_kept_once_it_was_seen_
     say(&rig, "pause");
     let deaf = Deaf::make(&rig, old).await;
     let patient = cut_short(&rig, &load, old, -2, -1).await;
+    let starts = |rig: &Rig| rig.log(old).matches("step=StartPrimary").count();
+    let before = starts(&rig);
     rig.kill_postmaster(old).await;
     assert!(patient.ended.await.unwrap().0.is_err(), "nobody was told anything");
-    until("it to run again", async || {
-        rig.log(old).matches("step=StartPrimary").count() == 2 && !rig.postgres(old).is_empty()
-    })
-    .await;
+    until("it to run again", async || starts(&rig) > before && !rig.postgres(old).is_empty()).await;
+    assert!(rig.log(old).contains("PostgreSQL did not shut down in order"));
     // The rows are in its WAL, and a client that got in would see them. So the instance lets no
     // client in while no standby has these rows.
     let closed = Instant::now() + Duration::from_secs(2);
