@@ -110,7 +110,7 @@ pub(crate) fn open_log(
         WalOptions { segment_bytes: config.segment_bytes, salt: Rt::thread_rng().next_u64() };
     let (wal, recovered) = Wal::open_as(vfs.clone(), &config.dir.join(LOG_DIR), options, presence)
         .map_err(|e| storage(status::chain(&e)))?;
-    if recovered.cut_bytes > 0 {
+    if recovered.has_cut_a_write() {
         tracing::warn!(bytes = recovered.cut_bytes, "the log ended in an unfinished write; cut it");
     }
     let writer = match config.mode {

@@ -40,6 +40,13 @@ pub struct Recovered {
     pub created: bool,
 }
 
+impl Recovered {
+    /// Whether more was cut than the mark that ends each log at rest.
+    pub fn has_cut_a_write(&self) -> bool {
+        self.cut_bytes > super::frame::HEAD_BYTES as u64
+    }
+}
+
 /// Why a log did not open. None of these may be worked around by starting empty: the node might
 /// vote twice in one term.
 #[derive(Debug, thiserror::Error)]

@@ -199,6 +199,15 @@ fn flips_in_a_torn_tail_invent_nothing() {
 }
 
 #[test]
+fn a_log_that_was_closed_in_order_has_no_unfinished_write() {
+    let (disk, expected) = sample();
+    open(&disk).unwrap().0.close().unwrap();
+    let (_, found) = open(&disk).unwrap();
+    assert!(same(&found, &expected));
+    assert!(found.cut_bytes > 0 && !found.has_cut_a_write());
+}
+
+#[test]
 fn stale_bytes_of_an_older_segment_are_not_read_as_records() {
     // A file system brings back blocks of segment 1 where the last one has not been written yet.
     let (disk, expected) = sample();
@@ -217,7 +226,7 @@ fn stale_bytes_of_an_older_segment_are_not_read_as_records() {
         stale.overwrite(&file(LAST), &last);
         let (_, found) = open(&stale).unwrap();
         assert!(same(&found, &expected));
-        assert!(found.cut_bytes > 0);
+        assert!(found.has_cut_a_write());
     }
 }
 
