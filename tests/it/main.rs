@@ -21,6 +21,7 @@ mod http_port;
 mod lost_log;
 mod members;
 mod old_disk;
+mod operations;
 mod own;
 mod power;
 mod previous;

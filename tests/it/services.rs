@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::follow::Follow;
 
-const ORDERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/orders.toml");
+pub const ORDERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/examples/orders.toml");
 
 fn text(out: &std::process::Output) -> String {
     String::from_utf8_lossy(&out.stderr).into_owned()
