@@ -182,7 +182,9 @@ fn moment(text: &str, zone: Option<&str>) -> Outcome<Option<u64>> {
         Some(ago) => duration::parse_ms(ago)
             .map(|ms| Some(now.saturating_sub(ms)))
             .map_err(|why| CliError::usage(format!("{text:?} is no moment")).because(why)),
-        None => instant::parse(text, zone, now).map(Some).map_err(|error| {
+        None => instant::parse(text, zone, now).map(Some).map_err(|mut error| {
+            // The usual hint offers times in the future.
+            error.hint = None;
             error.hint(
                 "write -10m, end, 2027-03-06T09:41:00Z, or '2027-03-06 10:41' with --time-zone",
             )
