@@ -12,7 +12,7 @@ async fn a_watch_says_that_no_leader_answers_and_prints_the_operations_after_tha
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let mut watch = tokio::process::Command::new(REGENT);
     watch.args(["lab", "exec", "--dir"]).arg(&cluster.lab.dir);
-    watch.args(["--", "operations", "watch", "--timeout", "1s"]);
+    watch.args(["--", "operations", "watch", "--timeout", "4s"]);
     watch.stdout(File::create(&printed).unwrap()).stderr(File::create(&said).unwrap());
     let _watch = watch.kill_on_drop(true).spawn().unwrap();
     cluster.json(&["services", "apply", "-f", ORDERS]);

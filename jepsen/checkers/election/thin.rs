@@ -1,7 +1,7 @@
 //! Takes out the reads that cannot change the search's answer.
 //!
-//! The search tries each subset of the reads that overlap. With twelve readers it needs minutes to refute a
-//! history. But no value is sent twice, so the states that explain one answer follow each other without a gap.
+//! The search tries each subset of the reads that overlap. Twelve readers can keep it from refuting a history
+//! in time. But no value is sent twice, so the states that explain one answer follow each other directly.
 //! If the read that ends first and the read that begins last have a place there, each equal read has one.
 //! The read that begins first stays too, because it may stand for a silent grant.
 
