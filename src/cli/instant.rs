@@ -95,7 +95,7 @@ mod tests {
             ("2026-10-25 02:30:00.000 CEST", berlin, "2026-10-25T00:30Z"),
             ("2026-10-25 02:30:00.000 CET", berlin, "2026-10-25T01:30Z"),
         ] {
-            assert_eq!(parse(text, zone, 0), Ok(parse(same, None, 0).unwrap()), "{text}");
+            assert_eq!(parse(text, zone, 0), Ok(parse(same, None, 0).expect("valid")), "{text}");
         }
         for (text, zone) in [
             ("2026-12-29 09:44:50.123 CET", None),
