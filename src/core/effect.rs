@@ -17,6 +17,7 @@ use crate::state::partition::Partition;
 use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
 use crate::state::upkeep::Upkeep;
+use crate::state::verification::Verifications;
 
 /// Everything one applied entry did.
 #[derive(Clone, Debug, PartialEq)]
@@ -60,6 +61,8 @@ pub enum Change {
     Cutover(ServiceName, Option<Arc<Cutover>>),
     /// The annex of a service.
     Annex(ServiceName, Option<Arc<Annex>>),
+    /// The verifications of a service, and of its pair.
+    Verifications(ServiceName, Verifications),
 }
 
 /// What a node's lease clocks must know (C2, C3).

@@ -47,3 +47,4 @@ pub mod spec;
 pub mod state;
 pub mod time;
 pub mod timing;
+pub mod verify;

@@ -14,6 +14,7 @@ mod safer;
 mod settings;
 mod survival;
 mod validate;
+mod verify;
 mod weights;
 mod words;
 
@@ -23,6 +24,7 @@ pub use detection::{Check, Detection};
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
 pub use settings::{InstanceSettings, Parameters, Settings};
+pub use verify::VerifyPolicy;
 pub use weights::ReadWeights;
 pub use words::WordError;
 
@@ -163,6 +165,9 @@ pub struct Policy {
     /// The service's own check of each instance.
     #[n(18)]
     pub check: Option<Box<Check>>,
+    /// When the cluster verifies the service by itself.
+    #[n(19)]
+    pub verify: Option<VerifyPolicy>,
 }
 
 /// How long an operation waits for the routers that follow the service's routes. Before a planned
@@ -207,6 +212,7 @@ impl Policy {
             tags: Vec::new(),
             detection: Detection::default(),
             check: None,
+            verify: None,
         };
         match mode {
             Mode::Quorum => common,

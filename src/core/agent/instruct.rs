@@ -7,6 +7,7 @@ use crate::cutover::CutoverOrder;
 use crate::decide::roles::expected;
 use crate::effect::Change;
 use crate::id::{Incarnation, InstanceName, Revision, ServiceName, SessionId};
+use crate::reason;
 use crate::site::SiteOrder;
 use crate::state::State;
 use crate::state::annex::Annex;
@@ -16,7 +17,9 @@ use crate::state::role::plan::is_prepared;
 use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
 use crate::state::upkeep::Upkeep;
+use crate::state::verification::Verifications;
 use crate::state::version::ANNEX_LEVEL;
+use crate::verify::VerifyOrder;
 
 /// The rows of one service.
 #[derive(Clone, Debug, Default)]
@@ -41,6 +44,8 @@ pub struct Rows {
     pub cutover: Option<Arc<Cutover>>,
     /// The levels of its agents, and the goals of its operations.
     pub annex: Option<Arc<Annex>>,
+    /// Its newest verification, and that of its pair.
+    pub verifications: Verifications,
 }
 
 impl Rows {
@@ -61,6 +66,7 @@ impl Rows {
             site: state.site_order(service),
             cutover: state.cutovers().get(service).cloned(),
             annex: state.annexes().get(service).cloned(),
+            verifications: state.verifications_of(service),
             upkeep: state.upkeep().get(service).cloned(),
             drill: state
                 .drills()
@@ -78,6 +84,7 @@ impl Rows {
             Change::Upkeep(_, row) => self.upkeep.clone_from(row),
             Change::Cutover(_, row) => self.cutover.clone_from(row),
             Change::Annex(_, row) => self.annex.clone_from(row),
+            Change::Verifications(_, rows) => self.verifications.clone_from(rows),
             Change::Drill(_, row) => self.drill = Some(row.clone()),
             Change::Operation(_, id, row) => {
                 let newest = self.operation.as_ref().map(|(newest, _)| *newest);
@@ -152,11 +159,46 @@ pub fn instruction(
         settings,
         work: work.map(|work| (work.id, work.kind)),
         site: rows.site.clone(),
+        verify: verify_order(rows, &service.spec.name, role).filter(|_| holds),
+        differs: difference(rows, &service.spec.name, instance, holds),
         fault: rows
             .drill
             .as_ref()
             .filter(|_| role.fence.is_none())
             .and_then(|row| row.fault_for(instance, role.epoch)),
+    })
+}
+
+/// The order ends with the beginning of a role change, so that no reader of a verification delays one.
+fn verify_order(rows: &Rows, service: &ServiceName, role: &ServiceRole) -> Option<VerifyOrder> {
+    let (subject, row) = rows.verifications.iter().find(|(_, row)| {
+        row.end.is_none() && (&row.site, row.epoch) == (service, role.epoch) && role.fence.is_none()
+    })?;
+    let own = rows.upkeep.iter().flat_map(|row| row.settings.instances.values());
+    let own_parameters = own.flat_map(|one| one.parameters.keys().cloned()).collect();
+    let other_site = row.other_site.as_ref().map(ToString::to_string).unwrap_or_default();
+    Some(VerifyOrder {
+        id: row.id,
+        subject: subject.clone(),
+        effort: row.effort,
+        own_parameters,
+        other_site,
+    })
+}
+
+/// The sentence of the condition `data_differs`. The primaries of both sites show the differences of a pair.
+fn difference(
+    rows: &Rows,
+    service: &ServiceName,
+    instance: &InstanceName,
+    is_primary: bool,
+) -> Option<String> {
+    rows.verifications.iter().find_map(|(subject, row)| {
+        let is_mine =
+            |at: &str| if subject == service { at == instance.as_str() } else { is_primary };
+        let first = row.known.iter().find(|it| is_mine(&it.at))?;
+        let (object, repair) = (&first.object, row.repair(subject, first));
+        Some(reason!(data_differs, object, repair, subject).to_string())
     })
 }
 

@@ -591,6 +591,7 @@ impl Local {
             lowers: self.lowers,
             struck: Revision(0),
             lacks_site_slot: false,
+            restorable: None,
         }
     }
 }

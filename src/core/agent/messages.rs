@@ -8,6 +8,7 @@ use crate::id::{Epoch, Incarnation, InstanceName, Revision};
 use crate::role::{AgentStart, Directive, Lsn, Order, Receipt, StopInstant, SyncSet, WorkKind};
 use crate::site::{SiteOrder, SiteReport};
 use crate::spec::{InstanceSpec, Parameters, ServiceSpec};
+use crate::verify::{VerifyOrder, VerifyReport};
 
 /// The number under which a `hello` is answered.
 pub const HELLO: u64 = 0;
@@ -40,6 +41,8 @@ pub enum Ask {
     Site(Box<SiteReport>),
     /// What the instance has done in a cutover.
     Cutover(Box<CutoverReport>),
+    /// How far the primary is with a verification.
+    Verify(Box<VerifyReport>),
 }
 
 /// What an instance must be, and what its agent needs to know for that.
@@ -92,6 +95,10 @@ pub struct Instruction {
     pub stream_names: BTreeMap<InstanceName, String>,
     /// The log lacks the agent's feature level, so the agent must say its start again.
     pub repeat_start: bool,
+    /// The verification that this primary must run.
+    pub verify: Option<VerifyOrder>,
+    /// The known difference of this instance's data, and its repair.
+    pub differs: Option<String>,
 }
 
 /// What an agent is told of the settings.

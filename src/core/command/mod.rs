@@ -13,6 +13,7 @@ mod service;
 mod session;
 #[cfg(test)]
 mod tests;
+mod verify;
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -25,11 +26,12 @@ pub use self::operations::{DrillCommand, MoveCommand, WindowCommand, WorkCommand
 pub use self::role::RoleCommand;
 pub use self::service::{ServiceCommand, SpecCommand};
 pub use self::session::{FullRenewal, Lapsed, PlacedReports, Renewal, SessionCommand, UnusedGrant};
+pub use self::verify::VerifyCommand;
 use crate::id::{ElectionName, Revision, ServiceName};
 use crate::role::Armed;
 use crate::state::cutover::CutoverChange;
 use crate::state::pair::PairChange;
-use crate::state::version::{PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
+use crate::state::version::{PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL};
 
 /// A condition on the row a command changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -88,6 +90,9 @@ pub enum Command {
     /// An approval request of any kind.
     #[n(12)]
     Approval(#[n(0)] ServiceName, #[n(1)] ApprovalCommand),
+    /// The verification of a service or a pair.
+    #[n(13)]
+    Verify(#[n(0)] ServiceName, #[n(1)] VerifyCommand),
 }
 
 impl Command {
@@ -124,6 +129,7 @@ impl Command {
             Self::Pair(..) => PAIRS_LEVEL,
             Self::Cutover(_, change) => change.level(),
             Self::Approval(_, command) => command.level(),
+            Self::Verify(..) => VERIFY_LEVEL,
         };
         u16::try_from(level).expect("feature levels are small")
     }
@@ -144,6 +150,7 @@ impl Command {
             Self::Pair(_, change) => change.attempt(),
             Self::Cutover(_, change) => change.attempt(),
             Self::Approval(_, command) => command.attempt(),
+            Self::Verify(_, command) => command.attempt(),
         }
     }
 
@@ -159,6 +166,7 @@ impl Command {
             | Self::Move(MoveCommand::Step { service, .. })
             | Self::Pair(service, _)
             | Self::Approval(service, _)
+            | Self::Verify(service, _)
             | Self::Cutover(service, _) => Scope::Service(service.clone()),
             Self::Election(election, _) => Scope::Election(election.clone()),
             Self::Session(_) => Scope::Sessions,

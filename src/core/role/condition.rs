@@ -78,13 +78,17 @@ pub enum ConditionKind {
     WraparoundNear,
     /// The host shuts down: a primary hands its role over, and the agent stops the server.
     HostStops,
+    /// A verification has found that the data is not the primary's, or the other site's.
+    DataDiffers,
+    /// The archive lacks WAL after its newest backup, so the present data cannot be restored.
+    ArchiveGap,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 32] = [
+    pub const ALL: [Self; 34] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -116,6 +120,8 @@ impl ConditionKind {
         Self::CertificateNotLoaded,
         Self::WraparoundNear,
         Self::HostStops,
+        Self::DataDiffers,
+        Self::ArchiveGap,
         Self::Other,
     ];
 
@@ -153,6 +159,8 @@ impl ConditionKind {
             Self::CertificateNotLoaded => "certificate_not_loaded",
             Self::WraparoundNear => "wraparound_near",
             Self::HostStops => "host_stops",
+            Self::DataDiffers => "data_differs",
+            Self::ArchiveGap => "archive_gap",
             Self::Other => "other",
         }
     }

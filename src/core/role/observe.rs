@@ -4,6 +4,7 @@
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::condition::{Condition, ConditionKind};
 use crate::role::{DirectiveNumber, Lsn, Position};
+use crate::time::WallMs;
 
 /// What runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,6 +95,21 @@ pub struct Observation {
     pub struck: Revision,
     /// A standby of a site has no copy of the slot for the other site. Its promotion would cost a refill.
     pub lacks_site_slot: bool,
+    /// Of a primary with a backup program: the times to which its archive can restore the service.
+    pub restorable: Option<Restorable>,
+}
+
+/// The most windows of one observation. Each gap in the archive ends one.
+pub const MAX_RESTORE_WINDOWS: usize = 4;
+
+/// The times to which a service can be restored, along the history of its present data.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Restorable {
+    /// The first and the last moment of each window, oldest first; empty: no backup leads to the present
+    /// data.
+    pub windows: Vec<(WallMs, WallMs)>,
+    /// The end of the newest of these backups.
+    pub newest_backup: Option<WallMs>,
 }
 
 /// A fencer, as its agent knows it; for people.

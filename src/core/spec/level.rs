@@ -3,7 +3,7 @@
 use super::{Approvals, AwaitRouters, Detection, LoweredSync, Placement, Policy};
 use crate::state::version::{
     DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL,
-    REGIONS_LEVEL, STRICT_LEVEL,
+    REGIONS_LEVEL, STRICT_LEVEL, VERIFY_LEVEL,
 };
 
 impl Policy {
@@ -18,7 +18,9 @@ impl Policy {
 
     /// The feature level that every member must have before this policy may be in the log.
     pub fn level(&self) -> u32 {
-        if self.detection != Detection::default() || self.check.is_some() {
+        if self.verify.is_some() {
+            VERIFY_LEVEL
+        } else if self.detection != Detection::default() || self.check.is_some() {
             DETECTION_LEVEL
         } else if !self.tags.is_empty() {
             DRILLS_LEVEL

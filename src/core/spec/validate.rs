@@ -77,6 +77,7 @@ impl ServiceSpec {
         self.check_approvals(&mut problems);
         self.check_weights(&mut problems);
         self.check_detection(&mut problems);
+        self.check_verify(&mut problems);
         let tags = &self.policy.tags;
         if tags.len() > crate::limits::MAX_SELECTED
             || tags.iter().any(|tag| crate::id::ServiceName::parse(tag).is_err())

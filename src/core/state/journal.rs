@@ -125,6 +125,12 @@ impl Journal {
         for (name, was) in &self.rows.pairs {
             changes.extend(tables.pairs().get(name).or(was.as_ref()).cloned().map(Change::Pair));
         }
+        for name in self.rows.verifications.keys() {
+            let pair = tables.pairs().get(name);
+            for site in pair.map_or(std::slice::from_ref(name), |pair| &pair.spec.sites[..]) {
+                changes.push(Change::Verifications(site.clone(), tables.verifications_of(site)));
+            }
+        }
         for name in self.rows.elections.keys() {
             changes.push(Change::Election(name.clone(), tables.elections().get(name).cloned()));
         }

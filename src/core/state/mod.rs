@@ -59,6 +59,7 @@ mod tables;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod upkeep;
+pub mod verification;
 pub mod version;
 pub mod windows;
 

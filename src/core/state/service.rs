@@ -157,6 +157,7 @@ pub(super) fn delete(
     role::life::forget(draft, name);
     upkeep::forget(draft, name);
     cutover::forget(draft, name);
+    super::verification::forget(draft, name);
     super::annex::forget(draft, name);
     super::recovery::forget(draft, name);
     draft.set_service(name, None);

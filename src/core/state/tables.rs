@@ -55,6 +55,8 @@ tables! {
     /// The operations of all kinds, from feature level 18 on. [`State::all_operations`] has them at each
     /// level.
     22 operation_records, set_operation_record: RecordKey => OperationRecord;
+    /// The newest verification of each service and pair.
+    23 verifications, set_verification: ServiceName => super::verification::Verification;
     /// Elections.
     3 elections, set_election_without_index: ElectionName => super::election::Election;
 }

@@ -40,7 +40,7 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// 15: a failover after the way back of a cutover counts all standbys; 16: a refusal names no limit of
 /// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
 /// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
-/// reasons as codes, one record of operations, and one kind of approval request.
+/// reasons as codes, one record of operations, one kind of approval request, and verifications.
 pub const FEATURE_LEVEL: u32 = 18;
 
 /// The level from which snapshots hold the roles of services.
@@ -100,6 +100,9 @@ pub const OPERATIONS_LEVEL: u32 = 18;
 
 /// The level from which cutovers and weaker policies have approval requests, as role changes do.
 pub const APPROVALS_LEVEL: u32 = 18;
+
+/// The level from which the log keeps verifications, and a policy may ask for them.
+pub const VERIFY_LEVEL: u32 = 18;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -175,6 +175,7 @@ impl World {
                 Command::Role(service, RoleCommand::RecordReceipt { receipt, stopped })
             }
             Ask::Site(_) => unreachable!("no service of this depth is a site"),
+            Ask::Verify(_) => unreachable!("no agent of this depth runs a verification"),
             Ask::Cutover(report) => {
                 Command::Cutover(service, Box::new(CutoverChange::Report(*report)))
             }

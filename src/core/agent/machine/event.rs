@@ -11,6 +11,7 @@ use crate::role::Proof;
 use crate::role::condition::ConditionKind;
 use crate::site::Fact;
 use crate::time::{Micros, Reading};
+use crate::verify::VerifyReport;
 
 /// One event.
 #[derive(Clone, Debug)]
@@ -70,6 +71,8 @@ pub enum Event {
     },
     /// The loops of a site have facts that the log lacks.
     SiteFound(Vec<(Topic, Fact)>),
+    /// The worker of verifications has news.
+    Verified(Box<VerifyReport>),
     /// A probe has a result.
     Sensed(Sense),
 }
@@ -170,4 +173,6 @@ pub enum Topic {
     SiteStream,
     /// The problem of a site.
     SiteProblem,
+    /// The headway of a verification.
+    Verify,
 }

@@ -143,6 +143,7 @@ impl Machine {
             Event::Inspected(found) => self.inspected(found),
             Event::CutoverWorked { drained, report } => self.cutover.worked(drained, report),
             Event::SiteFound(news) => self.report_site(news),
+            Event::Verified(report) => self.outbox.verified = Some(report),
             Event::Sensed(sense) => self.sensed(sense),
         }
     }
@@ -169,6 +170,7 @@ impl Machine {
         self.want_commits();
         self.want_checkpoint();
         self.report_cutover();
+        self.report_verification();
         self.reload();
         self.say_end();
         self.publish();

@@ -113,6 +113,10 @@ impl Machine {
         }
         self.outbox.has_said_end &= !told.repeat_start;
         self.take_cutover(&told);
+        self.set_condition(
+            crate::role::condition::ConditionKind::DataDiffers,
+            told.differs.clone(),
+        );
         self.take_view(&told);
         self.lease.hold.told(&told.spec.policy, told.paused);
         let (mark, at, fault) = (told.mark, (told.at.0.counter, told.at.1), told.fault);

@@ -90,6 +90,8 @@ pub(super) struct Outbox {
     pub has_said_end: bool,
     /// When something last happened that could not wait for the next observation.
     pub eventful: Reading,
+    /// The newest report of the worker of verifications.
+    pub verified: Option<Box<crate::verify::VerifyReport>>,
     asked: BTreeMap<Topic, (Ask, Reading)>,
     ask_count: u64,
     observed: Option<Reading>,
@@ -118,10 +120,11 @@ impl Outbox {
         self.asked.get(&topic).map(|(ask, _)| ask)
     }
 
-    /// The log has an ask, so the others may be sent again. Reports of sites and cutovers are not: the next
-    /// instruction says whether the log has them.
+    /// The log has an ask, so the others may be sent again. Reports of sites, cutovers and verifications are
+    /// not: the next instruction says whether the log has them.
     pub fn committed(&mut self) {
-        self.asked.retain(|_, (ask, _)| matches!(ask, Ask::Site(_) | Ask::Cutover(_)));
+        self.asked
+            .retain(|_, (ask, _)| matches!(ask, Ask::Site(_) | Ask::Cutover(_) | Ask::Verify(_)));
     }
 }
 
@@ -182,6 +185,19 @@ impl Machine {
         };
         for (topic, fact) in news {
             self.ask(topic, Ask::Site(Box::new(SiteReport { role, order, fact })));
+        }
+    }
+
+    /// A result is sent until its order ends. Progress is sent once, because newer progress follows.
+    pub(super) fn report_verification(&mut self) {
+        let Some(report) = self.outbox.verified.take() else { return };
+        let order = self.instruction().and_then(|told| told.verify.as_ref());
+        let is_ordered = order.is_some_and(|order| order.id == report.id);
+        if !matches!(report.headway, crate::verify::Headway::Progress(_)) {
+            self.outbox.verified = Some(report.clone());
+        }
+        if is_ordered {
+            self.ask(Topic::Verify, Ask::Verify(report));
         }
     }
 

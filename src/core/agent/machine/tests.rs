@@ -53,6 +53,8 @@ fn told(revision: u64, order: Order) -> Box<Instruction> {
         cutover: None,
         stream_names: Default::default(),
         repeat_start: false,
+        verify: None,
+        differs: None,
     })
 }
 

@@ -26,6 +26,7 @@ mod routers;
 mod slow;
 mod streams;
 mod verdicts;
+mod verifications;
 mod watching;
 mod windows;
 

@@ -193,6 +193,7 @@ impl From<Stored> for Policy {
             tags,
             detection,
             check,
+            verify: None,
         }
     }
 }

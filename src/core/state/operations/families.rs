@@ -1,7 +1,7 @@
 //! What the row of each family tells about its operation. A row knows few times; the record adds the others.
 
 use super::record::{Family, OperationEnd, OperationOutcome, OperationRecord, StageBegan};
-use crate::id::Revision;
+use crate::id::{Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{Phase, Turn, WorkKind};
@@ -12,6 +12,7 @@ use crate::state::moves::{Move, MoveKind};
 use crate::state::pair::row::{HandOver, HandOverStage, Pair, Takeover, TakeoverStage};
 use crate::state::role::row::Operation;
 use crate::state::upkeep::Work;
+use crate::state::verification::{Ending, Verification};
 use crate::time::WallMs;
 
 use OperationOutcome::{Aborted, Done, Missed};
@@ -175,5 +176,19 @@ pub(super) fn takeover(pair: &Pair, row: &Takeover) -> OperationRecord {
         TakeoverStage::Taken(_) => record.at(untimed("return")),
         TakeoverStage::Returned(_) => record.ended(Done, Reason::NONE),
         TakeoverStage::Withdrawn(why) => record.ended(Aborted, why.clone()),
+    }
+}
+
+pub(super) fn verification(subject: &ServiceName, row: &Verification) -> OperationRecord {
+    let goal = reason!(goal_verify, subject);
+    let record = OperationRecord::new(Family::Verification, "verify", (&row.by, &row.reason), goal);
+    let record = record.at(began("comparing", row.id, row.at));
+    match &row.end {
+        None => record,
+        Some((Ending::Aborted(why), _)) => record.ended(Aborted, why.clone()),
+        Some((Ending::Finished(findings), _)) => {
+            let is_equal = findings.difference_count == 0 && findings.omission_count == 0;
+            record.ended(if is_equal { Done } else { Missed }, Verification::summary(findings))
+        }
     }
 }

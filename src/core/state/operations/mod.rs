@@ -25,7 +25,7 @@ use super::moves::Steer;
 use super::pair::PairChange;
 use super::tables::Tables;
 use super::version::OPERATIONS_LEVEL;
-use crate::command::{Command, DrillCommand, MoveCommand, RoleCommand, WorkCommand};
+use crate::command::{Command, DrillCommand, MoveCommand, RoleCommand, VerifyCommand, WorkCommand};
 use crate::id::{Revision, ServiceName};
 use crate::limits::{MAX_OPERATIONS_PER_SERVICE, MAX_PHASES};
 use crate::reason;
@@ -63,6 +63,11 @@ impl Tables {
             .chain(drills.map(|(id, row)| (*id, families::drill(*id, row))))
             .chain(work.map(|row| (row.id, families::work(row))))
             .chain(self.cutovers().get(name).map(|row| (row.id, families::cutover(row))))
+            .chain(
+                self.verifications()
+                    .get(name)
+                    .map(|row| (row.id, families::verification(name, row))),
+            )
             .chain(pair.and_then(|pair| {
                 pair.hand_over.as_ref().map(|row| (row.id, families::hand_over(pair, row)))
             }))
@@ -115,6 +120,7 @@ impl State {
             Family::HandOver => {
                 Command::Pair(service?, Box::new(PairChange::GiveUp { hand_over: id, reason }))
             }
+            Family::Verification => Command::Verify(service?, VerifyCommand::Abort { id, reason }),
             Family::Takeover => return None,
         })
     }
@@ -128,6 +134,7 @@ fn touched(draft: &Draft<'_>) -> BTreeSet<Option<ServiceName>> {
         .chain(drills.map(|row| &row.plan.service))
         .chain(was.upkeep.keys())
         .chain(was.cutovers.keys())
+        .chain(was.verifications.keys())
         .chain(was.pairs.keys())
         .chain(was.services.keys());
     names.cloned().map(Some).chain((!was.moves.is_empty()).then_some(None)).collect()

@@ -60,6 +60,9 @@ pub enum Family {
     /// The takeover of a lost site.
     #[n(6)]
     Takeover,
+    /// A verification.
+    #[n(7)]
+    Verification,
 }
 
 /// The beginning of a stage. Revision and time are 0 where a cluster below feature level 18 kept none.

@@ -16,6 +16,7 @@ use crate::state::describe::{check_expect, invalid, not_found};
 use crate::state::journal::Draft;
 use crate::state::service;
 use crate::state::tables::Tables;
+use crate::state::verification;
 
 fn in_use(what: &str, name: &ServiceName, by: Reason) -> Rejection {
     Rejection::InUse { what: what.to_owned(), name: name.to_string(), by }
@@ -173,6 +174,7 @@ pub(super) fn delete(
         return Err(not_now(reason!(sites_unsurveyed_since_restore)));
     }
     draft.set_pair(name, None);
+    verification::forget(draft, name);
     draft.note("pair.deleted", name.as_str(), "", "deleted");
     Ok(Reply::Done { revision: draft.revision })
 }
@@ -206,6 +208,7 @@ pub(in crate::state) fn forget_site(
         return Err(in_use("service", name, reason!(site_of, pair)));
     }
     draft.set_pair(&pair, None);
+    verification::forget(draft, &pair);
     draft.note("pair.deleted", pair.as_str(), reason!(site_deleted, site = name), "deleted");
     Ok(true)
 }

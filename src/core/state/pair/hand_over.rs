@@ -31,6 +31,9 @@ pub(super) fn open(
         return Ok(());
     }
     is_calm(draft.rows(), pair).map_err(not_now)?;
+    if let Some(why) = draft.rows().sites_differ(&pair.spec.name) {
+        return Err(not_now(why));
+    }
     let roles = Side::BOTH.map(|side| draft.rows().role_epoch(&pair.spec.sites[side]));
     let (id, stage) = (draft.revision, HandOverStage::Checks);
     pair.hand_over = Some(HandOver { id, partition: partition.clone(), to, roles, stage });

@@ -100,7 +100,7 @@ impl Tables {
         self.roles().get(site).map_or(Epoch::NONE, |role| role.epoch)
     }
 
-    pub(super) fn is_serving(&self, site: &ServiceName) -> bool {
+    pub(in crate::state) fn is_serving(&self, site: &ServiceName) -> bool {
         let role = self.roles().get(site);
         role.is_some_and(|it| it.lease.is_some() && it.fence.is_none() && it.promoted.is_some())
     }

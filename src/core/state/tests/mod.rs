@@ -123,6 +123,7 @@ pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> Se
             read_weights: Default::default(),
             detection: Default::default(),
             check: None,
+            verify: None,
             tags: Vec::new(),
             mode: Mode::Lease,
             ttl_ms: 10_000,
@@ -286,4 +287,15 @@ fn a_node_that_read_a_positional_snapshot_has_the_same_numbered_state_as_one_tha
     let bytes = of_log.state.encode_snapshot();
     assert_eq!((bytes[8], &bytes), (11, &of_snapshot.state.encode_snapshot()));
     assert_eq!(State::decode_snapshot(&bytes).unwrap().encode_snapshot(), bytes);
+}
+
+impl State {
+    /// Lets each agent of a service have stated this release's feature level.
+    pub(crate) fn state_agent_levels(&mut self, service: &ServiceName) {
+        let names = self.roles()[service].instances.keys();
+        let agent_levels =
+            names.map(|name| (name.clone(), super::version::FEATURE_LEVEL)).collect();
+        let annex = super::annex::Annex { agent_levels, ..Default::default() };
+        self.tables.annexes.write(&mut Default::default(), service, Some(annex));
+    }
 }

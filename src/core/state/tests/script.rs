@@ -424,6 +424,7 @@ fn render(applied: &Applied) -> String {
                 let owner = row.owner.as_ref().map_or("nobody", |owner| owner.as_str());
                 writeln!(out, "  partition {name}/{part} {owner} {}", row.epoch)
             }
+            Change::Verifications(name, _) => writeln!(out, "  verifications of {name}"),
             Change::Service(name, None) => writeln!(out, "  service {name} gone"),
             Change::Election(name, None) => writeln!(out, "  election {name} gone"),
             Change::Partition(name, part, None) => writeln!(out, "  partition {name}/{part} gone"),

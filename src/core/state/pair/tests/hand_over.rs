@@ -1,11 +1,13 @@
 //! A partition changes its owner only by both receipts of the present order and the present primaries.
 
-use super::bench::{Bench, EU, US, done, refused, site, unchanged};
+use super::bench::{Bench, EU, US, agent, done, refused, site, unchanged};
+use crate::command::{Command, VerifyCommand};
 use crate::decide::pairs::Pairs;
 use crate::role::FenceKind;
 use crate::site::{Fact, Hearing, Side, SiteReport, Stream, Task};
 use crate::state::pair::PairChange;
 use crate::state::pair::row::HandOverStage;
+use crate::verify::{Aspect, Difference, Effort, Findings, Headway};
 
 /// The leader's own 3 s, with `drain_ms` and `routers_ms` of the bench.
 const STAGE_MS: u64 = 3_700;
@@ -186,4 +188,38 @@ fn the_record_of_a_hand_over_has_its_requester_and_an_operator_can_abort_it() {
     done(bench.apply_as(&super::bench::person("ann"), abort));
     is_given_up(&bench, "too slow");
     assert_eq!(bench.state.operation_records().values().last().unwrap().stage(), "given-up");
+}
+
+#[test]
+fn a_known_difference_of_rows_refuses_a_hand_over_until_a_verification_finds_none() {
+    let mut bench = Bench::calm();
+    bench.state.state_agent_levels(&site(EU));
+    for (aspects, is_refused) in
+        [(&[Aspect::Rights][..], false), (&[Aspect::Rows], true), (&[], false)]
+    {
+        let (pair, effort) = (bench.pair().spec.name.clone(), Effort::default());
+        done(bench.apply(Command::Verify(
+            pair.clone(),
+            VerifyCommand::Begin { effort, reason: "why".into() },
+        )));
+        let one = |aspect: &Aspect| Difference {
+            at: site(US).to_string(),
+            aspect: *aspect,
+            object: "app: public.t".into(),
+            detail: String::new(),
+        };
+        let findings =
+            Findings { differences: aspects.iter().map(one).collect(), ..Findings::default() };
+        let row = bench.state.verifications()[&pair].clone();
+        let report =
+            VerifyCommand::Report { id: row.id, headway: Box::new(Headway::Done(findings)) };
+        done(
+            bench.apply_as(&agent(EU, row.runner.as_str()), Command::Verify(pair.clone(), report)),
+        );
+        assert_eq!(bench.state.sites_differ(&pair).is_some(), is_refused);
+        if is_refused {
+            refused(bench.ask_to_move("emea", US), "the sites differ in app: public.t");
+        }
+    }
+    done(bench.ask_to_move("emea", US));
 }

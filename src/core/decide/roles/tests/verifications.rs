@@ -1,0 +1,175 @@
+//! Verifications: their orders, the differences that stay known, and those that the policy asks for.
+
+use regent_formats::Format;
+
+use super::bench::*;
+use crate::agent::instruct::{Rows, instruction};
+use crate::agent::messages::Instruction;
+use crate::authz::{Principal, Role};
+use crate::command::{Command, VerifyCommand};
+use crate::decide::roles::View;
+use crate::decide::verify::Verifications;
+use crate::id::SessionId;
+use crate::lease::skew::SkewVerdict;
+use crate::reply::Reply;
+use crate::role::FenceKind;
+use crate::spec::{Mode, ServiceSpec, VerifyPolicy};
+use crate::state::State;
+use crate::state::verification::Verification;
+use crate::time::WallMs;
+use crate::verify::{Aspect, Difference, Effort, Findings, Headway, Omission};
+
+fn difference(at: &str, aspect: Aspect) -> Difference {
+    Difference { at: at.into(), aspect, object: "app: public.t".into(), detail: "1 changed".into() }
+}
+
+fn found(differences: Vec<Difference>, omissions: Vec<Omission>) -> Headway {
+    let (difference_count, omission_count) = (differences.len() as u64, omissions.len() as u64);
+    Headway::Done(Findings {
+        differences,
+        difference_count,
+        omissions,
+        omission_count,
+        ..Findings::default()
+    })
+}
+
+fn with_policy(every_ms: u64, after_failover: bool) -> ServiceSpec {
+    let mut spec = spec(Mode::Quorum);
+    spec.policy.verify = Some(VerifyPolicy { every_ms, after_failover, effort: Effort::default() });
+    spec
+}
+
+impl Bench {
+    fn verifying(spec: ServiceSpec) -> Self {
+        let mut bench = Self::established(spec);
+        bench.state.state_agent_levels(&service());
+        bench
+    }
+
+    fn verification(&self) -> &Verification {
+        &self.state.verifications()[&service()]
+    }
+
+    fn verify(&mut self) -> Reply {
+        let begin = VerifyCommand::Begin { effort: Effort::default(), reason: "why".into() };
+        self.apply_as(&Principal::new(Role::Operator, "ann"), Command::Verify(service(), begin))
+    }
+
+    fn tell(&mut self, who: &str, headway: Headway) -> Reply {
+        let report =
+            VerifyCommand::Report { id: self.verification().id, headway: Box::new(headway) };
+        self.apply_as(
+            &Principal::new(Role::Agent, format!("s/{who}")),
+            Command::Verify(service(), report),
+        )
+    }
+
+    fn told(&self, who: &str) -> Instruction {
+        instruction(&Rows::of(&self.state, &service()), &name(who), SessionId(0)).unwrap()
+    }
+
+    /// Runs for a time with the leader's decider of verifications. Returns the reasons of those that began.
+    fn verify_for(&mut self, decider: &mut Verifications, ms: u64) -> Vec<String> {
+        let mut reasons = Vec::new();
+        for _ in 0..ms / 1_000 {
+            self.run(1_000);
+            // An agent of the bench states no level when it starts again.
+            self.state.state_agent_levels(&service());
+            let (state, facts, skew) = (&self.state, &self.facts, SkewVerdict::Agrees);
+            let view = View {
+                state,
+                facts,
+                term: Some(1),
+                skew,
+                now: at(self.now),
+                wall: WallMs(self.now),
+            };
+            for command in decider.decide(&view).commands {
+                self.apply(command);
+                if self.verification().end.is_none() {
+                    reasons.push(self.verification().reason.to_string());
+                    let primary = self.holder().to_owned();
+                    self.tell(&primary, found(Vec::new(), Vec::new()));
+                }
+            }
+        }
+        reasons
+    }
+}
+
+#[test]
+fn only_the_primary_runs_a_verification_and_a_role_change_ends_its_order() {
+    assert!(
+        matches!(Bench::established(spec(Mode::Quorum)).verify(), Reply::Rejected(_)),
+        "an older agent"
+    );
+    let mut bench = Bench::verifying(spec(Mode::Quorum));
+    assert!(matches!(bench.verify(), Reply::Done { .. }));
+    assert!(matches!(bench.verify(), Reply::Rejected(_)), "one at a time");
+    assert!(bench.told("a").verify.is_some() && bench.told("b").verify.is_none());
+    assert!(matches!(bench.tell("b", found(Vec::new(), Vec::new())), Reply::Rejected(_)));
+    bench.open_fence(FenceKind::Switchover { to: Some(name("b")) });
+    assert!(bench.told("a").verify.is_none());
+    assert!(bench.verify_for(&mut Verifications::default(), 5_000).is_empty());
+    assert_eq!(bench.holder(), "b");
+    let record = &bench.state.all_operations()[&(Some(service()), bench.verification().id)];
+    assert_eq!(record.end.as_ref().unwrap().why.to_string(), "the primary has changed");
+}
+
+#[test]
+fn a_difference_is_a_condition_until_a_verification_has_looked_at_its_place_again() {
+    let mut bench = Bench::verifying(spec(Mode::Quorum));
+    let left_out =
+        |object: &str| vec![Omission { at: "b".into(), object: object.into(), why: "no".into() }];
+    let both = vec![difference("b", Aspect::Rows), difference("c", Aspect::Damage)];
+    for (headway, known) in [
+        (found(both, Vec::new()), [true, true]),
+        (Headway::Failed("no".into()), [true, true]),
+        (found(Vec::new(), left_out("")), [true, true]),
+        (found(Vec::new(), left_out("app:")), [true, true]),
+        // Only amcheck rules damage out.
+        (found(Vec::new(), left_out("shop:")), [false, true]),
+    ] {
+        bench.verify();
+        bench.tell("a", headway.clone());
+        assert_eq!(["b", "c"].map(|who| bench.told(who).differs.is_some()), known, "{headway:?}");
+        assert_eq!(bench.told("a").differs, None);
+    }
+    assert!(bench.told("c").differs.unwrap().contains("REINDEX"));
+}
+
+#[test]
+fn the_policy_begins_a_verification_on_its_schedule_and_after_a_failover() {
+    let (mut bench, mut decider) =
+        (Bench::verifying(with_policy(60_000, false)), Verifications::default());
+    assert_eq!(bench.verify_for(&mut decider, 100_000), ["the schedule in policy.verify"; 2]);
+
+    let (mut bench, mut decider) =
+        (Bench::verifying(with_policy(0, true)), Verifications::default());
+    bench.switchover(Some("b"));
+    assert!(bench.verify_for(&mut decider, 5_000).is_empty());
+    bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
+    let failover = bench.fence();
+    let begun = bench.verify_for(&mut decider, 20_000);
+    let refusal = bench.state.why_no_verification(&service());
+    assert_eq!(begun, [format!("failover {failover}")], "{refusal:?}: {:#?}", bench.lines);
+}
+
+/// serde makes no value for this table, nor for the policy.
+#[test]
+fn formats_of_verifications_are_read_and_written_as_each_release_did() {
+    let mut bench = Bench::verifying(with_policy(60_000, true));
+    bench.verify();
+    let omission = Omission { at: "c".into(), object: String::new(), why: "no".into() };
+    bench.tell("a", found(vec![difference("b", Aspect::Rows)], vec![omission]));
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(
+        env!("CARGO_MANIFEST_DIR"),
+        "snapshot-11-verifications",
+        &State::encode_snapshot,
+        &decode,
+    )
+    .without(&["index", "by_owner", "mixer"])
+    .check_cases(vec![("verifications", bench.state)]);
+}

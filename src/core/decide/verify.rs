@@ -1,0 +1,98 @@
+//! Verifications that the policy asks for, and the end of those whose primary has changed.
+
+use super::Decision;
+use super::health::{Health, Tenure};
+use super::roles::View;
+use crate::command::{Command, VerifyCommand};
+use crate::id::{Revision, ServiceName};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::FenceKind;
+use crate::spec::VerifyPolicy;
+use crate::state::verification::{Ending, Verification};
+use crate::time::WallMs;
+use crate::verify::Effort;
+
+/// A verification that is due waits this long for all standbys to stream. After a failover, the rewound
+/// primary is the copy that most needs a comparison.
+const STANDBYS_WITHIN_MS: u64 = 600_000;
+/// The most verifications that the leader has open at a time. Services often share hosts and disks.
+const MAX_OPEN: usize = 4;
+
+/// The leader's memory between looks.
+#[derive(Clone, Debug, Default)]
+pub struct Verifications(Tenure);
+
+impl Verifications {
+    /// What to propose now. The caller waits for these proposals before it looks again.
+    pub fn decide(&mut self, view: &View<'_>) -> Decision {
+        let (mut decision, state) = (Decision::default(), view.state);
+        let mut open = 0;
+        for (subject, row) in state.verifications().iter().filter(|(_, row)| row.end.is_none()) {
+            open += 1;
+            if state.roles().get(&row.site).is_none_or(|role| role.epoch != row.epoch) {
+                let (id, reason) = (row.id, reason!(primary_changed));
+                let text = format!("{subject}: {reason}, so verification {id} is aborted");
+                let abort = VerifyCommand::Abort { id, reason };
+                decision.propose(Command::Verify(subject.clone(), abort), text);
+            }
+        }
+        if !self.0.has_heard_all(view) || open >= MAX_OPEN {
+            return decision;
+        }
+        let services = state.services().iter().filter(|(_, row)| row.spec.policy.verify.is_some());
+        let services = services.map(|(name, _)| (name, std::slice::from_ref(name)));
+        let pairs = state.pairs().iter().map(|(name, pair)| (name, &pair.spec.sites[..]));
+        let due = services.chain(pairs).find_map(|(subject, sites)| {
+            let last = state.verifications().get(subject).map(|row| &**row);
+            let found = sites.iter().find_map(|site| due(view, site, last))?;
+            state.why_no_verification(subject).is_none().then_some((subject, found))
+        });
+        if let Some((subject, (effort, reason))) = due {
+            let text = format!("{subject}: a verification begins, because of {reason}");
+            let begin = VerifyCommand::Begin { effort, reason };
+            decision.propose(Command::Verify(subject.clone(), begin), text);
+        }
+        decision
+    }
+}
+
+/// Why the policy of `site` asks for a verification after `last`.
+fn due(
+    view: &View<'_>,
+    site: &ServiceName,
+    last: Option<&Verification>,
+) -> Option<(Effort, Reason)> {
+    let health = Health::of(view, site).ok()?;
+    let VerifyPolicy { every_ms, after_failover, effort } = health.spec.policy.verify?;
+    let failover = newest_failover(view, site)
+        .filter(|(id, _)| after_failover && last.is_none_or(|last| last.id < *id));
+    let changed = |last: &&Verification| match &last.end {
+        Some((Ending::Aborted(why), _)) => *why == reason!(primary_changed),
+        _ => false,
+    };
+    let (since, reason) = match (failover, last) {
+        (Some((id, at)), _) => (Some(at), reason!(after_failover, id)),
+        _ if every_ms == 0 => return None,
+        (None, None) => (None, reason!(scheduled)),
+        (None, Some(last)) => {
+            // A role change must not cost a whole interval.
+            let wait_ms = if changed(&last) { 0 } else { every_ms };
+            (Some(WallMs(last.at.0.saturating_add(wait_ms))), reason!(scheduled))
+        }
+    };
+    let waited_ms = since.map_or(Some(0), |since| view.wall.0.checked_sub(since.0))?;
+    let all_work = health.spec.instances.iter().all(|one| health.works(&one.name).is_ok());
+    let is_cut_over = view.state.cutovers().get(site).is_some_and(|row| row.is_open());
+    let may_begin = health.is_at_rest().is_ok() && !is_cut_over;
+    (may_begin && (all_work || waited_ms >= STANDBYS_WITHIN_MS)).then_some((effort, reason))
+}
+
+/// The newest failover that has granted the role, and its beginning.
+fn newest_failover(view: &View<'_>, site: &ServiceName) -> Option<(Revision, WallMs)> {
+    let keys = (site.clone(), Revision(0))..=(site.clone(), Revision(u64::MAX));
+    view.state.operations().range(keys).rev().find_map(|((_, id), row)| {
+        let is_failover = matches!(row.kind, FenceKind::Failover { .. }) && row.epoch.is_some();
+        row.history.first().filter(|_| is_failover).map(|(.., at)| (*id, *at))
+    })
+}
