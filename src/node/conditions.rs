@@ -1,6 +1,10 @@
-//! What impairs instances, in one line each, for the status of a node that leads.
+//! What agents report for the status of a node that leads: conditions, and the windows of restores.
+
+use std::collections::BTreeMap;
 
 use regent_core::decide::roles::verdict::is_fresh;
+use regent_rpc::convert::observe::restorable_out;
+use regent_rpc::pb::v1;
 
 use crate::context::NodeContext;
 
@@ -8,6 +12,18 @@ use crate::context::NodeContext;
 const MAX_LINES: usize = 20;
 
 impl NodeContext {
+    /// The times to which each service can be restored, as the agent of its primary reports them.
+    pub fn restorable(&self) -> BTreeMap<String, v1::Restorable> {
+        let state = self.state.read();
+        let (facts, now) = (self.observations.facts(), self.clock.now());
+        let roles = state.roles().iter().filter(|_| self.leadership.is_here());
+        let all = roles.filter_map(|(service, role)| {
+            let fact = facts.of(service, role.holder.as_ref()?).filter(|it| is_fresh(it, now))?;
+            Some((service.to_string(), restorable_out(fact.observation.restorable.as_ref()?)))
+        });
+        all.collect()
+    }
+
     /// Every condition that agents report, by service and instance. Facts are the leader's alone: another
     /// node has none.
     pub fn conditions(&self) -> Vec<String> {

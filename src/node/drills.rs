@@ -1,5 +1,5 @@
-//! The leader's duty for what runs by the clock: drills, scheduled switchovers, the record of outages, and
-//! the deadlines and questions of pairs.
+//! The leader's duty for what runs by the clock: drills, scheduled switchovers, the record of outages, the
+//! deadlines and questions of pairs, and verifications.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use regent_core::decide::outages::Outages;
 use regent_core::decide::pairs::Pairs;
 use regent_core::decide::roles::View;
 use regent_core::decide::schedule::Schedule;
+use regent_core::decide::verify::Verifications;
 use regent_core::state::drills::Turn;
 
 use crate::context::NodeContext;
@@ -27,6 +28,7 @@ impl NodeContext {
             let term = self.leadership.status().term;
             let (mut drills, mut schedule, mut outages, mut pairs) =
                 (Drills::default(), Schedule::default(), Outages::default(), Pairs::default());
+            let mut verifications = Verifications::default();
             let look = async {
                 loop {
                     let all = self.with_view(term, |view| {
@@ -35,6 +37,7 @@ impl NodeContext {
                             schedule.decide(view),
                             outages.decide(view),
                             pairs.decide(view),
+                            verifications.decide(view),
                         ]
                     });
                     join_all(all.map(|decision| self.carry_out(decision))).await;

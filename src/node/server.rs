@@ -22,6 +22,7 @@ use regent_rpc::pb::v1::operation_service_server::{self, OperationServiceServer}
 use regent_rpc::pb::v1::partition_service_server::{self, PartitionServiceServer};
 use regent_rpc::pb::v1::routing_service_server::{self, RoutingServiceServer};
 use regent_rpc::pb::v1::topology_service_server::{self, TopologyServiceServer};
+use regent_rpc::pb::v1::verify_service_server::{self, VerifyServiceServer};
 use regent_rpc::pb::v1::window_service_server::{self, WindowServiceServer};
 use regent_rpc::tls::{AcceptLimits, Shares};
 use tokio::net::TcpListener;
@@ -50,6 +51,7 @@ use crate::rpc::raft::RaftHandler;
 use crate::rpc::routing::RoutingHandler;
 use crate::rpc::routing::watch::WatchRoutesCall;
 use crate::rpc::topology::TopologyHandler;
+use crate::rpc::verify::VerifyHandler;
 use crate::rpc::watches::{ObserveCall, WatchServicesCall};
 use crate::rpc::windows::WindowHandler;
 use crate::telemetry::request::Pace;
@@ -61,7 +63,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 14] = [
+pub const SERVICES: [&str; 15] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -74,6 +76,7 @@ pub const SERVICES: [&str; 14] = [
     window_service_server::SERVICE_NAME,
     partition_service_server::SERVICE_NAME,
     cutover_service_server::SERVICE_NAME,
+    verify_service_server::SERVICE_NAME,
     drill_service_server::SERVICE_NAME,
     routing_service_server::SERVICE_NAME,
 ];
@@ -143,6 +146,9 @@ pub async fn serve(
     let cutovers = CutoverServiceServer::new(CutoverHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let verify = VerifyServiceServer::new(VerifyHandler(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
     let drills = DrillServiceServer::new(DrillHandler::new(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
@@ -189,6 +195,7 @@ pub async fn serve(
         .add_service(Calls::of(windows, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(pairs, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(cutovers, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(verify, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(drills, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(routing, Pace::Rare, context.metrics.clone()))

@@ -1,19 +1,25 @@
-//! Questions to agents whether PostgreSQL would take settings, before these are declared.
+//! Questions to agents: whether PostgreSQL would take settings before these are declared, and for the keys
+//! of a verification.
 //!
 //! Nothing rests on an answer but the convenience of operators: an agent checks settings again before it
-//! writes them.
+//! writes them. No node keeps an answer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use regent_core::id::{InstanceName, NodeId, ServiceName};
+use regent_core::id::{InstanceName, NodeId, Revision, ServiceName};
 use regent_core::spec::Settings;
 use regent_rpc::convert::upkeep::{
     SettingsCheck, SettingsChecked, checked_in, checked_out, settings_out,
 };
-use regent_rpc::pb::raft::{CheckSettingsRequest, CheckSettingsResponse, InstanceChecked};
+use regent_rpc::convert::verify::{Keys, keys_in};
+use regent_rpc::pb::raft::{
+    CheckSettingsRequest, CheckSettingsResponse, InstanceChecked, KeysRequest,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::context::NodeContext;
@@ -24,7 +30,13 @@ const WITHIN: Duration = Duration::from_secs(4);
 const OPEN: usize = 4;
 
 /// A question, and where its answer goes.
-pub type Question = (SettingsCheck, oneshot::Sender<SettingsChecked>);
+pub enum Question {
+    /// Whether PostgreSQL would take these settings.
+    Settings(SettingsCheck, oneshot::Sender<SettingsChecked>),
+    /// The keys of this verification.
+    Keys(Revision, oneshot::Sender<Keys>),
+}
+
 type Key = (ServiceName, InstanceName);
 
 /// The agents on this node that answer.
@@ -61,15 +73,55 @@ impl SettingsChecks {
             let parameters = settings.parameters_of(&instance);
             let check = SettingsCheck { number: 0, parameters, access: settings.access.clone() };
             let (answer, answered) = oneshot::channel();
-            questions.try_send((check, answer)).ok()?;
+            questions.try_send(Question::Settings(check, answer)).ok()?;
             let checked = tokio::time::timeout(WITHIN, answered).await.ok()?.ok()?;
             Some((instance, checked))
         });
         join_all(asked).await.into_iter().flatten().collect()
     }
+
+    /// Asks one agent for the keys of a verification; `None`: it is not on this node, or does not answer.
+    pub async fn keys(&self, agent: &Key, id: Revision) -> Option<Keys> {
+        let (answer, answered) = oneshot::channel();
+        self.agents.lock().get(agent)?.try_send(Question::Keys(id, answer)).ok()?;
+        tokio::time::timeout(WITHIN, answered).await.ok()?.ok()
+    }
 }
 
 impl NodeContext {
+    /// Asks the agent that has run a verification for its keys, at whichever node it is attached to.
+    pub async fn keys_of(&self, agent: &Key, id: Revision) -> Keys {
+        if let Some(keys) = self.settings_checks.keys(agent, id).await {
+            return keys;
+        }
+        let members = self.leadership.status().members.clone();
+        let others = members.iter().filter(|(node, _, _)| *node != self.node);
+        let mut asked: FuturesUnordered<_> = others
+            .map(|(node, member, _)| self.keys_at(*node, &member.address, agent, id))
+            .collect();
+        while let Some(answer) = asked.next().await {
+            if let Some(keys) = answer.filter(|keys| !keys.is_empty()) {
+                return keys;
+            }
+        }
+        Keys::new()
+    }
+
+    async fn keys_at(
+        &self,
+        node: NodeId,
+        address: &str,
+        agent: &Key,
+        id: Revision,
+    ) -> Option<Keys> {
+        let mut peer = self.peers.peer(node, address).ok()?;
+        let (service, instance) = (agent.0.to_string(), agent.1.to_string());
+        let request = self.peers.request(KeysRequest { service, instance, id: id.0 }, WITHIN);
+        Some(keys_in(
+            tokio::time::timeout(WITHIN, peer.keys(request)).await.ok()?.ok()?.into_inner(),
+        ))
+    }
+
     /// Asks the agents of a service at all nodes.
     pub async fn check_settings(
         &self,

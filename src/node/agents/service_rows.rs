@@ -45,6 +45,7 @@ fn service_of(change: &Change) -> Option<&ServiceName> {
         | Change::Drill(name, _)
         | Change::Cutover(name, _)
         | Change::Annex(name, _)
+        | Change::Verifications(name, _)
         | Change::Upkeep(name, _) => Some(name),
         Change::Pair(..)
         | Change::Partition(..)

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::RwLock;
 use regent_core::authz::Principal;
-use regent_core::command::{Command, Request, RoleCommand};
+use regent_core::command::{Command, Request, RoleCommand, VerifyCommand};
 use regent_core::id::{InstanceName, NodeId, Nonce, Revision, ServiceName, SessionId};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::role::AgentStart;
@@ -29,6 +29,7 @@ use regent_rpc::convert::agent::{
 };
 use regent_rpc::convert::status::{self, rule};
 use regent_rpc::convert::upkeep::{SettingsCheck, SettingsChecked, question_out};
+use regent_rpc::convert::verify::{Keys, keys_out};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::agent_message::Message;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -128,6 +129,7 @@ where
         questions: None,
         asked: BTreeMap::new(),
         questions_asked: 0,
+        asked_keys: Vec::new(),
     };
     tokio::spawn(serving.run(incoming));
     Ok(messages)
@@ -163,6 +165,8 @@ struct Serving {
     /// Questions that it has not answered yet, by their numbers.
     asked: BTreeMap<u64, oneshot::Sender<SettingsChecked>>,
     questions_asked: u64,
+    /// The callers that wait for the keys of a verification.
+    asked_keys: Vec<(Revision, oneshot::Sender<Keys>)>,
 }
 
 /// An ask that is done: its number, what it was, what became of it.
@@ -237,7 +241,16 @@ impl Serving {
         }
     }
 
-    async fn question(&mut self, (check, answer): Question) -> Result<(), End> {
+    async fn question(&mut self, question: Question) -> Result<(), End> {
+        let (check, answer) = match question {
+            Question::Settings(check, answer) => (check, answer),
+            Question::Keys(id, answer) => {
+                self.asked_keys.retain(|(_, asker)| !asker.is_closed());
+                self.asked_keys.push((id, answer));
+                let message = v1::coordinator_message::Message::Keys(keys_out(id, &Keys::new()));
+                return self.send(v1::CoordinatorMessage { message: Some(message) }).await;
+            }
+        };
         self.questions_asked += 1;
         let number = self.questions_asked;
         self.asked.retain(|_, asker| !asker.is_closed());
@@ -266,6 +279,12 @@ impl Serving {
                 // The caller may have given up.
                 if let Some(asker) = self.asked.remove(&checked.number) {
                     let _ = asker.send(checked);
+                }
+                Ok(())
+            }
+            FromAgent::Keys(id, keys) => {
+                for (_, asker) in self.asked_keys.extract_if(.., |(asked, _)| *asked == id) {
+                    let _ = asker.send(keys.clone());
                 }
                 Ok(())
             }
@@ -328,6 +347,10 @@ impl Serving {
             Ask::Cutover(report) => {
                 let change = Box::new(CutoverChange::Report(*report.clone()));
                 Command::Cutover(service, change)
+            }
+            Ask::Verify(report) => {
+                let (id, headway) = (report.id, Box::new(report.headway.clone()));
+                Command::Verify(report.subject.clone(), VerifyCommand::Report { id, headway })
             }
             Ask::Covered { epoch, set } => {
                 Command::Role(service, RoleCommand::ConfirmCovered { epoch: *epoch, set: *set })
@@ -445,7 +468,11 @@ fn outcome_of(ask: &Ask, reply: &Reply, agent: &Agent, state: &State) -> Outcome
     let start = match ask {
         Ask::Start(start) => start,
         Ask::Receipt(receipt, _) => return committed(reply, Some((receipt.fence, receipt.proof))),
-        Ask::Covered { .. } | Ask::Promoted { .. } | Ask::Site(_) | Ask::Cutover(_) => {
+        Ask::Covered { .. }
+        | Ask::Promoted { .. }
+        | Ask::Site(_)
+        | Ask::Cutover(_)
+        | Ask::Verify(_) => {
             return committed(reply, None);
         }
     };

@@ -115,6 +115,7 @@ impl ClusterService for ClusterHandler {
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let node = Some(self.node_status(&status));
         let members = self.members(&status);
+        let restorable = self.0.restorable();
         let state = self.0.state.read();
         let cluster = state.cluster();
         let hash: String = state.rolling_hash().iter().map(|b| format!("{b:02x}")).collect();
@@ -133,6 +134,7 @@ impl ClusterService for ClusterHandler {
             elections: state.elections().len() as u64,
             services: state.services().len() as u64,
             quarantined: quarantined as u64,
+            restorable,
             audit_records: state.audit().head().number,
             least_ttl_ms: cluster.timing.least_ttl_ms(FENCE_BUDGET_MS),
             grants_held_ms: cluster.grants_held_ms,

@@ -27,5 +27,6 @@ pub mod rights;
 mod role_change;
 pub mod routing;
 pub mod topology;
+pub mod verify;
 pub mod watches;
 pub mod windows;

@@ -14,14 +14,16 @@ use regent_rpc::convert::common::{instance_name, service_name};
 use regent_rpc::convert::observe::observation_in;
 use regent_rpc::convert::status::{self, rule};
 use regent_rpc::convert::upkeep::settings_in;
+use regent_rpc::convert::verify::keys_out;
 use regent_rpc::pb::raft::peer_service_server::PeerService;
 use regent_rpc::pb::raft::{
     AgentFact, AuditRecordsRequest, AuditRecordsResponse, CheckSettingsRequest,
     CheckSettingsResponse, CompareRequest, CompareResponse, FitnessRequest, FitnessResponse,
-    HelloRequest, HelloResponse, ObserveFactsRequest, ObserveFactsResponse, ReadIndexRequest,
-    ReadIndexResponse, RenewRequest, RenewResponse, RoutersRequest, RoutersResponse,
+    HelloRequest, HelloResponse, KeysRequest, ObserveFactsRequest, ObserveFactsResponse,
+    ReadIndexRequest, ReadIndexResponse, RenewRequest, RenewResponse, RoutersRequest,
+    RoutersResponse,
 };
-use regent_rpc::pb::v1::{AnswerBatch, CallBatch};
+use regent_rpc::pb::v1::{AnswerBatch, CallBatch, VerifyKeys};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::forwarded;
@@ -207,6 +209,14 @@ impl PeerService for PeerHandler {
         let settings = settings_in(request.settings.unwrap_or_default())?;
         let checked = self.0.settings_checks.ask(&service, &settings).await;
         Ok(Response::new(checks::response(checked)))
+    }
+
+    async fn keys(&self, request: Request<KeysRequest>) -> Result<Response<VerifyKeys>, Status> {
+        self.0.authorize_node(&request)?;
+        let KeysRequest { service, instance, id } = request.into_inner();
+        let agent = (service_name("service", &service)?, instance_name("instance", &instance)?);
+        let keys = self.0.settings_checks.keys(&agent, Revision(id)).await;
+        Ok(Response::new(keys_out(Revision(id), &keys.unwrap_or_default())))
     }
 
     async fn audit_records(

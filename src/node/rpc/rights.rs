@@ -52,6 +52,10 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             "ApproveCutover" => Verb::ApprovalsAnswer,
             _ => Verb::OperationsRun,
         },
+        "regent.v1.VerifyService" => match method {
+            "ShowVerification" => Verb::OperationsRead,
+            _ => Verb::OperationsRun,
+        },
         "regent.v1.TopologyService" => match method {
             "GetService" | "ListServices" | "WatchServices" => Verb::ServicesRead,
             _ => Verb::ServicesWrite,

@@ -187,6 +187,7 @@ fn events_of(state: &State, applied: &Applied) -> Vec<Arc<Event>> {
             | Change::Drill(..)
             | Change::Pair(..)
             | Change::Cutover(..)
+            | Change::Verifications(..)
             | Change::Cluster
             | Change::Incarnation => {}
         }

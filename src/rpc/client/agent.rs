@@ -88,6 +88,18 @@ impl AgentSender {
     pub fn checked(&self, checked: SettingsChecked) -> Result<(), StreamBroken> {
         self.send(FromAgent::Checked(checked))
     }
+
+    /// Answers the question for the keys of a verification.
+    ///
+    /// # Errors
+    /// [`StreamBroken`].
+    pub fn keys(
+        &self,
+        id: regent_core::id::Revision,
+        keys: crate::convert::verify::Keys,
+    ) -> Result<(), StreamBroken> {
+        self.send(FromAgent::Keys(id, keys))
+    }
 }
 
 impl AgentStream {

@@ -20,6 +20,7 @@ use super::role::{
 use super::status::{Refused, rule};
 use super::topology::{spec_in, spec_out};
 use super::upkeep::{self, SettingsCheck, SettingsChecked};
+use super::verify::{self, Keys};
 use crate::pb::v1;
 
 pub use regent_core::agent::messages::{Ask, HELLO, Instruction};
@@ -52,6 +53,8 @@ pub enum FromAgent {
     Observation(Box<Observation>),
     /// What PostgreSQL says of settings.
     Checked(SettingsChecked),
+    /// The keys of the rows that this verification found to differ.
+    Keys(Revision, Keys),
 }
 
 /// What became of an ask.
@@ -102,6 +105,8 @@ pub enum FromCoordinator {
     Instruction(Box<Instruction>),
     /// Whether PostgreSQL would take these settings.
     Check(SettingsCheck),
+    /// Asks for the keys of this verification.
+    Keys(Revision),
 }
 
 impl RefusedAsk {
@@ -134,6 +139,7 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
             feature_level: hello.feature_level,
         }),
         FromAgent::Checked(checked) => M::Checked(upkeep::checked_out(checked)),
+        FromAgent::Keys(id, keys) => M::Keys(verify::keys_out(*id, keys)),
         FromAgent::Ask(number, ask, request) => {
             let what = match ask {
                 Ask::Start(start) => What::Start(start_out(start)),
@@ -143,6 +149,7 @@ pub fn agent_out(message: &FromAgent) -> v1::AgentMessage {
                 }),
                 Ask::Site(report) => What::Site(report.encode().into()),
                 Ask::Cutover(report) => What::Cutover(report.encode().into()),
+                Ask::Verify(report) => What::Verify(verify::report_out(report)),
                 Ask::Covered { epoch, set } => {
                     What::Covered(v1::Covered { epoch: Some(epoch_out(*epoch)), set: set.0 })
                 }
@@ -186,6 +193,7 @@ pub fn agent_in(instance: &InstanceName, message: v1::AgentMessage) -> Result<Fr
             Ok(FromAgent::Ask(number, ask_in(instance, ask.what)?, id))
         }
         Some(M::Checked(checked)) => Ok(FromAgent::Checked(upkeep::checked_in(checked))),
+        Some(M::Keys(keys)) => Ok(FromAgent::Keys(Revision(keys.id), verify::keys_in(keys))),
         Some(M::Observation(seen)) => {
             let seen = observation_in(seen).map_err(|invalid| invalid.within("observation"))?;
             Ok(FromAgent::Observation(Box::new(seen)))
@@ -212,6 +220,9 @@ fn ask_in(instance: &InstanceName, what: Option<v1::ask::What>) -> Result<Ask, I
             Ask::Cutover(Box::new(CutoverReport::decode(&bytes).map_err(|_| {
                 Invalid::new("ask.cutover", "it cannot be read", "run a newer node")
             })?))
+        }
+        Some(What::Verify(report)) => {
+            Ask::Verify(Box::new(verify::report_in(report).map_err(|it| it.within("ask.verify"))?))
         }
         Some(What::Covered(covered)) => {
             let (epoch, set) = covered_in("ask.covered", covered)?;
@@ -301,6 +312,8 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
             .collect(),
         repeat_start: told.repeat_start,
         restore_history: history.map(|it| it.to_string()).unwrap_or_default(),
+        verify: told.verify.as_ref().map(verify::order_out),
+        differs: told.differs.clone().unwrap_or_default(),
     };
     let message = v1::coordinator_message::Message::Instruction(instruction);
     v1::CoordinatorMessage { message: Some(message) }
@@ -318,6 +331,7 @@ pub fn coordinator_in(message: v1::CoordinatorMessage) -> Result<FromCoordinator
             Ok(FromCoordinator::Answer(answer.number, outcome_in(answer.outcome)?))
         }
         Some(M::Check(check)) => Ok(FromCoordinator::Check(upkeep::check_in(check))),
+        Some(M::Keys(question)) => Ok(FromCoordinator::Keys(Revision(question.id))),
         Some(M::Instruction(told)) => {
             let told = instruction_in(told).map_err(|invalid| invalid.within("instruction"))?;
             Ok(FromCoordinator::Instruction(Box::new(told)))
@@ -387,6 +401,8 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
             .map_err(|_| Invalid::new("cutover", "it cannot be read", "run a newer agent"))?,
         stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,
         repeat_start: told.repeat_start,
+        verify: told.verify.map(verify::order_in).transpose()?,
+        differs: Some(told.differs).filter(|it| !it.is_empty()),
         site: site
             .transpose()
             .map_err(|_| Invalid::new("site", "it cannot be read", "run a newer agent"))?,

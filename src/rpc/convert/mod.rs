@@ -28,6 +28,7 @@ pub mod status;
 mod tests;
 pub mod topology;
 pub mod upkeep;
+pub mod verify;
 pub mod windows;
 
 use tonic::Status;

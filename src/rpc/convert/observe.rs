@@ -6,8 +6,10 @@ use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::role::Lsn;
 use regent_core::role::condition::{Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES};
 use regent_core::role::observe::{
-    Canary, Guarded, Observation, Probe, Receiver, Run, Sender, Sight,
+    Canary, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver, Restorable, Run, Sender,
+    Sight,
 };
+use regent_core::time::WallMs;
 
 use super::Invalid;
 use super::cluster::address;
@@ -21,7 +23,7 @@ fn clipped(text: &str) -> String {
     clipped_to(text, MAX_TEXT_BYTES)
 }
 
-fn clipped_to(text: &str, max_bytes: usize) -> String {
+pub(super) fn clipped_to(text: &str, max_bytes: usize) -> String {
     let mut clean = String::with_capacity(text.len().min(max_bytes));
     for c in text.chars() {
         if clean.len() + c.len_utf8() > max_bytes {
@@ -80,6 +82,25 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         lowers: seen.lowers,
         struck: seen.struck.0,
         lacks_site_slot: seen.lacks_site_slot,
+        restorable: seen.restorable.as_ref().map(restorable_out),
+    }
+}
+
+/// The times to which a service can be restored, for the wire.
+pub fn restorable_out(it: &Restorable) -> v1::Restorable {
+    let window =
+        |(from, to): &(WallMs, WallMs)| v1::restorable::Window { from_ms: from.0, to_ms: to.0 };
+    v1::Restorable {
+        windows: it.windows.iter().map(window).collect(),
+        newest_backup_ms: it.newest_backup.map(|at| at.0),
+    }
+}
+
+fn restorable_in(it: v1::Restorable) -> Restorable {
+    let newest = it.windows.iter().skip(it.windows.len().saturating_sub(MAX_RESTORE_WINDOWS));
+    Restorable {
+        windows: newest.map(|it| (WallMs(it.from_ms), WallMs(it.to_ms))).collect(),
+        newest_backup: it.newest_backup_ms.map(WallMs),
     }
 }
 
@@ -175,6 +196,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         lowers: seen.lowers,
         struck: Revision(seen.struck),
         lacks_site_slot: seen.lacks_site_slot,
+        restorable: seen.restorable.map(restorable_in),
     })
 }
 

@@ -86,6 +86,7 @@ pub fn pair_out(state: &State, pair: &Pair) -> v1::Pair {
         takeover: pair.takeover.as_ref().map(|open| takeover_out(state, pair, open)),
         lost,
         busy: state.why_no_hand_over(pair).unwrap_or_default().to_string(),
+        differs: state.sites_differ(&pair.spec.name).unwrap_or_default().to_string(),
     }
 }
 

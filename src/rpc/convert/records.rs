@@ -34,7 +34,9 @@ fn details(
                 ..Default::default()
             })
         }
-        Family::Work | Family::Move | Family::Drill | Family::HandOver => None,
+        Family::Work | Family::Move | Family::Drill | Family::HandOver | Family::Verification => {
+            None
+        }
     }
 }
 

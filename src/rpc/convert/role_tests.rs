@@ -195,6 +195,10 @@ fn observation() -> impl Strategy<Value = Observation> {
         worked: Revision(texts.3[1]),
         struck: Revision(texts.3[0]),
         lacks_site_slot: texts.3[0] % 2 == 0,
+        restorable: (texts.3[0] % 3 == 0).then(|| regent_core::role::observe::Restorable {
+            windows: vec![(regent_core::time::WallMs(1), regent_core::time::WallMs(2))],
+            newest_backup: Some(regent_core::time::WallMs(1)),
+        }),
         lowers: texts.3[1] % 2 == 0,
     })
 }
@@ -294,6 +298,14 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
             }),
             site: None,
             cutover: None,
+            verify: flags[0].then(|| regent_core::verify::VerifyOrder {
+                id: Revision(5),
+                subject: "shop".parse().unwrap(),
+                effort: regent_core::verify::Effort { is_deep: flags[1], max_mib_s: 7 },
+                own_parameters: vec!["work_mem".to_owned()],
+                other_site: "us".to_owned(),
+            }),
+            differs: flags[2].then(|| "a row".to_owned()),
             stream_names: flags[0]
                 .then(|| ("pg2".parse().unwrap(), "pg2.tag".to_owned()))
                 .into_iter()
@@ -330,6 +342,7 @@ proptest! {
             FromCoordinator::Answer(number, outcome) => answer_out(*number, outcome, 3),
             FromCoordinator::Instruction(told) => instruction_out(told, 3),
             FromCoordinator::Check(check) => question_out(check),
+            FromCoordinator::Keys(_) => unreachable!("the strategy makes none"),
         };
         let wire = v1::CoordinatorMessage::decode(wire.encode_to_vec().as_slice()).unwrap();
         prop_assert_eq!(coordinator_in(wire).unwrap(), said);

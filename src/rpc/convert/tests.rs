@@ -82,6 +82,11 @@ fn policy() -> impl Strategy<Value = Policy> {
             stalled_disk_ms: n[2],
             no_login_ms: n[3],
         },
+        verify: (k[0] % 3 == 0).then(|| regent_core::spec::VerifyPolicy {
+            every_ms: n[4],
+            after_failover: k[0] % 2 == 0,
+            effort: regent_core::verify::Effort { is_deep: k[0] % 2 == 1, max_mib_s: k[0] },
+        }),
         check: (k[0] % 2 == 0).then(|| {
             let [user, database, query] = ["app", "shop", "SELECT true"].map(str::to_owned);
             Box::new(regent_core::spec::Check { user, database, query, timeout_ms: n[4] })

@@ -10,11 +10,12 @@ use regent_core::limits::{MAX_INSTANCES, MAX_PARTITIONS, MAX_TEXT_BYTES};
 use regent_core::spec::{
     Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, Engine, InstanceSpec, LossBound,
     LoweredSync, Mode, OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec,
-    Survive, SyncScope, TooFewSync, TopologyKind,
+    Survive, SyncScope, TooFewSync, TopologyKind, VerifyPolicy,
 };
 use regent_core::state::partition::Partition;
 use regent_core::state::service::{Life, Quarantine, Service};
 use regent_core::timing::TtlAsk;
+use regent_core::verify::Effort;
 
 use super::Invalid;
 use super::common::{
@@ -174,6 +175,14 @@ pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
         tags: policy.tags.clone(),
         detection: detection_in(policy.detection.unwrap_or_default()),
         check: policy.check.clone().map(check_in),
+        verify: policy.verify.map(|it| VerifyPolicy {
+            every_ms: it.every_ms,
+            after_failover: it.after_failover,
+            effort: Effort {
+                is_deep: it.deep,
+                max_mib_s: it.max_mib_s.unwrap_or(VerifyPolicy::USUAL_MIB_S),
+            },
+        }),
     })
 }
 
@@ -336,6 +345,12 @@ pub fn policy_out(policy: &Policy) -> v1::Policy {
             silent_host_ms: Some(policy.detection.silent_host_ms),
             stalled_disk_ms: Some(policy.detection.stalled_disk_ms),
             no_login_ms: Some(policy.detection.no_login_ms),
+        }),
+        verify: policy.verify.map(|it| v1::VerifyPolicy {
+            every_ms: it.every_ms,
+            after_failover: it.after_failover,
+            deep: it.effort.is_deep,
+            max_mib_s: Some(it.effort.max_mib_s),
         }),
         check: policy.check.as_deref().cloned().map(|it| v1::Check {
             user: it.user,

@@ -228,6 +228,15 @@ pub struct RoutersResponse {
     #[prost(message, repeated, tag = "1")]
     pub routers: ::prost::alloc::vec::Vec<super::super::v1::Router>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeysRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub id: u64,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckSettingsRequest {
     #[prost(string, tag = "1")]
@@ -1112,6 +1121,31 @@ pub mod peer_service_client {
                 .insert(GrpcMethod::new("regent.raft.v1.PeerService", "CheckSettings"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks an agent at the answering node for the keys of a verification.
+        pub async fn keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::KeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::super::v1::VerifyKeys>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.raft.v1.PeerService/Keys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.raft.v1.PeerService", "Keys"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Sends records of the audit chain that the asking node lacks.
         pub async fn audit_records(
             &mut self,
@@ -1223,6 +1257,14 @@ pub mod peer_service_server {
             request: tonic::Request<super::CheckSettingsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::CheckSettingsResponse>,
+            tonic::Status,
+        >;
+        /// Asks an agent at the answering node for the keys of a verification.
+        async fn keys(
+            &self,
+            request: tonic::Request<super::KeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::super::super::v1::VerifyKeys>,
             tonic::Status,
         >;
         /// Sends records of the audit chain that the asking node lacks.
@@ -1700,6 +1742,49 @@ pub mod peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CheckSettingsSvc(inner);
+                        let codec = crate::codec::SmallCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/regent.raft.v1.PeerService/Keys" => {
+                    #[allow(non_camel_case_types)]
+                    struct KeysSvc<T: PeerService>(pub Arc<T>);
+                    impl<T: PeerService> tonic::server::UnaryService<super::KeysRequest>
+                    for KeysSvc<T> {
+                        type Response = super::super::super::v1::VerifyKeys;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::KeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PeerService>::keys(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = KeysSvc(inner);
                         let codec = crate::codec::SmallCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
