@@ -9,7 +9,7 @@
 //! | file | what it has |
 //! |---|---|
 //! | `engine` | the trait [`Engine`], for role changes, and [`ServerProcess`] |
-//! | `capability` | one trait each for probes, settings, slots, rebuilds, the archive, staging and sites |
+//! | `capability` | a trait each: probes, settings, slots, rebuilds, archive, staging, sites, comparisons |
 //! | `facts` | what an engine reports |
 //! | `checks` | what it finds wrong before that does harm |
 //! | `orders` | what an engine is told: roles, upstreams, names of the synchronous set |
@@ -29,8 +29,9 @@ mod scarce;
 
 pub use answer::Answer;
 pub use capability::{
-    Archiver, Built, Database, Gates, Lane, Probes, Progress, Pulse, Rebuilds, Served, Settings,
-    SiteError, SiteSession, Sites, Slots, StageError, Stager,
+    Against, ArchiveSurvey, Archiver, Built, Database, Gates, Lane, Probes, Progress, Pulse,
+    Rebuilds, Served, Settings, SiteError, SiteSession, Sites, Slots, StageError, Stager, Verified,
+    Verifier,
 };
 pub use checks::{Demand, Health, Pending, Replay, Review, list as demands_text};
 /// The name of [`ServerProcess`] in earlier releases.

@@ -1,8 +1,21 @@
 //! The archive.
 
 use async_trait::async_trait;
+use regent_core::role::observe::Restorable;
 
 use crate::error::{DiskError, SqlError};
+use crate::facts::HistoryFile;
+
+/// What a look at the archive has found.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ArchiveSurvey {
+    /// The times to which the service can be restored.
+    pub restorable: Restorable,
+    /// The first segment that the archive lacks after its newest backup.
+    pub gap: Option<String>,
+    /// The data has recorded that it has an archive, so no other host will begin one.
+    pub is_recorded: bool,
+}
 
 /// The archive of a service's log.
 #[async_trait]
@@ -15,6 +28,28 @@ pub trait Archiver: Send + Sync {
     /// # Errors
     /// When the backup program fails.
     async fn prepare_archive(&self) -> Result<usize, DiskError>;
+
+    /// On a primary: closes the gaps that it can, and says what the archive can restore.
+    ///
+    /// # Errors
+    /// When the backup program fails.
+    async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError>;
+
+    /// Takes a base backup.
+    ///
+    /// # Errors
+    /// When the backup program fails.
+    async fn back_up(&self) -> Result<(), DiskError>;
+
+    /// A text that changes with each backup that this host takes.
+    async fn last_backup(&self) -> String;
+
+    /// On a former primary: archives the segments of the present history that its archiver had no time for.
+    /// Returns their number.
+    ///
+    /// # Errors
+    /// When the backup program fails.
+    async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError>;
 
     /// Why the server's WAL does not reach the archive; `None`: it does.
     ///

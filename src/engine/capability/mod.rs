@@ -8,14 +8,16 @@ mod settings;
 mod sites;
 mod slots;
 mod stager;
+mod verifier;
 
-pub use self::archiver::Archiver;
+pub use self::archiver::{ArchiveSurvey, Archiver};
 pub use self::probes::{Probes, Served};
 pub use self::rebuilds::Rebuilds;
 pub use self::settings::Settings;
 pub use self::sites::{Gates, Lane, Pulse, SiteError, SiteSession, Sites};
 pub use self::slots::Slots;
 pub use self::stager::{Built, Progress, StageError, Stager};
+pub use self::verifier::{Against, Verified, Verifier};
 use crate::engine::Engine;
 
 /// An engine with each capability that belongs to its one server.

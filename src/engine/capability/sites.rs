@@ -157,6 +157,9 @@ pub trait SiteSession: Send + Sync {
     /// Lets the other site forget what this site's sync set has.
     async fn trail(&self, role: Epoch, source: &Source) -> Result<(), SiteError>;
 
+    /// How the other site's schema differs, or what a migration has left to do there; empty: nothing.
+    async fn differs(&self, source: &Source) -> Result<String, SiteError>;
+
     /// Ends sessions that idle in a transaction while the apply worker waits for them. Returns a sentence
     /// about one that blocks it and stays.
     async fn unblock(&self) -> Result<Option<String>, SiteError>;

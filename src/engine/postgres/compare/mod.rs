@@ -1,0 +1,287 @@
+//! The one comparison of a source with its copies: standbys, the other site, or an upgraded copy.
+//!
+//! | file | what it has |
+//! |---|---|
+//! | `listing` | a set of keyed rows, and the statements that hash, list and look up its parts |
+//! | `scan` | the search for rows that seem to differ |
+//! | `settle` | the proof that such a row differs, although clients write |
+//! | `tables`, `catalog`, `sequences`, `amcheck` | the parts of a database |
+//! | `record` | a comparison with an earlier state of the same data |
+//! | `reader` | a session that gives way to the application |
+//! | `verify` | the standbys and the other site of a running primary |
+//!
+//! No statement writes, and no transaction outlasts a statement. A snapshot of the whole run would hold back
+//! vacuum on the primary and replay on a standby, and with replay a failover.
+
+mod amcheck;
+mod catalog;
+mod listing;
+mod reader;
+mod record;
+mod scan;
+mod sequences;
+mod settle;
+mod tables;
+mod verify;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use regent_core::verify::{Aspect, Difference, Effort, Findings, MAX_LISTED, Omission};
+use tokio::time::Instant;
+
+use self::listing::{Key, Listing};
+use self::reader::Reader;
+pub(super) use self::reader::{Open, rights};
+pub(super) use self::record::{Extent, Record};
+use super::connection::link::get;
+use crate::capability::{Progress, Verified};
+use crate::error::SqlError;
+
+/// The source among the servers of a comparison.
+const SOURCE: usize = 0;
+const DATABASES: &str = "SELECT datname::text AS name FROM pg_database
+  WHERE datallowconn AND datconnlimit <> -2 ORDER BY datname <> 'postgres', datname";
+
+/// How a copy has come to its data. That decides which properties it must share with the source.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Likeness {
+    /// By WAL: each row is at the same place, and each object has the same number.
+    Physical,
+    /// By `pg_upgrade`. Versions print expressions differently, so expressions are not compared.
+    Upgraded,
+    /// It is the other site. The default of this partition column differs on purpose.
+    Site { column: String },
+}
+
+/// The servers of a comparison. The first one is the source.
+#[async_trait]
+pub(super) trait Servers: Sync {
+    /// Their names for people.
+    fn names(&self) -> Vec<String>;
+
+    /// Opens a session.
+    async fn open(&self, at: usize, database: &str) -> Result<Box<dyn Open>, SqlError>;
+
+    /// The role that such a session takes to read rows.
+    fn role(&self, _at: usize) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns when the copy has each commit that the source had at the call, and the source shows each
+    /// commit that the copy had. The error says why it does not come so far.
+    async fn catch_up(&self, at: usize) -> Result<(), String>;
+}
+
+/// Why a part was not compared.
+#[derive(Debug)]
+enum Trouble {
+    /// A statement has failed on this server.
+    Sql(usize, SqlError),
+    /// This copy does not catch up.
+    Behind(usize, String),
+}
+
+/// The rows of a table that clients changed during each attempt to compare them.
+pub(super) struct Busy {
+    database: String,
+    listing: Listing,
+    keys: Vec<Key>,
+}
+
+/// One comparison, with what it has found so far.
+pub(super) struct Comparison<'c> {
+    servers: &'c dyn Servers,
+    likeness: Likeness,
+    effort: Effort,
+    progress: Progress<'c>,
+    names: Vec<String>,
+    database: String,
+    readers: Vec<Reader<'c>>,
+    /// The copies that take part in the present database.
+    copies: Vec<usize>,
+    /// The copies that are left out from here on.
+    lost: BTreeSet<usize>,
+    /// The oldest major version among the servers.
+    version: i32,
+    findings: Findings,
+    differences: Vec<(Difference, Vec<String>)>,
+    busy: Vec<Busy>,
+    /// The earliest time for the next read, under a limit of the rate.
+    due: Instant,
+}
+
+impl<'c> Comparison<'c> {
+    pub fn new(
+        servers: &'c dyn Servers,
+        likeness: Likeness,
+        effort: Effort,
+        progress: Progress<'c>,
+    ) -> Self {
+        Self {
+            names: servers.names(),
+            servers,
+            likeness,
+            effort,
+            progress,
+            database: String::new(),
+            readers: Vec::new(),
+            copies: Vec::new(),
+            lost: BTreeSet::new(),
+            version: i32::MAX,
+            findings: Findings::default(),
+            differences: Vec::new(),
+            busy: Vec::new(),
+            due: Instant::now(),
+        }
+    }
+
+    /// Compares only what this older major version has too.
+    pub fn down_to(self, version: u32) -> Self {
+        Self { version: version.cast_signed(), ..self }
+    }
+
+    /// The databases of the source that take connections, with `postgres` first.
+    pub async fn databases(&self) -> Result<Vec<String>, SqlError> {
+        let rows = Reader::new(self.servers, SOURCE, "postgres").ask(DATABASES).await?;
+        rows.iter().map(|row| get(row, "name")).collect()
+    }
+
+    /// Logs in to a database on each server. Returns whether the source has let the comparison in.
+    pub async fn enter(&mut self, database: &str) -> bool {
+        database.clone_into(&mut self.database);
+        let all = 0..self.names.len();
+        self.readers = all.clone().map(|at| Reader::new(self.servers, at, database)).collect();
+        self.copies = all.skip(1).filter(|at| !self.lost.contains(at)).collect();
+        let sql = "SELECT current_setting('server_version_num')::int / 10000 AS version";
+        for at in self.taking_part() {
+            let asked = self.readers[at].one(sql).await;
+            match asked.and_then(|row| get::<i32>(&row, "version")) {
+                Ok(version) => self.version = self.version.min(version),
+                Err(error) if at != SOURCE && database == "postgres" => {
+                    self.lose(at, &error.words())
+                }
+                Err(error) => {
+                    let is_gone = reader::is_gone(&error);
+                    if at != SOURCE || !is_gone {
+                        self.fail("", Trouble::Sql(at, error));
+                    }
+                    if at == SOURCE {
+                        return false;
+                    }
+                    self.copies.retain(|copy| *copy != at);
+                }
+            }
+        }
+        true
+    }
+
+    /// Leaves the standbys out that replay too late on purpose for a comparison to wait for them.
+    pub async fn skip_delayed(&mut self) {
+        let sql = "SELECT setting::int > 1000 AS is FROM pg_settings WHERE name = 'recovery_min_apply_delay'";
+        for at in self.copies.clone() {
+            if self.readers[at].one(sql).await.is_ok_and(|row| get(&row, "is").unwrap_or(false)) {
+                self.copies.retain(|copy| *copy != at);
+                self.lost.insert(at);
+                self.findings.delayed.push(self.names[at].clone());
+            }
+        }
+    }
+
+    /// Waits for each copy, and leaves out those that do not catch up.
+    pub async fn catch_up(&mut self) {
+        for at in self.copies.clone() {
+            if let Err(why) = self.servers.catch_up(at).await {
+                self.lose(at, &why);
+            }
+        }
+    }
+
+    fn taking_part(&self) -> Vec<usize> {
+        [SOURCE].into_iter().chain(self.copies.iter().copied()).collect()
+    }
+
+    /// Leaves a copy out from here on.
+    pub fn lose(&mut self, at: usize, why: &str) {
+        self.copies.retain(|copy| *copy != at);
+        if self.lost.insert(at) {
+            self.omit(at, String::new(), why.to_owned());
+        }
+    }
+
+    /// An object of the present database, as a report names it.
+    fn named(&self, object: &str) -> String {
+        if object.is_empty() {
+            self.database.clone()
+        } else {
+            format!("{}: {object}", self.database)
+        }
+    }
+
+    fn omit(&mut self, at: usize, object: String, why: String) {
+        self.findings.omission_count += 1;
+        if self.findings.omissions.len() < MAX_LISTED {
+            self.findings.omissions.push(Omission { at: self.names[at].clone(), object, why });
+        }
+    }
+
+    fn differ(
+        &mut self,
+        at: usize,
+        aspect: Aspect,
+        object: String,
+        detail: String,
+        keys: Vec<String>,
+    ) {
+        self.findings.difference_count += 1;
+        let at = self.names[at].clone();
+        self.differences.push((Difference { at, aspect, object, detail }, keys));
+        // Rows come first, so a thousand changed grants do not hide them.
+        self.differences.sort_by_key(|(it, _)| it.aspect);
+        self.differences.truncate(MAX_LISTED);
+    }
+
+    /// Records why an object was not compared. What the source cannot read is left out for each copy.
+    fn fail(&mut self, object: &str, trouble: Trouble) {
+        let (at, error) = match trouble {
+            Trouble::Behind(at, why) => return self.lose(at, &why),
+            Trouble::Sql(at, error) => (at, error),
+        };
+        let object = self.named(object);
+        if reader::is_damage(&error) {
+            self.differ(at, Aspect::Damage, object.clone(), error.words(), Vec::new());
+            if at != SOURCE {
+                return;
+            }
+        }
+        let why = reader::explained(&error, &self.likeness);
+        for copy in if at == SOURCE { self.taking_part() } else { vec![at] } {
+            if copy != SOURCE || self.copies.is_empty() {
+                self.omit(copy, object.clone(), why.clone());
+            }
+        }
+    }
+
+    /// Waits until the limit of the rate allows for the bytes that were just read.
+    async fn pace(&mut self, bytes: i64) {
+        if self.effort.max_mib_s == 0 {
+            return;
+        }
+        let seconds = bytes.max(0) as f64 / f64::from(self.effort.max_mib_s) / f64::from(1 << 20);
+        // Time that was spent on other work is no credit for a burst.
+        let floor = Instant::now().checked_sub(Duration::from_secs(1)).unwrap_or(self.due);
+        self.due = self.due.max(floor) + Duration::from_secs_f64(seconds);
+        tokio::time::sleep_until(self.due).await;
+    }
+
+    /// The rows that could not be compared, for a time without clients.
+    pub fn take_busy(&mut self) -> Vec<Busy> {
+        std::mem::take(&mut self.busy)
+    }
+
+    pub fn finish(self) -> Verified {
+        let (differences, keys) = self.differences.into_iter().unzip();
+        Verified { findings: Findings { differences, ..self.findings }, keys }
+    }
+}

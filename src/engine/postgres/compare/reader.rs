@@ -1,0 +1,226 @@
+//! One session of a comparison. It gives way to each statement of the application that waits for its locks.
+
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use tokio::time::{sleep, timeout};
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::{ToSql, Type};
+use tokio_postgres::{Client, Row};
+
+use super::{Likeness, Servers};
+use crate::error::SqlError;
+use crate::postgres::connection::link::{Link, get};
+use crate::postgres::names::REWIND;
+
+/// The same value must print alike on each server. With `row_security` off, a policy gives an error and hides
+/// no row. They are set after the login, so that `reset_val` still shows the server's own values.
+const SETUP: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALUES
+  ('search_path', 'pg_catalog'), ('row_security', 'off'), ('default_transaction_read_only', 'on'),
+  ('standard_conforming_strings', 'on'), ('quote_all_identifiers', 'off'), ('DateStyle', 'ISO'),
+  ('IntervalStyle', 'postgres'), ('TimeZone', 'UTC'), ('extra_float_digits', '1'), ('bytea_output', 'hex'),
+  ('lc_monetary', 'C'), ('jit', 'off'), ('max_parallel_workers_per_gather', '0'), ('enable_tidscan', 'on'),
+  ('constraint_exclusion', 'off'), ('lock_timeout', '2s'), ('statement_timeout', '0'), \
+    ('exit_on_error', 'off'),
+  ('idle_session_timeout', '0'), ('transaction_timeout', '0'), ('client_connection_check_interval', '200')
+  ) wanted (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL";
+/// The longest time for which a statement of the application waits behind one of the comparison.
+const WATCH_EVERY: Duration = Duration::from_millis(100);
+/// A server that does not answer a second session for so long hangs.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+/// The pauses before a statement is repeated: after a conflict with replay, a lock, or a broken session.
+const RETRIES_MS: [u64; 5] = [50, 250, 1_000, 2_000, 4_000];
+const NO_PARAMETERS: [(&(dyn ToSql + Sync), Type); 0] = [];
+
+/// An open session.
+pub(in crate::postgres) trait Open: Send + Sync {
+    fn client(&self) -> &Client;
+}
+
+impl Open for Link {
+    fn client(&self) -> &Client {
+        Link::client(self)
+    }
+}
+
+/// Gives the role of comparisons its rights, in a server of this version. It may read each file anyway. One
+/// statement a line, for single mode.
+pub(in crate::postgres) fn rights(version: u32) -> String {
+    let mut sql = format!(
+        "ALTER ROLE {REWIND} BYPASSRLS;\nDO $$ DECLARE it name; BEGIN FOR it IN SELECT datname FROM \
+          pg_database \
+         WHERE datallowconn AND NOT has_database_privilege('{REWIND}', oid, 'CONNECT') LOOP \
+         EXECUTE format('GRANT CONNECT ON DATABASE %I TO {REWIND}', it); END LOOP; END $$;\n"
+    );
+    if version >= 14 {
+        sql += &format!("GRANT pg_read_all_data TO {REWIND};\n");
+    }
+    if version >= 17 {
+        sql += &format!("ALTER ROLE {REWIND} SET event_triggers = off;\n");
+    }
+    sql
+}
+
+fn code(error: &SqlError) -> Option<&SqlState> {
+    match error {
+        SqlError::Connect(source) | SqlError::Statement { source, .. } => source.code(),
+        _ => None,
+    }
+}
+
+/// Whether the server says that its files are damaged.
+pub(super) fn is_damage(error: &SqlError) -> bool {
+    let lacks_part =
+        || ["could not read block", "missing chunk"].iter().any(|it| error.words().contains(it));
+    code(error).is_some_and(|code| {
+        [SqlState::DATA_CORRUPTED, SqlState::INDEX_CORRUPTED].contains(code) || lacks_part()
+    })
+}
+
+/// Whether the database was dropped meanwhile.
+pub(super) fn is_gone(error: &SqlError) -> bool {
+    code(error) == Some(&SqlState::UNDEFINED_DATABASE)
+}
+
+/// Whether a relation was dropped meanwhile.
+pub(super) fn is_dropped(error: &SqlError) -> bool {
+    code(error) == Some(&SqlState::UNDEFINED_TABLE)
+}
+
+pub(super) fn is_denied(error: &SqlError) -> bool {
+    code(error) == Some(&SqlState::INSUFFICIENT_PRIVILEGE)
+}
+
+/// An error for a report, with its way out.
+pub(super) fn explained(error: &SqlError, likeness: &Likeness) -> String {
+    let words = error.words();
+    match likeness {
+        _ if !is_denied(error) => words,
+        Likeness::Site { .. } => format!("{words}: run `regent partitions add`"),
+        _ => format!("{words}: {REWIND} needs CONNECT, pg_read_all_data and BYPASSRLS"),
+    }
+}
+
+fn is_transient(error: &SqlError) -> bool {
+    let passes = [
+        SqlState::T_R_SERIALIZATION_FAILURE,
+        SqlState::T_R_DEADLOCK_DETECTED,
+        SqlState::QUERY_CANCELED,
+        SqlState::LOCK_NOT_AVAILABLE,
+        SqlState::ADMIN_SHUTDOWN,
+    ];
+    match error {
+        SqlError::Statement { source, .. } => {
+            // The catalogs are read while other sessions drop objects.
+            let has_raced = || error.words().contains("cache lookup failed");
+            source.code().map_or(source.is_closed(), |code| passes.contains(code) || has_raced())
+        }
+        _ => false,
+    }
+}
+
+fn failed(source: tokio_postgres::Error) -> SqlError {
+    SqlError::Statement { what: "compare", source }
+}
+
+/// The session with one database of one server. It is opened at its first use.
+pub(super) struct Reader<'r> {
+    servers: &'r dyn Servers,
+    at: usize,
+    database: String,
+    /// With its process id.
+    session: Option<(Box<dyn Open>, i32)>,
+    /// A second session, which watches the first one during long statements.
+    watcher: Option<Box<dyn Open>>,
+}
+
+impl<'r> Reader<'r> {
+    pub fn new(servers: &'r dyn Servers, at: usize, database: &str) -> Self {
+        Self { servers, at, database: database.to_owned(), session: None, watcher: None }
+    }
+
+    async fn open(&self) -> Result<(Box<dyn Open>, i32), SqlError> {
+        let session = self.servers.open(self.at, &self.database).await?;
+        let role = self.servers.role(self.at).unwrap_or("NONE");
+        session
+            .client()
+            .batch_execute(&format!("{SETUP}; SET ROLE {role}"))
+            .await
+            .map_err(failed)?;
+        let rows = session.client().query_typed("SELECT pg_backend_pid() AS pid", &[]).await;
+        let pid = get(rows.map_err(failed)?.first().ok_or(SqlError::Hidden("pid"))?, "pid")?;
+        Ok((session, pid))
+    }
+
+    /// Passes each row of a statement to `take`, in one attempt.
+    pub async fn each(
+        &mut self,
+        sql: &str,
+        mut take: impl FnMut(Row) + Send,
+    ) -> Result<(), SqlError> {
+        let (session, pid) = match self.session.take() {
+            Some(open) if !open.0.client().is_closed() => open,
+            _ => self.open().await?,
+        };
+        let read = async {
+            let rows = session.client().query_typed_raw(sql, NO_PARAMETERS).await?;
+            tokio::pin!(rows);
+            while let Some(row) = rows.try_next().await? {
+                take(row);
+            }
+            Ok(())
+        };
+        let done = tokio::select! {
+            done = read => done.map_err(failed),
+            () = self.watch(pid) => return Err(SqlError::TimedOut("a statement of the comparison")),
+        };
+        self.session = Some((session, pid));
+        done
+    }
+
+    /// Cancels the running statement when another session waits for its lock. Commits would queue behind that
+    /// session. Returns only if the server hangs.
+    async fn watch(&mut self, pid: i32) {
+        let sql = format!(
+            "SELECT pg_catalog.pg_cancel_backend({pid}) FROM pg_catalog.pg_locks
+             WHERE NOT granted AND {pid} OPERATOR(pg_catalog.=) ANY (pg_catalog.pg_blocking_pids(pid)) \
+               LIMIT 1"
+        );
+        loop {
+            sleep(WATCH_EVERY).await;
+            let look = async {
+                let watcher = match self.watcher.take() {
+                    Some(watcher) => watcher,
+                    None => self.servers.open(self.at, &self.database).await.ok()?,
+                };
+                watcher.client().batch_execute(&sql).await.ok()?;
+                Some(watcher)
+            };
+            match timeout(ANSWERS_WITHIN, look).await {
+                Ok(Some(watcher)) => self.watcher = Some(watcher),
+                // The server may have no connection left.
+                Ok(None) => sleep(WATCH_EVERY * 10).await,
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// The rows of a statement. It is repeated after an error that passes.
+    pub async fn ask(&mut self, sql: &str) -> Result<Vec<Row>, SqlError> {
+        let mut pauses = RETRIES_MS.into_iter();
+        loop {
+            let mut rows = Vec::new();
+            match (self.each(sql, |row| rows.push(row)).await, pauses.next()) {
+                (Err(error), Some(ms)) if is_transient(&error) => {
+                    sleep(Duration::from_millis(ms)).await
+                }
+                (done, _) => return done.map(|()| rows),
+            }
+        }
+    }
+
+    /// The one row of a statement.
+    pub async fn one(&mut self, sql: &str) -> Result<Row, SqlError> {
+        self.ask(sql).await?.pop().ok_or(SqlError::Hidden("a row"))
+    }
+}

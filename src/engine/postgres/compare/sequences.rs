@@ -1,0 +1,157 @@
+//! The values of sequences. A copy differs if it would draw a number that the source has drawn already.
+
+use std::time::Duration;
+
+use regent_core::verify::Aspect;
+
+use super::reader::{Reader, is_dropped};
+use super::{Comparison, Likeness, SOURCE, Trouble};
+use crate::error::SqlError;
+use crate::postgres::connection::link::get;
+
+/// So many sequences are read in one statement, which locks each of them.
+const PAGE: usize = 200;
+/// The pause before each look. A sequence differs if it does so in all of them.
+const ROUNDS_MS: [u64; 3] = [0, 50, 300];
+
+/// A sequence of the source.
+#[derive(Clone)]
+pub(super) struct Sequence {
+    pub oid: u32,
+    pub name: String,
+    step: i64,
+}
+
+impl Sequence {
+    /// The next sequences after the one with the number `after`.
+    pub async fn page(reader: &mut Reader<'_>, after: u32) -> Result<Vec<Self>, SqlError> {
+        let sql = format!(
+            "SELECT c.oid, format('%I.%I', nspname, relname) AS name, seqincrement AS step FROM pg_sequence
+             JOIN pg_class c ON c.oid = seqrelid JOIN pg_namespace n ON n.oid = relnamespace
+             WHERE relpersistence = 'p' AND nspname <> 'regent' AND c.oid > {after} ORDER BY 1 LIMIT {PAGE}"
+        );
+        let one = |row| {
+            Ok(Self { oid: get(row, "oid")?, name: get(row, "name")?, step: get(row, "step")? })
+        };
+        reader.ask(&sql).await?.iter().map(one).collect()
+    }
+
+    /// The number that each sequence would draw next.
+    pub async fn next_values(reader: &mut Reader<'_>, all: &[Self]) -> Result<Vec<i128>, SqlError> {
+        let one = |(at, it): (usize, &Self)| {
+            format!("SELECT {at}, last_value, is_called FROM {}", it.name)
+        };
+        let sql = all.iter().enumerate().map(one).collect::<Vec<_>>().join(" UNION ALL ");
+        let rows = reader.ask(&format!("{sql} ORDER BY 1")).await?;
+        let next = |(row, it): (_, &Self)| {
+            let step = if get(row, "is_called")? { it.step } else { 0 };
+            Ok(i128::from(get::<i64>(row, "last_value")?) + i128::from(step))
+        };
+        rows.iter().zip(all).map(next).collect()
+    }
+
+    fn is_before(&self, one: i128, other: i128) -> bool {
+        (one - other) * i128::from(self.step.signum()) < 0
+    }
+}
+
+impl Comparison<'_> {
+    /// Compares the values of the sequences of the present database.
+    pub async fn sequences(&mut self) {
+        if matches!(self.likeness, Likeness::Site { .. }) {
+            return self.remainders().await;
+        }
+        for at in self.copies.clone() {
+            match self.sequences_of(at).await {
+                Ok(all) => all.into_iter().for_each(|(name, detail)| {
+                    let object = self.named(&format!("sequence {name}"));
+                    self.differ(at, Aspect::Sequences, object, detail, Vec::new());
+                }),
+                Err(trouble) => {
+                    let is_of_source = matches!(trouble, Trouble::Sql(SOURCE, _));
+                    self.fail("sequence", trouble);
+                    if is_of_source {
+                        return;
+                    }
+                }
+            }
+        }
+    }
+
+    /// `None` for a sequence that the server does not have. The catalogs show whether that is a difference.
+    async fn values(&mut self, at: usize, all: &[Sequence]) -> Result<Vec<Option<i128>>, Trouble> {
+        let (mut parts, mut values) = (vec![all], Vec::new());
+        while let Some(part) = parts.pop() {
+            match Sequence::next_values(&mut self.readers[at], part).await {
+                Ok(some) => values.extend(some.into_iter().map(Some)),
+                Err(error) if !is_dropped(&error) => return Err(Trouble::Sql(at, error)),
+                Err(_) if part.len() == 1 => values.push(None),
+                Err(_) => parts.extend(part.chunks(1).rev()),
+            }
+        }
+        Ok(values)
+    }
+
+    /// A standby is ahead by the numbers that the primary has logged in advance. An upgraded copy must be
+    /// exact.
+    async fn sequences_of(&mut self, at: usize) -> Result<Vec<(String, String)>, Trouble> {
+        let (mut after, mut found) = (0, Vec::new());
+        loop {
+            let page = Sequence::page(&mut self.readers[SOURCE], after).await;
+            let mut open = page.map_err(|error| Trouble::Sql(SOURCE, error))?;
+            let Some(last) = open.last() else { return Ok(found) };
+            after = last.oid;
+            for pause_ms in ROUNDS_MS {
+                if open.is_empty() {
+                    break;
+                }
+                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+                let before = self.values(SOURCE, &open).await?;
+                self.servers.catch_up(at).await.map_err(|why| Trouble::Behind(at, why))?;
+                let (copy, later) =
+                    (self.values(at, &open).await?, self.values(SOURCE, &open).await?);
+                let mut odd = Vec::new();
+                for (n, it) in open.into_iter().enumerate() {
+                    let (Some(own), Some(theirs), Some(later)) = (before[n], copy[n], later[n])
+                    else {
+                        continue;
+                    };
+                    let is_odd = match self.likeness {
+                        // The application may set a sequence back meanwhile.
+                        Likeness::Physical => {
+                            it.is_before(theirs, own) && !it.is_before(later, own)
+                        }
+                        _ => theirs != own,
+                    };
+                    if is_odd && Some(&pause_ms) == ROUNDS_MS.last() {
+                        let (source, here) = (&self.names[SOURCE], &self.names[at]);
+                        let detail = format!("{here} would draw {theirs} next, and {source} {own}");
+                        found.push((it.name.clone(), detail));
+                    }
+                    odd.extend(is_odd.then_some(it));
+                }
+                open = odd;
+            }
+        }
+    }
+
+    /// The sites count in steps, each with a remainder of its own.
+    async fn remainders(&mut self) {
+        let sql = "SELECT sequence::text AS name FROM regent.stray_sequences()";
+        for at in self.taking_part() {
+            match self.readers[at].ask(sql).await {
+                Ok(rows) => {
+                    for name in rows.iter().filter_map(|row| get::<String>(row, "name").ok()) {
+                        let object = self.named(&format!("sequence {name}"));
+                        let detail = "it draws numbers that are not this site's".to_owned();
+                        self.differ(at, Aspect::Sequences, object, detail, Vec::new());
+                    }
+                }
+                Err(error) => {
+                    let why = format!("{}: run `regent partitions add`", error.words());
+                    self.omit(at, self.named("sequence"), why);
+                }
+            }
+        }
+    }
+}
