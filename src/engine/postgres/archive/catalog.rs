@@ -132,6 +132,17 @@ impl Catalog {
             && self.segments.range((system, String::new())..key).next().is_some()
     }
 
+    /// When a segment was archived; `None`: the archive lacks it.
+    pub fn archived_at(&self, system: u64, name: &str) -> Option<WallMs> {
+        self.segments.get(&(system, name.to_owned())).copied()
+    }
+
+    /// The systems of which the archive has a backup or WAL.
+    pub fn systems(&self) -> BTreeSet<u64> {
+        let of_wal = self.segments.keys().map(|(system, _)| *system);
+        of_wal.chain(self.backups.iter().map(|it| it.system)).collect()
+    }
+
     /// Whether the archive lists this file.
     pub fn has(&self, system: u64, name: &str) -> bool {
         self.segments.contains_key(&(system, name.to_owned()))

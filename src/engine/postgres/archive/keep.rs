@@ -1,21 +1,32 @@
-//! What the primary does for its archive: it prepares it, closes the gap of a failover, and takes backups.
+//! What the primary does for its archive: it prepares it, finds and closes gaps, and takes backups.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::backup::{Backup, segment_of};
-use super::catalog::Live;
-use super::{LONG, SHORT};
+use super::catalog::{Catalog, Live};
+use super::{LONG, SHORT, owner};
+use crate::capability::ArchiveSurvey;
+use crate::engine::Engine;
 use crate::error::{ChangeError, DiskError, SqlError};
+use crate::facts::HistoryFile;
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::Archive;
 use crate::postgres::pgdata::{durable, pg_control};
+use crate::postgres::wal::timeline_history::Line;
 
 const QUESTION: Duration = Duration::from_secs(5);
 /// A command that hangs counts no failure. An archiver that saves nothing for so long is stuck.
 const STUCK: &str = "2 min";
+/// In the state directory: it changes with each backup, so that the agent looks at the archive again.
+const BACKED_UP: &str = "backed-up";
+
+fn unasked(error: SqlError) -> DiskError {
+    DiskError::Setting(format!("{error}: {}", error.words()))
+}
 
 impl Postgres {
     fn archive(&self) -> Result<&Archive, DiskError> {
@@ -31,19 +42,140 @@ impl Postgres {
     /// # Errors
     /// When the backup program fails.
     pub async fn prepare_archive(&self) -> Result<usize, DiskError> {
+        self.prepare().await?;
+        let Some((live, due, catalog)) = self.look().await? else { return Ok(0) };
+        self.add_missing(&live, due, &catalog).await
+    }
+
+    /// Runs the verb `prepare`, if the archive is the service's own.
+    async fn prepare(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
-        archive.run(options, programs, &["prepare".as_ref()], SHORT).await?;
-        let catalog = archive.list(options, programs).await?;
-        let Some(live) = Live::read(options, programs).await? else { return Ok(0) };
-        let (wal, line) = (options.data_dir.join("pg_wal"), live.line());
-        let fork = line.ancestors.last().map_or(0, |it| it.end.0 / live.segment_bytes);
-        let mut count = 0;
-        for name in durable::names(&wal)? {
-            let number = segment_of(&name, live.segment_bytes).filter(|number| *number < fork);
-            let is_ours = number.is_some_and(|it| line.file_of(it, live.segment_bytes) == name);
-            if is_ours && catalog.lacks(live.system, &name) {
-                let path = wal.join(name);
-                archive.run(options, programs, &["archive".as_ref(), path.as_ref()], SHORT).await?;
+        let known = self.archived_systems().await.map_err(unasked)?;
+        // An archive that is not prepared yet may not be listed.
+        let listed = match archive.list(options, programs).await {
+            Err(error) if !known.is_empty() => return Err(error),
+            listed => listed.unwrap_or_default().systems(),
+        };
+        let own = pg_control::read(&options.data_dir, programs).await?.system_identifier;
+        owner::may_prepare(own, &known, &listed)
+            .map_err(|why| DiskError::Setting(why.to_owned()))?;
+        archive.run(options, programs, &["prepare".as_ref()], SHORT).await
+    }
+
+    fn status_dir(&self) -> PathBuf {
+        self.options.data_dir.join("pg_wal/archive_status")
+    }
+
+    /// The instance's data, the first segment that its archiver has not come to, and then the archive's list.
+    async fn look(&self) -> Result<Option<(Live, u64, Catalog)>, DiskError> {
+        let (options, programs) = (&self.options, self.programs());
+        let Some(live) = Live::read(options, programs).await? else { return Ok(None) };
+        let (line, size) = (live.line(), live.segment_bytes);
+        let is_standby = options.data_dir.join("standby.signal").exists();
+        // A standby marks each segment as done. The archiver of a primary works in order.
+        let states = if is_standby { Vec::new() } else { durable::names(&self.status_dir())? };
+        let numbers = |state: &'static str| {
+            let names = states.iter().filter_map(move |name| name.strip_suffix(state));
+            names.filter_map(|name| {
+                segment_of(name, size).filter(|it| line.file_of(*it, size) == name)
+            })
+        };
+        let fork = line.ancestors.last().map_or(0, |it| it.end.0 / size);
+        let passed = numbers(".done").map(|number| number + 1).fold(fork, u64::max);
+        let due = numbers(".ready").fold(passed, u64::min);
+        let catalog = self.archive()?.list(options, programs).await?;
+        Ok(Some((live, due, catalog)))
+    }
+
+    /// Archives the segments before `due` that the archive lacks and this host still has. Returns their
+    /// number.
+    async fn add_missing(
+        &self,
+        live: &Live,
+        due: u64,
+        catalog: &Catalog,
+    ) -> Result<usize, DiskError> {
+        let (line, size, mut count) = (live.line(), live.segment_bytes, 0);
+        for name in &live.files {
+            let number = segment_of(name, size).filter(|number| *number < due);
+            if number.is_some_and(|it| line.file_of(it, size) == *name)
+                && catalog.lacks(live.system, name)
+            {
+                self.push(name).await?;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+
+    async fn push(&self, name: &str) -> Result<(), DiskError> {
+        let path = self.options.data_dir.join("pg_wal").join(name);
+        let verb = ["archive".as_ref(), path.as_ref()];
+        self.archive()?.run(&self.options, self.programs(), &verb, SHORT).await
+    }
+
+    /// On a primary: closes the gaps that it can, and says what the archive can restore.
+    ///
+    /// # Errors
+    /// When the backup program fails.
+    pub async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError> {
+        let Some((live, due, mut catalog)) = self.look().await? else {
+            return Ok(ArchiveSurvey::default());
+        };
+        let archive = self.archive()?;
+        match self.add_missing(&live, due, &catalog).await {
+            Ok(0) => {}
+            Ok(added) => {
+                tracing::warn!(added, "the archive lacked segments; the agent has added them");
+                catalog = archive.list(&self.options, self.programs()).await?;
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a segment that the archive lacks cannot be added")
+            }
+        }
+        let (mut known, listed) =
+            (self.archived_systems().await.map_err(unasked)?, catalog.systems());
+        owner::may_prepare(live.system, &known, &listed)
+            .map_err(|why| DiskError::Setting(why.to_owned()))?;
+        if listed.contains(&live.system) && known.insert(live.system) {
+            self.record_systems(&archive.service, &known).await.map_err(unasked)?;
+        }
+        let coverage = catalog.coverage(&live, due);
+        let is_recorded = known.contains(&live.system);
+        Ok(ArchiveSurvey { restorable: coverage.restorable, gap: coverage.gap, is_recorded })
+    }
+
+    /// A text that changes with each backup that this host takes.
+    pub async fn last_backup(&self) -> String {
+        tokio::fs::read_to_string(self.options.state_dir.join(BACKED_UP)).await.unwrap_or_default()
+    }
+
+    /// On a former primary: archives the segments that its archiver had no time for, if they lie on the
+    /// present history. No other host may have them, and a rewind removes them. Returns their number.
+    ///
+    /// # Errors
+    /// When the backup program fails.
+    pub async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError> {
+        if self.options.archive.is_none() {
+            return Ok(0);
+        }
+        let (dir, mut count) = (self.status_dir(), 0);
+        let mut states = durable::names(&dir)?;
+        states.retain(|name| name.ends_with(".ready"));
+        states.sort();
+        if states.is_empty() {
+            return Ok(0);
+        }
+        let size = pg_control::read(&self.options.data_dir, self.programs()).await?.segment_bytes;
+        let line = Line::parse(present.timeline, &present.text);
+        for name in states.iter().map(|state| state.trim_end_matches(".ready")) {
+            if segment_of(name, size).is_some_and(|number| line.file_of(number, size) == name) {
+                self.push(name).await?;
+                let _ = tokio::fs::rename(
+                    dir.join(format!("{name}.ready")),
+                    dir.join(format!("{name}.done")),
+                )
+                .await;
                 count += 1;
             }
         }
@@ -81,17 +213,20 @@ impl Postgres {
         Ok(failed.or(waiting).filter(|_| is_on))
     }
 
-    /// The backups of the archive, oldest first, and whether each leads to the present data.
+    /// The backups of the archive, oldest first, and whether each leads to the present data without a gap.
     ///
     /// # Errors
     /// When the backup program fails.
     pub async fn backups(&self) -> Result<Vec<(Backup, bool)>, DiskError> {
-        let (options, programs) = (&self.options, self.programs());
-        let catalog = self.archive()?.list(options, programs).await?;
-        let live = Live::read(options, programs).await?;
-        let leads =
-            |it: &Backup| live.as_ref().is_some_and(|live| it.leads_to(live.system, &live.line()));
-        let mut all: Vec<_> = catalog.backups.iter().map(|it| (it.clone(), leads(it))).collect();
+        let (catalog, current) = match self.look().await? {
+            Some((live, due, catalog)) => {
+                let current = catalog.coverage(&live, due).current;
+                (catalog, current)
+            }
+            None => (self.archive()?.list(&self.options, self.programs()).await?, Vec::new()),
+        };
+        let mut all: Vec<_> =
+            catalog.backups.iter().map(|it| (it.clone(), current.contains(it))).collect();
         all.sort_by_key(|(backup, _)| backup.ended);
         Ok(all)
     }
@@ -118,7 +253,28 @@ impl Postgres {
     /// When the backup program fails.
     pub async fn back_up(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
+        self.prepare().await?;
+        // Until its first checkpoint, a new primary's control file has the old timeline. pgBackRest refuses
+        // that.
+        if let Err(error) = Engine::checkpoint(self, SHORT).await {
+            tracing::warn!(%error, "the checkpoint before the backup has failed; taking the backup anyway");
+        }
+        archive.run(options, programs, &["backup".as_ref()], LONG).await?;
+        // The backup is there, whatever becomes of these two.
+        let _ = self.survey_archive().await;
+        let mark = format!("{:016x}\n", rand::random::<u64>());
+        let _ = durable::write_unsynced(&options.state_dir.join(BACKED_UP), &mark, programs.owner);
+        Ok(())
+    }
+
+    /// Makes the archive that this host sees the service's own, although it is empty or another database's.
+    ///
+    /// # Errors
+    /// When the backup program fails, or the server does not answer.
+    pub async fn claim_archive(&self) -> Result<(), DiskError> {
+        let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         archive.run(options, programs, &["prepare".as_ref()], SHORT).await?;
-        archive.run(options, programs, &["backup".as_ref()], LONG).await
+        let listed = archive.list(options, programs).await?.systems();
+        self.record_systems(&archive.service, &listed).await.map_err(unasked)
     }
 }

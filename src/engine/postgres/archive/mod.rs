@@ -6,9 +6,11 @@ pub(super) mod backup;
 pub(super) mod catalog;
 mod histories;
 mod keep;
+pub(super) mod owner;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::ffi::OsStr;
 use std::path::Path;

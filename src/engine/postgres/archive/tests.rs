@@ -158,3 +158,32 @@ fn a_malformed_line_is_refused() {
     assert_eq!(Catalog::default().take("wal 7 000000010000000000000002 yesterday"), None);
     assert_eq!(Catalog::default().take("backup one 7"), None);
 }
+
+#[test]
+fn a_gap_ends_the_window_and_the_next_backup_begins_another() {
+    let history = [(3, "1\t0/5000100\tno recovery target specified".to_owned())].into();
+    let live = Live {
+        system: 7,
+        timeline: 3,
+        segment_bytes: 16 << 20,
+        histories: history,
+        ..Live::default()
+    };
+    let coverage = |list: &str, due| {
+        let mut catalog = Catalog::default();
+        list.lines().for_each(|line| catalog.take(line).expect("a line of the contract"));
+        let found = catalog.coverage(&live, due);
+        let windows =
+            found.restorable.windows.iter().map(|(from, to)| (from.0 / 1_000, to.0 / 1_000));
+        (windows.collect::<Vec<_>>(), found.gap, found.current.len())
+    };
+    let gap = |name: &str| Some(name.to_owned());
+    assert_eq!(coverage(FAILOVER, 7), (vec![(100, 500)], None, 1));
+    assert_eq!(coverage(FAILOVER, 8), (vec![(100, 500)], gap("000000030000000000000007"), 0));
+    let holed = FAILOVER.replace("wal 7 000000010000000000000004", "gone");
+    assert_eq!(coverage(&holed, 7), (vec![(100, 200)], gap("000000010000000000000004"), 0));
+    let mended =
+        format!("{holed}\nbackup two 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100");
+    assert_eq!(coverage(&mended, 7), (vec![(100, 200), (450, 500)], None, 1));
+    assert_eq!(coverage("wal 7 000000030000000000000006 500", 7), (vec![], None, 0));
+}

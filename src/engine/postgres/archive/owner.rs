@@ -1,0 +1,100 @@
+//! Whether the archive that this host sees is the service's own.
+//!
+//! A host whose repository is not mounted sees an empty archive, and a test service of the same name sees a
+//! foreign one. The verb `prepare` would begin the first and take the second over. So the data itself records
+//! the systems that the service has archived. That record reaches each standby, and outlasts an upgrade.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use postgres_protocol::escape::escape_literal;
+use tokio::time::Instant;
+
+use crate::error::SqlError;
+use crate::postgres::connection::link::{For, Link, get};
+use crate::postgres::instance::Postgres;
+use crate::postgres::names::AGENT;
+
+const QUESTION: Duration = Duration::from_secs(5);
+
+/// The statements that record exactly these systems for a service.
+pub(in crate::postgres) fn record(service: &str, systems: &BTreeSet<u64>) -> String {
+    let (service, systems) = (escape_literal(service), systems.iter().map(u64::to_string));
+    format!(
+        "BEGIN; SET LOCAL synchronous_commit = local;
+         DO $$ BEGIN IF to_regclass('regent.archive') IS NULL THEN
+           CREATE TABLE regent.archive (service text, system numeric, PRIMARY KEY (service, system));
+           ALTER TABLE regent.archive OWNER TO {AGENT};
+         END IF; END $$;
+         DELETE FROM regent.archive WHERE service = {service};
+         INSERT INTO regent.archive SELECT {service}, unnest('{{{}}}'::numeric[]); COMMIT",
+        systems.collect::<Vec<_>>().join(",")
+    )
+}
+
+/// Fails unless the data of the system `own` may prepare an archive that has the systems `listed`.
+pub(super) fn may_prepare(
+    own: u64,
+    known: &BTreeSet<u64>,
+    listed: &BTreeSet<u64>,
+) -> Result<(), &'static str> {
+    match (known.is_empty(), listed.is_empty()) {
+        _ if listed.contains(&own) || !known.is_disjoint(listed) => Ok(()),
+        (true, true) => Ok(()),
+        (false, true) => {
+            Err("this host sees an empty archive, although the service has one: mount or \
+             configure the repository. For a new one, run `regent agent backup --claim-archive`")
+        }
+        (_, false) => {
+            Err("the archive is of another database with this service's name: configure another \
+             repository. To take it over, run `regent agent backup --claim-archive`")
+        }
+    }
+}
+
+impl Postgres {
+    /// The systems that the data has recorded as archived.
+    pub(in crate::postgres) async fn archived_systems(&self) -> Result<BTreeSet<u64>, SqlError> {
+        let Some(archive) = &self.options.archive else { return Ok(BTreeSet::new()) };
+        let by = Instant::now() + QUESTION;
+        let (link, what) = (self.monitor(by).await?, "read the record of the archive");
+        let sql = "SELECT to_regclass('regent.archive') IS NOT NULL AS is_there";
+        if !get::<bool>(&link.row(what, sql, by).await?, "is_there")? {
+            return Ok(BTreeSet::new());
+        }
+        let service = escape_literal(&archive.service);
+        let sql = format!("SELECT system::text FROM regent.archive WHERE service = {service}");
+        let rows = link.rows(what, &sql, by).await?;
+        Ok(rows.iter().filter_map(|row| get::<&str>(row, "system").ok()?.parse().ok()).collect())
+    }
+
+    /// Records the systems of the service's archive, on a primary.
+    pub(super) async fn record_systems(
+        &self,
+        service: &str,
+        systems: &BTreeSet<u64>,
+    ) -> Result<(), SqlError> {
+        let link = Link::open(&self.options, AGENT, For::Facts, Instant::now() + QUESTION).await?;
+        link.execute("record the archive", &record(service, systems)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_new_data_begins_an_archive_and_only_its_heirs_take_it_over() {
+        let may = |known: &[u64], listed: &[u64]| {
+            may_prepare(2, &known.iter().copied().collect(), &listed.iter().copied().collect())
+                .is_ok()
+        };
+        assert!(may(&[], &[]), "a new service");
+        assert!(may(&[], &[2]), "data of a release without the record");
+        assert!(may(&[1], &[1]), "an upgrade");
+        assert!(may(&[2], &[2, 3]), "the way back");
+        assert!(!may(&[2], &[]), "a repository that is not mounted");
+        assert!(!may(&[1], &[]), "the same after an upgrade");
+        assert!(!may(&[], &[1]), "a test service of the same name");
+    }
+}
