@@ -4,26 +4,23 @@ use std::time::Duration;
 
 use regent_core::cutover::{CutoverOrder, Depth, Goal, Staged, Way};
 use regent_core::role::Lsn;
-use regent_core::time::WallMs;
 use tokio::time::Instant;
 
+use super::check::SLOT_IS_LOST;
 use super::error::refused;
-use super::logical::{self, Follower};
+use super::logical;
 use super::place::Copy;
 use super::sandbox::Reach;
 use super::server::{Server, Settings};
-use super::tally::Tally;
-use super::{Staging, dirs, recover, subscriptions, upgrade};
+use super::{Staging, dirs, recover, upgrade};
 use crate::capability::{Built, Progress, StageError};
 use crate::engine::Engine as _;
 use crate::orders::{Secrets, Source};
 use crate::postgres::auth::passfile;
 use crate::postgres::names::{AGENT, REPLICATION, REWIND};
-use crate::postgres::pgdata::{initdb, pg_control};
-use crate::postgres::wal::{pg_wal, timeline_history};
+use crate::postgres::pgdata::initdb;
+use crate::postgres::wal::pg_wal;
 
-/// The longest time in which clients wait for the last changes to reach an upgraded copy.
-const DRAIN: Duration = Duration::from_secs(15);
 /// The longest wait for a standby to replay what a stopped primary has written.
 const REPLAY: Duration = Duration::from_secs(120);
 const CHECKPOINT: Duration = Duration::from_secs(600);
@@ -61,64 +58,8 @@ impl Staging {
         Ok((notes, staged))
     }
 
-    async fn restore(
-        &mut self,
-        order: &CutoverOrder,
-        (of, delayed): (&str, Option<&Source>),
-        to: Option<WallMs>,
-        progress: Progress<'_>,
-    ) -> Result<Vec<String>, StageError> {
-        let (options, reach) = (self.live.options.clone(), Reach::Port(self.free_port()));
-        let (copy, (server, (redo, fork)), lost_from) = if let Some(source) = delayed {
-            let copy = self.copy_of(order, self.live.programs().version)?;
-            copy.clone_from(source, progress).await?;
-            let wal = copy.options.state_dir.join("wal");
-            let own = options.data_dir.join("pg_wal");
-            let line =
-                pg_wal::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
-            // A standby that has not streamed since a failover lacks the newest WAL. Its slot keeps that
-            // here.
-            let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
-            let (from, to) = ((command, line), (to, order.timeline.max(line + 1)));
-            let done =
-                copy.recover(from, to, reach, |_| progress("replays WAL".to_owned())).await?;
-            let (_, fork) = done.1;
-            (copy, done, Some(fork))
-        } else {
-            let archive = self.archive(of)?;
-            let (route, _, own) = self.route(&archive, (to, order.history)).await?;
-            let copy = self.copy_of(order, route.backup.version)?;
-            copy.restore(&archive, &route, progress).await?;
-            let wal = (&archive, &route, own.as_ref().map(|_| options.data_dir.join("pg_wal")));
-            let done = copy.recover_archived(wal, (to, order.timeline), reach, progress).await?;
-            // On another history, all that the instance has beyond the common part is given up.
-            let (_, fork) = done.1;
-            (copy, done, own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork)))
-        };
-        let sql = "SELECT to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', \
-                   'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')";
-        let last = server.psql.run("postgres", sql).await?;
-        let mut notes = vec![format!("the last restored commit is of {last}, at {fork}")];
-        self.own(&server).await?;
-        let is_other = options.archive.as_ref().is_some_and(|own| own.service != of);
-        notes.extend(subscriptions::restored(&server.psql, !is_other).await?);
-        if let Some(from) = lost_from {
-            progress("lists the later commits".to_owned());
-            let list = options.state_dir.join(format!("after-{}.txt", order.id));
-            let mut tally = Tally::new(&server.psql, Some(list.clone())).await?;
-            tally.read_after((redo.min(from), from), &options, self.live.programs()).await?;
-            notes.extend(tally.summary("after the moment, so far"));
-            notes.push(format!("{} lists each transaction in {}", self.me, list.display()));
-            self.tally = Some(tally);
-        } else if pg_control::data_version(&options.data_dir)?.is_some() {
-            notes.push("the present data is of another system: all of it is put aside".to_owned());
-        }
-        self.staged = Some((copy, server));
-        Ok(notes)
-    }
-
     /// Makes a copy that follows the primary as a standby. No commit waits for it.
-    async fn follow(
+    pub(super) async fn follow(
         &mut self,
         order: &CutoverOrder,
         progress: Progress<'_>,
@@ -135,76 +76,8 @@ impl Staging {
         Ok(())
     }
 
-    async fn upgrade(
-        &mut self,
-        order: &CutoverOrder,
-        version: u32,
-        way: Way,
-        progress: Progress<'_>,
-    ) -> Result<Vec<String>, StageError> {
-        self.follow(order, progress).await?;
-        let mut settings = Settings::new();
-        if way == Way::Logical && order.depth == Depth::Whole {
-            progress("makes a slot in each database, which waits for open transactions".to_owned());
-            let primary = self.superuser().await?;
-            let follower = Follower::publish(primary.clone()).await?;
-            let beyond = logical::position(&primary).await?;
-            self.tally = Some(Tally::new(&primary, None).await?);
-            self.server()?.until(&format!("pg_last_wal_replay_lsn() >= '{beyond}'")).await?;
-            settings.insert("max_logical_replication_workers", follower.worker_count().to_string());
-            self.follower = Some(follower);
-        }
-        let begun = Instant::now();
-        let (fork, _) = self.convert(version, settings, progress).await?;
-        let took = begun.elapsed().as_secs_f64();
-        let (_, server) = self.staged.as_mut().ok_or_else(gone)?;
-        if let Some(follower) = &self.follower {
-            follower.subscribe(&server.psql, fork).await?;
-            progress("gathers statistics".to_owned());
-            upgrade::analyze(&server.psql, false).await?;
-            follower.catch_up(server, progress).await?;
-        }
-        Ok(vec![format!("pg_upgrade took {took:.1} s")])
-    }
-
-    /// Promotes the copy, upgrades it, and starts it. Returns where it has left the primary's WAL, and
-    /// notes.
-    async fn convert(
-        &mut self,
-        version: u32,
-        settings: Settings,
-        progress: Progress<'_>,
-    ) -> Result<(Lsn, Vec<String>), StageError> {
-        progress("runs pg_upgrade on the copy".to_owned());
-        let (copy, mut server) = self.staged.take().ok_or_else(gone)?;
-        server.psql.run("postgres", "SELECT pg_promote(false)").await?;
-        server.until("NOT pg_is_in_recovery()").await?;
-        let dir = &copy.options.data_dir;
-        let fork = timeline_history::line(dir, pg_wal::newest_timeline(dir, 1)?)?
-            .ancestors
-            .last()
-            .map(|it| it.end);
-        let fork = fork.ok_or_else(|| refused("the promoted copy has no history"))?;
-        if let Some(follower) = &self.follower {
-            follower.unpublish(&server.psql).await?;
-        }
-        // Earlier releases have made tables and a setting that `pg_upgrade` cannot restore.
-        server.psql.run("postgres", upgrade::RENUMBER).await?;
-        self.own(&server).await?;
-        let carried = subscriptions::read(&server.psql).await?;
-        let new = self.live.options.programs(version)?;
-        let copy = copy.upgrade(server, &new).await?;
-        let mut server =
-            Server::start(&copy.options, &new, Reach::Port(self.free_port()), settings).await?;
-        server.until("true").await?;
-        self.own(&server).await?;
-        carried.write(&server.psql).await?;
-        self.staged = Some((copy, server));
-        Ok((fork, carried.notes))
-    }
-
     /// Gives a copy Regent's roles with this service's passwords. Its epochs may be of another cluster.
-    async fn own(&self, server: &Server) -> Result<(), StageError> {
+    pub(super) async fn own(&self, server: &Server) -> Result<(), StageError> {
         let of = |role| passfile::password(&self.live.options.passfile, role);
         let secrets =
             Secrets { agent: of(AGENT)?, replication: of(REPLICATION)?, rewind: of(REWIND)? };
@@ -248,6 +121,11 @@ impl Staging {
         if order.goal == Goal::Back {
             return Ok(());
         }
+        self.renew_files().await?;
+        match order.goal {
+            Goal::Upgrade { .. } => self.is_still_fit().await?,
+            _ => self.notes = self.live.logical_slots(SLOT_IS_LOST).await.unwrap_or_default(),
+        }
         let (_, server) = self.staged.as_mut().ok_or_else(gone)?;
         match (&self.follower, &mut self.tally) {
             (Some(follower), _) => follower.catch_up(server, progress).await?,
@@ -267,23 +145,6 @@ impl Staging {
         }
     }
 
-    /// Of a logical upgrade, while the primary runs without clients.
-    ///
-    /// # Errors
-    /// When the copy does not get the last changes in time.
-    pub async fn drain(&mut self) -> Result<(), StageError> {
-        let (Some(follower), Some((_, server)), Some(tally)) =
-            (self.follower.take(), &self.staged, &mut self.tally)
-        else {
-            return Err(gone());
-        };
-        let late = |_| refused(format!("the last changes did not reach the copy within {DRAIN:?}"));
-        tally.begin_at(
-            tokio::time::timeout(DRAIN, follower.drain(&server.psql)).await.map_err(late)??,
-        );
-        Ok(())
-    }
-
     /// Completes the copy after the instance's server has stopped (R1).
     ///
     /// # Errors
@@ -298,6 +159,7 @@ impl Staging {
         if let Some(tally) = &mut self.tally {
             tally.read(&options, &programs).await?;
         }
+        self.renew_files().await?;
         let notes = match (&order.goal, &self.tally) {
             (Goal::Back | Goal::Discard, _) => return Ok(Built::default()),
             (Goal::Restore { .. }, tally) => {
@@ -318,8 +180,7 @@ impl Staging {
             (Goal::Upgrade { version, .. }, _) => {
                 let end = self.clean_end().await?;
                 self.replay_to(end).await?;
-                let (_, notes) = self.convert(*version, Settings::new(), progress).await?;
-                upgrade::analyze(&self.server()?.psql, true).await?;
+                let notes = self.upgrade_in_the_pause(*version, progress).await?;
                 let proof =
                     format!("proof: the copy has replayed the primary's WAL to its end at {end}");
                 [vec![proof], notes].concat()
@@ -328,7 +189,7 @@ impl Staging {
         let aside = dirs::before(&options, order.id);
         let kept =
             format!("the former data stays in {} until `regent database discard`", aside.display());
-        Ok(([notes, vec![kept]].concat(), self.describe().await?))
+        Ok(([notes, std::mem::take(&mut self.notes), vec![kept]].concat(), self.describe().await?))
     }
 
     async fn clean_end(&self) -> Result<Lsn, StageError> {
@@ -358,7 +219,7 @@ impl Staging {
     }
 
     /// The configured port, or any free one if none is configured and the usual one is taken.
-    fn free_port(&self) -> u16 {
+    pub(super) fn free_port(&self) -> u16 {
         let options = &self.live.options;
         let bind = |port| std::net::TcpListener::bind(("0.0.0.0", port))?.local_addr();
         let usual = || bind(options.port.saturating_add(100)).or_else(|_| bind(0));
@@ -366,6 +227,6 @@ impl Staging {
     }
 }
 
-fn gone() -> StageError {
+pub(super) fn gone() -> StageError {
     refused("the staged copy is gone")
 }

@@ -22,9 +22,9 @@ use crate::postgres::wal::timeline_history::Line;
 const QUESTION: Duration = Duration::from_secs(10);
 /// Room that a copy needs beside its files: its WAL, and a tenth for what the instance writes meanwhile.
 const SPARE_BYTES: u64 = 256 << 20;
-const UNCARRIED: &str = "SELECT
-  format('the logical slot %s would be lost: drop it, and make it anew afterwards', slot_name)
-  FROM pg_replication_slots WHERE slot_type = 'logical' AND slot_name NOT LIKE 'regent\\_upgrade\\_%'";
+/// A transaction that is prepared for longer is forgotten, and would hold an upgrade up.
+const FORGOTTEN: Duration = Duration::from_secs(60);
+pub(super) const SLOT_IS_LOST: &str = "is lost: its subscriber must copy the tables again";
 
 impl Staging {
     /// The archive that a restore reads.
@@ -111,10 +111,32 @@ impl Staging {
             let path = options.passfile.display();
             return Err(refused(format!("{path} is missing: copy it from a host of the service")));
         }
-        let mut notes = if is_builder { plan } else { Vec::new() };
+        let mut notes =
+            if is_builder { [plan, self.losses(&order.goal).await].concat() } else { Vec::new() };
         let caveat = Kernel::here().caveat().filter(|_| order.goal != Goal::Back);
         notes.extend(caveat.map(|caveat| format!("on {}, {caveat}", self.me)));
         Ok(notes)
+    }
+
+    /// What the service loses beside commits. A dead server names nothing.
+    async fn losses(&self, goal: &Goal) -> Vec<String> {
+        let slots = self.live.logical_slots(&SLOT_IS_LOST.replacen("is", "will be", 1)).await;
+        let prepared = match goal {
+            Goal::Upgrade { .. } => self.live.prepared(Duration::ZERO, "must end first").await,
+            _ => self.live.prepared(Duration::ZERO, "is given up").await,
+        };
+        let unlogged =
+            if *goal == Goal::Back { Ok(Vec::new()) } else { self.live.unlogged().await };
+        [slots, prepared, unlogged].into_iter().flatten().flatten().collect()
+    }
+
+    /// What no upgrade can carry. It is asked for again before the pause.
+    pub(super) async fn uncarried(&self) -> Result<Vec<String>, StageError> {
+        let slots =
+            self.live.logical_slots("would be lost: drop it, and make it again afterwards").await?;
+        let prepared =
+            self.live.prepared(FORGOTTEN, "is forgotten: commit it or roll it back").await?;
+        Ok([slots, prepared].concat())
     }
 
     /// Fails unless the data directory is Regent's, and can be put aside.
@@ -235,15 +257,16 @@ impl Staging {
         if !is_builder {
             return Ok(plan);
         }
+        let mut obstacles = self.uncarried().await?;
         if options.socket_dir.is_none() && way == Way::Physical {
+            StageError::unless(obstacles)?;
             plan.push(
                 "without postgres.socket_dir, only a rehearsal finds missing extensions".to_owned(),
             );
             return Ok(plan);
         }
         let primary = self.superuser().await?;
-        let mut obstacles = upgrade::lacking(&new, &upgrade::extensions(&primary).await?).await;
-        obstacles.extend(primary.run("postgres", UNCARRIED).await?.lines().map(str::to_owned));
+        obstacles.extend(upgrade::lacking(&new, &upgrade::extensions(&primary).await?).await);
         if way == Way::Logical {
             obstacles.extend(logical::obstacles(&primary).await?);
             plan.push(
@@ -251,12 +274,6 @@ impl Staging {
             );
         }
         StageError::unless(obstacles)?;
-        let sql = "SELECT format('the unlogged table %s', oid::regclass) FROM pg_class
-              WHERE relkind = 'r' AND relpersistence = 'u' LIMIT 10";
-        let unlogged = primary.in_each(sql).await?.into_iter();
-        plan.extend(unlogged.map(|(database, it)| {
-            format!("{it} of {database} will be empty, as after a failover")
-        }));
         plan.extend(subscriptions::read(&primary).await?.notes);
         Ok(plan)
     }

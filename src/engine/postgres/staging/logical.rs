@@ -4,9 +4,10 @@
 //! and is promoted. After `pg_upgrade` it subscribes from the position of its promotion, so no table is
 //! copied row by row.
 //!
-//! Logical replication carries rows and nothing else. So each other change must be carried here (sequences),
-//! or end the upgrade (schemas, roles, large objects). Such changes are recorded and not refused: an upgrade
-//! that can be repeated is worth less than the application's statement.
+//! Logical replication carries rows and nothing else. So each other change must be carried here (sequences,
+//! the transaction counter), or end the upgrade (schemas, roles, large objects). Such changes are recorded
+//! and not refused: an upgrade that can be repeated is worth less than the application's statement. The
+//! records only end an upgrade early. [`super::equal`] has the last word.
 
 use std::time::Duration;
 
@@ -17,26 +18,40 @@ use tokio::time::Instant;
 use super::error::refused;
 use super::server::{LOOK, Psql, Server};
 use crate::capability::{Progress, StageError};
+use crate::postgres::compare;
 use crate::postgres::config::quoting::conn_value;
 
 /// The copy is near enough for the stop if a mark reaches it within this time.
 const NEAR: Duration = Duration::from_millis(700);
 /// A worker tries again after an error. More errors than this are of a change that it cannot apply.
 const MAX_ERRORS: u32 = 3;
+/// The statements for so many sequences fit into one answer of `psql`.
+const SEQUENCE_PAGE: usize = 2_000;
+/// A sender that stays connected to it would make the application's `CREATE DATABASE` fail. So it is not
+/// followed, and is compared as a whole while clients wait.
+pub(super) const UNFOLLOWED: &str = "template1";
 
 const OBSTACLES: &str = "SELECT format('table %s has no primary key or replica identity', c.oid::regclass)
   FROM pg_class c WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 AND relreplident <> 'f'
     AND relnamespace::regnamespace::text <> 'regent_upgrade'
     AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indimmediate AND indisvalid
       AND (indisreplident OR indisprimary AND relreplident = 'd')) LIMIT 10;
+SELECT format('column %I of %s is generated, and is a part of the replica identity', attname, c.oid::regclass)
+  FROM pg_class c JOIN pg_attribute ON attrelid = c.oid
+  WHERE relkind = 'r' AND relpersistence = 'p' AND attgenerated <> '' AND NOT attisdropped
+    AND (relreplident = 'f' AND current_setting('server_version_num')::int >= 180000
+      OR EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey)
+        AND (indisreplident OR indisprimary AND relreplident = 'd'))) LIMIT 10;
 SELECT format('trigger %I of %s would fire twice', tgname, tgrelid::regclass) FROM pg_trigger
   WHERE tgenabled IN ('A', 'R') LIMIT 10;
 SELECT 'it has large objects' FROM pg_largeobject_metadata LIMIT 1;
 SELECT format('subscription %I would go on writing', subname) FROM pg_subscription
   WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database());";
-const PUBLISH: &str = "BEGIN;
-CREATE SCHEMA regent_upgrade;
+/// The owner of a database must still be able to dump it, and `pg_dump` locks each table.
+const PUBLISH: &str = "CREATE SCHEMA regent_upgrade;
 CREATE TABLE regent_upgrade.event (what text NOT NULL, is_mark boolean NOT NULL DEFAULT false);
+GRANT USAGE ON SCHEMA regent_upgrade TO PUBLIC;
+GRANT SELECT ON regent_upgrade.event TO PUBLIC;
 CREATE PUBLICATION regent_upgrade FOR ALL TABLES;
 CREATE FUNCTION regent_upgrade.note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog AS $$ BEGIN
@@ -52,7 +67,6 @@ CREATE EVENT TRIGGER regent_upgrade_drop ON sql_drop EXECUTE FUNCTION regent_upg
 CREATE EVENT TRIGGER regent_upgrade_end ON ddl_command_end EXECUTE FUNCTION regent_upgrade.note();
 ALTER EVENT TRIGGER regent_upgrade_drop ENABLE ALWAYS;
 ALTER EVENT TRIGGER regent_upgrade_end ENABLE ALWAYS;
-COMMIT;
 ";
 const UNPUBLISH: &str = "DROP EVENT TRIGGER IF EXISTS regent_upgrade_drop;
 DROP EVENT TRIGGER IF EXISTS regent_upgrade_end;
@@ -73,7 +87,7 @@ const UNCARRIED: &str =
     "SELECT 'the schema was changed: ' || what FROM regent_upgrade.event WHERE NOT is_mark LIMIT 1;
 SELECT 'a large object was made' FROM pg_largeobject_metadata LIMIT 1;
 ";
-/// What no event trigger sees.
+/// The common changes that no event trigger sees.
 const SHARED: &str = "SELECT md5(string_agg(it, ',' ORDER BY it)) FROM (
   SELECT a::text FROM pg_authid a UNION ALL SELECT m::text FROM pg_auth_members m
   UNION ALL SELECT s::text FROM pg_db_role_setting s UNION ALL SELECT t::text FROM pg_tablespace t
@@ -81,10 +95,32 @@ const SHARED: &str = "SELECT md5(string_agg(it, ',' ORDER BY it)) FROM (
 const SEQUENCES: &str =
     "SELECT format($f$SELECT format('SELECT pg_catalog.setval(%%L, %%s, %%L);', %L,
   last_value, is_called) FROM %s$f$, oid::regclass, oid::regclass)
-  FROM pg_class WHERE relkind = 'S' AND relpersistence <> 't' \\gexec\n";
+  FROM pg_class WHERE relkind = 'S' AND relpersistence <> 't' ORDER BY oid";
 /// Transactions of the server's own workers, which the end of the clients' sessions has not ended.
 const WRITERS: &str = "SELECT count(*) FROM pg_stat_activity
   WHERE backend_xid IS NOT NULL AND usename <> 'regent_agent' AND backend_type <> 'autovacuum worker'";
+
+/// The transactions that a new slot waits for.
+const OPEN: &str = "SELECT format('the prepared transaction %L', gid) FROM pg_prepared_xacts
+  UNION ALL SELECT format('the transaction of session %s (%s)', pid, usename) FROM pg_stat_activity
+  WHERE backend_xid IS NOT NULL AND xact_start < now() - interval '1 s' LIMIT 3";
+
+/// One transaction with these statements. The session's replica role keeps the application's event triggers
+/// from firing, except those that are enabled for that role. Others never see these as disabled.
+fn quietly(statements: &str) -> String {
+    let theirs =
+        "FROM pg_event_trigger WHERE evtenabled IN ('A', 'R') AND evtname !~ '^regent_upgrade'";
+    format!(
+        "BEGIN;
+         SELECT concat(string_agg(format('ALTER EVENT TRIGGER %I ENABLE %s;', evtname,
+           CASE evtenabled WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END), '')) AS again {theirs} \\gset
+         SELECT format('ALTER EVENT TRIGGER %I DISABLE', evtname) {theirs} \\gexec
+         {statements};
+         :again
+         COMMIT;
+"
+    )
+}
 
 /// The publications of one upgrade.
 pub(super) struct Follower {
@@ -115,7 +151,7 @@ pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError>
 pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
     server.run("postgres", DROP_SLOTS).await?;
     if server.run("postgres", "SELECT pg_is_in_recovery()").await? == "f" {
-        server.in_each(&format!("{UNPUBLISH}{DROP_SCHEMA}")).await?;
+        server.in_each(&quietly(&format!("{UNPUBLISH}{DROP_SCHEMA}"))).await?;
     }
     Ok(())
 }
@@ -128,24 +164,42 @@ pub(super) async fn position(server: &Psql) -> Result<Lsn, StageError> {
 
 impl Follower {
     /// Makes publications and slots. The copy must replay the primary's present WAL before it is promoted.
-    pub async fn publish(primary: Psql) -> Result<Self, StageError> {
+    pub async fn publish(primary: Psql, progress: Progress<'_>) -> Result<Self, StageError> {
         remove(&primary).await?;
+        primary.run("postgres", &compare::rights(primary.programs.version)).await?;
         let shared = primary.run("postgres", SHARED).await?;
         // A publication makes updates of a table without a key fail, and such a table may be new.
         StageError::unless(obstacles(&primary).await?)?;
-        let databases = primary.databases().await?;
+        let mut databases = primary.databases().await?;
+        databases.retain(|(_, name)| name != UNFOLLOWED);
         for (oid, name) in &databases {
             let slot = format!(
                 "SELECT pg_create_logical_replication_slot('regent_upgrade_{oid}', 'pgoutput')"
             );
-            primary.run(name, &format!("{PUBLISH}{slot}")).await?;
+            let tell = async {
+                loop {
+                    tokio::time::sleep(Duration::from_secs(2)).await;
+                    let open = primary.run("postgres", OPEN).await.unwrap_or_default();
+                    let open = open.lines().collect::<Vec<_>>().join(", ");
+                    if !open.is_empty() {
+                        progress(format!(
+                            "the slot in database {name} waits for the end of {open}"
+                        ));
+                    }
+                }
+            };
+            let sql = quietly(PUBLISH) + &slot;
+            tokio::select! {
+                made = primary.run(name, &sql) => drop(made?),
+                () = tell => {}
+            }
         }
         Ok(Self { primary, databases, shared })
     }
 
     /// Takes out of the promoted copy what only the primary needs.
     pub async fn unpublish(&self, copy: &Psql) -> Result<(), StageError> {
-        copy.in_each(UNPUBLISH).await.map(drop)
+        copy.in_each(&quietly(UNPUBLISH)).await.map(drop)
     }
 
     /// The count of workers that the copy's server needs.
@@ -171,7 +225,7 @@ impl Follower {
                  ALTER SUBSCRIPTION regent_upgrade ENABLE",
                 postgres_protocol::escape::escape_literal(&to)
             );
-            copy.run(name, &sql).await?;
+            copy.run(name, &quietly(&sql)).await?;
         }
         Ok(())
     }
@@ -198,7 +252,7 @@ impl Follower {
     }
 
     /// Commits a mark in each database, and waits until the copy has all marks.
-    async fn round(&self, copy: &Psql) -> Result<(), StageError> {
+    pub async fn round(&self, copy: &Psql) -> Result<(), StageError> {
         let mark = rand::random::<u64>();
         let each = self.databases.iter().map(async |(_, name)| {
             let insert = format!("INSERT INTO regent_upgrade.event VALUES ('{mark}', true)");
@@ -210,6 +264,16 @@ impl Follower {
             copy.run(name, &wait).await
         });
         try_join_all(each).await.map(drop)
+    }
+
+    /// Uses up transaction numbers on the copy until it has passed the primary. Rollbacks and savepoints take
+    /// numbers that replication never uses, and applications order rows by a stored `xid8`.
+    async fn count_up(&self, copy: &Psql) -> Result<(), StageError> {
+        let now = self.primary.run("postgres", "SELECT pg_current_xact_id()").await?;
+        let sql = format!(
+            "DO $$ BEGIN WHILE pg_current_xact_id() <= '{now}'::xid8 LOOP ROLLBACK; END LOOP; END $$"
+        );
+        copy.run("postgres", &sql).await.map(drop)
     }
 
     /// Returns when the copy is near enough for a short stop.
@@ -230,7 +294,7 @@ impl Follower {
                 }
             };
             tokio::select! {
-                done = self.round(&psql) => done?,
+                done = async { tokio::try_join!(self.round(&psql), self.count_up(&psql)) } => drop(done?),
                 error = looks => return Err(error),
             }
             // Each database costs two processes, whatever the lag.
@@ -256,33 +320,56 @@ impl Follower {
         Ok(())
     }
 
-    /// With the clients shut out: brings the last changes and the sequences over, and ends the replication.
-    /// Returns the position from which on the primary must have no change of a table.
-    pub async fn drain(&self, copy: &Psql) -> Result<Lsn, StageError> {
+    /// With the clients shut out: waits until no transaction writes. Returns the position from which on the
+    /// primary must have no change of a table.
+    pub async fn quiet(&self) -> Result<Lsn, StageError> {
         let sql = format!(
             "SELECT pg_current_wal_insert_lsn(); SELECT ({WRITERS}), count(*) FROM pg_prepared_xacts"
         );
-        let quiet = loop {
+        loop {
             let found = self.primary.run("postgres", &sql).await?;
             match found.split_once('\n').map(|(at, counts)| (at.parse(), counts)) {
-                Some((Ok(at), "0|0")) => break at,
+                Some((Ok(at), "0|0")) => return Ok(at),
                 Some((_, counts)) if counts.ends_with("|0") => tokio::time::sleep(LOOK).await,
                 _ => return Err(refused("a prepared transaction is open")),
             }
-        };
-        tokio::try_join!(self.round(copy), self.is_sound())?;
+        }
+    }
+
+    /// Brings the last changes, the sequences and the transaction counter over, and ends the replication.
+    pub async fn drain(&self, copy: &Psql) -> Result<(), StageError> {
+        tokio::try_join!(self.round(copy), self.is_sound(), self.count_up(copy))?;
         let each = self.databases.iter().map(async |(_, name)| {
-            let values = self.primary.run(name, &format!("{UNPUBLISH}{SEQUENCES}")).await?;
-            let sql = format!(
+            let unsubscribe = quietly(&format!(
                 "ALTER SUBSCRIPTION regent_upgrade DISABLE;
                  ALTER SUBSCRIPTION regent_upgrade SET (slot_name = NONE);
                  DROP SUBSCRIPTION regent_upgrade;
-                 \\o /dev/null\nBEGIN;\n{values}\n{DROP_SCHEMA}COMMIT"
-            );
-            tokio::try_join!(copy.run(name, &sql), self.primary.run(name, DROP_SCHEMA))
+                 {DROP_SCHEMA}"
+            ));
+            copy.run(name, &unsubscribe).await?;
+            let unpublish = quietly(&format!("{UNPUBLISH}{DROP_SCHEMA}"));
+            tokio::try_join!(self.carry_sequences(copy, name), self.primary.run(name, &unpublish))
         });
         try_join_all(each).await?;
-        self.primary.run("postgres", DROP_SLOTS).await?;
-        Ok(quiet)
+        self.primary.run("postgres", DROP_SLOTS).await.map(drop)
+    }
+
+    async fn carry_sequences(&self, copy: &Psql, database: &str) -> Result<(), StageError> {
+        for first in (0..).step_by(SEQUENCE_PAGE) {
+            let sql = format!("{SEQUENCES} OFFSET {first} LIMIT {SEQUENCE_PAGE} \\gexec\n");
+            let values = self.primary.run(database, &sql).await?;
+            if !values.is_empty() {
+                copy.run(database, &format!("\\o /dev/null\nBEGIN;\n{values}\nCOMMIT")).await?;
+            }
+            if values.lines().count() < SEQUENCE_PAGE {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The way to the primary as its superuser.
+    pub fn primary(&self) -> &Psql {
+        &self.primary
     }
 }

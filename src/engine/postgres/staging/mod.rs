@@ -4,6 +4,9 @@
 //! | file | what it has |
 //! |---|---|
 //! | `check`, `build` | the stages of a cutover |
+//! | `restore`, `upgrading` | the builder's steps for each goal |
+//! | `equal` | the proof that an upgraded copy equals the old database |
+//! | `remains` | what no copy has: logical slots, unlogged rows, prepared transactions |
 //! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
 //! | `server`, `sandbox`, `feed` | the copy's server, its limits, and its way to the archive |
 //! | `subscriptions` | the service's own subscriptions |
@@ -11,24 +14,28 @@
 //! | `tally` | what was committed after a position |
 //! | `trial` | the restore of a drill |
 //!
-//! Nothing here may change the instance's own data directory before [`Staging::swap`]. The one exception is
-//! the schema `regent_upgrade` of a logical upgrade.
+//! Nothing here may change the instance's own data directory before [`Staging::swap`]. The exceptions are of
+//! a logical upgrade: the schema `regent_upgrade`, and the rights of the role that compares.
 
 mod build;
 mod capability;
 mod check;
 mod dirs;
+mod equal;
 mod error;
 mod feed;
 mod logical;
 mod place;
 mod recover;
+mod remains;
+mod restore;
 mod sandbox;
 mod server;
 mod subscriptions;
 mod tally;
 mod trial;
 mod upgrade;
+mod upgrading;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -110,6 +117,12 @@ pub struct Staging {
     staged: Option<(Copy, Server)>,
     follower: Option<logical::Follower>,
     tally: Option<tally::Tally>,
+    /// Of a logical upgrade: the catalogs from which the copy began, and the rows that are left for the
+    /// pause.
+    forked: Option<equal::Witness>,
+    busy: Vec<super::compare::Busy>,
+    /// Notes of earlier steps for the report of the stop.
+    notes: Vec<String>,
     extensions: Vec<String>,
     /// The cutover whose swap is still to come.
     coming: Option<CutoverOrder>,
@@ -125,6 +138,9 @@ impl Staging {
             staged: None,
             follower: None,
             tally: None,
+            forked: None,
+            busy: Vec::new(),
+            notes: Vec::new(),
             extensions: Vec::new(),
             coming: None,
         }
@@ -229,7 +245,23 @@ impl Staging {
         tokio::time::timeout(Duration::from_secs(60), self.server()?.until(&has_all))
             .await
             .map_err(late)??;
+        self.renew_files().await?;
         self.stop_server().await
+    }
+
+    /// Gives the copy this host's files again, if they have changed since it was made, as by `ALTER SYSTEM`.
+    async fn renew_files(&self) -> Result<(), StageError> {
+        let Some((Copy { options, programs }, _)) = &self.staged else { return Ok(()) };
+        if !host_files::differ(&self.live.options, options)? {
+            return Ok(());
+        }
+        host_files::lend(&self.live.options, options, programs.owner)?;
+        host_files::carry_over(options, programs, &options.data_dir).await?.map_err(|why| {
+            refused(format!(
+                "PostgreSQL {} refuses this host's new settings: {why}",
+                programs.version
+            ))
+        })
     }
 
     async fn stop_server(&mut self) -> Result<(), StageError> {
@@ -284,6 +316,7 @@ impl Staging {
     /// When a file cannot be removed.
     pub async fn tidy(&mut self) -> Result<(), StageError> {
         (self.follower, self.tally, self.extensions, self.coming) = (None, None, Vec::new(), None);
+        (self.forked, self.busy, self.notes) = (None, Vec::new(), Vec::new());
         self.discard().await?;
         self.admit(None).await
     }

@@ -29,6 +29,18 @@ use crate::postgres::wal::timeline_history;
 const TELL: Duration = Duration::from_millis(250);
 const QUESTION: Duration = Duration::from_secs(60);
 
+/// The WAL that a copy keeps of its replay, for a look at the transactions that were open at its end.
+const KEPT_WAL: &str = "256MB";
+
+/// Where a replay ends.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Target {
+    /// The last moment whose commits are replayed; `None`: the end of the WAL.
+    pub to: Option<WallMs>,
+    /// An earlier record before which it stops instead.
+    pub before: Option<Lsn>,
+}
+
 impl Copy {
     /// Has the backup program write a backup, and closes the copy.
     pub(super) async fn restore(
@@ -75,7 +87,7 @@ impl Copy {
     pub(super) async fn recover_archived(
         &self,
         (archive, route, recent): (&Archive, &Route, Option<PathBuf>),
-        (to, least): (Option<WallMs>, u32),
+        (target, least): (Target, u32),
         reach: Reach,
         progress: Progress<'_>,
     ) -> Result<(Server, (Lsn, Lsn)), StageError> {
@@ -84,11 +96,11 @@ impl Copy {
             ((feed.command(), route.line.timeline), least.max(route.newest_timeline + 1));
         let tell = |server: &Server| progress(replayed(server, route, begun));
         let done = tokio::select! {
-            done = self.recover(from, (to, timeline), reach, tell) => done,
+            done = self.recover(from, (target, timeline), reach, tell) => done,
             error = feed.serve() => Err(error),
         };
         let done = done.map_err(|error| feed.failure().unwrap_or(error))?;
-        if to.is_none() {
+        if target.to.is_none() {
             feed.is_exhausted()?;
         }
         Ok(done)
@@ -99,7 +111,7 @@ impl Copy {
     pub(super) async fn recover(
         &self,
         (command, line): (String, u32),
-        (to, timeline): (Option<WallMs>, u32),
+        (Target { to, before }, timeline): (Target, u32),
         reach: Reach,
         tell: impl Fn(&Server),
     ) -> Result<(Server, (Lsn, Lsn)), StageError> {
@@ -109,9 +121,17 @@ impl Copy {
         let redo = pg_control::read(dir, &self.programs).await?.redo;
         timeline_history::reserve(dir, line, timeline, owner)?;
         let mut settings = replay_settings(command, line);
-        settings.extend(
-            to.map(|to| ("recovery_target_time", utc(to).replace('T', " ").replace('Z', "+00"))),
-        );
+        match (before, to) {
+            (Some(before), _) => settings.extend([
+                ("recovery_target_lsn", before.to_string()),
+                ("recovery_target_inclusive", "off".to_owned()),
+            ]),
+            (None, Some(to)) => settings.extend([
+                ("recovery_target_time", utc(to).replace('T', " ").replace('Z', "+00")),
+                ("wal_keep_size", KEPT_WAL.to_owned()),
+            ]),
+            (None, None) => {}
+        }
         // The new timeline's files wait for the archiver of the instance's own server.
         settings.extend([("archive_mode", "on".to_owned()), ("archive_command", String::new())]);
         let mut server = Server::start(&self.options, &self.programs, reach, settings).await?;

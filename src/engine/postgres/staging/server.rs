@@ -5,7 +5,7 @@
 //! starts no worker of the application, and runs in a [`Sandbox`].
 
 use std::collections::BTreeMap;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -59,20 +59,44 @@ pub(super) struct Server {
 }
 
 impl Psql {
-    /// Runs a script, and returns what it prints. No commit waits for a standby.
-    pub async fn run(&self, database: &str, sql: &str) -> Result<String, StageError> {
+    /// No commit waits for a standby, and no ordinary event trigger of the application fires.
+    fn words(&self, database: &str) -> (Vec<OsString>, [(&'static str, OsString); 3]) {
         let port = self.port.to_string();
-        let args =
-            ["-XqAtw", "-v", "ON_ERROR_STOP=1", "-f", "-", "-p", &port, "-U", &self.user, "-h"];
-        let mut args = args.map(OsStr::new).to_vec();
-        args.push(self.socket_dir.as_os_str());
+        let args = ["-XqAtw", "-v", "ON_ERROR_STOP=1", "-p", &port, "-U", &self.user, "-h"];
+        let mut args = args.map(OsString::from).to_vec();
+        args.push(self.socket_dir.clone().into());
+        let version = self.programs.version;
         let plain = format!(
             "{} -c synchronous_commit=local -c statement_timeout=0 -c default_transaction_read_only=off \
-             -c client_min_messages=error",
-            link::settings(self.programs.version)
+             -c client_min_messages=error -c session_replication_role=replica {}",
+            link::settings(version),
+            if version >= 17 { "-c event_triggers=off" } else { "" }
         );
         let env = [("PGOPTIONS", &*plain), ("PGDATABASE", database), ("PGCLIENTENCODING", "UTF8")];
-        let env = env.map(|(key, value)| (key, OsStr::new(value)));
+        (args, env.map(|(key, value)| (key, value.into())))
+    }
+
+    /// Passes each line that a query prints to `line`. The answer may be of any length.
+    pub async fn lines(
+        &self,
+        database: &str,
+        query: &str,
+        line: impl FnMut(&str),
+    ) -> Result<(), StageError> {
+        let (args, env) = self.words(database);
+        let args: Vec<_> =
+            args.iter().map(OsString::as_os_str).chain(["-c", query].map(OsStr::new)).collect();
+        let env: Vec<_> = env.iter().map(|(key, value)| (*key, value.as_os_str())).collect();
+        let ended = self.programs.run_lines("psql", &args, &env, STATEMENT, line).await?;
+        if ended.ok { Ok(()) } else { Err(ended.failure("psql").into()) }
+    }
+
+    /// Runs a script, and returns what it prints.
+    pub async fn run(&self, database: &str, sql: &str) -> Result<String, StageError> {
+        let (args, env) = self.words(database);
+        let args: Vec<_> =
+            args.iter().map(OsString::as_os_str).chain(["-f", "-"].map(OsStr::new)).collect();
+        let env: Vec<_> = env.iter().map(|(key, value)| (*key, value.as_os_str())).collect();
         let ended = self.programs.run("psql", &args, &env, sql, STATEMENT).await?;
         if !ended.ok {
             return Err(ended.failure("psql").into());
@@ -85,9 +109,12 @@ impl Psql {
         Ok(ended.out.trim_end_matches('\n').to_owned())
     }
 
-    /// The databases that take connections, with their numbers.
+    /// The databases that take connections, with their numbers. An unfinished `DROP DATABASE` leaves the
+    /// limit
+    /// -2.
     pub async fn databases(&self) -> Result<Vec<(u32, String)>, StageError> {
-        let sql = "SELECT oid, datname FROM pg_database WHERE datallowconn ORDER BY oid";
+        let sql = "SELECT oid, datname FROM pg_database WHERE datallowconn AND datconnlimit <> -2 ORDER \
+          BY oid";
         let one = |line: &str| {
             let (oid, name) = line.split_once('|')?;
             Some((oid.parse().ok()?, name.to_owned()))
@@ -144,6 +171,7 @@ impl Home {
             .map(|(key, value)| (key, value.to_owned())),
         );
         all.extend((version >= 15).then(|| ("archive_library", String::new())));
+        all.extend((version >= 17).then(|| ("event_triggers", "off".to_owned())));
         all.extend((version < 15).then(|| ("stats_temp_directory", "pg_stat_tmp".to_owned())));
         // The host's files may name the instance's own directory.
         all.insert("data_directory", dir.display().to_string());

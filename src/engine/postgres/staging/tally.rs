@@ -3,7 +3,7 @@
 //! A restore lists them as its loss. A logical upgrade proves with them that nothing was written after its
 //! last mark. `pg_waldump` reads the records; values of rows are not in the list.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fmt::Write as _;
 use std::io::Write as _;
@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use regent_core::role::Lsn;
 
+use super::place::Copy;
 use super::server::Psql;
 use crate::capability::StageError;
 use crate::error::DiskError;
@@ -37,7 +38,7 @@ const NAMES: &str = "SELECT (SELECT oid FROM pg_database WHERE datname = current
       WHEN n.nspname = 'pg_catalog' AND c.relname NOT LIKE 'pg\\_largeobject%' THEN 'system catalogs'
       ELSE format('%I.%I.%I', current_database(), n.nspname, c.relname) END
   FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-  WHERE c.relkind IN ('r', 'm', 't') AND c.relpersistence = 'p'";
+  WHERE c.relkind IN ('r', 'm', 't', 'S') AND c.relpersistence = 'p'";
 
 /// Rows that were inserted, updated and deleted, by table.
 type Changes = BTreeMap<String, [u64; 3]>;
@@ -54,6 +55,14 @@ pub(super) struct Tally {
     /// A transaction that counts began earlier, so some of its rows are not counted.
     is_partial: bool,
     names: HashMap<(u32, u32), String>,
+    databases: HashMap<u32, String>,
+    /// The open transactions that have made a file. Such a one replaces the files that it removes.
+    makers: HashSet<u32>,
+    /// The open transactions that drop a database.
+    droppers: HashMap<u32, String>,
+    /// The objects that were truncated or dropped, each with the time.
+    removed: Vec<String>,
+    removed_count: usize,
     open: HashMap<u32, Changes>,
     tables: Changes,
     count: u64,
@@ -83,13 +92,16 @@ fn text(table: &str, [inserted, updated, deleted]: [u64; 3]) -> String {
 impl Tally {
     /// With the names that the server at `psql` has.
     pub async fn new(psql: &Psql, list: Option<PathBuf>) -> Result<Self, StageError> {
-        let one = |(_, line): (String, String)| {
+        let one = |line: &str| {
             let mut parts = line.splitn(3, '|');
             let key = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
             Some((key, parts.next()?.to_owned()))
         };
-        let names = psql.in_each(NAMES).await?.into_iter().filter_map(one).collect();
-        Ok(Self { names, list, ..Self::default() })
+        let (databases, mut names) = (psql.databases().await?, HashMap::new());
+        for (_, database) in &databases {
+            psql.lines(database, NAMES, |line| names.extend(one(line))).await?;
+        }
+        Ok(Self { names, databases: databases.into_iter().collect(), list, ..Self::default() })
     }
 
     /// Forgets what lies before `from`.
@@ -113,7 +125,8 @@ impl Tally {
             let next = Lsn(earlier - earlier % live.segment_bytes).max(floor);
             let (names, list) = (std::mem::take(&mut self.names), self.list.take());
             list.as_deref().map(durable::remove).transpose()?;
-            *self = Self { next, from: fork, names, list, ..Self::default() };
+            let databases = std::mem::take(&mut self.databases);
+            *self = Self { next, from: fork, names, databases, list, ..Self::default() };
             self.read(options, programs).await?;
             if next == floor || !self.is_partial {
                 return Ok(());
@@ -140,6 +153,15 @@ impl Tally {
                     self.first_whole.or(after(&what.replace(':', ""), "nextXid")?.parse().ok());
                 return None;
             }
+            ("Storage", "CREATE") => {
+                self.makers.insert(xid);
+                return None;
+            }
+            ("Database", "DROP") => {
+                let oid: u32 = what.rsplit('/').next()?.trim().parse().ok()?;
+                self.droppers.insert(xid, self.databases.get(&oid)?.clone());
+                return None;
+            }
             ("Transaction", "COMMIT" | "ABORT") => return self.end(xid, what),
             ("Transaction", "COMMIT_PREPARED" | "ABORT_PREPARED") => {
                 return self.end(after(what, kind)?.trim_end_matches(':').parse().ok()?, what);
@@ -162,10 +184,12 @@ impl Tally {
     fn end(&mut self, xid: u32, what: &str) -> Option<()> {
         let inner = what.split_once("subxacts:").and_then(|(_, rest)| rest.split(';').next());
         let inner = inner.unwrap_or_default().split_whitespace().filter_map(|it| it.parse().ok());
-        let mut changes = Changes::new();
+        let (mut changes, mut has_made) = (Changes::new(), false);
         for xid in inner.chain([xid]) {
             add(&mut changes, self.open.remove(&xid).unwrap_or_default());
+            has_made |= self.makers.remove(&xid);
         }
+        let database = self.droppers.remove(&xid);
         if what.starts_with("ABORT") || self.next <= self.from {
             return None;
         }
@@ -176,7 +200,14 @@ impl Tally {
         }
         let words: Vec<_> = what.split(" UTC").next()?.rsplit(' ').take(2).collect();
         let time = format!("{}T{}Z", words.get(1)?, words[0]);
-        let all: Vec<_> = changes.iter().map(|(table, counts)| text(table, *counts)).collect();
+        let how = if has_made { "truncated or replaced" } else { "dropped" };
+        let tables = self.removed_by(what).map(|table| format!("{table}: {how}"));
+        let mut all: Vec<_> =
+            tables.chain(database.map(|name| format!("database {name}: dropped"))).collect();
+        self.removed_count += all.len();
+        let room = MAX_TABLES.saturating_sub(self.removed.len());
+        self.removed.extend(all.iter().take(room).map(|it| format!("{it} at {time}")));
+        all.extend(changes.iter().map(|(table, counts)| text(table, *counts)));
         if self.list.is_some() {
             let _ = writeln!(self.lines, "{time} transaction {xid}: {}", all.join("; "));
         }
@@ -185,6 +216,22 @@ impl Tally {
         self.count += 1;
         add(&mut self.tables, changes);
         Some(())
+    }
+
+    /// The tables and sequences whose files a commit record removes.
+    fn removed_by(&self, commit: &str) -> impl Iterator<Item = &String> {
+        let files = commit.split_once("; rels:").and_then(|(_, rest)| rest.split(';').next());
+        let name = |path: &str| {
+            let mut parts = path.rsplit('/').map(str::parse::<u32>);
+            let (file, database) = (parts.next()?.ok()?, parts.next()?.ok()?);
+            self.names.get(&(database, file)).filter(|name| !["", CATALOG].contains(&name.as_str()))
+        };
+        files
+            .unwrap_or_default()
+            .split_whitespace()
+            .filter_map(name)
+            .collect::<Vec<_>>()
+            .into_iter()
     }
 
     /// Reads on to the end of the instance's WAL. What the instance has removed comes from the archive.
@@ -245,6 +292,9 @@ impl Tally {
             None if self.is_whole => "no transaction".to_owned(),
             None => "not known".to_owned(),
         }];
+        lines.extend(self.removed.iter().cloned());
+        let more = self.removed_count - self.removed.len();
+        lines.extend((more > 0).then(|| format!("{more} more objects were truncated or dropped")));
         let mut tables: Vec<_> = self.tables.iter().collect();
         tables.sort_by_key(|(_, counts)| std::cmp::Reverse(counts.iter().sum::<u64>()));
         lines.extend(tables.iter().take(MAX_TABLES).map(|(table, counts)| text(table, **counts)));
@@ -258,6 +308,41 @@ impl Tally {
         lines.extend((!self.is_whole).then(|| format!("more: the WAL after {end} cannot be read")));
         lines.into_iter().map(|line| format!("{title}: {line}")).collect()
     }
+}
+
+/// The first record of a `DROP DATABASE` in the WAL that a restored copy has kept, between two positions. It
+/// marks the row of `pg_database` in place, and may do so before its transaction has a number.
+pub(super) async fn begin_of_drop(
+    copy: &Copy,
+    xid: &str,
+    (from, to): (Lsn, Lsn),
+) -> Result<Option<Lsn>, StageError> {
+    let Copy { options, programs } = copy;
+    let Some(own) = Live::read(options, programs).await? else { return Ok(None) };
+    let (dir, size) = (options.state_dir.join("dump"), own.segment_bytes);
+    layout::remove_tree(&dir)?;
+    durable::make_dir(&dir, programs.owner)?;
+    let (options, mut start) = (Options { archive: None, ..options.clone() }, to);
+    for number in (from.0 / size..=to.0 / size).rev() {
+        if !bring(&options, programs, &own, number, &dir).await {
+            break;
+        }
+        start = Lsn(number * size).max(from);
+    }
+    let (start, mut mark, mut first) = (start.to_string(), None, None);
+    let args = ["-t", "1", "-s", &start, "-p"].map(OsStr::new);
+    let args = [&args[..], &[dir.as_os_str()]].concat();
+    let take = |line: &str| {
+        if line.contains("desc: INPLACE") && line.contains("rel 1664/0/") {
+            mark = after(line, "lsn:").and_then(|at| at.parse::<Lsn>().ok());
+        }
+        if after(line, "tx:") == Some(xid) {
+            first = first.or(mark);
+        }
+    };
+    programs.run_lines("pg_waldump", &args, &[], DUMP, take).await?;
+    layout::remove_tree(&dir)?;
+    Ok(first.filter(|first| *first < to))
 }
 
 /// Puts a segment into `dir` under the first timeline's name, so that one run of `pg_waldump` reads across
@@ -287,7 +372,8 @@ mod tests {
     #[test]
     fn only_committed_changes_count_in_the_words_of_old_and_new_versions() {
         let names = [((5, 100), "shop.public.t".to_owned()), ((5, 200), String::new())].into();
-        let mut tally = Tally { names, is_whole: true, ..Tally::default() };
+        let databases = [(5, "shop".to_owned())].into();
+        let mut tally = Tally { names, databases, is_whole: true, ..Tally::default() };
         let records = [
             ("Standby", 0, "RUNNING_XACTS nextXid 6 latestCompletedXid 5 oldestRunningXid 6"),
             ("Heap", 7, "DELETE off 1 flags 0x00 KEYS_UPDATED , blkref #0: rel 1663/5/100 blk 0"),
@@ -295,22 +381,28 @@ mod tests {
             ("Heap2", 8, "MULTI_INSERT ntuples: 2, flags: 0x02, blkref #0: rel 1663/5/100 blk 1"),
             ("Heap", 9, "INSERT off: 1, flags: 0x00, blkref #0: rel 1663/5/100 blk 2"),
             ("Heap", 6, "HOT_UPDATE off 1 xmax 6, blkref #0: rel 1663/5/200 blk 0"),
+            ("Storage", 8, "CREATE base/5/300"),
+            ("Database", 7, "DROP dir 1663/5"),
             ("Transaction", 6, "COMMIT 2027-01-01 10:00:00.1 UTC"),
             ("Transaction", 9, "ABORT 2027-01-01 10:00:00.2 UTC"),
             (
                 "Transaction",
                 7,
-                "COMMIT 2027-01-01 10:00:00.3 UTC; subxacts: 8; inval msgs: catcache 9",
+                "COMMIT 2027-01-01 10:00:00.3 UTC; rels: base/5/100 base/5/200; subxacts: 8; inval \
+                  msgs: catcache 9",
             ),
         ];
         for (at, (manager, xid, what)) in records.into_iter().enumerate() {
             tally.take(&format!(
-                "rmgr: {manager}  len (rec/tot): 54/ 54, tx:  {xid}, lsn: 0/0100{at}0, prev 0/1, desc: {what}"
+                "rmgr: {manager}  len (rec/tot): 54/ 54, tx:  {xid}, lsn: 0/0100{at:X}0, prev 0/1, \
+                  desc: {what}"
             ));
         }
         let time = "2027-01-01T10:00:00.3Z";
         let wanted = [
             format!("lost: 1 transactions, from {time} to {time}"),
+            format!("lost: shop.public.t: truncated or replaced at {time}"),
+            format!("lost: database shop: dropped at {time}"),
             "lost: shop.public.t: 6 inserted, 0 updated, 1 deleted".to_owned(),
         ];
         assert_eq!(tally.summary("lost"), wanted);

@@ -10,6 +10,7 @@ use regent_core::time::WallMs;
 use super::dirs;
 use super::error::refused;
 use super::place::Copy;
+use super::recover::Target;
 use super::sandbox::{Kernel, Reach};
 use crate::capability::{Progress, StageError};
 use crate::postgres::basebackup::{self, layout};
@@ -81,7 +82,8 @@ impl Recipe {
         let copy = Copy { programs: options.programs(route.backup.version)?, options };
         copy.restore(&self.archive, &route, progress).await?;
         let wal = (&self.archive, &route, None);
-        let (server, _) = copy.recover_archived(wal, (None, 0), Reach::Nothing, progress).await?;
+        let (server, _) =
+            copy.recover_archived(wal, (Target::default(), 0), Reach::Nothing, progress).await?;
         let sql = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
         let newest =
             server.psql.run("postgres", sql).await?.parse().map_or(route.backup.ended, WallMs);

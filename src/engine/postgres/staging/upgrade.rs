@@ -162,13 +162,31 @@ async fn run(
 }
 
 /// Gathers statistics, which `pg_upgrade` carries over only from version 18 on. `is_quick`: clients wait.
-pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<(), StageError> {
-    let sql = match is_quick {
-        true if psql.programs.version >= 18 => return Ok(()),
-        true => "SET default_statistics_target = 10; ANALYZE",
-        false => "ANALYZE",
+///
+/// A table without statistics is no reason to give an upgrade up, so the failures are returned as notes. The
+/// usual cause is an index on a function that names another one without its schema.
+pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, StageError> {
+    let target = match is_quick {
+        true if psql.programs.version >= 18 => return Ok(Vec::new()),
+        true => "SET default_statistics_target = 10;",
+        false => "",
     };
-    psql.in_each(sql).await.map(drop)
+    let sql = format!(
+        "{target} DO $$ DECLARE it regclass; failed text[] := '{{}}'; BEGIN
+           FOR it IN SELECT oid FROM pg_class WHERE relkind IN ('r', 'm', 'p') AND relpersistence <> 't'
+               AND NOT relispartition LOOP
+             BEGIN
+               EXECUTE 'ANALYZE ' || it;
+             EXCEPTION WHEN OTHERS THEN failed := failed || format('%s has no statistics: %s', it, SQLERRM);
+             END;
+             COMMIT;
+           END LOOP;
+           PERFORM set_config('regent.failed', array_to_string(failed[:{MAX_LINES}], E'\\n'), false);
+         END $$;
+         SELECT current_setting('regent.failed')"
+    );
+    let failed = psql.in_each(&sql).await?.into_iter();
+    Ok(failed.map(|(database, it)| format!("in database {database}, {it}")).collect())
 }
 
 /// The extensions of all databases.

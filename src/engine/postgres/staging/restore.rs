@@ -1,0 +1,141 @@
+//! The builder's steps of a restore.
+
+use regent_core::cutover::CutoverOrder;
+use regent_core::role::Lsn;
+use regent_core::time::WallMs;
+
+use super::error::refused;
+use super::place::Copy;
+use super::recover::{self, Target};
+use super::sandbox::Reach;
+use super::server::Server;
+use super::tally::{self, Tally};
+use super::{Staging, remains, subscriptions};
+use crate::capability::{Progress, StageError};
+use crate::orders::Source;
+use crate::postgres::archive::owner;
+use crate::postgres::pgdata::pg_control;
+use crate::postgres::wal::pg_wal;
+
+/// `DROP DATABASE` marks the database and removes its files before it commits. `xmax` is that transaction.
+const HALF_DROPPED: &str = "SELECT xmax, datname FROM pg_database WHERE datconnlimit = -2";
+
+/// A copy that has replayed to its target.
+struct Replayed {
+    copy: Copy,
+    server: Server,
+    /// Where its replay has begun and ended.
+    redo: Lsn,
+    fork: Lsn,
+    /// From where on the instance's own commits are given up; `None`: its data is of another system.
+    lost_from: Option<Lsn>,
+}
+
+impl Staging {
+    pub(super) async fn restore(
+        &mut self,
+        order: &CutoverOrder,
+        (of, delayed): (&str, Option<&Source>),
+        to: Option<WallMs>,
+        progress: Progress<'_>,
+    ) -> Result<Vec<String>, StageError> {
+        let mut done =
+            self.replay(order, (of, delayed), Target { to, before: None }, progress).await?;
+        let mut notes = Vec::new();
+        if let Some((before, database)) = half_dropped(&done).await?.filter(|_| to.is_some()) {
+            progress(format!(
+                "begins again, because the moment lies within DROP DATABASE {database}"
+            ));
+            drop(done);
+            self.discard().await?;
+            done = self
+                .replay(order, (of, delayed), Target { to, before: Some(before) }, progress)
+                .await?;
+            let invalid = done.server.psql.run("postgres", HALF_DROPPED).await?;
+            if invalid.lines().any(|line| line.split_once('|').is_some_and(|it| it.1 == database)) {
+                let why =
+                    format!("database {database} is half dropped then: choose an earlier moment");
+                return Err(refused(why));
+            }
+            notes.push(format!(
+                "the moment lies within DROP DATABASE {database}, so the restore ends before it"
+            ));
+        }
+        let (options, Replayed { copy, server, redo, fork, lost_from }) =
+            (self.live.options.clone(), done);
+        let sql = "SELECT to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', \
+                   'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')";
+        let last = server.psql.run("postgres", sql).await?;
+        notes.push(format!("the last restored commit is of {last}, at {fork}"));
+        self.own(&server).await?;
+        // The service's archive stays its own, whichever system the restored data is of.
+        let known = self.live.archived_systems().await.unwrap_or_default();
+        if let Some(own) = options.archive.as_ref().filter(|_| !known.is_empty()) {
+            server.psql.run("postgres", &owner::record(&own.service, &known)).await?;
+        }
+        let is_other = options.archive.as_ref().is_some_and(|own| own.service != of);
+        notes.extend(subscriptions::restored(&server.psql, !is_other).await?);
+        notes.extend(remains::prepared_again(&server.psql).await?);
+        if let Some(from) = lost_from {
+            progress("lists the later commits".to_owned());
+            let list = options.state_dir.join(format!("after-{}.txt", order.id));
+            let mut tally = Tally::new(&server.psql, Some(list.clone())).await?;
+            tally.read_after((redo.min(from), from), &options, self.live.programs()).await?;
+            notes.extend(tally.summary("after the moment, so far"));
+            notes.push(format!("{} lists each transaction in {}", self.me, list.display()));
+            self.tally = Some(tally);
+        } else if pg_control::data_version(&options.data_dir)?.is_some() {
+            notes.push("the present data is of another system: all of it is put aside".to_owned());
+        }
+        self.staged = Some((copy, server));
+        Ok(notes)
+    }
+
+    async fn replay(
+        &self,
+        order: &CutoverOrder,
+        (of, delayed): (&str, Option<&Source>),
+        target: Target,
+        progress: Progress<'_>,
+    ) -> Result<Replayed, StageError> {
+        let (options, reach) = (&self.live.options, Reach::Port(self.free_port()));
+        if let Some(source) = delayed {
+            let copy = self.copy_of(order, self.live.programs().version)?;
+            copy.clone_from(source, progress).await?;
+            let wal = copy.options.state_dir.join("wal");
+            let own = options.data_dir.join("pg_wal");
+            let line =
+                pg_wal::newest_timeline(&options.data_dir, copy.take_wal(source, &wal).await?)?;
+            // A standby that has not streamed since a failover lacks the newest WAL. Its slot keeps that
+            // here.
+            let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
+            let (from, to) = ((command, line), (target, order.timeline.max(line + 1)));
+            let (server, (redo, fork)) =
+                copy.recover(from, to, reach, |_| progress("replays WAL".to_owned())).await?;
+            return Ok(Replayed { copy, server, redo, fork, lost_from: Some(fork) });
+        }
+        let archive = self.archive(of)?;
+        let (route, _, own) = self.route(&archive, (target.to, order.history)).await?;
+        let copy = self.copy_of(order, route.backup.version)?;
+        copy.restore(&archive, &route, progress).await?;
+        let wal = (&archive, &route, own.as_ref().map(|_| options.data_dir.join("pg_wal")));
+        let (server, (redo, fork)) =
+            copy.recover_archived(wal, (target, order.timeline), reach, progress).await?;
+        // On another history, all that the instance has beyond the common part is given up.
+        let lost_from = own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork));
+        Ok(Replayed { copy, server, redo, fork, lost_from })
+    }
+}
+
+/// The first record of a `DROP DATABASE` that the replay has stopped within, and that database. A drop that
+/// was interrupted long before the moment has no record in the copy's WAL, and its database stays invalid.
+async fn half_dropped(done: &Replayed) -> Result<Option<(Lsn, String)>, StageError> {
+    let mut all = Vec::new();
+    for line in done.server.psql.run("postgres", HALF_DROPPED).await?.lines() {
+        let (xid, name) =
+            line.split_once('|').ok_or_else(|| refused("pg_database cannot be read"))?;
+        let first = tally::begin_of_drop(&done.copy, xid, (done.redo, done.fork)).await?;
+        all.extend(first.map(|first| (first, name.to_owned())));
+    }
+    Ok(all.into_iter().min())
+}
