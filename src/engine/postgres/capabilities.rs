@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use regent_core::spec::Check;
 
-use crate::capability::{Archiver, Probes, Rebuilds, Served, Settings, Slots};
+use crate::capability::{ArchiveSurvey, Archiver, Probes, Rebuilds, Served, Settings, Slots};
 use crate::checks::{Health, Pending, Replay, Review};
 use crate::engine::{ServerProcess, Turn};
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
@@ -235,6 +235,22 @@ impl Rebuilds for Postgres {
 impl Archiver for Postgres {
     async fn prepare_archive(&self) -> Result<usize, DiskError> {
         Postgres::prepare_archive(self).await
+    }
+
+    async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError> {
+        Postgres::survey_archive(self).await
+    }
+
+    async fn back_up(&self) -> Result<(), DiskError> {
+        Postgres::back_up(self).await
+    }
+
+    async fn last_backup(&self) -> String {
+        Postgres::last_backup(self).await
+    }
+
+    async fn archive_leftovers(&self, present: &HistoryFile) -> Result<usize, DiskError> {
+        Postgres::archive_leftovers(self, present).await
     }
 
     async fn archive_trouble(&self) -> Result<Option<String>, SqlError> {

@@ -13,16 +13,18 @@
 //! | `wal` | records, timelines, checkpoints and the `restore_command` |
 //! | `pgdata`, `basebackup` | a directory without a server: `initdb`, start, `pg_rewind`, adoption; clones |
 //! | `archive`, `staging` | the site's backup program; the copy of a restore or an upgrade |
+//! | `compare` | the comparison of a server with its copies |
 //! | `site`, `partitions` | one site of a pair, and the check of its schema |
 //!
 //! Three roles, none a superuser: one observes, promotes and writes Regent's own two tables, one
-//! streams, one reads files for a rewind.
+//! streams, one reads files for a rewind and rows for a comparison.
 
 mod archive;
 mod auth;
 mod basebackup;
 mod capabilities;
 mod clients;
+mod compare;
 mod config;
 mod connection;
 mod engine;

@@ -9,8 +9,11 @@ pub(crate) const AGENT: &str = "regent_agent";
 /// The role with which instances stream from each other.
 pub const REPLICATION: &str = "regent_replication";
 
-/// The role that reads files for `pg_rewind`.
+/// The role that reads files for `pg_rewind`, and rows for a comparison.
 pub(crate) const REWIND: &str = "regent_rewind";
+
+/// The `application_name` of a verification. Its sessions end with those of clients.
+pub(crate) const VERIFY: &str = "regent verify";
 
 /// Regent's own settings, in the data directory.
 pub(crate) const FILE: &str = "regent.conf";

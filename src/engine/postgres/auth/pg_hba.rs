@@ -7,7 +7,7 @@
 
 use crate::error::DiskError;
 use crate::facts::Override;
-use crate::postgres::names::{IN_USE, STRANGER};
+use crate::postgres::names::{IN_USE, REWIND, STRANGER};
 use crate::postgres::options::{Options, Purpose, Rules};
 use crate::postgres::pgdata::durable::{self, Owner};
 
@@ -92,6 +92,9 @@ pub(crate) fn admit(
     if let Some(user) = user.filter(|_| purpose == Purpose::Repair) {
         rule += &format!("host all {} 127.0.0.1/32 scram-sha-256{mark}\n", name(user));
     }
+    if user.is_some() && purpose == Purpose::Upgrade {
+        rule += &format!("host all {REWIND} 127.0.0.1/32 scram-sha-256{mark}\n");
+    }
     options.shared.admitted.lock().insert(purpose, rule.clone());
     let mut has_changed = false;
     for (file, first) in [("pg_ident.conf", map), (IN_USE, rule)] {
@@ -120,6 +123,12 @@ fn name(text: &str) -> String {
 
 fn open_text(options: &Options, rules: &Rules, refused: &[Override]) -> String {
     let mut text = closed_text(options, rules);
+    // A verification reads each database. The closed list stays as earlier releases wrote it.
+    let host = if options.tls.is_some() { "hostssl" } else { "host" };
+    text += &format!("host all {REWIND} 127.0.0.1/32 scram-sha-256\n");
+    for peer in &rules.peers {
+        text += &format!("{host} all {REWIND} {peer} scram-sha-256\n");
+    }
     // A client's line may be as wide as "all": it is not for Regent's roles.
     let ours = format!(
         "{},{},{}",

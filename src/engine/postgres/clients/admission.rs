@@ -21,10 +21,11 @@ use crate::postgres::config::managed;
 use crate::postgres::connection::link::{self, Link, get, pause};
 use crate::postgres::instance::Postgres;
 
-/// Sessions that are not Regent's.
+/// Sessions that are not Regent's, and those of a verification: a reader can hold up the replay of a standby.
 const CLIENTS: &str = "FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
   WHERE a.backend_type = 'client backend'
-    AND coalesce(a.usename, '') NOT IN ('regent_agent', 'regent_replication', 'regent_rewind')";
+    AND (a.application_name = 'regent verify'
+      OR coalesce(a.usename, '') NOT IN ('regent_agent', 'regent_replication', 'regent_rewind'))";
 /// A session of a superuser is not this role's to end; the process is ended through the fencer.
 const END: &str = "SELECT a.pid, coalesce(r.rolsuper, true) AS by_signal,
   CASE WHEN coalesce(r.rolsuper, true) THEN false ELSE pg_terminate_backend(a.pid) END AS told";

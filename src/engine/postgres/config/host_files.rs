@@ -160,6 +160,13 @@ pub(crate) fn lend(live: &Options, staged: &Options, owner: Owner) -> Result<(),
     files.into_iter().try_for_each(|file| copy(&from.join(&file), &to.join(file), owner))
 }
 
+/// Whether one of the host's files has changed since it was lent to the staged copy.
+pub(crate) fn differ(live: &Options, staged: &Options) -> Result<bool, DiskError> {
+    let (dir, lent) = (&live.data_dir, staged.state_dir.join(DIR));
+    let differs = |file: &PathBuf| fs::read(dir.join(file)).ok() != fs::read(lent.join(file)).ok();
+    Ok(dir.join(CONFIG).is_file() && list(dir)?.iter().any(differs))
+}
+
 /// Puts the host's files into a new cluster of another version. The inner error says why that version
 /// refuses them.
 pub(crate) async fn carry_over(

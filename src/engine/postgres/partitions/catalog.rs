@@ -2,7 +2,7 @@
 //!
 //! Names are quoted by the server and ready for a statement, unless their field says otherwise.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Row};
@@ -23,6 +23,8 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
 const SERVER: &str = "SELECT quote_ident($1) AS col, current_setting('wal_level') AS wal_level,
   current_setting('server_version_num')::int / 10000 AS version,
   EXISTS (SELECT FROM pg_largeobject_metadata) AS has_large_objects,
+  EXISTS (SELECT FROM pg_proc WHERE (pronamespace, proname) = (to_regnamespace('regent'), 'remainder'))
+    AS is_site,
   (SELECT min(oid::regproc::text) FROM pg_proc p WHERE $1 = ANY (proargnames) AND NOT EXISTS
     (SELECT FROM pg_depend WHERE (classid, objid) = (p.tableoid, p.oid) AND deptype = 'e')
     AND pronamespace <> 'pg_catalog'::regnamespace) AS namesake,
@@ -40,6 +42,10 @@ const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind I
   SELECT c.oid::regclass::text AS name, relname::text AS bare,
   quote_ident(nspname) AS schema, relkind = 'p' AS has_leaves,
   c.oid IN (SELECT oid FROM nameless) AS lacks_identity,
+  relreplident = 'f' AS has_full_identity,
+  (SELECT min(quote_ident(attname)) FROM pg_attribute WHERE attrelid = c.oid AND attgenerated <> ''
+    AND NOT attisdropped AND EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND attnum = ANY (indkey)
+      AND (indisprimary OR indisreplident))) AS generated_key,
   relrowsecurity AND relforcerowsecurity
     AND relowner NOT IN (SELECT oid FROM pg_roles WHERE rolbypassrls OR rolsuper) AS forces_policies,
   c.oid IN (SELECT coalesce(pg_partition_root(oid), oid) FROM published) AS is_published,
@@ -56,6 +62,11 @@ const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind I
 
 const COLUMNS: &str = r"SELECT attrelid::regclass::text AS of, quote_ident(attname) AS name,
   format_type(atttypid, NULL) AS type_name, attnotnull AS not_null, e.text = '1' AS defaults_to_one,
+  attgenerated <> '' AS is_computed,
+  NOT EXISTS (SELECT FROM pg_type t, pg_opclass WHERE t.oid = atttypid AND opcdefault AND (typtype <> 'b'
+    OR opcintype IN (t.oid, typelem) OR opcintype IN (SELECT casttarget FROM pg_cast
+      WHERE castsource IN (t.oid, typelem) AND (castmethod, castcontext) = ('b', 'i')))
+    AND opcmethod IN (403, 405)) AS lacks_equality,
   attgenerated <> '' OR attidentity <> '' AS is_generated,
   e.text ~ '^(\w+\.)?(gen_random_uuid|uuid_generate_v(1|1mc|4)|uuidv[47])\(\)$' AS is_random,
   seqrelid::regclass::text AS sequence, CASE WHEN NOT seqcycle THEN seqincrement END AS increment,
@@ -130,6 +141,8 @@ record! {
         version: i32,
         wal_level: String,
         has_large_objects: bool,
+        /// It has the function `regent.remainder`.
+        is_site: bool,
         /// A function that has an argument with the name of the column.
         namesake: Option<String>,
         /// The sequences that do not count by [`STRIDE`].
@@ -148,6 +161,9 @@ record! {
         /// It is declared with `PARTITION BY`.
         has_leaves: bool,
         lacks_identity: bool,
+        has_full_identity: bool,
+        /// A generated column in its primary key or its replica identity.
+        generated_key: Option<String>,
         /// Row security holds for its owner too.
         forces_policies: bool,
         has_primary_key: bool,
@@ -168,6 +184,9 @@ record! {
         not_null: bool,
         defaults_to_one: bool,
         is_generated: bool,
+        /// It is generated from other columns.
+        is_computed: bool,
+        lacks_equality: bool,
         is_random: bool,
         sequence: Option<String>,
         /// `None` also for a sequence that cycles.
@@ -276,12 +295,6 @@ impl Catalog {
         let (client, _connection) =
             login.for_reading("regent partitions check").connect("").await?;
         Self::read_with(&client, column).await
-    }
-
-    /// The columns of a table, each with its type.
-    pub(in crate::postgres) fn columns(&self, table: &str) -> BTreeSet<String> {
-        let all = self.tables.get(table).into_iter().flat_map(|table| &table.columns);
-        all.map(|column| format!("{} {}", column.name, column.type_name)).collect()
     }
 
     pub(in crate::postgres) async fn read_with(

@@ -60,8 +60,13 @@ pub fn check(catalog: &Catalog, shared: &[String], local: &[String]) -> Result<R
         }
         if kind != Kind::Local {
             found.extend(replication(table));
-            found.extend(table.columns.iter().filter_map(|column| sequence(table, column)));
+            found.extend(table.columns.iter().filter_map(|column| sequence(table, column, server)));
         }
+        // Each leaf has its own copy of a key, and so the same finding.
+        let mut seen = BTreeSet::new();
+        found.retain(|it| {
+            !it.is_manual() || seen.insert((it.rule, it.problem.clone(), it.advice.clone()))
+        });
         tables.insert(name.clone(), (kind, found));
     }
     Ok(Report { server: of_server(catalog), tables })
@@ -193,6 +198,26 @@ fn replication(table: &Table) -> Vec<Finding> {
                 .then(Stage::Columns, statement),
         );
     }
+    if let Some(column) = &table.it.generated_key {
+        let problem =
+            format!("its key has the generated column {column}, which replication does not send");
+        found.push(Finding::new("replica_identity", problem, "give it a key of plain columns"));
+    }
+    let is_unfit =
+        |it: &&Column| table.it.has_full_identity && (it.is_computed || it.lacks_equality);
+    if let Some(column) = table.columns.iter().find(is_unfit) {
+        let problem =
+            format!("REPLICA IDENTITY FULL cannot find a row by the column {}", column.name);
+        let statement = format!("ALTER TABLE {} REPLICA IDENTITY DEFAULT", table.it.name);
+        found.push(match table.it.is_published {
+            true => Finding::new(
+                "replica_identity",
+                problem,
+                format!("if no subscriber needs it, run: {statement}"),
+            ),
+            false => Finding::new("replica_identity", problem, "").then(Stage::Columns, statement),
+        });
+    }
     if table.it.forces_policies {
         found.push(Finding::new(
             "row_security",
@@ -235,7 +260,7 @@ fn replication(table: &Table) -> Vec<Finding> {
 
 /// Sequences are not replicated, so each site needs numbers of its own. That holds for a shared table too,
 /// because its owner can change.
-fn sequence(table: &Table, column: &Column) -> Option<Finding> {
+fn sequence(table: &Table, column: &Column, server: &Server) -> Option<Finding> {
     let name = column.sequence.as_ref().filter(|_| column.increment != Some(STRIDE))?;
     let problem = format!("both sites would draw the same {} from {name}", column.name);
     if column.increment != Some(1) {
@@ -273,10 +298,12 @@ fn sequence(table: &Table, column: &Column) -> Option<Finding> {
         }
         false => "last_value".to_owned(),
     };
+    let remainder = if server.is_site { "regent.remainder()" } else { "1" };
     // ALTER SEQUENCE holds nextval back until the commit, so no number is drawn between the two statements.
     let statement = format!(
         "BEGIN; ALTER SEQUENCE {name} INCREMENT BY {STRIDE}; \
-         SELECT setval(tableoid, ({highest} / {STRIDE} + 1) * {STRIDE} + 1, false) FROM {name}; COMMIT"
+         SELECT setval(tableoid, ({highest} / {STRIDE} + 1) * {STRIDE} + {remainder}, \
+           false) FROM {name}; COMMIT"
     );
     Some(Finding::new("sequence", problem, advice).then(Stage::Sequences, statement))
 }

@@ -78,6 +78,7 @@ pub(crate) fn roles(secrets: &Secrets, version: u32) -> String {
     sql += &login(REPLICATION, "REPLICATION", &secrets.replication);
     sql += &login(REWIND, "NOREPLICATION", &secrets.rewind);
     sql += &format!("GRANT pg_monitor, pg_signal_backend TO {AGENT};\n");
+    sql += &crate::postgres::compare::rights(version);
     if version >= reserved_connections::SINCE {
         sql += &format!("GRANT pg_use_reserved_connections TO {AGENT}, {REPLICATION}, {REWIND};\n");
         sql += &format!("GRANT EXECUTE ON FUNCTION pg_log_standby_snapshot() TO {REWIND};\n");

@@ -93,6 +93,10 @@ impl SiteSession for Session {
         Session::trail(self, role, source).await
     }
 
+    async fn differs(&self, source: &Source) -> Result<String, SiteError> {
+        Session::differs(self, source).await
+    }
+
     async fn unblock(&self) -> Result<Option<String>, SiteError> {
         Session::unblock(self).await
     }

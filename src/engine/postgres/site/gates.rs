@@ -14,6 +14,18 @@ use crate::postgres::connection::link::get;
 const OWN: &str = "number = (SELECT number FROM regent.site)";
 const OTHER: &str = "number <> (SELECT number FROM regent.site)";
 
+/// The statement for one sentence about the rows `name, why` of a view; empty: it has none.
+pub(super) fn problems(view: &str) -> String {
+    format!(
+        "SELECT concat(string_agg(concat('table ' || array_to_string(names[:5], ', ')
+             || CASE WHEN cardinality(names) > 5 THEN format(' and %s more', \
+               cardinality(names) - 5) ELSE '' END
+             || ': ', why), '; ' ORDER BY names NULLS FIRST) || '; run `regent partitions add`') AS problems
+         FROM (SELECT why, array_agg(name ORDER BY name) FILTER (WHERE name IS NOT NULL) AS names
+           FROM {view} GROUP BY why) grouped"
+    )
+}
+
 /// `bigint` holds the bits of an unsigned number.
 fn beat_in(row: &Row, boot: &'static str, at: &'static str) -> Result<Option<Beat>, SiteError> {
     let both = get::<Option<i64>>(row, boot)?.zip(get::<Option<i64>>(row, at)?);
@@ -89,16 +101,12 @@ impl Session {
 
     /// What is wrong with the tables; empty: nothing.
     pub async fn unguarded(&self) -> Result<String, SiteError> {
-        let sql = "SELECT name, why, count(*) OVER () AS count FROM regent.unguarded ORDER BY 1, 2 LIMIT 1";
-        let Some(row) = self.rows("look at the guards", sql).await?.pop() else {
-            return Ok(String::new());
+        let sql = "SELECT to_regclass('regent.outdated') IS NOT NULL AS is_there";
+        let views = match get(&self.row("look at the guards", sql).await?, "is_there")? {
+            true => "(TABLE regent.unguarded UNION TABLE regent.outdated) both_views",
+            false => "regent.unguarded",
         };
-        let (name, why): (String, String) = (get(&row, "name")?, get(&row, "why")?);
-        let more = match get::<i64>(&row, "count")? - 1 {
-            0 => String::new(),
-            more => format!(" ({more} more in regent.unguarded)"),
-        };
-        Ok(format!("table {name}: {why}{more}; run `regent partitions add`"))
+        Ok(get(&self.row("look at the guards", &problems(views)).await?, "problems")?)
     }
 
     /// What the database has recorded.

@@ -1,5 +1,6 @@
 //! `regent partitions add`: makes two databases the sites of a pair, and guards and replicates the tables
-//! that are new. It runs as a superuser, and may be repeated after any interruption.
+//! that are new. [`super::migrated`] then looks at the older ones. It runs as a superuser, and may be
+//! repeated after any interruption.
 //!
 //! - **Empty tables** refuse writes until both subscriptions know them. No refill is needed.
 //! - **Tables with rows** need one site that owns everything. The other site is refilled from it.
@@ -13,7 +14,8 @@ use regent_core::spec::PairSpec;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
-use super::{FORMAT, literal};
+pub use super::migrated::Unsettled;
+use super::{FORMAT, literal, migrated, shape};
 use crate::capability::SiteError;
 use crate::error::SqlError;
 use crate::orders::Secret;
@@ -54,16 +56,20 @@ pub struct Added {
     pub mended: Vec<String>,
     /// The site that is refilled for it.
     pub refills: Option<Side>,
+    /// Set if the rows of migrated tables are not equal yet. The command must be repeated after the refills.
+    pub unsettled: Option<Unsettled>,
 }
 
 /// One site's database as it was found.
-struct Found {
-    side: Side,
-    name: String,
+pub(super) struct Found {
+    pub side: Side,
+    pub name: String,
+    /// The login and the address of its primary.
+    pub way: (Login, String),
     client: Client,
     _connection: Connection,
-    /// Whether each table that must be replicated is shared, and its columns.
-    wanted: BTreeMap<String, (bool, BTreeSet<String>)>,
+    /// Whether each table that must be replicated is shared.
+    wanted: BTreeMap<String, bool>,
     locals: Vec<String>,
     /// `None`: the schema `regent` is missing.
     installed: Option<Installed>,
@@ -120,12 +126,12 @@ impl Found {
         for (table, (kind, _)) in report.tables {
             match kind {
                 Kind::Local => locals.push(table),
-                kind => drop(
-                    wanted.insert(table.clone(), (kind == Kind::Shared, catalog.columns(&table))),
-                ),
+                kind => drop(wanted.insert(table, kind == Kind::Shared)),
             }
         }
-        let mut found = Self { side, name, client, _connection, wanted, locals, installed: None };
+        let way = (login, address.to_owned());
+        let mut found =
+            Self { side, name, way, client, _connection, wanted, locals, installed: None };
         found.run("set the session up", SETTINGS).await?;
         found.installed = found.installed(spec).await?;
         Ok(found)
@@ -201,7 +207,7 @@ impl Found {
         Ok(false)
     }
 
-    async fn row(&self, sql: &str) -> Result<Row, SqlError> {
+    pub(super) async fn row(&self, sql: &str) -> Result<Row, SqlError> {
         self.client
             .query_one(sql, &[])
             .await
@@ -209,7 +215,7 @@ impl Found {
     }
 
     /// Runs statements as one transaction, and again if a lock was not free.
-    async fn run(&self, what: &'static str, sql: &str) -> Result<(), SiteError> {
+    pub(super) async fn run(&self, what: &'static str, sql: &str) -> Result<(), SiteError> {
         let mut tries = 0;
         loop {
             tries += 1;
@@ -310,7 +316,7 @@ impl Found {
         let home =
             homes.first().filter(|_| !homes.contains(&1)).map_or("NULL".to_owned(), u32::to_string);
         let mut all: Vec<_> =
-            self.wanted.iter().map(|(table, (is_shared, _))| (*is_shared, table)).collect();
+            self.wanted.iter().map(|(table, is_shared)| (*is_shared, table)).collect();
         all.retain(|(is_shared, table)| {
             tables.contains(*table) || *is_shared && !is_new && !tables.is_empty()
         });
@@ -326,26 +332,26 @@ impl Found {
     }
 }
 
+fn regclasses<'t>(tables: impl Iterator<Item = &'t String>) -> String {
+    format!("ARRAY[{}]::regclass[]", tables.map(|it| literal(it)).collect::<Vec<_>>().join(", "))
+}
+
 /// Refuses schemas that differ, and tables that would change their kind.
-fn compare(sites: &[Found]) -> Result<(), SiteError> {
-    for (one, other) in sites.iter().zip(sites.iter().rev()) {
-        for (table, (_, columns)) in &one.wanted {
-            let Some((_, theirs)) = other.wanted.get(table) else {
-                return unfit(format!(
-                    "{} has no table {table}: migrate both sites first",
-                    other.name
-                ));
-            };
-            if let Some(column) = columns.difference(theirs).next() {
-                return unfit(format!(
-                    "table {table} has no column {column} in {}: migrate both sites first",
-                    other.name
-                ));
-            }
-        }
+async fn compare(sites: &[Found]) -> Result<(), SiteError> {
+    let mut shapes = Vec::new();
+    for site in sites {
+        let roots = format!("SELECT unnest({})::oid", regclasses(site.wanted.keys()));
+        shapes.push(get::<String>(&site.row(&shape::statement(&roots)).await?, "shape")?);
+    }
+    if let ([one, other], [ours, theirs]) = (sites, &shapes[..])
+        && let Some(why) = shape::difference([(&one.name, ours), (&other.name, theirs)])
+    {
+        return unfit(format!("{why}: migrate both sites first"));
+    }
+    for one in sites {
         let published = one.installed.iter().flat_map(|it| &it.published);
         for (table, is_shared) in published {
-            if one.wanted.get(table).is_none_or(|(wanted, _)| wanted != is_shared) {
+            if one.wanted.get(table).is_none_or(|wanted| wanted != is_shared) {
                 return unfit(format!(
                     "table {table} is replicated as another kind: keep it as it was declared"
                 ));
@@ -366,7 +372,7 @@ pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added,
         say(format!("checking the schema in {}", spec.sites[side]));
         sites.push(Found::read(spec, side, login, &address).await?);
     }
-    compare(&sites)?;
+    compare(&sites).await?;
     let is_done = |site: &Found, table: &String| {
         site.publishes(table)
             && site
@@ -400,13 +406,23 @@ pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added,
         let mended: BTreeSet<_> =
             unguarded.filter(|it| site.publishes(it) && !new.contains(*it)).cloned().collect();
         site.guard(spec, &mended, false).await?;
+        let renewed = migrated::renew(site).await?.into_iter().filter(|it| !new.contains(it));
+        let mended: BTreeSet<_> = mended.into_iter().chain(renewed).collect();
         added.mended.extend(mended.into_iter().map(|table| format!("{table} in {}", site.name)));
+        // New tables are empty. A refill from the only owner makes each table equal.
+        let is_new =
+            format!("coalesce(pg_partition_root(id), id) = ANY ({})", regclasses(new.iter()));
+        let is_filled = added.refills.is_some() || sites.len() == 1;
+        migrated::record(site, if is_filled { "true" } else { &is_new }).await?;
         let locals: Vec<_> = site.locals.iter().map(|table| literal(table)).collect();
         let sql = format!(
             "UPDATE regent.site SET is_ready = true, locals = ARRAY[{}]::text[]",
             locals.join(", ")
         );
         site.run("finish", &sql).await?;
+    }
+    if added.refills.is_none() && sites.len() == 2 {
+        added.unsettled = migrated::compare(&sites, (&spec.database, &spec.column), say).await?;
     }
     Ok(added)
 }

@@ -1,8 +1,10 @@
-//! One site of a pair in PostgreSQL 17 or newer (protocol.md P). `schema.sql` has what lies in the database.
+//! One site of a pair in PostgreSQL 17 or newer (protocol.md P). `schema.sql` and `migrations.sql` have what
+//! lies in the database.
 //!
 //! | file | what it has |
 //! |---|---|
 //! | `install` | what `regent partitions add` does, as a superuser |
+//! | `migrated`, `shape` | the comparison of rows and of schemas after a migration |
 //! | `gates` | gates, barriers, beats and records, in the site's own database |
 //! | `stream` | the subscription, and its slots at the other site |
 //! | `refill` | a new copy of the other site's partitions |
@@ -14,7 +16,9 @@ mod capability;
 mod export;
 mod gates;
 pub mod install;
+mod migrated;
 mod refill;
+mod shape;
 mod stream;
 
 use std::sync::Arc;

@@ -14,7 +14,7 @@ use regent_core::site::judge::{Offered, may_resume};
 use regent_core::site::{Fact, Heard, Source};
 use tokio::time::timeout;
 
-use super::{PASSFILE, Session, TRAILING, WITHIN, literal};
+use super::{PASSFILE, Session, TRAILING, WITHIN, gates, literal, shape};
 use crate::capability::{Lane, SiteError};
 use crate::orders::{self, Secret};
 use crate::postgres::connection::link::get;
@@ -250,6 +250,35 @@ impl Session {
         there.trail(&slot_name(role, source), safe).await?;
         there.stream.leave().await;
         Ok(())
+    }
+
+    /// How the other site's schema differs, or what a migration has left to do there; empty: nothing.
+    pub async fn differs(&self, source: &Source) -> Result<String, SiteError> {
+        let (mut there, sql) = (self.reach(source).await?, shape::of_replicated());
+        let settings = "SET search_path = pg_catalog; SET TimeZone = UTC; SET DateStyle = ISO;
+          SET quote_all_identifiers = off; SET standard_conforming_strings = on; SET jit = off";
+        there.row(WITHIN, settings).await?;
+        let own =
+            format!("SELECT (SELECT name FROM regent.site), shape, md5(shape) FROM ({sql}) it");
+        let own = self.row("read the schema", &own).await?;
+        let hash = format!(
+            "SELECT name, md5(shape), to_regclass('regent.outdated') FROM regent.site, ({sql}) it"
+        );
+        let theirs = there.row(WITHIN, &hash).await?;
+        let [name, hash, view] = [0, 1, 2].map(|at| theirs.get(at).map_or("", String::as_str));
+        let mut found = None;
+        if hash != get::<&str>(&own, "md5")? {
+            let shape = there.word(WITHIN, &sql).await?;
+            let why =
+                shape::difference([(get(&own, "name")?, get(&own, "shape")?), (name, &shape)]);
+            found = why
+                .map(|why| format!("{why}: migrate both sites, and run `regent partitions add`"));
+        } else if !view.is_empty() {
+            let problems = there.word(WITHIN, &gates::problems("regent.outdated")).await?;
+            found = (!problems.is_empty()).then(|| format!("in {name}, {problems}"));
+        }
+        there.stream.leave().await;
+        Ok(found.unwrap_or_default())
     }
 
     /// Ends sessions that idle in a transaction while the apply worker waits for them. Returns a sentence

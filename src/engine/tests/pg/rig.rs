@@ -339,6 +339,16 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.crash();
+        // A killed server leaves its System V segment, and a machine has only a few thousand of them.
+        let pid_file =
+            fs::read_to_string(self.options.data_dir.join("postmaster.pid")).unwrap_or_default();
+        let own: Vec<_> = pid_file.lines().nth(6).unwrap_or_default().split_whitespace().collect();
+        let segments = fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default();
+        if own.len() == 2
+            && segments.lines().any(|line| line.split_whitespace().take(2).eq(own.clone()))
+        {
+            let _ = Command::new("ipcrm").args(["-m", own[1]]).output();
+        }
     }
 }
 

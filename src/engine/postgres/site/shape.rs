@@ -1,0 +1,48 @@
+//! The part of a schema on which replication rests. It must be the same in both sites.
+//!
+//! A site reads each value by its own column. So a narrower `numeric` rounds without an error, and a leaf
+//! that one site has dropped keeps its rows in the other.
+
+use std::collections::BTreeSet;
+
+/// So many differences of each site are named.
+const NAMED: usize = 3;
+
+/// The statement for the shape of the tables that `roots` selects, as one text with a line for each part.
+pub(super) fn statement(roots: &str) -> String {
+    format!(
+        "WITH roots (id) AS ({roots}), columns AS (SELECT id, attname, atttypid, atttypmod, attgenerated
+           FROM roots JOIN pg_attribute ON attrelid = id WHERE attnum > 0 AND NOT attisdropped)
+         SELECT concat(string_agg(translate(line, E'\\n', ' '), E'\\n' ORDER BY line COLLATE \"C\")) AS shape
+         FROM (SELECT format('table %s', id::regclass) FROM roots
+           UNION SELECT concat_ws(' ', format('column %s.%I', id::regclass, attname),
+             format_type(atttypid, atttypmod), CASE WHEN attgenerated <> '' THEN 'generated' END) FROM columns
+           UNION SELECT format('label %L of type %s', enumlabel, enumtypid::regtype)
+             FROM columns JOIN pg_type t ON t.oid = atttypid JOIN pg_enum ON enumtypid IN (t.oid, typelem)
+           UNION SELECT format('leaf %s %s', relid, pg_get_expr(relpartbound, 0))
+             FROM roots, pg_partition_tree(id) JOIN pg_class c ON c.oid = relid WHERE level > 0
+           UNION SELECT format('key %s of %s', regexp_replace(pg_get_constraintdef(k.oid), ' INCLUDE .*', ''),
+             id::regclass) FROM roots JOIN pg_constraint k ON conrelid = id AND contype = 'p') parts (line)"
+    )
+}
+
+/// The statement for the shape of the replicated tables.
+pub(super) fn of_replicated() -> String {
+    statement("SELECT id::oid FROM regent.tables")
+}
+
+/// How the shapes of two named sites differ; `None`: they are the same.
+pub(super) fn difference(sites: [(&str, &str); 2]) -> Option<String> {
+    let lines = sites.map(|(_, shape)| shape.lines().collect::<BTreeSet<_>>());
+    let only = |own: usize| {
+        let mut all: Vec<_> = lines[own].difference(&lines[1 - own]).copied().collect();
+        // A table says more than its columns.
+        all.sort_by_key(|line| !line.starts_with("table"));
+        let more = all.len().saturating_sub(NAMED);
+        let more = if more > 0 { format!(" and {more} more") } else { String::new() };
+        all.truncate(NAMED);
+        (!all.is_empty()).then(|| format!("only {} has {}{more}", sites[own].0, all.join(", ")))
+    };
+    let parts: Vec<_> = [only(0), only(1)].into_iter().flatten().collect();
+    (!parts.is_empty()).then(|| format!("the schemas differ: {}", parts.join("; ")))
+}
