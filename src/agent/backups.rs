@@ -1,12 +1,15 @@
-//! The archive of a service: the primary's agent keeps it whole, and a standby's reports when it reads it.
+//! The archive of a service: the primary's agent keeps it whole and says what it can restore. A standby's
+//! agent reports when it reads it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::Run;
 use regent_engine::Archiver;
 use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep};
 
 use crate::cutover::Situation;
 use crate::report::Report;
@@ -16,6 +19,12 @@ use crate::step_error::failed;
 const LOOK: Duration = Duration::from_secs(10);
 /// A new primary first serves the clients that come back.
 const SETTLE: Duration = Duration::from_secs(1);
+/// Between two lists of the archive. A list that is slow is asked for more seldom.
+const SURVEY: Duration = Duration::from_secs(60);
+/// Between two looks for a backup that `regent agent backup` has taken.
+const NOTICE: Duration = Duration::from_secs(2);
+/// Between two backups that a gap starts.
+const BACKUP_AGAIN: Duration = Duration::from_secs(600);
 
 /// Reports when archiving fails on a primary, whoever has set it up. With a backup program, it first prepares
 /// the archive each time that this instance becomes primary.
@@ -43,17 +52,83 @@ pub(crate) async fn keep(
                     }
                 }
             }
-            loop {
-                if let Ok(trouble) = engine.archive_trouble().await {
-                    tell(trouble);
+            let unlisted = Mutex::new(None);
+            let archiver = async {
+                loop {
+                    if let Ok(trouble) = engine.archive_trouble().await {
+                        tell(trouble.or_else(|| unlisted.lock().clone()));
+                    }
+                    sleep(LOOK).await;
                 }
-                tokio::time::sleep(LOOK).await;
-            }
+            };
+            let (gap, gaps) = watch::channel(false);
+            let archive = async {
+                if has_program {
+                    tokio::join!(
+                        survey(&*engine, &reports, &unlisted, gap),
+                        close_gaps(&*engine, gaps)
+                    );
+                }
+            };
+            tokio::join!(archiver, archive);
         };
         tokio::select! {
             () = work => {}
-            _ = situation.wait_for(|now| !is_primary(now)) => tell(None),
+            _ = situation.wait_for(|now| !is_primary(now)) => {
+                tell(None);
+                let _ = reports.send(Report::Condition(ConditionKind::ArchiveGap, None));
+                let _ = reports.send(Report::Restorable(None));
+            }
         }
+    }
+}
+
+/// Reports what the archive can restore, and its gap. `unlisted` gets the reason why it cannot be listed.
+async fn survey(
+    engine: &dyn Archiver,
+    reports: &mpsc::UnboundedSender<Report>,
+    unlisted: &Mutex<Option<String>>,
+    has_gap: watch::Sender<bool>,
+) {
+    loop {
+        let (backup, begun) = (engine.last_backup().await, Instant::now());
+        let found = engine.survey_archive().await.map_err(|error| failed("")(error).why);
+        // Until the data has recorded its archive, another host could begin one.
+        let is_settled = found.as_ref().is_ok_and(|it| it.is_recorded && it.gap.is_none());
+        let next =
+            Instant::now() + (if is_settled { SURVEY } else { LOOK }).max(begun.elapsed() * 20);
+        *unlisted.lock() = found.as_ref().err().cloned();
+        if let Ok(found) = found {
+            has_gap.send_replace(found.gap.is_some());
+            let gap = found.gap.map(|name| {
+                format!(
+                    "the archive lacks {name}, so no later moment can be restored; the agent takes \
+                  a backup"
+                )
+            });
+            let _ = reports.send(Report::Condition(ConditionKind::ArchiveGap, gap));
+            let _ = reports.send(Report::Restorable(Some(found.restorable)));
+        }
+        while Instant::now() < next && engine.last_backup().await == backup {
+            sleep(NOTICE).await;
+        }
+    }
+}
+
+/// Takes a backup when the archive has a gap after its newest one.
+async fn close_gaps(engine: &dyn Archiver, mut has_gap: watch::Receiver<bool>) {
+    while has_gap.wait_for(|has_gap| *has_gap).await.is_ok() {
+        tracing::warn!("the archive has a gap after its newest backup; taking a backup");
+        match engine.back_up().await {
+            Ok(()) => tracing::info!("the backup after the gap is taken"),
+            Err(error) => {
+                tracing::warn!(error = failed("")(error).why, "the backup after the gap has failed")
+            }
+        }
+        let _ = tokio::time::timeout(BACKUP_AGAIN, async {
+            has_gap.wait_for(|has_gap| !has_gap).await.is_ok()
+        })
+        .await;
     }
 }
 

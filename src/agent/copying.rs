@@ -39,6 +39,9 @@ fn copying_text(from: &InstanceName, copied: Copied, elapsed: Duration) -> Strin
     format!("it copies {from}: {mib} of {} MiB ({percent} %){left}", total >> 20)
 }
 
+/// A former primary archives its last segments for so long before it rejoins. Commits may wait for it.
+const LEFTOVERS: std::time::Duration = std::time::Duration::from_secs(10);
+
 impl Tools {
     /// A standby ends when it replays a new tablespace for which this host has no directory.
     pub(crate) async fn make_tablespaces(&self, upstream: &InstanceName) {
@@ -78,6 +81,18 @@ impl Tools {
         let source = self.source(name)?;
         let line =
             self.engine.source_line(&source, self.for_login()).await.map_err(failed(doing))?;
+        match tokio::time::timeout(LEFTOVERS, self.engine.archive_leftovers(&line.history)).await {
+            Ok(Ok(0)) => {}
+            Ok(Ok(count)) => {
+                tracing::info!(count, "archived the segments that this former primary had left")
+            }
+            Ok(Err(error)) => {
+                tracing::warn!(%error, "this former primary cannot archive its last segments")
+            }
+            Err(_) => {
+                tracing::warn!("this former primary has no time to archive all its last segments")
+            }
+        }
         let diverged = match self.engine.compare(&line).await.map_err(failed(doing))? {
             Relation::Follows => false,
             Relation::Diverged => true,

@@ -84,7 +84,10 @@ impl Agent {
         seen.sights = self.sights.now();
         seen.lacks_site_slot = self.tools.member.lacks_slot();
         seen.check.clone_from(&self.check);
-        self.status.page.lock().roster.saw(&seen.sights);
+        let mut page = self.status.page.lock();
+        page.roster.saw(&seen.sights);
+        seen.restorable.clone_from(&page.restorable);
+        drop(page);
         if let Some(session) = self.session().filter(|_| with_renewal) {
             session.send_along();
         }

@@ -42,6 +42,12 @@ impl Agent {
                 }
                 Event::Tick
             }
+            Heard::Keys(id) => {
+                // The node gives up by itself if the stream has broken.
+                let keys = self.tasks.verifications.keys(id);
+                let _ = self.link.sender.as_ref().map(|sender| sender.keys(id, keys));
+                Event::Tick
+            }
             Heard::Instruction(told) => Event::Instructed(told),
             Heard::Renewed => Event::Tick,
         }
@@ -91,6 +97,11 @@ impl Agent {
             Report::Inspected(discovery) => return Ok(Event::Inspected(found(&discovery))),
             Report::Site => return Ok(Event::Tick),
             Report::Cutover => return self.tasks.cutovers.news(),
+            Report::Verified(report) => return Ok(Event::Verified(report)),
+            Report::Restorable(restorable) => {
+                self.status.page.lock().restorable = restorable;
+                return Ok(Event::Tick);
+            }
             Report::Seen(asked, Ok(facts)) => {
                 self.tools.laggards = stopping::laggards(&facts.senders);
                 let names = &self.machine.notebook().stream_names;

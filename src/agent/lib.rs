@@ -58,11 +58,12 @@ mod stopping;
 mod streams;
 mod tasks;
 mod upkeep;
+mod verify;
 
 pub use config::{AgentConfig, ConfigError};
 pub use notes::Notes;
 pub use postgres::adopt::{AdoptError, AdoptOptions, Adoption, adopt};
-pub use postgres::backup::{Taken, back_up, backups};
+pub use postgres::backup::{Taken, back_up, backups, claim_archive};
 pub use postgres::check::check;
 pub use postgres::init::{InitError, InitOptions, init};
 pub use postgres::release::{Release, ReleaseError, release};

@@ -44,6 +44,8 @@ pub enum Heard {
     Instruction(Box<Instruction>),
     /// A question about settings.
     Check(SettingsCheck),
+    /// A question for the keys of this verification.
+    Keys(Revision),
     /// A renewal was acknowledged, or something else became of the session.
     Renewed,
     /// The stream broke.
@@ -228,6 +230,7 @@ async fn attach(
                         heard.send(Heard::Instruction(told)).await
                     }
                     Ok(Some(FromCoordinator::Check(check))) => heard.send(Heard::Check(check)).await,
+                    Ok(Some(FromCoordinator::Keys(id))) => heard.send(Heard::Keys(id)).await,
                     Ok(None) => return Err("the node ended the stream".to_owned().into()),
                     Err(error) => return Err(error.into()),
                 };

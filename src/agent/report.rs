@@ -6,7 +6,9 @@ use regent_core::agent::machine::StepId;
 use regent_core::agent::{Done, Feeling};
 use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
+use regent_core::role::observe::Restorable;
 use regent_core::time::Reading;
+use regent_core::verify::VerifyReport;
 use regent_engine as engine;
 
 /// What the tasks beside the loop report.
@@ -37,6 +39,10 @@ pub enum Report {
     Site,
     /// The worker of cutovers has something to say.
     Cutover,
+    /// The worker of verifications has come further.
+    Verified(Box<VerifyReport>),
+    /// The times to which the archive can restore the service; `None`: they are not known here.
+    Restorable(Option<Restorable>),
     /// A step is over.
     Done(StepId, Result<Done, String>),
     /// What lies on disk after a step that was aborted or failed.

@@ -176,6 +176,8 @@ async fn assemble(
     tasks.spawn(Arc::clone(&member).work());
     let state_dir = config.state_dir.clone();
     tasks.spawn(crate::repair::serve(state_dir, server, Arc::clone(&page), reports.clone()));
+    let verifications = crate::verify::Verifications::default();
+    tasks.spawn(verifications.work(postgres.clone(), reports.clone()));
     let cutovers = cutovers(&config, postgres, &guard, &reports, &mut tasks);
     if !config.hooks.role.is_empty() {
         tasks.spawn(crate::role_hook::run(config.clone(), Arc::clone(&page)));
@@ -221,7 +223,18 @@ async fn assemble(
         notes,
         sights: Sights::default(),
         status: Status::new(page, config.state_dir.join("status.json")),
-        tasks: Tasks { beat, look, canary, prepare, slots, settings, health, cut, cutovers },
+        tasks: Tasks {
+            beat,
+            look,
+            canary,
+            prepare,
+            slots,
+            settings,
+            health,
+            cut,
+            cutovers,
+            verifications,
+        },
         link: Link::default(),
         check: config.http.told_on(bound.port()),
         step: None,

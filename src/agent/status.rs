@@ -130,6 +130,8 @@ pub struct Page {
     pub partitions: Partitions,
     /// Until when its session lasts.
     pub renewed_until: Option<Reading>,
+    /// On a primary with a backup program: the times to which the service can be restored.
+    pub restorable: Option<regent_core::role::observe::Restorable>,
 }
 
 impl Page {

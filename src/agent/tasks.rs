@@ -29,4 +29,5 @@ pub(crate) struct Tasks {
     /// A drill keeps the link down until then.
     pub cut: watch::Sender<Instant>,
     pub cutovers: Cutovers,
+    pub verifications: crate::verify::Verifications,
 }

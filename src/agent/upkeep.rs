@@ -1,16 +1,21 @@
 //! Passes the machine's state on to the steps and to the tasks beside the loop.
 
 use regent_core::agent::machine::Event;
+use regent_core::agent::messages::Instruction;
 use regent_core::cutover::Goal;
+use regent_core::id::InstanceName;
 use regent_core::role::WorkKind;
 use regent_core::role::observe::Run;
-use regent_engine::{DeclaredSettings, Source};
+use regent_core::site::Hearing;
+use regent_core::verify::VerifyOrder;
+use regent_engine::{Against, DeclaredSettings, Source};
 use tokio::sync::watch;
 
 use crate::cutover::Situation;
 use crate::roster::{self, Roster};
 use crate::run::Agent;
 use crate::site::Duty;
+use crate::steps::Tools;
 use crate::{health, slots};
 
 /// Wakes the task only for another value.
@@ -20,6 +25,36 @@ fn update<T: PartialEq>(input: &watch::Sender<T>, value: T) {
         *now = value;
         differs
     });
+}
+
+/// The copies with which a verification compares this primary.
+fn against(told: &Instruction, order: &VerifyOrder, tools: &Tools) -> Result<Against, String> {
+    if order.subject == told.spec.name {
+        if told.spec.instances.len() == 1 && !order.effort.is_deep {
+            return Err(
+                "the service has no standby to compare with; --deep checks one server".to_owned()
+            );
+        }
+        let others = told.spec.instances.iter().filter(|one| one.name != tools.me);
+        let one =
+            |name| Ok((InstanceName::to_string(name), tools.source(name).map_err(|it| it.why)?));
+        return Ok(Against::Standbys {
+            primary: tools.me.to_string(),
+            standbys: others.map(|it| one(&it.name)).collect::<Result<_, String>>()?,
+            own_parameters: order.own_parameters.clone(),
+        });
+    }
+    let site = told.site.as_ref().ok_or("the service is no site")?;
+    let Hearing::From(source) = &site.hearing else {
+        return Err("the sites do not stream".to_owned());
+    };
+    let (host, port) = source.address.rsplit_once(':').unwrap_or_default();
+    let other = Source {
+        host: host.trim_matches(['[', ']']).to_owned(),
+        port: port.parse().unwrap_or_default(),
+    };
+    let names = [told.spec.name.to_string(), order.other_site.clone()];
+    Ok(Against::Site { names, other, database: site.database.clone() })
 }
 
 impl Agent {
@@ -38,6 +73,13 @@ impl Agent {
         let declared =
             DeclaredSettings { parameters: settings.parameters, access: settings.access };
         update(&self.tasks.settings, Some(declared));
+        update(
+            &self.tasks.verifications.job,
+            told.verify.clone().map(|order| {
+                let against = against(told, &order, tools);
+                (order, against)
+            }),
+        );
         let neighbours = told.neighbours(me).map(|one| (one.name.clone(), one.address.clone()));
         self.sights.aim(&tools.engine, &neighbours.collect(), &self.tasks.beat);
     }

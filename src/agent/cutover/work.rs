@@ -108,7 +108,7 @@ impl Worker {
             let now = self.situation.borrow_and_update().clone();
             let is_left = |order: &CutoverOrder| {
                 matches!(order.goal, Goal::Upgrade { way: Way::Logical, .. })
-                    && order.depth == Depth::Whole
+                    && order.depth != Depth::DryRun
                     && (Stage::Build..Stage::Swap).contains(&order.stage)
             };
             if now.order.as_ref().is_some_and(is_left) {

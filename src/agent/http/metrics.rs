@@ -5,13 +5,15 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use regent_core::role::condition::ConditionKind;
+use regent_core::role::observe::Restorable;
+use regent_core::time::WallMs;
 
 use crate::status::Published;
 
 type Labelled = Family<Vec<(&'static str, String)>, Gauge>;
 
 /// In the text format that every scraper reads.
-pub fn text(service: &str, now: &Published) -> String {
+pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> String {
     let mut registry = Registry::default();
     let help =
         "Always 1; the labels name the instance, its role and the last epoch that it has led";
@@ -56,6 +58,19 @@ pub fn text(service: &str, now: &Published) -> String {
     say("regent_agent_fence_slowest_milliseconds", slowest, now.slowest_fence_ms);
     let budget = "The time that is set aside for a fence";
     say("regent_agent_fence_budget_milliseconds", budget, now.fence_budget_ms);
+    if let Some(Restorable { windows, newest_backup }) = restorable {
+        let (from, to) = windows.last().copied().unwrap_or_default();
+        let first = "The first moment of the newest window to which the service can be restored; 0: \
+          there is none";
+        say("regent_agent_restorable_from_timestamp_seconds", first, from.0 / 1_000);
+        let last = "The last moment of that window; 0: there is none";
+        say("regent_agent_restorable_to_timestamp_seconds", last, to.0 / 1_000);
+        let wall = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let age =
+            "The age of the newest backup of the present data; without one, the time since 1970";
+        let ended = newest_backup.unwrap_or(WallMs(0));
+        say("regent_agent_backup_age_seconds", age, wall.saturating_sub(ended.0 / 1_000));
+    }
     let mut text = String::new();
     encode_registry(&mut text, &registry).expect("a string takes any text");
     text
@@ -103,7 +118,14 @@ mod tests {
             conditions: [("commits_wait", "for pg2".to_owned())].into(),
             ..Published::default()
         };
-        let text = text("orders", &now);
+        let text = text(
+            "orders",
+            &now,
+            Some(&Restorable {
+                windows: vec![(WallMs(5_000), WallMs(9_000))],
+                newest_backup: None,
+            }),
+        );
         for line in [
             "regent_agent_role_info{instance=\"pg1\",service=\"orders\",member=\"pg1\",\
              role=\"primary\",epoch=\"1.173\"} 1",
@@ -112,6 +134,8 @@ mod tests {
             "regent_agent_armed_flag 0",
             "regent_agent_problem_flag 0",
             "regent_agent_replay_lag_bytes 7",
+            "regent_agent_restorable_from_timestamp_seconds 5",
+            "regent_agent_restorable_to_timestamp_seconds 9",
             "regent_agent_fence_slowest_milliseconds 40",
             "regent_agent_watchdog_flag 0",
             "regent_agent_kernel_deadline_flag 0",

@@ -147,11 +147,14 @@ fn page_of(text: fn(&Published, &Roster) -> serde_json::Value) -> MethodRouter<S
 }
 
 async fn metrics_page(State(page): State<SharedPage>) -> impl IntoResponse {
-    let (service, now) = {
+    let (service, now, restorable) = {
         let page = page.lock();
-        (page.roster.service.clone(), page.at(regent_fencer::clock::now()))
+        (page.roster.service.clone(), page.at(regent_fencer::clock::now()), page.restorable.clone())
     };
-    ([(CONTENT_TYPE, "text/plain; version=0.0.4")], metrics::text(&service, &now))
+    (
+        [(CONTENT_TYPE, "text/plain; version=0.0.4")],
+        metrics::text(&service, &now, restorable.as_ref()),
+    )
 }
 
 #[cfg(test)]

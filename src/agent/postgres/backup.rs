@@ -53,3 +53,16 @@ pub async fn back_up(
         regent_engine::DiskError::Setting("the backup program lists no new backup".to_owned());
     Ok(Taken::New(newest().await?.filter(|it| Some(it) != before.as_ref()).ok_or(unlisted)?))
 }
+
+/// Makes the archive that this primary's host sees the service's own, although it is empty or another
+/// database's.
+///
+/// # Errors
+/// When the backup program fails, or the server does not answer. A standby does nothing.
+pub async fn claim_archive(config: &AgentConfig) -> Result<(), ChangeError> {
+    let postgres = Postgres::new(engine_options(config))?;
+    if postgres.is_primary().await? {
+        postgres.claim_archive().await?;
+    }
+    Ok(())
+}

@@ -18,6 +18,8 @@ use crate::local::millis;
 const AGAIN: Duration = Duration::from_millis(500);
 /// Without a beat for so long, the agent looks for sessions that block the apply worker.
 const BLOCKED_AFTER: Duration = Duration::from_secs(1);
+/// A stream that an error has stopped is stalled after this time. The agent has started it again by then.
+const FAILED_AFTER: Duration = Duration::from_secs(2);
 /// Each new reason of a stall is an entry of the log, so it changes no more often than this.
 const EXPLAIN_EVERY: Duration = Duration::from_secs(10);
 /// The end of the server's log that is searched for the worker's error.
@@ -69,10 +71,13 @@ impl Member {
             let blocker = if silent >= BLOCKED_AFTER { session.unblock().await? } else { None };
             let is_due = !matches!(was, Some(Stream::Stalled { beat, .. }) if beat == pulse.beat)
                 || explained.is_none_or(|at: Instant| at.elapsed() >= EXPLAIN_EVERY);
+            let stopped = self.known.lock().stopped;
+            let has_failed =
+                silent >= FAILED_AFTER && stopped.is_some_and(|at| at.elapsed() < silent);
             let stream = match attached {
                 _ if !hears => None,
                 Some((source, _)) if is_new => Some(Stream::Flows { source }),
-                _ if is_due && is_stalled(millis(silent), order.is_alone) => {
+                _ if is_due && (has_failed || is_stalled(millis(silent), order.is_alone)) => {
                     explained = Some(Instant::now());
                     Some(Stream::Stalled { beat: pulse.beat, why: self.why_stalled(blocker).await })
                 }

@@ -1,6 +1,6 @@
 //! The agent as a member of a site (protocol.md P). On the primary three loops run beside the agent's own:
 //!
-//! - `orders` sets the gates, and does the task of each order. It uses only the site's own database.
+//! - `orders` sets the gates, and does the task of each order. It also compares the two schemas.
 //! - `stream` keeps the subscription, and refills. It may wait long for the other site.
 //! - `beats` writes a beat every 200 ms, and judges whether the other site's beats arrive.
 //!
@@ -57,6 +57,8 @@ struct Known {
     pulse: Pulse,
     /// When a new beat of the other site was last seen, or the wait for one began.
     beaten: Option<Instant>,
+    /// When the subscription was last found stopped by an error.
+    stopped: Option<Instant>,
     stream: Option<Stream>,
     /// `None`: not looked at yet.
     problem: Option<String>,

@@ -112,7 +112,12 @@ impl Member {
         sleep(AGAIN).await;
         loop {
             session.belongs_to(&self.me, order).await?;
-            let problem = session.unguarded().await?;
+            let mut problem = session.unguarded().await?;
+            // The stream's loop reports another site that does not answer.
+            let differs = differs(session, order).await.unwrap_or_default();
+            if differs.starts_with("the schemas differ") {
+                problem = [problem, differs].join("; ").trim_start_matches("; ").to_owned();
+            }
             self.has_problem(&problem);
             sleep(GUARDS_EVERY[usize::from(!problem.is_empty())]).await;
         }
@@ -157,7 +162,13 @@ impl Member {
                 session.belongs_to(&self.me, order).await?;
                 Fact::Surveyed(session.survey().await?)
             }
-            Task::Check { value, drain_ms } => self.check(session, value, drain_ms).await?,
+            Task::Check { value, drain_ms } => match differs(session, order).await? {
+                why if why.is_empty() => self.check(session, value, drain_ms).await?,
+                why => {
+                    let own = session.unguarded().await?;
+                    Fact::Refused(reportable([why, own].join("; ").trim_end_matches("; ")))
+                }
+            },
             Task::Shut { value, drain_ms, .. } => {
                 drain(session, value, drain_ms).await?;
                 session.put_barrier(order.epoch).await?;
@@ -218,6 +229,16 @@ impl Member {
                 Err(_) => sleep(CHECK_EVERY).await,
             }
         }
+    }
+}
+
+/// How the other site's schema differs, or what a migration has left to do there; empty: nothing.
+async fn differs(session: &dyn SiteSession, order: &SiteOrder) -> Result<String, SiteError> {
+    match &order.hearing {
+        Hearing::From(source) if !order.is_alone && !order.is_closed => {
+            session.differs(source).await
+        }
+        _ => Ok(String::new()),
     }
 }
 

@@ -113,7 +113,11 @@ impl Member {
                 sleep(LOOK_EVERY).await;
                 let is_silent =
                     self.known.lock().beaten.is_none_or(|at| at.elapsed() >= DOUBT_AFTER);
-                if is_silent || !session.listens().await? {
+                let is_stopped = !session.listens().await?;
+                if is_stopped {
+                    self.known.lock().stopped = Some(Instant::now());
+                }
+                if is_silent || is_stopped {
                     break;
                 }
                 looks += 1;

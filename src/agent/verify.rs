@@ -1,0 +1,106 @@
+//! Runs the verifications that the nodes order, beside the agent's loop.
+//!
+//! The keys of the rows that differ stay in this process, until a node asks for them on behalf of an
+//! operator.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use regent_core::id::{Revision, ServiceName};
+use regent_core::verify::{Headway, VerifyOrder, VerifyReport};
+use regent_engine::{Against, Verified, Verifier};
+use regent_rpc::convert::verify::Keys;
+use tokio::sync::{mpsc, watch};
+
+use crate::report::Report;
+
+/// Each report of progress is an entry of the log. They become rarer in a long run.
+const TELL_EACH: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(15)];
+
+/// An order, with the copies that it means or the reason why there are none.
+pub(crate) type Job = (VerifyOrder, Result<Against, String>);
+
+/// The loop's side.
+#[derive(Default)]
+pub(crate) struct Verifications {
+    pub job: watch::Sender<Option<Job>>,
+    /// The keys of the newest verification of the service, and of its pair.
+    keys: Arc<Mutex<BTreeMap<ServiceName, (Revision, Keys)>>>,
+}
+
+impl Verifications {
+    pub fn keys(&self, id: Revision) -> Keys {
+        let all = self.keys.lock();
+        all.values().find(|(of, _)| *of == id).map(|(_, keys)| keys.clone()).unwrap_or_default()
+    }
+
+    /// The worker. It drops a comparison, and with it all sessions, as soon as its order ends.
+    pub fn work(
+        &self,
+        engine: Arc<dyn Verifier>,
+        reports: mpsc::UnboundedSender<Report>,
+    ) -> impl Future<Output = ()> + use<> {
+        let (mut jobs, all_keys) = (self.job.subscribe(), Arc::clone(&self.keys));
+        async move {
+            loop {
+                let job = jobs.borrow_and_update().clone();
+                let id = |job: &Option<Job>| job.as_ref().map(|(order, _)| order.id);
+                let work = async {
+                    if let Some((order, against)) = &job {
+                        let tell = |headway| {
+                            let report = VerifyReport {
+                                id: order.id,
+                                subject: order.subject.clone(),
+                                headway,
+                            };
+                            let _ = reports.send(Report::Verified(Box::new(report)));
+                        };
+                        tell(match run(&*engine, order, against, &tell).await {
+                            Ok(Verified { findings, keys }) => {
+                                all_keys.lock().insert(order.subject.clone(), (order.id, keys));
+                                Headway::Done(findings)
+                            }
+                            Err(why) => Headway::Failed(why),
+                        });
+                    }
+                    std::future::pending::<()>().await;
+                };
+                tokio::select! {
+                    () = work => {}
+                    is_gone = async { jobs.wait_for(|now| id(now) != id(&job)).await.is_err() } => {
+                        if is_gone {
+                            return;
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn run(
+    engine: &dyn Verifier,
+    order: &VerifyOrder,
+    against: &Result<Against, String>,
+    tell: &(dyn Fn(Headway) + Sync),
+) -> Result<Verified, String> {
+    let (id, begun) = (order.id, Instant::now());
+    tracing::info!(%id, subject = %order.subject, "a verification begins");
+    let told = Mutex::new(begun);
+    let progress = |text: String| {
+        let mut told = told.lock();
+        if told.elapsed() >= (begun.elapsed() / 20).clamp(TELL_EACH[0], TELL_EACH[1]) {
+            *told = Instant::now();
+            tell(Headway::Progress(text));
+        }
+    };
+    let verified = engine.verify(against.as_ref()?, order.effort, &progress).await;
+    let verified =
+        verified.map_err(|error| format!("the primary cannot be read: {}", error.words()))?;
+    for it in &verified.findings.differences {
+        tracing::warn!(%id, at = it.at, object = it.object, detail = it.detail, "the copies differ");
+    }
+    Ok(verified)
+}
