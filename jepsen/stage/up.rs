@@ -77,6 +77,7 @@ fn wanted(plan: &Plan) -> Wanted {
         envoy: None,
         keep: false,
         sites: plan.layout == Layout::Sites,
+        cutovers: Default::default(),
     }
 }
 

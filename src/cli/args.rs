@@ -55,6 +55,8 @@ pub enum Command {
     /// Restore a service to a moment, or upgrade its PostgreSQL to a later major version
     #[command(subcommand)]
     Database(command::database::Verb),
+    /// Compare the data of a primary with its standbys, or the two sites of a pair
+    Verify(command::verify::Args),
     /// Make another instance primary, with an orderly stop of the old one
     Switchover(command::role_change::Switchover),
     /// Make another instance primary, because the old one is gone

@@ -8,7 +8,7 @@ use crate::command::{
     agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill, election,
     evacuate, explain, haproxy_sync, instances, internal, lab, members, operations, partitions,
     pgbouncer_sync, pki, recover, recovery, restore, role_change, routes, server, services,
-    simulate, status, wait, windows, work,
+    simulate, status, verify, wait, windows, work,
 };
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
@@ -27,6 +27,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Reload(args) => work::reload(context, args).await,
             Command::Reinit(args) => work::reinit(context, args).await,
             Command::Database(verb) => database::run(context, verb).await,
+            Command::Verify(args) => verify::run(context, args).await,
             Command::Switchover(args) => role_change::switchover(context, args).await,
             Command::Failover(args) => role_change::failover(context, args).await,
             Command::Evacuate(args) => evacuate::evacuate(context, args).await,

@@ -205,6 +205,7 @@ impl Life<'_> {
                         continue;
                     }
                     FromCoordinator::Answer(..) | FromCoordinator::Check(_) => continue,
+                    FromCoordinator::Keys(_) => continue,
                     FromCoordinator::Instruction(told) => self.told = Some(*told),
                 },
                 changed = changes.changed() => changed.ok()?,

@@ -198,6 +198,12 @@ pub fn service(service: &v1::Service) -> Value {
             "read_weights": policy.read_weights,
             "tags": policy.tags,
             "detection": detection_in(policy.detection.unwrap_or_default()),
+            "verify": policy.verify.map(|it| json!({
+                "every_ms": it.every_ms,
+                "after_failover": it.after_failover,
+                "deep": it.deep,
+                "max_mib_s": it.max_mib_s,
+            })),
             "check": policy.check.as_ref().map(|it| json!({
                 "user": it.user,
                 "database": it.database,

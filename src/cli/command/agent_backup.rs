@@ -30,6 +30,9 @@ pub struct Args {
     /// List the backups, and take none
     #[arg(long, conflicts_with = "if_older_than")]
     list: bool,
+    /// First begin a new archive, or take over the one of another database with this service's name
+    #[arg(long, conflicts_with_all = ["if_older_than", "list"])]
+    claim_archive: bool,
 }
 
 fn as_json(it: &Backup) -> Value {
@@ -62,6 +65,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         };
         context.out.value(|| all.iter().map(one).collect(), page);
         return Ok(());
+    }
+    if args.claim_archive {
+        let claimed = regent_agent::claim_archive(&config).await;
+        claimed.map_err(|error| CliError::refused("cannot claim the archive").caused_by(error))?;
     }
     let before =
         |age: Duration| WallMs(crate::instant::now_ms().saturating_sub(age.as_millis() as u64));

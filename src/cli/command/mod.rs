@@ -32,6 +32,7 @@ pub mod server;
 pub mod services;
 pub mod simulate;
 pub mod status;
+pub mod verify;
 pub mod wait;
 pub mod windows;
 pub mod work;

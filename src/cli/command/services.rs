@@ -141,7 +141,9 @@ async fn apply_service(context: &Context, args: Apply, declared: Declaration) ->
         context.out.note(&format!("warning: {warning}"));
     }
     let cluster = Cluster::open(&context.globals)?;
-    if spec.policy.level() >= DETECTION_LEVEL {
+    if spec.policy.verify.is_some() {
+        crate::level::needs_level(&cluster, "policy.verify", spec.policy.level()).await?;
+    } else if spec.policy.level() >= DETECTION_LEVEL {
         crate::level::needs_level(&cluster, "detection and check", DETECTION_LEVEL).await?;
     } else if !spec.policy.tags.is_empty() {
         crate::level::needs_level(&cluster, "tags", DRILLS_LEVEL).await?;

@@ -1,6 +1,7 @@
 //! `regent status`: every node's own view, side by side. A node that does not answer is a line
 //! too: that is what one looks for at 3 a.m.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use regent_core::state::version::DRILLS_LEVEL;
@@ -65,16 +66,20 @@ pub async fn run(context: &Context, _args: Args) -> Outcome {
         _ => Vec::new(),
     };
     windows.retain(|window| window.next.is_some());
+    let answers = views.iter().filter_map(|view| view.answer.as_ref().ok());
+    let restorable: BTreeMap<_, _> = answers.flat_map(|status| &status.restorable).collect();
     context.out.value(
         || {
             let mut whole = as_json(best, &views);
             whole["roles"] = json!(roles.iter().map(role::role).collect::<Vec<_>>());
             whole["windows"] = windows::as_json(&windows);
+            whole["restorable"] = restorable_json(&restorable);
             whole
         },
         || {
             let tables = [
                 (!roles.is_empty()).then(|| role::roles(&roles).to_string()),
+                (!restorable.is_empty()).then(|| restorable_table(&restorable).to_string()),
                 (!windows.is_empty()).then(|| windows::table(&windows).to_string()),
             ];
             tables
@@ -89,6 +94,44 @@ pub async fn run(context: &Context, _args: Args) -> Outcome {
             .hint("start the missing nodes; if a majority is gone for good see `regent recover`"));
     }
     Ok(())
+}
+
+fn restorable_json(all: &BTreeMap<&String, &v1::Restorable>) -> Value {
+    let window = |it: &v1::restorable::Window| {
+        let [from, to] = [it.from_ms, it.to_ms].map(text::instant);
+        json!({ "from": from, "to": to })
+    };
+    let one = |(service, it): (&&String, &&v1::Restorable)| {
+        json!({
+            "service": service,
+            "windows": it.windows.iter().map(window).collect::<Vec<_>>(),
+            "newest_backup": it.newest_backup_ms.map(text::instant),
+        })
+    };
+    all.iter().map(one).collect()
+}
+
+/// One row for each window.
+fn restorable_table(all: &BTreeMap<&String, &v1::Restorable>) -> Table {
+    let mut table = Table::new(["service", "restorable from", "to", "newest backup"]);
+    let age = |at: u64| crate::instant::now_ms().saturating_sub(at) / 1_000 * 1_000;
+    for (service, it) in all {
+        let Some(backup) = it.newest_backup_ms else {
+            let none = "none: run `regent agent backup`";
+            table.row([service.as_str(), "-", "-", none].map(str::to_owned));
+            continue;
+        };
+        for window in &it.windows {
+            let (from, to) = (text::second(window.from_ms), text::second(window.to_ms));
+            table.row([
+                (*service).clone(),
+                from,
+                to,
+                format!("{} ago", duration::human(age(backup))),
+            ]);
+        }
+    }
+    table
 }
 
 /// One node's answer, or why there is none.

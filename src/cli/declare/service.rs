@@ -4,9 +4,10 @@ use regent_core::id::{InstanceName, Locality, NameError, PartitionName, ServiceN
 use regent_core::spec::{
     Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, Engine, InstanceSpec, LossBound,
     LoweredSync, Mode, OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec,
-    Settings, Survive, SyncScope, TooFewSync, TopologyKind,
+    Settings, Survive, SyncScope, TooFewSync, TopologyKind, VerifyPolicy,
 };
 use regent_core::timing::Timing;
+use regent_core::verify::Effort;
 use toml::de::{DeTable, DeValue};
 
 use super::reader::{Part, Reader};
@@ -29,7 +30,7 @@ const TOP: [&str; 8] = [
 const INSTANCE: [&str; 7] =
     ["name", "locality", "address", "priority", "never_sync", "clone_source", "parameters"];
 const LOCALITY: [&str; 3] = ["region", "zone", "host"];
-const POLICY: [&str; 25] = [
+const POLICY: [&str; 26] = [
     "mode",
     "ttl_ms",
     "sync_standbys",
@@ -55,7 +56,9 @@ const POLICY: [&str; 25] = [
     "tags",
     "detection",
     "check",
+    "verify",
 ];
+const VERIFY: [&str; 4] = ["every_ms", "after_failover", "deep", "max_mib_s"];
 const DETECTION: [&str; 3] = ["silent_host_ms", "stalled_disk_ms", "no_login_ms"];
 const CHECK: [&str; 4] = ["user", "database", "query", "timeout_ms"];
 const APPROVALS: [&str; 4] = ["needed", "approvers", "two_person", "expire_ms"];
@@ -263,6 +266,7 @@ fn policy<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Option<Policy> {
         tags: reader.texts(&part, "tags", "a word in quotes").unwrap_or_default(),
         detection: detection(reader, &part, defaults.detection),
         check: check(reader, &part),
+        verify: verify(reader, &part),
     };
     mode.map(|_| policy)
 }
@@ -312,6 +316,19 @@ fn check<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> Option<Box<Check
         query: reader.text(&part, "query").unwrap_or_default(),
         timeout_ms: reader.number(&part, "timeout_ms").unwrap_or(Check::USUAL_TIMEOUT_MS),
     }))
+}
+
+fn verify<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> Option<VerifyPolicy> {
+    let table = reader.table(policy, "verify")?;
+    let part = reader.enter("policy.verify", table, &VERIFY);
+    Some(VerifyPolicy {
+        every_ms: reader.number(&part, "every_ms").unwrap_or(0),
+        after_failover: reader.flag(&part, "after_failover").unwrap_or(false),
+        effort: Effort {
+            is_deep: reader.flag(&part, "deep").unwrap_or(false),
+            max_mib_s: reader.small(&part, "max_mib_s").unwrap_or(VerifyPolicy::USUAL_MIB_S),
+        },
+    })
 }
 
 fn read_weights<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> ReadWeights {

@@ -118,6 +118,7 @@ async fn set_up(dir: &Path, timeline: &Arc<Timeline>) -> Outcome<Scene> {
         envoy: None,
         keep: false,
         sites: false,
+        cutovers: Default::default(),
     };
     let say = |step: String| timeline.say(step);
     let (lab, view) = regent_lab::up_with(&plan, &wanted, &say)

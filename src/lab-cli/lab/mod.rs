@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use regent_core::spec::Mode;
 use regent_lab::databases::ground::GroundError;
-use regent_lab::databases::{DatabaseError, Front, Wanted};
+use regent_lab::databases::{Cutovers, DatabaseError, Front, Wanted};
 use regent_lab::network::NetworkError;
 use regent_lab::regions::{Counts, Delay};
 use regent_lab::{Connections, Lab, LabError, Plan, Profile};
@@ -95,6 +95,12 @@ pub struct Up {
     /// `admin`: the two sites for a pair. It needs PostgreSQL 17
     #[arg(long, conflicts_with_all = ["nodes_only", "mode", "haproxy", "envoy"])]
     pub sites: bool,
+    /// Give the service an archive with pgBackRest, and a superuser `admin`
+    #[arg(long, conflicts_with_all = ["nodes_only", "sites"])]
+    pub backups: bool,
+    /// Prepare the service for an upgrade to this major version of PostgreSQL, with a superuser `admin`
+    #[arg(long, value_name = "VERSION", conflicts_with_all = ["nodes_only", "sites"])]
+    pub upgrade_to: Option<u32>,
     /// How the database replicates
     #[arg(long, value_enum, default_value_t, conflicts_with = "nodes_only")]
     pub mode: ModeName,
@@ -269,6 +275,7 @@ async fn up(context: &Context, args: Up) -> Outcome {
             envoy: args.envoy.map(|program| std::path::absolute(&program).unwrap_or(program)),
             keep: args.keep,
             sites: args.sites,
+            cutovers: Cutovers { backups: args.backups, upgrade_to: args.upgrade_to },
         };
         // One line that changes on a terminal, a line for each step elsewhere.
         let turning = progress::turning(context.out, "making the lab");
@@ -459,6 +466,12 @@ const fn database_hint(error: &DatabaseError) -> &'static str {
     match error {
         DatabaseError::Ground(GroundError::NoPostgres) => {
             "install it (Debian, Ubuntu: sudo apt-get install postgresql), or add --nodes-only"
+        }
+        DatabaseError::Ground(GroundError::NoVersion(_) | GroundError::NoEarlierVersion(_)) => {
+            "install both versions, or put their programs on PATH"
+        }
+        DatabaseError::Ground(GroundError::NoBackupProgram(_)) => {
+            "install it (Debian, Ubuntu: sudo apt-get install pgbackrest jq), or leave --backups out"
         }
         DatabaseError::Ground(GroundError::NoHaproxy) => {
             "install it (Debian, Ubuntu: sudo apt-get install haproxy), or leave --haproxy out"

@@ -29,6 +29,7 @@ pub async fn end(lab: &Lab) -> Result<usize, DatabaseError> {
     futures::future::join_all(databases.instances.iter().map(|it| quit(lab, it))).await;
     for instance in &databases.instances {
         sweep(lab, instance).await?;
+        release_memory(instance).await;
     }
     Ok(count)
 }
@@ -40,6 +41,23 @@ async fn quit(lab: &Lab, instance: &LabInstance) {
     let deadline = Instant::now() + QUIT;
     while servers.iter().any(Process::is_alive) && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// Removes the System V segment of a server that was killed. Only the next start on the same directory would
+/// do that, and a machine has a few thousand of them.
+async fn release_memory(instance: &LabInstance) {
+    let read = |path| std::fs::read_to_string::<std::path::PathBuf>(path).unwrap_or_default();
+    let (pid_file, segments) =
+        (read(instance.data_dir().join("postmaster.pid")), read("/proc/sysvipc/shm".into()));
+    let own: Vec<_> = pid_file.lines().nth(6).unwrap_or_default().split_whitespace().collect();
+    // Key and id must both fit, and no process may be attached.
+    let is_left = |line: &str| {
+        let words: Vec<_> = line.split_whitespace().collect();
+        own.len() == 2 && words.starts_with(&own) && words.get(6) == Some(&"0")
+    };
+    if segments.lines().any(is_left) {
+        let _ = tokio::process::Command::new("ipcrm").args(["-m", own[1]]).output().await;
     }
 }
 

@@ -23,6 +23,13 @@ struct AgentFile {
     tls: Tls,
     http: Http,
     postgres: Postgres,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<Backup>,
+}
+
+#[derive(Serialize)]
+struct Backup {
+    program: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -52,6 +59,12 @@ struct Postgres {
     run_as: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     wal_level: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    socket_dir: Option<PathBuf>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    client_hba: Option<[&'static str; 2]>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    other_bin_dirs: Vec<PathBuf>,
 }
 
 #[derive(Serialize)]
@@ -104,8 +117,19 @@ pub fn text(
             bin_dir: databases.bin_dir.clone(),
             allow_untested_version: super::ground::untested_version(&databases.bin_dir),
             run_as: databases.run_as.clone(),
-            wal_level: instance.site.as_ref().map(|_| "logical"),
+            wal_level: (instance.site.is_some() || databases.later_bin_dir.is_some())
+                .then_some("logical"),
+            socket_dir: databases.has_cutovers().then(|| instance.dir.clone()),
+            // Only the owner of the instance's directory reaches the socket in it.
+            client_hba: databases
+                .has_cutovers()
+                .then_some(["local all postgres trust", "host all all all scram-sha-256"]),
+            other_bin_dirs: databases.later_bin_dir.iter().cloned().collect(),
         },
+        backup: databases
+            .archive_dir
+            .as_deref()
+            .map(|dir| Backup { program: super::archive::program(dir) }),
     })
 }
 

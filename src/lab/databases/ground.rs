@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Uid, User};
 use regent_core::spec::TESTED_POSTGRES;
 
-use super::{Front, Wanted, proxy};
+use super::{Cutovers, Front, Wanted, proxy};
 
 /// What the agents call; all of them come with the server's package.
 const PROGRAMS: [&str; 5] = ["postgres", "initdb", "pg_ctl", "pg_basebackup", "pg_rewind"];
@@ -25,6 +25,8 @@ const LEAST_VERSION: u32 = *TESTED_POSTGRES.start();
 pub struct Ground {
     /// Where PostgreSQL's programs are.
     pub bin_dir: PathBuf,
+    /// The programs of the version that the lab can be upgraded to.
+    pub later_bin_dir: Option<PathBuf>,
     /// The user that runs them and owns their files; `None`: the user that runs the lab.
     pub owner: Option<Owner>,
     /// HAProxy's program; `None`: none is wanted, or none is there.
@@ -48,6 +50,15 @@ pub enum GroundError {
     /// No PostgreSQL.
     #[error("PostgreSQL {LEAST_VERSION} or newer was found neither on PATH nor in {DEBIAN}")]
     NoPostgres,
+    /// The programs of a wanted version are missing.
+    #[error("PostgreSQL {0} was found neither on PATH nor in {DEBIAN}")]
+    NoVersion(u32),
+    /// The lab would begin on the version that it is to be upgraded to, or on a later one.
+    #[error("no PostgreSQL before version {0} was found to begin with")]
+    NoEarlierVersion(u32),
+    /// A program that backups need is missing.
+    #[error("{0} was not found on PATH")]
+    NoBackupProgram(&'static str),
     /// No HAProxy, and it is required.
     #[error("HAProxy was found neither on PATH nor in /usr/sbin")]
     NoHaproxy,
@@ -73,19 +84,33 @@ impl Ground {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let on_path: Vec<PathBuf> = std::env::split_paths(&path).collect();
         let chosen = std::env::var_os(BIN_DIR).map(PathBuf::from);
-        let found = chosen.or_else(|| programs(&on_path, Path::new(DEBIAN)));
-        let bin_dir = found.ok_or(GroundError::NoPostgres)?;
+        let Cutovers { backups, upgrade_to } = wanted.cutovers;
+        let found = chosen.clone().or_else(|| programs(&on_path, Path::new(DEBIAN)));
+        let (mut bin_dir, mut later_bin_dir) = (found.ok_or(GroundError::NoPostgres)?, None);
+        if let Some(to) = upgrade_to {
+            later_bin_dir = Some(of_version(to, &on_path).ok_or(GroundError::NoVersion(to))?);
+            if version(&bin_dir).is_none_or(|found| found >= to) {
+                let earlier = (LEAST_VERSION..to).rev().filter(|_| chosen.is_none());
+                let found = earlier.into_iter().find_map(|it| of_version(it, &on_path));
+                bin_dir = found.ok_or(GroundError::NoEarlierVersion(to))?;
+            }
+        }
+        let is_missing =
+            |name: &&str| backups && !on_path.iter().any(|dir| dir.join(name).is_file());
+        if let Some(name) = ["pgbackrest", "jq"].into_iter().find(is_missing) {
+            return Err(GroundError::NoBackupProgram(name));
+        }
         let haproxy = match wanted.haproxy {
             Front::Off => None,
             Front::Auto => proxy::program(),
             Front::Require => Some(proxy::program().ok_or(GroundError::NoHaproxy)?),
         };
         if !Uid::effective().is_root() {
-            return Ok(Self { bin_dir, owner: None, haproxy });
+            return Ok(Self { bin_dir, later_bin_dir, owner: None, haproxy });
         }
         let user = User::from_name(OWNER).ok().flatten().ok_or(GroundError::NoOwner)?;
         let owner = Owner { name: user.name, uid: user.uid.as_raw(), gid: user.gid.as_raw() };
-        Ok(Self { bin_dir, owner: Some(owner), haproxy })
+        Ok(Self { bin_dir, later_bin_dir, owner: Some(owner), haproxy })
     }
 
     /// Whether PostgreSQL's user can get to `dir` (which exists).
@@ -128,14 +153,26 @@ fn programs(on_path: &[PathBuf], debian: &Path) -> Option<PathBuf> {
     newest.or_else(|| on_path.iter().find(|dir| complete(dir)).cloned())
 }
 
-/// The major version of these programs, if it is newer than the tested ones. A lab is the place to try it.
-pub(super) fn untested_version(bin_dir: &Path) -> Option<u32> {
+/// The programs of a major version: in the places of Debian and Red Hat, in that of `scripts/other-postgres`,
+/// or on PATH.
+fn of_version(wanted: u32, on_path: &[PathBuf]) -> Option<PathBuf> {
+    let usual =
+        [format!("{DEBIAN}/"), "/usr/pgsql-".to_owned(), "/opt/regent-postgresql-".to_owned()];
+    let usual = usual.map(|stem| PathBuf::from(format!("{stem}{wanted}/bin")));
+    usual.iter().chain(on_path).find(|dir| version(dir) == Some(wanted)).cloned()
+}
+
+fn version(bin_dir: &Path) -> Option<u32> {
     let said =
         std::process::Command::new(bin_dir.join("postgres")).arg("--version").output().ok()?;
     let said = String::from_utf8_lossy(&said.stdout);
     let (_, number) = said.split_once("(PostgreSQL) ")?;
-    let major = number.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?;
-    (major > *TESTED_POSTGRES.end()).then_some(major)
+    number.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
+}
+
+/// The major version of these programs, if it is newer than the tested ones. A lab is the place to try it.
+pub(super) fn untested_version(bin_dir: &Path) -> Option<u32> {
+    version(bin_dir).filter(|major| major > TESTED_POSTGRES.end())
 }
 
 #[cfg(test)]

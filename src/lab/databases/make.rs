@@ -97,6 +97,10 @@ pub async fn lay_out(
     lab.databases = Some(databases.clone());
     save(lab)?;
     open_way(lab, ground)?;
+    if let Some(dir) = &databases.archive_dir {
+        super::archive::lay(dir).map_err(system(format!("make {}", dir.display())))?;
+        give(dir, ground.owner.as_ref())?;
+    }
     for (service, spec) in services.iter().zip(&specs) {
         for instance in &service.instances {
             lay(lab, service, instance, ground.owner.as_ref())?;
@@ -179,6 +183,8 @@ fn plan(lab: &Lab, wanted: &Wanted, ground: &Ground) -> Result<Databases, Databa
         password: password(),
         dbname: APP.to_owned(),
         bin_dir: ground.bin_dir.clone(),
+        archive_dir: wanted.cutovers.backups.then(|| lab.dir.join("archive")),
+        later_bin_dir: ground.later_bin_dir.clone(),
         run_as: ground.owner.as_ref().map(|owner| owner.name.clone()),
         instances: instances.collect(),
         haproxy: ground
@@ -361,7 +367,7 @@ async fn init(lab: &Lab, databases: &Databases, first: &LabInstance) -> Result<(
         .args(["--app-user", &databases.user, "--app-database", &databases.dbname])
         .arg("--app-password-file")
         .arg(&secret)
-        .args(admin.iter().filter(|_| first.site.is_some()))
+        .args(admin.iter().filter(|_| first.site.is_some() || databases.has_cutovers()))
         .env_remove("REGENT_CONFIG")
         .current_dir(&lab.dir)
         .stdin(Stdio::null())
@@ -542,11 +548,17 @@ mod tests {
             envoy: None,
             keep: false,
             sites: false,
+            cutovers: Default::default(),
         }
     }
 
     fn ground() -> Ground {
-        Ground { bin_dir: "/pg".into(), owner: None, haproxy: Some("/usr/sbin/haproxy".into()) }
+        Ground {
+            later_bin_dir: None,
+            bin_dir: "/pg".into(),
+            owner: None,
+            haproxy: Some("/usr/sbin/haproxy".into()),
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@
 //! - [`proxy`]: HAProxy and Envoy in front of them.
 //! - `look`: how they are now, asked of the agents (`http`) and of the primary itself.
 
+mod archive;
 pub mod end;
 pub mod file;
 pub mod ground;
@@ -40,7 +41,7 @@ use crate::regions::Counts;
 pub const SERVICE: &str = "orders";
 /// The client's role and its database.
 pub const APP: &str = "app";
-/// The superuser in a lab with sites. It has the password of the client's role.
+/// The superuser in a lab with sites, backups or a later version. It has the password of the client's role.
 pub const ADMIN: &str = "admin";
 /// Only ever on this machine.
 pub const HOST: &str = "127.0.0.1";
@@ -62,6 +63,17 @@ pub struct Wanted {
     pub keep: bool,
     /// The instances of each region are a service of their own, fit to be a site of a pair.
     pub sites: bool,
+    /// What the instances need for restores and upgrades.
+    pub cutovers: Cutovers,
+}
+
+/// What a lab has for restores and upgrades. With either, it has a superuser and a socket.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cutovers {
+    /// An archive with pgBackRest, in the lab's directory.
+    pub backups: bool,
+    /// The programs of this later major version, and logical WAL.
+    pub upgrade_to: Option<u32>,
 }
 
 /// The databases of a lab, as kept in its directory.
@@ -91,6 +103,12 @@ pub struct Databases {
     /// Envoy in front of them.
     #[serde(default)]
     pub envoy: Option<Proxy>,
+    /// The directory of the archive and its backup program.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub archive_dir: Option<PathBuf>,
+    /// The programs of a later PostgreSQL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub later_bin_dir: Option<PathBuf>,
 }
 
 /// One instance and its agent.
@@ -119,6 +137,11 @@ pub struct LabInstance {
 }
 
 impl Databases {
+    /// Whether the lab is made for restores or upgrades.
+    pub fn has_cutovers(&self) -> bool {
+        self.archive_dir.is_some() || self.later_bin_dir.is_some()
+    }
+
     /// Each service with its own instances: the one service, or the sites.
     pub fn services(&self) -> Vec<Self> {
         let one = |instances: &[LabInstance]| Self {
@@ -339,6 +362,8 @@ pub(crate) mod tests {
             network: None,
             launcher: None,
             databases: Some(Databases {
+                archive_dir: None,
+                later_bin_dir: None,
                 service: SERVICE.into(),
                 mode: Mode::Quorum,
                 ttl_ms: 3_000,

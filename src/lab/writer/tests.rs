@@ -32,6 +32,7 @@ impl Server {
             envoy: None,
             keep: false,
             sites: false,
+            cutovers: Default::default(),
         };
         let ground = Ground::survey(&wanted).expect("PostgreSQL: scripts/setup installs it");
         let dir = std::env::temp_dir().join(format!("regent-writer-{}-{what}", std::process::id()));

@@ -297,7 +297,9 @@ async fn follow(
         let error = CliError::refused(format!(
             "cutover {id} was given up, and {service} has kept its data"
         ));
-        return Err(now.given_up.iter().fold(error, CliError::because));
+        // The text above has the reasons already. A program that reads only the error needs them there.
+        let reasons = now.given_up.iter().filter(|_| context.out.is_json());
+        return Err(reasons.fold(error, CliError::because));
     }
     if show::has_swapped(&now) {
         super::wait::for_primary(cluster, service, OPENS_WITHIN).await?;

@@ -13,7 +13,7 @@ use crate::context::Context;
 use crate::error::{CliError, Outcome};
 use crate::render::{json, role};
 
-const KINDS: [&str; 14] = [
+const KINDS: [&str; 15] = [
     "failover",
     "switchover",
     "restart",
@@ -28,6 +28,7 @@ const KINDS: [&str; 14] = [
     "discard",
     "hand-over",
     "takeover",
+    "verify",
 ];
 
 /// The verbs of `operations`.

@@ -5,17 +5,19 @@ use std::time::Duration;
 
 use regent_core::site::Side;
 use regent_engine::postgres::dsn::Login;
-use regent_engine::postgres::site::install::{Wish, add};
+use regent_engine::postgres::site::install::{Added, Unsettled, Wish, add};
 use regent_rpc::convert::pairs::pair_spec_in;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
-use super::{get, show};
+use super::{OfSite, get, of_site, show};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
 
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// One for a refill under way, one for each stuck stream, and one for rows that differ.
+const MAX_PASSES: usize = 4;
 
 /// Options of `partitions add`.
 #[derive(Debug, clap::Args)]
@@ -25,7 +27,8 @@ Examples:
   regent partitions add shop --dsn user=admin --second-dsn 'user=admin password=other'
 
 It logs in at the primary of each site as a superuser, with the password from PGPASSWORD. It may be
-repeated at any time. A refill goes on if you interrupt the wait for it.
+repeated at any time. It compares the rows of the tables that a migration has changed, and refills
+the sites if they differ. A refill goes on if you interrupt the wait for it.
 ")]
 pub struct Args {
     /// The pair
@@ -62,7 +65,8 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
     Ok(Some((login, site.primary.clone())))
 }
 
-pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Outcome {
+/// One pass over both sites, with the pair as it was before.
+async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1::Pair, Added)> {
     let pair = get(cluster, &args.pair).await?;
     let odd = || "the node answered with a malformed pair".to_owned();
     let spec = pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(odd)?;
@@ -71,7 +75,7 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Out
         |side: &Side| pair.partitions.iter().all(|it| it.owner == spec.sites[*side].as_str());
     let wish = Wish {
         spec: &spec,
-        sites: [login(&args, Side::First, first)?, login(&args, Side::Second, second)?],
+        sites: [login(args, Side::First, first)?, login(args, Side::Second, second)?],
         sole_owner: Side::BOTH.into_iter().find(owns_all),
         discard: args.discard,
     };
@@ -80,45 +84,103 @@ pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Out
             .because(error.to_string());
         error.hint("mend that, and run the command again: it goes on where it has stopped")
     })?;
+    Ok((pair, added))
+}
+
+/// Refills the sites that a migration has left different, until their rows are equal. Returns these sites.
+async fn settle(
+    context: &Context,
+    cluster: &Cluster,
+    args: &Args,
+    first: Option<Unsettled>,
+) -> Outcome<Vec<String>> {
+    let (mut unsettled, mut refilled, mut passes) = (first, Vec::new(), 0..MAX_PASSES);
+    while let Some(Unsettled { why, refills }) = unsettled {
+        let pair = get(cluster, &args.pair).await?;
+        if passes.next().is_none() || args.no_wait {
+            let hint = "run the command without --no-wait, which refills the sites; `regent verify` \
+              names the rows";
+            return Err(CliError::refused(format!("the sites of {} are not equal", args.pair))
+                .because(why)
+                .hint(hint));
+        }
+        context.out.note(&why);
+        for site in refills.iter().map(|side| &pair.sites[*side as usize].name) {
+            context.out.note(&format!("{site} loads the other site's partitions again"));
+            // The cause names tables, and so can be longer than a reason may be.
+            let reason = format!("after a migration, {why}").chars().take(200).collect();
+            of_site(context, OfSite { pair: args.pair.clone(), site: site.clone(), reason }, false)
+                .await?;
+            refilled.push(site.clone());
+        }
+        wait(context, cluster, &args.pair, Awaited::Streams).await?;
+        unsettled = pass(context, cluster, args).await?.1.unsettled;
+    }
+    Ok(refilled)
+}
+
+pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Outcome {
+    let (pair, mut added) = pass(context, cluster, &args).await?;
+    let refilled = settle(context, cluster, &args, added.unsettled.take()).await?;
     if !args.no_wait && pair.sites.iter().all(|site| site.state != "lost") {
         // The log hears of a dropped subscription only a moment later.
         let refills = added.refills.filter(|side| pair.sites[*side as usize].state == "streaming");
-        wait(context, cluster, &args.pair, refills).await?;
+        wait(context, cluster, &args.pair, Awaited::HandOvers { refills }).await?;
     }
+    let name = &args.pair;
     context.out.value(
-        || json!({ "added": added.tables, "mended": added.mended }),
+        || json!({ "added": added.tables, "mended": added.mended, "refilled": refilled }),
         || match (added.tables.len(), &added.mended[..]) {
-            (0, []) => format!("all tables of {} are guarded and replicated already", spec.name),
+            (0, _) if !refilled.is_empty() => {
+                format!(
+                    "the sites of {name} are equal again, after a refill of {}",
+                    refilled.join(" and ")
+                )
+            }
+            (0, []) => format!("all tables of {name} are guarded and replicated already"),
             (0, mended) => format!("the guards are back: {}", mended.join(", ")),
             (count, _) => {
-                format!("{count} more tables of {} are guarded and replicated", spec.name)
+                format!("{count} more tables of {name} are guarded and replicated")
             }
         },
     );
     Ok(())
 }
 
-/// Waits until a hand-over could begin. `refills` is a site that must be seen to stop streaming first.
-async fn wait(
-    context: &Context,
-    cluster: &Cluster,
-    name: &str,
-    mut refills: Option<Side>,
-) -> Outcome {
+/// What the command waits for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// Both sites stream.
+    Streams,
+    /// A hand-over could begin. `refills` is a site that must be seen to stop streaming first.
+    HandOvers { refills: Option<Side> },
+}
+
+async fn wait(context: &Context, cluster: &Cluster, name: &str, awaited: Awaited) -> Outcome {
+    let mut refills = match awaited {
+        Awaited::Streams => None,
+        Awaited::HandOvers { refills } => refills,
+    };
     let mut said = String::new();
     loop {
         let pair = get(cluster, name).await?;
         refills.take_if(|side| {
             pair.sites.get(*side as usize).is_none_or(|site| site.state != "streaming")
         });
-        if refills.is_none()
-            && pair.busy.is_empty()
-            && pair.sites.iter().all(|site| site.problem.is_empty())
-        {
+        let is_there = match awaited {
+            // The next pass finds a stream that is stalled too.
+            Awaited::Streams => pair.sites.iter().all(|site| site.state != "refilling"),
+            _ => pair.busy.is_empty() && pair.sites.iter().all(|site| site.problem.is_empty()),
+        };
+        if refills.is_none() && is_there {
             return Ok(());
         }
-        let now =
-            pair.sites.iter().map(|site| format!("{}: {}", site.name, show::state_text(site)));
+        // Until the agents have seen this command's work, their problem is the advice to run it.
+        let text = |site: &v1::PairSite| match site.problem.contains("partitions add") {
+            true => show::state_text(&v1::PairSite { problem: String::new(), ..site.clone() }),
+            false => show::state_text(site),
+        };
+        let now = pair.sites.iter().map(|site| format!("{}: {}", site.name, text(site)));
         let now = now.collect::<Vec<_>>().join("; ");
         if now != said
             && pair.sites.iter().all(|site| site.state != "unreported" || !said.is_empty())

@@ -21,7 +21,7 @@ use crate::level::needs_level;
 pub enum Verb {
     /// Read a schema, and print what each table lacks, with the statements that mend it
     Check(check::CheckArgs),
-    /// Guard and replicate the tables of a pair: all at first, and the new ones after each migration
+    /// Guard and replicate the tables of a pair: at first, and after each migration
     Add(add::Args),
     /// Show the owner of each partition, and the state of both sites
     List {

@@ -34,6 +34,7 @@ pub fn as_json(pair: &v1::Pair) -> Value {
         "partitions": Value::from_iter(partitions),
         "sites": Value::from_iter(sites),
         "busy": pair.busy,
+        "differs": pair.differs,
         "hand_over": pair.hand_over.as_ref().map(|it| {
             json!({ "id": it.id, "partition": it.partition, "to": it.to, "stage": it.stage, "why": it.why })
         }),
@@ -96,7 +97,9 @@ fn as_text(pair: &v1::Pair) -> String {
         sites.row([site.name.clone(), site.primary.clone(), state_text(site)]);
     }
     let takeover = takeover_text(pair).map(|text| format!("\n{text}\n")).unwrap_or_default();
-    format!("{partitions}\n{sites}{takeover}")
+    let differs =
+        if pair.differs.is_empty() { String::new() } else { format!("\n{}\n", pair.differs) };
+    format!("{partitions}\n{sites}{takeover}{differs}")
 }
 
 /// Prints pairs.

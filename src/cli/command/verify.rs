@@ -1,0 +1,211 @@
+//! `regent verify`: compares the copies of a service or a pair, and prints the report.
+
+use std::time::{Duration, Instant};
+
+use regent_core::state::version::VERIFY_LEVEL;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::verify_service_client::VerifyServiceClient;
+use serde_json::{Value, json};
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Kind, Outcome};
+use crate::level::needs_level;
+use crate::render::text;
+
+/// Between two looks: at first, and at most.
+const LOOK: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(250)];
+/// The command ends when no node has answered for this long. The verification goes on without it.
+const NODES_AWAY: Duration = Duration::from_secs(60);
+
+/// Options of `verify`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent verify orders
+  regent verify orders --deep --max-mib-s 50
+  regent verify orders --show -o json | jq .differences
+
+Exit code 0 means that everything was compared, and is equal. Clients write meanwhile.
+`regent operations abort` aborts a verification.
+")]
+pub struct Args {
+    /// A service, or a pair of sites
+    service: String,
+    /// Also check tables and indexes for damage, with amcheck
+    #[arg(long)]
+    deep: bool,
+    /// Read at most this many MiB a second from each server; default: no limit
+    #[arg(long, value_name = "MIB", value_parser = clap::value_parser!(u32).range(1..))]
+    max_mib_s: Option<u32>,
+    /// Reason, for the audit chain
+    #[arg(long, default_value = "on request", hide_default_value = true)]
+    reason: String,
+    /// Begin none: follow the newest verification, and print its report
+    #[arg(long, conflicts_with_all = ["deep", "max_mib_s", "reason"])]
+    show: bool,
+    /// Do not wait for the end
+    #[arg(long)]
+    no_wait: bool,
+}
+
+/// Runs it.
+pub async fn run(context: &Context, args: Args) -> Outcome {
+    let (cluster, service) = (Cluster::open(&context.globals)?, &args.service);
+    needs_level(&cluster, "a verification", VERIFY_LEVEL).await?;
+    let mut now = match args.show {
+        true => newest(&cluster, service, false).await?,
+        false => begin(&cluster, &args).await?,
+    };
+    if !args.no_wait {
+        now = follow(context, &cluster, service, now).await?;
+    }
+    let mut no_keys = None;
+    if now.state == "differs" {
+        match newest(&cluster, service, true).await {
+            Ok(with_keys) if with_keys.id == now.id => now = with_keys,
+            Ok(_) => {}
+            Err(error) => no_keys = error.causes.first().cloned(),
+        }
+    }
+    context.out.value(|| as_json(service, &now), || as_text(service, &now, no_keys.as_deref()));
+    let id = now.id;
+    match now.state.as_str() {
+        "open" => Ok(()),
+        "equal" if now.earlier.is_empty() => Ok(()),
+        "aborted" => Err(CliError::refused(format!("verification {id} was aborted"))),
+        "incomplete" => Err(CliError::refused(format!("a part of {service} was not compared"))),
+        _ => Err(CliError::refused(format!("the copies of {service} differ"))
+            .hint("repair them as the report says, and verify again")),
+    }
+}
+
+async fn begin(cluster: &Cluster, args: &Args) -> Outcome<v1::Verification> {
+    let request = v1::BeginVerificationRequest {
+        request: cluster.request(),
+        service: args.service.clone(),
+        effort: Some(v1::VerifyEffort { deep: args.deep, max_mib_s: args.max_mib_s.unwrap_or(0) }),
+        reason: args.reason.clone(),
+    };
+    let answer = cluster.ask("begin the verification", |channel| {
+        let request = request.clone();
+        async move { VerifyServiceClient::new(channel).begin_verification(request).await }
+    });
+    Ok(answer.await?.verification.unwrap_or_default())
+}
+
+async fn newest(cluster: &Cluster, service: &str, with_keys: bool) -> Outcome<v1::Verification> {
+    let answer = cluster.ask("show the verification", |channel| {
+        let mut client = VerifyServiceClient::new(channel);
+        let request = v1::ShowVerificationRequest { service: service.to_owned() };
+        async move {
+            match with_keys {
+                true => client.show_verification_keys(request).await,
+                false => client.show_verification(request).await,
+            }
+        }
+    });
+    answer.await?.verification.ok_or_else(|| {
+        CliError::refused(format!("{service} has had no verification"))
+            .hint(format!("run `regent verify {service}`"))
+    })
+}
+
+async fn follow(
+    context: &Context,
+    cluster: &Cluster,
+    service: &str,
+    mut now: v1::Verification,
+) -> Outcome<v1::Verification> {
+    let (id, begun, mut said) = (now.id, Instant::now(), String::new());
+    let mut heard = begun;
+    while now.state == "open" {
+        if now.summary != said {
+            said.clone_from(&now.summary);
+            context.out.note(&format!("verification {id}: {said}"));
+        }
+        tokio::time::sleep((begun.elapsed() / 20).clamp(LOOK[0], LOOK[1])).await;
+        match newest(cluster, service, false).await {
+            Ok(next) if next.id == id => (now, heard) = (next, Instant::now()),
+            Ok(_) => {
+                return Err(CliError::refused(format!("another verification has followed {id}"))
+                    .hint(format!("`regent operations show {service} {id}` has the result")));
+            }
+            Err(error) if error.kind == Kind::Unreachable && heard.elapsed() < NODES_AWAY => {}
+            Err(error) => {
+                return Err(error.hint(format!("it goes on: `regent verify {service} --show`")));
+            }
+        }
+    }
+    Ok(now)
+}
+
+fn as_json(service: &str, it: &v1::Verification) -> Value {
+    let found = it.findings.clone().unwrap_or_default();
+    let differences = |all: &[v1::Difference]| {
+        let one = |it: &v1::Difference| {
+            json!({
+                "at": it.at, "aspect": it.aspect, "object": it.object, "detail": it.detail,
+                "keys": it.keys, "repair": it.repair,
+            })
+        };
+        all.iter().map(one).collect::<Vec<_>>()
+    };
+    let omission = |it: &v1::Omission| json!({ "at": it.at, "object": it.object, "why": it.why });
+    json!({
+        "service": service, "id": it.id, "state": it.state, "summary": it.summary, "by": it.by,
+        "reason": it.reason, "primary": it.runner, "deep": it.effort.is_some_and(|it| it.deep),
+        "began": text::instant(it.began_ms), "took_ms": it.ended_ms.checked_sub(it.began_ms),
+        "tables": found.table_count, "rows": found.row_count, "busy_rows": found.busy_row_count,
+        "difference_count": found.difference_count, "differences": differences(&found.differences),
+        "left_out_count": found.omission_count,
+        "left_out": found.omissions.iter().map(omission).collect::<Vec<_>>(),
+        "delayed": found.delayed, "earlier_differences": differences(&it.earlier),
+    })
+}
+
+/// `no_keys` says why the keys could not be asked for.
+fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> String {
+    let took = it.ended_ms.checked_sub(it.began_ms).map(|ms| ms as f64 / 1e3);
+    let took = took.map(|seconds| format!(" after {seconds:.1} s")).unwrap_or_default();
+    let (id, at, by) = (it.id, text::second(it.began_ms), &it.by);
+    let mut lines = vec![
+        format!("verification {id} of {service}, asked by {by} at {at}: {}", it.reason),
+        format!("{}{took}: {}", it.state, it.summary).trim_end_matches([':', ' ']).to_owned(),
+    ];
+    let found = it.findings.clone().unwrap_or_default();
+    let listed = found.differences.iter().map(|one| ("", one));
+    let all: Vec<_> = listed.chain(it.earlier.iter().map(|one| ("found earlier, ", one))).collect();
+    for (at, (when, one)) in all.iter().enumerate() {
+        lines.push(format!("{when}{} on {}: {}: {}", one.aspect, one.at, one.object, one.detail));
+        lines.extend(one.keys.iter().map(|key| format!("  {key}")));
+        if one.aspect == "rows" && one.keys.is_empty() && when.is_empty() {
+            let gone = "the table has no key, or the agent has restarted since";
+            lines.push(format!("  no keys: {}", no_keys.unwrap_or(gone)));
+        }
+        if all.get(at + 1).is_none_or(|(_, next)| next.repair != one.repair) {
+            lines.push(format!("  repair: {}", one.repair));
+        }
+    }
+    let more = |count: u64, listed: usize, what: &str| {
+        let more = count.saturating_sub(listed as u64);
+        (more > 0).then(|| format!("{more} more {what}"))
+    };
+    lines.extend(more(found.difference_count, found.differences.len(), "differences"));
+    for one in &found.omissions {
+        let object = if one.object.is_empty() { "everything" } else { &one.object };
+        lines.push(format!("left out on {}: {object}: {}", one.at, one.why));
+    }
+    lines.extend(more(found.omission_count, found.omissions.len(), "parts are left out"));
+    lines.extend(
+        found
+            .delayed
+            .iter()
+            .map(|name| format!("{name} is a delayed standby, and is not compared")),
+    );
+    if found.busy_row_count > 0 {
+        let count = found.busy_row_count;
+        lines.push(format!("{count} rows changed during each attempt, and were not compared"));
+    }
+    lines.join("\n")
+}

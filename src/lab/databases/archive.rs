@@ -1,0 +1,30 @@
+//! The archive of a lab: a repository of pgBackRest, its configuration, and the backup program.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use super::SERVICE;
+
+const HOOK: &str = include_str!("../../../deploy/hooks/pgbackrest");
+
+/// The value of `backup.program`.
+pub(super) fn program(dir: &Path) -> Vec<String> {
+    let dir = dir.display();
+    vec![format!("{dir}/pgbackrest"), format!("--config={dir}/pgbackrest.conf")]
+}
+
+/// Makes the directory with its two files.
+pub(super) fn lay(dir: &Path) -> std::io::Result<()> {
+    fs::create_dir(dir)?;
+    let at = dir.display();
+    let conf = format!(
+        "[global]\nrepo1-path={at}/repo\nrepo1-retention-full=7\nrepo1-bundle=y\ncompress-type=lz4\n\
+         lock-path={at}\nspool-path={at}\nlog-level-file=off\n\n[{SERVICE}]\npg1-user=postgres\n"
+    );
+    for (name, text, mode) in [("pgbackrest", HOOK, 0o755), ("pgbackrest.conf", &conf, 0o644)] {
+        fs::write(dir.join(name), text)?;
+        fs::set_permissions(dir.join(name), Permissions::from_mode(mode))?;
+    }
+    Ok(())
+}
