@@ -73,3 +73,4 @@ mod streams;
 mod tamper;
 mod tutorial;
 mod upkeep;
+mod verify;

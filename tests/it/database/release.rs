@@ -37,6 +37,7 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         envoy: None,
         keep: false,
         sites: false,
+        cutovers: Default::default(),
     };
     let ground = Ground::survey(&wanted).unwrap();
     let primary = rig.redundant().await;

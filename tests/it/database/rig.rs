@@ -105,6 +105,7 @@ impl Rig {
             envoy: None,
             keep: false,
             sites: false,
+            cutovers: Default::default(),
         };
         let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
             .await
@@ -141,6 +142,7 @@ impl Rig {
             envoy: None,
             keep: false,
             sites: false,
+            cutovers: Default::default(),
         };
         let (lab, _) = regent_lab::up_with(&plan, &wanted, &|_| {})
             .await
@@ -181,6 +183,7 @@ impl Rig {
             envoy: None,
             keep: false,
             sites: false,
+            cutovers: Default::default(),
         };
         let ground = Ground::survey(&wanted).unwrap();
         let plan = Plan { binary: binary.into(), ..plan(&scratch, network) };

@@ -3,6 +3,9 @@
 //! [`site`] has the lab. `REGENT_UPGRADE_TO` names the version of the upgrades; it is 18 by default.
 
 pub mod approvals;
+mod archives;
+mod equal;
+mod guides;
 mod harmless;
 mod histories;
 mod restores;

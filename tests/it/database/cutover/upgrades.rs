@@ -14,7 +14,7 @@ use crate::database::load::Load;
 /// What an upgrade leaves in a server while it runs.
 const TRACES: &str =
     "SELECT (SELECT count(*) FROM pg_publication) + (SELECT count(*) FROM pg_subscription)
-    + (SELECT count(*) FROM pg_event_trigger)
+    + (SELECT count(*) FROM pg_event_trigger WHERE evtname ~ 'regent')
     + (SELECT count(*) FROM pg_namespace WHERE nspname = 'regent_upgrade')
     + (SELECT count(*) FROM pg_replication_slots WHERE slot_type = 'logical')";
 const LONG: Duration = Duration::from_secs(90);
@@ -45,7 +45,7 @@ async fn upgrade(site: &Site, words: &str) -> Duration {
     pause
 }
 
-async fn is_tidy(site: &Site) {
+pub(super) async fn is_tidy(site: &Site) {
     until("the removal of the copies", async || site.dirs("staged") == 0).await;
     for at in 0..3 {
         until("the removal of its traces", async || site.sql(at, TRACES).await == "0").await;

@@ -25,7 +25,13 @@ async fn the_guide_to_two_sites_works_as_one_script() {
     let said = said(&out);
     println!("{said}");
     assert!(out.status.success());
-    for words in ["\n2\n", "partition emea is written in orders-eu", "['desk', 'lamp']"] {
+    for words in [
+        "\n2\n",
+        "partition emea is written in orders-eu",
+        "['desk', 'lamp']",
+        "\nfine\n",
+        "no difference",
+    ] {
         assert!(said.contains(words), "{words}");
     }
 }

@@ -10,6 +10,7 @@ mod failovers;
 mod guide;
 mod hand_overs;
 mod losses;
+mod migrations;
 pub mod pair;
 mod routers;
 mod tables;
