@@ -1,5 +1,5 @@
 //! `regent partitions add`: makes two databases the sites of a pair, and guards and replicates the tables
-//! that are new. [`super::migrated`] then looks at the older ones. It runs as a superuser, and may be
+//! that are new. `migrated.rs` then looks at the older ones. It runs as a superuser, and may be
 //! repeated after any interruption.
 //!
 //! - **Empty tables** refuse writes until both subscriptions know them. No refill is needed.
