@@ -2338,640 +2338,6 @@ pub mod topology_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BeginVerificationRequest {
-    #[prost(message, optional, tag = "1")]
-    pub request: ::core::option::Option<RequestId>,
-    /// A service or a pair.
-    #[prost(string, tag = "2")]
-    pub service: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "3")]
-    pub effort: ::core::option::Option<VerifyEffort>,
-    #[prost(string, tag = "4")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VerifyEffort {
-    /// True: `amcheck` checks tables and indexes too.
-    #[prost(bool, tag = "1")]
-    pub deep: bool,
-    /// The most mebibytes a second that are read from each server. 0: no limit.
-    #[prost(uint32, tag = "2")]
-    pub max_mib_s: u32,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ShowVerificationRequest {
-    #[prost(string, tag = "1")]
-    pub service: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VerificationResponse {
-    #[prost(message, optional, tag = "1")]
-    pub stamp: ::core::option::Option<Stamp>,
-    /// Not set: there has been none.
-    #[prost(message, optional, tag = "2")]
-    pub verification: ::core::option::Option<Verification>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Verification {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(string, tag = "2")]
-    pub by: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub reason: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "4")]
-    pub effort: ::core::option::Option<VerifyEffort>,
-    /// The primary whose agent compares.
-    #[prost(string, tag = "5")]
-    pub runner: ::prost::alloc::string::String,
-    /// "open", "equal", "differs", "incomplete" or "aborted".
-    #[prost(string, tag = "6")]
-    pub state: ::prost::alloc::string::String,
-    /// The progress, the result or the cause of the abort, in one sentence.
-    #[prost(string, tag = "7")]
-    pub summary: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "8")]
-    pub began_ms: u64,
-    /// 0: it is open.
-    #[prost(uint64, tag = "9")]
-    pub ended_ms: u64,
-    /// Set if it has run to its end.
-    #[prost(message, optional, tag = "10")]
-    pub findings: ::core::option::Option<Findings>,
-    /// Differences of earlier verifications that this one has not looked at.
-    #[prost(message, repeated, tag = "11")]
-    pub earlier: ::prost::alloc::vec::Vec<Difference>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Findings {
-    #[prost(uint64, tag = "1")]
-    pub table_count: u64,
-    #[prost(uint64, tag = "2")]
-    pub row_count: u64,
-    /// The lists may be shorter than their counts.
-    #[prost(message, repeated, tag = "3")]
-    pub differences: ::prost::alloc::vec::Vec<Difference>,
-    #[prost(uint64, tag = "4")]
-    pub difference_count: u64,
-    #[prost(message, repeated, tag = "5")]
-    pub omissions: ::prost::alloc::vec::Vec<Omission>,
-    #[prost(uint64, tag = "6")]
-    pub omission_count: u64,
-    /// Rows that clients changed during each attempt to compare them.
-    #[prost(uint64, tag = "7")]
-    pub busy_row_count: u64,
-    /// The delayed standbys. They are behind on purpose, and are not compared.
-    #[prost(string, repeated, tag = "8")]
-    pub delayed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Difference {
-    /// The instance or the site.
-    #[prost(string, tag = "1")]
-    pub at: ::prost::alloc::string::String,
-    /// "rows", "damage", "schema", "roles", "rights", "settings", "sequences" or "large_objects".
-    #[prost(string, tag = "2")]
-    pub aspect: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub object: ::prost::alloc::string::String,
-    #[prost(string, tag = "4")]
-    pub detail: ::prost::alloc::string::String,
-    #[prost(string, tag = "5")]
-    pub repair: ::prost::alloc::string::String,
-    /// The first keys of the rows that differ.
-    #[prost(string, repeated, tag = "6")]
-    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// A part that was not compared.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Omission {
-    #[prost(string, tag = "1")]
-    pub at: ::prost::alloc::string::String,
-    /// Empty: the whole server.
-    #[prost(string, tag = "2")]
-    pub object: ::prost::alloc::string::String,
-    #[prost(string, tag = "3")]
-    pub why: ::prost::alloc::string::String,
-}
-/// The messages below are between nodes and agents.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct VerifyOrder {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(string, tag = "2")]
-    pub subject: ::prost::alloc::string::String,
-    #[prost(message, optional, tag = "3")]
-    pub effort: ::core::option::Option<VerifyEffort>,
-    /// Parameters that are declared for single instances, and so may differ.
-    #[prost(string, repeated, tag = "4")]
-    pub own_parameters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The second site of the pair. Empty: the subject is a service.
-    #[prost(string, tag = "5")]
-    pub other_site: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VerifyReport {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    #[prost(string, tag = "2")]
-    pub subject: ::prost::alloc::string::String,
-    #[prost(oneof = "verify_report::Headway", tags = "3, 4, 5")]
-    pub headway: ::core::option::Option<verify_report::Headway>,
-}
-/// Nested message and enum types in `VerifyReport`.
-pub mod verify_report {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Headway {
-        #[prost(string, tag = "3")]
-        Progress(::prost::alloc::string::String),
-        #[prost(message, tag = "4")]
-        Done(super::Findings),
-        #[prost(string, tag = "5")]
-        Failed(::prost::alloc::string::String),
-    }
-}
-/// The keys of a verification. A node sends it with empty `differences` as a question.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct VerifyKeys {
-    #[prost(uint64, tag = "1")]
-    pub id: u64,
-    /// In the order of the differences of its findings.
-    #[prost(message, repeated, tag = "2")]
-    pub differences: ::prost::alloc::vec::Vec<DifferenceKeys>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DifferenceKeys {
-    #[prost(string, repeated, tag = "1")]
-    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-/// Generated client implementations.
-pub mod verify_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    #[derive(Debug, Clone)]
-    pub struct VerifyServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl VerifyServiceClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> VerifyServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> VerifyServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            VerifyServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Begins a verification. `OperationService.AbortOperation` aborts it.
-        pub async fn begin_verification(
-            &mut self,
-            request: impl tonic::IntoRequest<super::BeginVerificationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VerificationResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::SmallCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/regent.v1.VerifyService/BeginVerification",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("regent.v1.VerifyService", "BeginVerification"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// The newest verification of a service or a pair.
-        pub async fn show_verification(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowVerificationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VerificationResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::SmallCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/regent.v1.VerifyService/ShowVerification",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("regent.v1.VerifyService", "ShowVerification"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// The same, with the keys of the rows that differ. Keys are data of the application, so this call
-        /// needs the right to run operations. Only the agent that has compared the rows has them.
-        pub async fn show_verification_keys(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ShowVerificationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VerificationResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::SmallCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/regent.v1.VerifyService/ShowVerificationKeys",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(
-                    GrpcMethod::new("regent.v1.VerifyService", "ShowVerificationKeys"),
-                );
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod verify_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with VerifyServiceServer.
-    #[async_trait]
-    pub trait VerifyService: std::marker::Send + std::marker::Sync + 'static {
-        /// Begins a verification. `OperationService.AbortOperation` aborts it.
-        async fn begin_verification(
-            &self,
-            request: tonic::Request<super::BeginVerificationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VerificationResponse>,
-            tonic::Status,
-        >;
-        /// The newest verification of a service or a pair.
-        async fn show_verification(
-            &self,
-            request: tonic::Request<super::ShowVerificationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VerificationResponse>,
-            tonic::Status,
-        >;
-        /// The same, with the keys of the rows that differ. Keys are data of the application, so this call
-        /// needs the right to run operations. Only the agent that has compared the rows has them.
-        async fn show_verification_keys(
-            &self,
-            request: tonic::Request<super::ShowVerificationRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::VerificationResponse>,
-            tonic::Status,
-        >;
-    }
-    #[derive(Debug)]
-    pub struct VerifyServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> VerifyServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for VerifyServiceServer<T>
-    where
-        T: VerifyService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/regent.v1.VerifyService/BeginVerification" => {
-                    #[allow(non_camel_case_types)]
-                    struct BeginVerificationSvc<T: VerifyService>(pub Arc<T>);
-                    impl<
-                        T: VerifyService,
-                    > tonic::server::UnaryService<super::BeginVerificationRequest>
-                    for BeginVerificationSvc<T> {
-                        type Response = super::VerificationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BeginVerificationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as VerifyService>::begin_verification(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BeginVerificationSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/regent.v1.VerifyService/ShowVerification" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowVerificationSvc<T: VerifyService>(pub Arc<T>);
-                    impl<
-                        T: VerifyService,
-                    > tonic::server::UnaryService<super::ShowVerificationRequest>
-                    for ShowVerificationSvc<T> {
-                        type Response = super::VerificationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowVerificationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as VerifyService>::show_verification(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowVerificationSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/regent.v1.VerifyService/ShowVerificationKeys" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowVerificationKeysSvc<T: VerifyService>(pub Arc<T>);
-                    impl<
-                        T: VerifyService,
-                    > tonic::server::UnaryService<super::ShowVerificationRequest>
-                    for ShowVerificationKeysSvc<T> {
-                        type Response = super::VerificationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowVerificationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as VerifyService>::show_verification_keys(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowVerificationKeysSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for VerifyServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "regent.v1.VerifyService";
-    impl<T> tonic::server::NamedService for VerifyServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentMessage {
     #[prost(oneof = "agent_message::Message", tags = "1, 2, 3, 4, 5")]
@@ -3735,6 +3101,117 @@ pub struct SyncSet {
     pub members: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(uint32, tag = "4")]
     pub k: u32,
+}
+/// Verifications. The calls for users are in verify.proto.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyOrder {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub effort: ::core::option::Option<VerifyEffort>,
+    /// Parameters that are declared for single instances, and so may differ.
+    #[prost(string, repeated, tag = "4")]
+    pub own_parameters: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The second site of the pair. Empty: the subject is a service.
+    #[prost(string, tag = "5")]
+    pub other_site: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerifyReport {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(oneof = "verify_report::Headway", tags = "3, 4, 5")]
+    pub headway: ::core::option::Option<verify_report::Headway>,
+}
+/// Nested message and enum types in `VerifyReport`.
+pub mod verify_report {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Headway {
+        #[prost(string, tag = "3")]
+        Progress(::prost::alloc::string::String),
+        #[prost(message, tag = "4")]
+        Done(super::Findings),
+        #[prost(string, tag = "5")]
+        Failed(::prost::alloc::string::String),
+    }
+}
+/// The keys of a verification. A node sends it with empty `differences` as a question.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerifyKeys {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// In the order of the differences of its findings.
+    #[prost(message, repeated, tag = "2")]
+    pub differences: ::prost::alloc::vec::Vec<DifferenceKeys>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DifferenceKeys {
+    #[prost(string, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct VerifyEffort {
+    /// True: `amcheck` checks tables and indexes too.
+    #[prost(bool, tag = "1")]
+    pub deep: bool,
+    /// The most mebibytes a second that are read from each server. 0: no limit.
+    #[prost(uint32, tag = "2")]
+    pub max_mib_s: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Findings {
+    #[prost(uint64, tag = "1")]
+    pub table_count: u64,
+    #[prost(uint64, tag = "2")]
+    pub row_count: u64,
+    /// The lists may be shorter than their counts.
+    #[prost(message, repeated, tag = "3")]
+    pub differences: ::prost::alloc::vec::Vec<Difference>,
+    #[prost(uint64, tag = "4")]
+    pub difference_count: u64,
+    #[prost(message, repeated, tag = "5")]
+    pub omissions: ::prost::alloc::vec::Vec<Omission>,
+    #[prost(uint64, tag = "6")]
+    pub omission_count: u64,
+    /// Rows that clients changed during each attempt to compare them.
+    #[prost(uint64, tag = "7")]
+    pub busy_row_count: u64,
+    /// The delayed standbys. They are behind on purpose, and are not compared.
+    #[prost(string, repeated, tag = "8")]
+    pub delayed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Difference {
+    /// The instance or the site.
+    #[prost(string, tag = "1")]
+    pub at: ::prost::alloc::string::String,
+    /// "rows", "damage", "schema", "roles", "rights", "settings", "sequences" or "large_objects".
+    #[prost(string, tag = "2")]
+    pub aspect: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub object: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub detail: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub repair: ::prost::alloc::string::String,
+    /// The first keys of the rows that differ.
+    #[prost(string, repeated, tag = "6")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A part that was not compared.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Omission {
+    #[prost(string, tag = "1")]
+    pub at: ::prost::alloc::string::String,
+    /// Empty: the whole server.
+    #[prost(string, tag = "2")]
+    pub object: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub why: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 pub mod agent_service_client {
@@ -13483,6 +12960,529 @@ pub mod cutover_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "regent.v1.CutoverService";
     impl<T> tonic::server::NamedService for CutoverServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BeginVerificationRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<RequestId>,
+    /// A service or a pair.
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub effort: ::core::option::Option<VerifyEffort>,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowVerificationRequest {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct VerificationResponse {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
+    /// Not set: there has been none.
+    #[prost(message, optional, tag = "2")]
+    pub verification: ::core::option::Option<Verification>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Verification {
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    #[prost(string, tag = "2")]
+    pub by: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub effort: ::core::option::Option<VerifyEffort>,
+    /// The primary whose agent compares.
+    #[prost(string, tag = "5")]
+    pub runner: ::prost::alloc::string::String,
+    /// "open", "equal", "differs", "incomplete" or "aborted".
+    #[prost(string, tag = "6")]
+    pub state: ::prost::alloc::string::String,
+    /// The progress, the result or the cause of the abort, in one sentence.
+    #[prost(string, tag = "7")]
+    pub summary: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "8")]
+    pub began_ms: u64,
+    /// 0: it is open.
+    #[prost(uint64, tag = "9")]
+    pub ended_ms: u64,
+    /// Set if it has run to its end.
+    #[prost(message, optional, tag = "10")]
+    pub findings: ::core::option::Option<Findings>,
+    /// Differences of earlier verifications that this one has not looked at.
+    #[prost(message, repeated, tag = "11")]
+    pub earlier: ::prost::alloc::vec::Vec<Difference>,
+}
+/// Generated client implementations.
+pub mod verify_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct VerifyServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl VerifyServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> VerifyServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> VerifyServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            VerifyServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Begins a verification. `OperationService.AbortOperation` aborts it.
+        pub async fn begin_verification(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BeginVerificationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerificationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.VerifyService/BeginVerification",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.v1.VerifyService", "BeginVerification"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The newest verification of a service or a pair.
+        pub async fn show_verification(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowVerificationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerificationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.VerifyService/ShowVerification",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.v1.VerifyService", "ShowVerification"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The same, with the keys of the rows that differ. Keys are data of the application, so this call
+        /// needs the right to run operations. Only the agent that has compared the rows has them.
+        pub async fn show_verification_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowVerificationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerificationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.VerifyService/ShowVerificationKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("regent.v1.VerifyService", "ShowVerificationKeys"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod verify_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with VerifyServiceServer.
+    #[async_trait]
+    pub trait VerifyService: std::marker::Send + std::marker::Sync + 'static {
+        /// Begins a verification. `OperationService.AbortOperation` aborts it.
+        async fn begin_verification(
+            &self,
+            request: tonic::Request<super::BeginVerificationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerificationResponse>,
+            tonic::Status,
+        >;
+        /// The newest verification of a service or a pair.
+        async fn show_verification(
+            &self,
+            request: tonic::Request<super::ShowVerificationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerificationResponse>,
+            tonic::Status,
+        >;
+        /// The same, with the keys of the rows that differ. Keys are data of the application, so this call
+        /// needs the right to run operations. Only the agent that has compared the rows has them.
+        async fn show_verification_keys(
+            &self,
+            request: tonic::Request<super::ShowVerificationRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::VerificationResponse>,
+            tonic::Status,
+        >;
+    }
+    #[derive(Debug)]
+    pub struct VerifyServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> VerifyServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for VerifyServiceServer<T>
+    where
+        T: VerifyService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/regent.v1.VerifyService/BeginVerification" => {
+                    #[allow(non_camel_case_types)]
+                    struct BeginVerificationSvc<T: VerifyService>(pub Arc<T>);
+                    impl<
+                        T: VerifyService,
+                    > tonic::server::UnaryService<super::BeginVerificationRequest>
+                    for BeginVerificationSvc<T> {
+                        type Response = super::VerificationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BeginVerificationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as VerifyService>::begin_verification(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BeginVerificationSvc(inner);
+                        let codec = crate::codec::SmallCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/regent.v1.VerifyService/ShowVerification" => {
+                    #[allow(non_camel_case_types)]
+                    struct ShowVerificationSvc<T: VerifyService>(pub Arc<T>);
+                    impl<
+                        T: VerifyService,
+                    > tonic::server::UnaryService<super::ShowVerificationRequest>
+                    for ShowVerificationSvc<T> {
+                        type Response = super::VerificationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ShowVerificationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as VerifyService>::show_verification(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ShowVerificationSvc(inner);
+                        let codec = crate::codec::SmallCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/regent.v1.VerifyService/ShowVerificationKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct ShowVerificationKeysSvc<T: VerifyService>(pub Arc<T>);
+                    impl<
+                        T: VerifyService,
+                    > tonic::server::UnaryService<super::ShowVerificationRequest>
+                    for ShowVerificationKeysSvc<T> {
+                        type Response = super::VerificationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ShowVerificationRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as VerifyService>::show_verification_keys(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ShowVerificationKeysSvc(inner);
+                        let codec = crate::codec::SmallCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for VerifyServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "regent.v1.VerifyService";
+    impl<T> tonic::server::NamedService for VerifyServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -23,7 +23,7 @@ from grpc_reflection.v1alpha import reflection_pb2
 def stubs(proto_dir):
     """Compiles the protos into a folder of their own and imports them."""
     out = tempfile.mkdtemp(prefix="regent-proto-")
-    # With what it imports.
+    # With the files that it imports. Builds of clients name them too, so the list must not grow.
     names = ["common", "topology", "agent", "election"]
     files = [f"regent/v1/{name}.proto" for name in names]
     subprocess.run(
