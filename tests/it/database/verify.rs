@@ -129,13 +129,16 @@ async fn each_planted_difference_is_named_and_writes_cause_none() {
          INSERT INTO million SELECT n, n FROM generate_series(1, 1000000) n;
          CREATE TABLE people (email text PRIMARY KEY); INSERT INTO people VALUES ('ada@example.org');
          CREATE TABLE indexed (n int PRIMARY KEY); INSERT INTO indexed VALUES (1);
-         CREATE SCHEMA closed; GRANT USAGE ON SCHEMA closed TO app; CREATE SEQUENCE numbers",
+         CREATE SCHEMA closed; GRANT USAGE ON SCHEMA closed TO app; CREATE SEQUENCE numbers;
+         CREATE TABLE vanished AS SELECT 1 n",
     );
     site.sql(primary, tables).await;
     let change = "UPDATE million SET n = 0 WHERE id = 777777; INSERT INTO people VALUES ('grace@example.org');
       INSERT INTO indexed VALUES (2); REVOKE USAGE ON SCHEMA closed FROM app; SELECT setval('numbers', 500)";
     let lost = ["million", "people", "indexed_pkey", "pg_namespace", "numbers"];
     lose_writes(&mut site, (primary, standby), &lost, change).await;
+    let file = site.sql(primary, "SELECT pg_relation_filepath('vanished')").await;
+    fs::remove_file(site.rig.instances()[standby].data_dir().join(file)).unwrap();
     site.sql(standby, "ALTER SYSTEM SET timezone = 'Asia/Tokyo'").await;
     site.sql(standby, "SELECT pg_reload_conf()").await;
 
@@ -145,6 +148,7 @@ async fn each_planted_difference_is_named_and_writes_cause_none() {
         ("rows", "app: public.million", &["changed: id=777777"][..]),
         ("rows", "app: public.people", &["missing: email=grace@example.org"]),
         ("damage", "app: public.indexed_pkey", &[]),
+        ("damage", "app: public.vanished", &[]),
         ("rights", "app: schema closed", &[]),
         ("settings", "postgres: setting TimeZone", &[]),
         ("sequences", "app: sequence public.numbers", &[]),

@@ -12,25 +12,11 @@ use super::{Comparison, Likeness, SOURCE};
 use crate::postgres::connection::link::get;
 
 const OWN_ROLES: &str = "'^regent_(agent|replication|rewind|link|refill)$'";
-/// Catalogs whose objects are compared by their names, and on a physical copy by their whole rows. Each has
-/// the columns of its schema and its owner, if it has any.
-const PLAIN: [(&str, &str, &str); 11] = [
-    ("pg_am", "0", "0"),
-    ("pg_collation", "collnamespace", "collowner"),
-    ("pg_conversion", "connamespace", "conowner"),
-    ("pg_opclass", "opcnamespace", "opcowner"),
-    ("pg_operator", "oprnamespace", "oprowner"),
-    ("pg_opfamily", "opfnamespace", "opfowner"),
-    ("pg_statistic_ext", "stxnamespace", "stxowner"),
-    ("pg_transform", "0", "0"),
-    ("pg_ts_config", "cfgnamespace", "cfgowner"),
-    ("pg_ts_dict", "dictnamespace", "dictowner"),
-    ("pg_foreign_data_wrapper", "0", "fdwowner"),
-];
-/// PostgreSQL makes these together with another object, and later versions make more of them.
-const NOT_IMPLICIT: &str = "NOT EXISTS (SELECT FROM pg_depend
-  WHERE (classid, objid, deptype) = (x.tableoid, x.oid, 'i'))";
-
+/// A dump and its restore move the cast of `ARRAY[..]::text[]` to the elements, as in each `IN` on a
+/// `varchar`. This matches both kinds of casts. The first group keeps a literal whole.
+const ARRAY_CASTS: &str = r#"$re$(?x) ('[^']*')
+  | (\]) ::(?:[a-z0-9_ .]|"[^"]*"|\([0-9,]+\))+ \[\]
+  | (?: ::(?:[a-z0-9_ .]|"[^"]*"|\([0-9,]+\))+ )+ (?= (?:,[^][]*)? \])$re$"#;
 /// Makes the statement for one sum of all catalogs. A row of PostgreSQL's own objects counts by its writer
 /// alone.
 const CATALOG_SUM: &str = "SELECT 'SELECT sum(hash)::text AS sum FROM (' || string_agg(format(
@@ -49,41 +35,32 @@ pub(super) struct Entries<'e> {
     pub sees_passwords: bool,
 }
 
-fn columns_of(table: &str, numbers: &str) -> String {
-    format!(
-        "(SELECT string_agg(coalesce(quote_ident(attname), '?'), ', ' ORDER BY n)
-          FROM unnest({numbers}) WITH ORDINALITY u (num, n)
-          LEFT JOIN pg_attribute ON (attrelid, attnum) = ({table}, num))"
-    )
-}
-
-fn sorted(array: &str) -> String {
+pub(super) fn sorted(array: &str) -> String {
     format!("(SELECT string_agg(it, ',' ORDER BY it COLLATE \"C\") FROM unnest({array}) it)")
 }
 
 impl Entries<'_> {
-    fn is_physical(&self) -> bool {
+    pub fn is_physical(&self) -> bool {
         *self.likeness == Likeness::Physical
     }
 
     /// `raw` on a physical copy; nothing elsewhere.
-    fn raw(&self, raw: &str) -> String {
+    pub fn raw(&self, raw: &str) -> String {
         if self.is_physical() { format!("({raw})::text") } else { "NULL".to_owned() }
     }
 
-    /// An expression: its stored tree on a physical copy, and its text in a site. A dump and its restore
-    /// change casts and parentheses, so the text is compared without them.
-    fn expression(&self, raw: &str, text: &str) -> String {
+    /// A definition: as it is stored on a physical copy, and as PostgreSQL prints it in a site.
+    pub fn definition(&self, raw: &str, printed: &str) -> String {
         match self.likeness {
-            Likeness::Site { .. } => format!(
-                r"regexp_replace({text}, '::(character varying|[\w.]+)(\[\])?|[()\s]', '', 'g')"
-            ),
+            Likeness::Site { .. } => {
+                format!("regexp_replace(({printed})::text, {ARRAY_CASTS}, '\\1\\2', 'g')")
+            }
             _ => self.raw(raw),
         }
     }
 
     /// The condition that a schema is the application's.
-    fn is_visible(&self, space: &str) -> String {
+    pub fn is_visible(&self, space: &str) -> String {
         let system = if self.is_physical() { "" } else { "pg_catalog|information_schema|" };
         format!(
             "{space} NOT IN (SELECT oid FROM pg_namespace
@@ -92,236 +69,9 @@ impl Entries<'_> {
     }
 
     /// The rows of `pg_class c` that are compared. A drill makes its probe table in one site only.
-    fn relations(&self) -> String {
+    pub fn relations(&self) -> String {
         let visible = self.is_visible("c.relnamespace");
         format!("c.oid >= 16384 AND c.relname !~ '^regent_drill_probe' AND {visible}")
-    }
-
-    /// Each object of the database, as `class, id, owner, acl, acl_kind, shown, hidden, version`.
-    fn objects(&self) -> Vec<String> {
-        let one = |from: &str,
-                   owner: &str,
-                   acl: &str,
-                   (shown, hidden): (&str, &str),
-                   condition: &str| {
-            format!(
-                "SELECT x.tableoid AS class, x.oid AS id, {owner}::oid AS owner, ({acl})::aclitem[] AS acl,
-                   ({shown})::text AS shown, ({hidden})::text AS hidden, x.xmin::text::int8 AS version
-                 FROM {from} WHERE {condition}"
-            )
-        };
-        let acl = |acl: &str, kind: &str, owner: &str| {
-            format!("coalesce({acl}, acldefault({kind}, {owner}))")
-        };
-        let (relations, whole) = (self.relations(), self.raw("x"));
-        let of_table =
-            |catalog: &str, table: &str| format!("{catalog} x JOIN pg_class c ON c.oid = {table}");
-        let user_made = |space: &str| format!("x.oid >= 16384 AND {}", self.is_visible(space));
-        // A right on one of PostgreSQL's own functions is a part of a physical copy too.
-        let own_or_granted = |acl: &str| match self.is_physical() {
-            true => format!("(x.oid >= 16384 OR {acl} IS NOT NULL)"),
-            false => "x.oid >= 16384".to_owned(),
-        };
-        let granted =
-            if self.is_physical() { "x.oid < 16384 AND x.relacl IS NOT NULL" } else { "false" };
-        let mut all = vec![
-            one(
-                "pg_namespace x",
-                "nspowner",
-                &acl("nspacl", "'n'", "nspowner"),
-                ("NULL", "NULL"),
-                &self.is_visible("x.oid"),
-            ),
-            one(
-                "pg_class x JOIN pg_class c ON c.oid = x.oid",
-                "x.relowner",
-                &acl("x.relacl", "CASE x.relkind WHEN 'S' THEN 's' ELSE 'r' END::\"char\"", "x.relowner"),
-                (&self.table(), &self.raw("x.reltablespace, x.relam, x.relpersistence")),
-                &format!("x.relkind NOT IN ('i', 'I', 't', 'c') AND ({relations} OR {granted})"),
-            ),
-            one(
-                "pg_class x JOIN pg_class c ON c.oid = x.oid JOIN pg_index i ON indexrelid = x.oid",
-                "0",
-                "NULL",
-                (
-                    &format!(
-                        "concat_ws(' ', CASE WHEN indisunique THEN 'unique' END, 'on', indrelid::regclass,
-                           '(' || {} || ')')",
-                        columns_of("indrelid", "indkey::int2[]")
-                    ),
-                    &self.expression("indexprs, indpred, indclass, indoption", "pg_get_indexdef(x.oid)"),
-                ),
-                // `pg_upgrade` leaves an invalid index out.
-                &format!("indisvalid AND {relations}"),
-            ),
-            one(
-                "pg_proc x",
-                "proowner",
-                &acl("proacl", "'f'", "proowner"),
-                (
-                    "concat_ws(' ', 'returns', prorettype::regtype, \
-                      CASE WHEN prosecdef THEN 'security definer' END)",
-                    &format!(
-                        "concat(provolatile, proisstrict, CASE prokind WHEN 'a' THEN '' ELSE prosrc \
-                          END, {whole})",
-                    ),
-                ),
-                &format!(
-                    "{} AND {} AND {NOT_IMPLICIT}",
-                    own_or_granted("proacl"),
-                    self.is_visible("pronamespace"),
-                ),
-            ),
-            one(
-                "pg_type x",
-                "typowner",
-                &acl("typacl", "'T'", "typowner"),
-                (
-                    "concat_ws(' ', CASE WHEN typbasetype <> 0 THEN format_type(typbasetype, typtypmod) END,
-                       CASE WHEN typnotnull THEN 'not null' END, \
-                         (SELECT string_agg(quote_literal(enumlabel), ', '
-                       ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = x.oid))",
-                    &whole,
-                ),
-                &format!("{} AND {NOT_IMPLICIT}", user_made("typnamespace")),
-            ),
-            one(
-                "pg_constraint x LEFT JOIN pg_class c ON c.oid = conrelid",
-                "0",
-                "NULL",
-                (
-                    &format!(
-                        "concat_ws(' ', contype, CASE WHEN contype <> 'c' THEN '(' || {} || ')' END,
-                           'references ' || nullif(confrelid, 0)::regclass, nullif(confupdtype, ' '),
-                           nullif(confdeltype, ' '), CASE WHEN condeferrable THEN 'deferrable' END)",
-                        columns_of("conrelid", "conkey")
-                    ),
-                    &self.expression("conbin, convalidated, condeferred", "pg_get_expr(conbin, conrelid)"),
-                ),
-                // Version 18 has rows for NOT NULL, and names the copies of a foreign key differently.
-                &format!(
-                    "contype <> 'n' AND conparentid = 0 AND {} AND (c.oid IS NULL OR {relations})",
-                    user_made("connamespace"),
-                ),
-            ),
-            one(
-                &of_table("pg_trigger", "tgrelid"),
-                "0",
-                "NULL",
-                (
-                    "concat_ws(' ', tgfoid::regproc, 'type', tgtype, 'enabled', tgenabled)",
-                    &self.raw("tgqual, tgargs, tgattr"),
-                ),
-                &format!("NOT tgisinternal AND tgparentid = 0 AND {relations}"),
-            ),
-            one(
-                &of_table("pg_policy", "polrelid"),
-                "0",
-                "NULL",
-                (
-                    &format!(
-                        "concat_ws(' ', polcmd, polpermissive, {})",
-                        sorted("polroles::regrole[]::text[]"),
-                    ),
-                    &self.expression(
-                        "polqual, polwithcheck",
-                        "concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid))",
-                    ),
-                ),
-                &relations,
-            ),
-            one(
-                &of_table("pg_rewrite", "ev_class"),
-                "0",
-                "NULL",
-                ("NULL", &self.expression("ev_action, ev_qual, ev_enabled", "pg_get_ruledef(x.oid)")),
-                &relations,
-            ),
-            one("pg_extension x", "0", "NULL", ("'version ' || extversion", "NULL"), "extname <> 'plpgsql'"),
-            one(
-                "pg_event_trigger x",
-                "evtowner",
-                "NULL",
-                ("concat_ws(' ', evtevent, evtfoid::regproc, 'enabled', evtenabled)", &sorted("evttags")),
-                "evtname !~ '^regent_'",
-            ),
-            one("pg_publication x", "0", "NULL", ("NULL", &whole), "pubname !~ '^regent_'"),
-            one(
-                "pg_publication_rel x JOIN pg_publication p ON p.oid = prpubid",
-                "0",
-                "NULL",
-                ("NULL", &whole),
-                "pubname !~ '^regent_'",
-            ),
-            one("pg_cast x", "0", "NULL", ("NULL", &whole), &format!("x.oid >= 16384 AND {NOT_IMPLICIT}")),
-            one(
-                "pg_language x",
-                "lanowner",
-                &acl("lanacl", "'l'", "lanowner"),
-                ("NULL", &whole),
-                "x.oid >= 16384 AND lanname <> 'plpgsql'",
-            ),
-            one(
-                "pg_foreign_server x",
-                "srvowner",
-                &acl("srvacl", "'S'", "srvowner"),
-                ("NULL", &sorted("srvoptions")),
-                "true",
-            ),
-            one(
-                "pg_default_acl x",
-                "defaclrole",
-                "defaclacl",
-                ("NULL", "NULL"),
-                &self.is_visible("defaclnamespace"),
-            ),
-        ];
-        for (catalog, space, owner) in PLAIN {
-            all.push(one(
-                &format!("{catalog} x"),
-                owner,
-                "NULL",
-                ("NULL", &whole),
-                &user_made(space),
-            ));
-        }
-        if self.with_shared {
-            let is_site = matches!(self.likeness, Likeness::Site { .. });
-            all.push(one(
-                "pg_database x",
-                "datdba",
-                &acl("datacl", "'d'", "datdba"),
-                (
-                    "concat_ws(' ', pg_encoding_to_char(encoding), translate(lower(datcollate), '-', ''),
-                       'limit', datconnlimit, CASE WHEN NOT datallowconn THEN 'closed' END)",
-                    "datistemplate",
-                ),
-                if is_site { "datname = current_database()" } else { "datname <> 'template0'" },
-            ));
-            let spaces = if is_site { "false" } else { "true" };
-            all.push(one(
-                "pg_tablespace x",
-                "spcowner",
-                &acl("spcacl", "'t'", "spcowner"),
-                ("NULL", "NULL"),
-                spaces,
-            ));
-        }
-        all
-    }
-
-    /// The properties of the table, view or sequence `x`.
-    fn table(&self) -> String {
-        format!(
-            "concat_ws(' ', CASE WHEN x.relkind = 'r' AND x.relpersistence = 'u' THEN 'unlogged' END,
-               CASE WHEN x.relrowsecurity THEN 'row security' END,
-               CASE WHEN x.relforcerowsecurity THEN 'forced' END,
-               CASE WHEN x.relkind = 'r' AND x.relreplident <> 'd' THEN 'replica identity ' || \
-                 x.relreplident::text END,
-               (SELECT 'below ' || string_agg(inhparent::regclass::text, ', ' ORDER BY inhseqno)
-                 FROM pg_inherits WHERE inhrelid = x.oid), pg_get_expr(x.relpartbound, 0), {})",
-            sorted("x.reloptions")
-        )
     }
 
     /// The privileges of an ACL, without grantors. Version 17 adds MAINTAIN to each `GRANT ALL`.
@@ -338,10 +88,18 @@ impl Entries<'_> {
         )
     }
 
+    /// In a site the objects of an extension share one name, so they do not crowd out other differences.
     fn of_objects(&self, value: &str, condition: &str) -> String {
+        let is_site = matches!(self.likeness, Likeness::Site { .. });
         format!(
-            "SELECT (SELECT type || ' ' || identity FROM pg_identify_object(class, id, 0)), {value}, version
-             FROM ({} OFFSET 0) objects WHERE {condition}",
+            "SELECT coalesce('the objects of extension ' || extname, name),
+               CASE WHEN extname IS NULL THEN shown END,
+               CASE WHEN extname IS NULL THEN hidden ELSE concat(name, shown, hidden) END, version
+             FROM (SELECT class, id, (SELECT type || ' ' || identity FROM pg_identify_object(class, id, 0)),
+                 {value}, version FROM ({} OFFSET 0) objects WHERE {condition})
+               named (class, id, name, shown, hidden, version)
+             LEFT JOIN (pg_depend JOIN pg_extension e ON e.oid = refobjid)
+               ON {is_site} AND (classid, objid, deptype) = (class, id, 'e')",
             self.objects().join(" UNION ALL ")
         )
     }
@@ -357,8 +115,10 @@ impl Entries<'_> {
     }
 
     fn schema(&self) -> Vec<String> {
-        let default =
-            self.expression("adbin, attnum, attstorage, attoptions", "pg_get_expr(adbin, adrelid)");
+        let default = self.definition(
+            "adbin, attnum, attstorage, attoptions",
+            "concat(attidentity, pg_get_expr(adbin, adrelid, true))",
+        );
         let own = match self.likeness {
             Likeness::Site { column } => escape_literal(column),
             _ => "''".to_owned(),
@@ -392,7 +152,10 @@ impl Entries<'_> {
 
     fn rights(&self) -> Vec<String> {
         let owned = |owner: &str, acl: &str| {
-            format!("concat_ws(', ', 'owner ' || {owner}::regrole, {}), NULL", self.privileges(acl))
+            format!(
+                "concat_ws(', ', 'owner ' || {owner}::regrole, {}), NULL::text",
+                self.privileges(acl)
+            )
         };
         let mut all = vec![
             self.of_objects(&owned("owner", "acl"), "owner <> 0"),

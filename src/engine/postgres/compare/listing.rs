@@ -13,7 +13,8 @@ pub(super) const BUCKETS: i64 = 4_096;
 /// So many columns are hashed in one nested expression. A deeper one could exhaust the server's stack.
 const CHAIN: usize = 50;
 const INTEGERS: [u32; 3] = [20, 21, 23];
-const TEXTS: [u32; 3] = [25, 1042, 1043];
+/// `text` and `varchar`. The cast of a `bpchar` to `text` would drop its trailing blanks.
+const TEXTS: [u32; 2] = [25, 1043];
 /// Dates, timestamps and UUIDs: their own hashes are cheaper than their texts, and see each bit. That of
 /// `numeric` ignores the sign and the scale. Hash partitions rest on these functions, so no version changes
 /// them.

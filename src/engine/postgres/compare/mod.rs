@@ -5,7 +5,7 @@
 //! | `listing` | a set of keyed rows, and the statements that hash, list and look up its parts |
 //! | `scan` | the search for rows that seem to differ |
 //! | `settle` | the proof that such a row differs, although clients write |
-//! | `tables`, `catalog`, `sequences`, `amcheck` | the parts of a database |
+//! | `tables`, `catalog`, `objects`, `sequences`, `amcheck` | the parts of a database |
 //! | `record` | a comparison with an earlier state of the same data |
 //! | `reader` | a session that gives way to the application |
 //! | `verify` | the standbys and the other site of a running primary |
@@ -16,6 +16,7 @@
 mod amcheck;
 mod catalog;
 mod listing;
+mod objects;
 mod reader;
 mod record;
 mod scan;

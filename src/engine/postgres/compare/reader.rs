@@ -68,12 +68,20 @@ fn code(error: &SqlError) -> Option<&SqlState> {
     }
 }
 
-/// Whether the server says that its files are damaged.
+/// Whether the server says that its files are damaged or missing.
 pub(super) fn is_damage(error: &SqlError) -> bool {
-    let lacks_part =
-        || ["could not read block", "missing chunk"].iter().any(|it| error.words().contains(it));
-    code(error).is_some_and(|code| {
-        [SqlState::DATA_CORRUPTED, SqlState::INDEX_CORRUPTED].contains(code) || lacks_part()
+    let (SqlError::Connect(source) | SqlError::Statement { source, .. }) = error else {
+        return false;
+    };
+    source.as_db_error().is_some_and(|it| {
+        let is_one_of = |codes: [SqlState; 2]| codes.contains(it.code());
+        // The same codes stand for a missing library. Only `md.c` reads the files of relations.
+        let lacks_file =
+            is_one_of([SqlState::UNDEFINED_FILE, SqlState::IO_ERROR]) && it.file() == Some("md.c");
+        let lacks_part = ["could not read block", "missing chunk"]
+            .iter()
+            .any(|words| it.message().contains(words));
+        is_one_of([SqlState::DATA_CORRUPTED, SqlState::INDEX_CORRUPTED]) || lacks_file || lacks_part
     })
 }
 

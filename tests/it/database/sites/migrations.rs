@@ -1,11 +1,11 @@
 //! Migrations that one site gets before the other, and `regent verify` of a pair.
 
-use super::pair::{EU, Pair, US, column, said};
+use super::pair::{EU, Pair, SITES, US, column, said};
 use super::writers::Writers;
 use crate::cluster::until;
 
 const TABLES: &str = "CREATE TABLE prices (id int, part int NOT NULL DEFAULT 1, sum numeric(10, 2), fax text,
-    PRIMARY KEY (id, part));
+    code bpchar DEFAULT 'a', PRIMARY KEY (id, part));
   CREATE TABLE events (id int, part int NOT NULL DEFAULT 1, PRIMARY KEY (id, part)) PARTITION BY RANGE (id);
   CREATE TABLE events_old PARTITION OF events FOR VALUES FROM (0) TO (10)";
 
@@ -76,11 +76,16 @@ async fn after_each_migration_the_sites_are_equal_or_no_partition_moves() {
       pg_replication_origin_session_setup('regent_refill')";
     admin.batch_execute(hidden).await.unwrap();
     admin.batch_execute("DELETE FROM prices WHERE id = 1").await.unwrap();
+    admin.batch_execute("UPDATE prices SET code = 'a ' WHERE id = 2").await.unwrap();
     admin.batch_execute("SELECT pg_replication_origin_session_reset()").await.unwrap();
-    has(said(&pair.rig.cluster.verb(&["verify", "shop"])), "missing: id=1, part=1");
+    let report = said(&pair.rig.cluster.verb(&["verify", "shop"]));
+    has(report.clone(), "missing: id=1, part=1");
+    has(report, "changed: id=2, part=2");
     has(said(&pair.try_move("emea", US)), "the sites differ in app: public.prices");
-    pair.verb(&["partitions", "refill", "shop", "orders-us", "--reason", "it differs"]);
-    pair.calm().await;
+    for site in SITES {
+        pair.verb(&["partitions", "refill", "shop", site, "--reason", "it differs"]);
+        pair.calm().await;
+    }
     has(pair.verb(&["verify", "shop"]), "no difference");
     pair.hand_over("emea", US);
     pair.hand_over("emea", EU);

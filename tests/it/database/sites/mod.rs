@@ -3,9 +3,10 @@
 //!
 //! - [`pair`]: the lab. [`writers`]: its application.
 //! - [`hand_overs`], [`failovers`] inside a site, [`losses`] of a site or of the log, [`routers`],
-//!   [`tables`].
+//!   [`tables`], [`migrations`], [`definitions`].
 
 mod cost;
+mod definitions;
 mod failovers;
 mod guide;
 mod hand_overs;
