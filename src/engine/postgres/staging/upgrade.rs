@@ -152,13 +152,21 @@ async fn run(
         }
     }
     why.truncate(MAX_LINES);
-    // Its own last lines name files that are removed with the copy.
-    let step = ended.out.lines().rev().find(|line| line.ends_with("fatal"));
     let first =
-        step.map(|step| format!("pg_upgrade refuses: {}", step.trim_end_matches("fatal").trim()));
-    let first = first.or((!why.is_empty()).then(|| "pg_upgrade has failed".to_owned()));
+        refusal(&ended.out).or((!why.is_empty()).then(|| "pg_upgrade has failed".to_owned()));
     why.insert(0, first.unwrap_or_else(|| ended.failure("pg_upgrade").to_string()));
     Err(StageError::Refused(why))
+}
+
+/// The check that `pg_upgrade` has failed, with its advice. Its last sentence names a file that is removed
+/// with the copy.
+fn refusal(out: &str) -> Option<String> {
+    let mut lines = out.lines().skip_while(|line| !line.ends_with("fatal"));
+    let check = lines.next()?.trim_end_matches("fatal").trim();
+    let words: Vec<_> = lines.flat_map(str::split_whitespace).collect();
+    let text = words.join(" ");
+    let advice = text.split_inclusive(". ").take_while(|it| it.ends_with(". ")).collect::<String>();
+    Some(format!("pg_upgrade refuses: {check}. {advice}").trim_end().to_owned())
 }
 
 /// Gathers statistics, which `pg_upgrade` carries over only from version 18 on. `is_quick`: clients wait.
@@ -222,4 +230,19 @@ pub(super) async fn lacking(programs: &Programs, extensions: &[String]) -> Vec<S
             format!("PostgreSQL {version} lacks the extension {name} here: install it, or drop it")
         })
         .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_keeps_the_advice_and_not_the_name_of_the_file() {
+        let out = "Checking versions   ok\nChecking types   fatal\n\nSome columns have\nold types.  \
+          Drop them.\nThey are in the file:\n    /data/pg_upgrade_output.d/list.txt\n\
+          Failure, exiting\n";
+        let wanted = "pg_upgrade refuses: Checking types. Some columns have old types. Drop them.";
+        assert_eq!(refusal(out).as_deref(), Some(wanted));
+        assert_eq!(refusal("Checking versions   ok\n"), None);
+    }
 }
