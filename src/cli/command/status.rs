@@ -114,7 +114,11 @@ fn restorable_json(all: &BTreeMap<&String, &v1::Restorable>) -> Value {
 /// One row for each window.
 fn restorable_table(all: &BTreeMap<&String, &v1::Restorable>) -> Table {
     let mut table = Table::new(["service", "restorable from", "to", "newest backup"]);
-    let age = |at: u64| crate::instant::now_ms().saturating_sub(at) / 1_000 * 1_000;
+    // A backup program lists whole seconds.
+    let age = |at: u64| match crate::instant::now_ms().saturating_sub(at) {
+        ms @ ..10_000 => format!("{}s", ms / 1_000),
+        ms => duration::human(ms),
+    };
     for (service, it) in all {
         let Some(backup) = it.newest_backup_ms else {
             let none = "none: run `regent agent backup`";
@@ -123,12 +127,7 @@ fn restorable_table(all: &BTreeMap<&String, &v1::Restorable>) -> Table {
         };
         for window in &it.windows {
             let (from, to) = (text::second(window.from_ms), text::second(window.to_ms));
-            table.row([
-                (*service).clone(),
-                from,
-                to,
-                format!("{} ago", duration::human(age(backup))),
-            ]);
+            table.row([(*service).clone(), from, to, format!("{} ago", age(backup))]);
         }
     }
     table

@@ -92,7 +92,7 @@ pub struct Up {
     #[arg(long, default_value = "3", value_name = "INSTANCES", conflicts_with = "nodes_only")]
     pub instances: Counts,
     /// Make the instances of each region a service of their own, with an empty database and a superuser
-    /// `admin`: the two sites for a pair. It needs PostgreSQL 17
+    /// `admin`: the two sites for a pair. It needs PostgreSQL 17, and has no proxy
     #[arg(long, conflicts_with_all = ["nodes_only", "mode", "haproxy", "envoy"])]
     pub sites: bool,
     /// Give the service an archive with pgBackRest, and a superuser `admin`

@@ -303,9 +303,9 @@ async fn follow(
     }
     if show::has_swapped(&now) {
         super::wait::for_primary(cluster, service, OPENS_WITHIN).await?;
-        context
-            .out
-            .note(&format!("{service} takes writes. Take a backup now, if it has an archive"));
+        context.out.note(&format!(
+            "{service} takes writes. If it has an archive, check its window in `regent status`"
+        ));
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! What the primary does for its archive: it prepares it, finds and closes gaps, and takes backups.
 
+use std::fs::{File, TryLockError};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -247,12 +248,28 @@ impl Postgres {
         Ok(get(&self.monitor(by).await?.row("read the state", sql, by).await?, "is")?)
     }
 
-    /// Takes a base backup.
+    /// Waits until no other process of this host takes a backup. The agent's own and that of a timer can
+    /// meet, and pgBackRest fails the second one.
+    async fn backup_turn(&self) -> Result<File, DiskError> {
+        let path = self.status_dir();
+        let failed = |source| DiskError::Io { what: "lock", path: path.clone(), source };
+        let dir = File::open(&path).map_err(failed)?;
+        loop {
+            match dir.try_lock() {
+                Ok(()) => return Ok(dir),
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(Duration::from_secs(1)).await,
+                Err(TryLockError::Error(error)) => return Err(failed(error)),
+            }
+        }
+    }
+
+    /// Takes a base backup, after one that runs on this host.
     ///
     /// # Errors
     /// When the backup program fails.
     pub async fn back_up(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
+        let _turn = self.backup_turn().await?;
         self.prepare().await?;
         // Until its first checkpoint, a new primary's control file has the old timeline. pgBackRest refuses
         // that.

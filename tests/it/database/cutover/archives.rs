@@ -42,7 +42,17 @@ async fn a_gap_starts_a_backup_and_no_host_begins_an_archive_of_its_own() {
     let mut site = Site::up("archive-gap", Mode::Quorum, |text, _| text).await;
     let primary = site.rig.redundant().await;
     site.sql(primary, "CREATE TABLE t (n int)").await;
-    well(&site.backup(primary, &[]));
+    // Only the stanza's own section names the repository.
+    let conf = fs::read_to_string(site.store().join("conf")).unwrap();
+    let (own, others): (Vec<_>, Vec<_>) = conf.lines().partition(|it| it.starts_with("repo1-path"));
+    let conf = format!("{}\n[{SERVICE}]\n{}\n", others.join("\n"), own[0]);
+    fs::write(site.store().join("new"), conf).unwrap();
+    fs::rename(site.store().join("new"), site.store().join("conf")).unwrap();
+    // The second backup waits for the first one.
+    std::thread::scope(|scope| {
+        scope.spawn(|| well(&site.backup(primary, &[])));
+        well(&site.backup(primary, &[]));
+    });
     until("the first window", async || site.windows().len() == 1).await;
 
     // The archive loses a segment that no host has any more.
