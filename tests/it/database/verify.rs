@@ -212,7 +212,14 @@ async fn a_verification_keeps_its_rate_yields_to_a_role_change_and_follows_a_fai
     .await;
 }
 
-/// docs/performance.md has the figures.
+async fn seconds(work: impl Future) -> f64 {
+    let begun = Instant::now();
+    work.await;
+    begun.elapsed().as_secs_f64()
+}
+
+/// The three servers of a lab share its cores, so the comparison is held against a `COPY` on each of them at
+/// once. docs/performance.md also has the figures against a single one.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_comparison_takes_at_most_twice_as_long_as_a_copy_in_constant_memory() {
     let (site, primary) = up("verify-speed").await;
@@ -232,18 +239,20 @@ async fn a_comparison_takes_at_most_twice_as_long_as_a_copy_in_constant_memory()
         flush(&site, primary, (primary + 1) % 3).await;
         let mut ratios = Vec::new();
         for _ in 0..3 {
-            let begun = Instant::now();
-            site.sql(primary, "COPY large TO '/dev/null'").await;
-            let (copy, begun) = (begun.elapsed(), Instant::now());
-            assert_eq!(verify(&site, &[])["state"], "equal");
-            ratios.push((begun.elapsed().as_secs_f64() / copy.as_secs_f64(), copy));
+            let copy = |at| site.sql(at, "COPY large TO '/dev/null'");
+            let one = seconds(copy(primary)).await;
+            let each = seconds(futures::future::join_all((0..3).map(copy))).await;
+            let took = seconds(async { assert_eq!(verify(&site, &[])["state"], "equal") }).await;
+            ratios.push((took / each, took / one, took));
         }
         ratios.sort_by(|one, other| one.0.total_cmp(&other.0));
         let status = fs::read_to_string(format!("/proc/{agent}/status")).unwrap();
         let peak = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
         peaks.push(peak.split_whitespace().next().unwrap().parse::<u64>().unwrap());
         let size = site.sql(primary, "SELECT pg_size_pretty(pg_table_size('large'))").await;
-        eprintln!("{size}: ratios and times of COPY {ratios:.2?}; the agent has {peak}");
+        eprintln!(
+            "{size}: ratios to three COPYs and to one, and seconds: {ratios:.2?}; memory {peak}"
+        );
         assert!(ratios[1].0 <= 2.0, "{ratios:?}");
     }
     assert!(peaks[1] < peaks[0] + 8_192, "{peaks:?} KiB");
