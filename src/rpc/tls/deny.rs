@@ -1,107 +1,263 @@
 //! The deny list: certificates and identities that are refused although a trusted CA signed them.
+//!
+//! Lines are read as openssl, cfssl and step print them. Bare digits deny each certificate they can mean.
 
 use std::collections::BTreeSet;
 
+use regent_core::authz::Principal;
+
 use super::identity::Facts;
 
-/// A serial has at most 20 bytes (RFC 5280, 4.1.2.2). A longer line of bare digits is something
-/// else, most likely a fingerprint. As a serial it would match no certificate and deny nothing.
-const MAX_SERIAL_DIGITS: usize = 40;
+/// A serial has at most 20 bytes (RFC 5280, 4.1.2.2), which is also the length of a SHA-1.
+const SHA1_DIGITS: usize = 40;
+const SHA256_DIGITS: usize = 64;
+const MAX_DECIMAL_DIGITS: usize = 49;
+/// A serial with so many digits is random, so no other certificate has it in any notation. A shorter one
+/// has a single meaning: `12` must not deny the serial `0c`, nor an authority that counts from 1 too.
+const UNIQUE_DIGITS: usize = 16;
+const FORMS: &str = "write spiffe://TRUST/ROLE/NAME, serial:HEX or sha256:HEX";
+
+/// What a line names. Digits are hexadecimal and in lower case; a serial has no leading zeros.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Entry {
+    Serial(String),
+    Sha1(String),
+    Sha256(String),
+    Identity(String),
+}
 
 /// What the file `revoked` says.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DenyList {
-    serials: BTreeSet<String>,
-    fingerprints: BTreeSet<String>,
-    spiffe: BTreeSet<String>,
+    entries: BTreeSet<Entry>,
+    /// One sentence for each line that can deny no certificate. Earlier releases loaded such lines, so they
+    /// do not keep a node from starting.
+    pub idle: Vec<String>,
+}
+
+fn hex(text: &str) -> Option<String> {
+    let digits = text.strip_prefix("0x").unwrap_or(text).replace(':', "");
+    (!digits.is_empty() && digits.bytes().all(|it| it.is_ascii_hexdigit())).then_some(digits)
+}
+
+fn serial(hex: &str) -> Entry {
+    Entry::Serial(hex.trim_start_matches('0').to_owned())
+}
+
+fn decimal_serial(text: &str) -> Option<Entry> {
+    let number = (text.len() <= MAX_DECIMAL_DIGITS && text.bytes().all(|it| it.is_ascii_digit()))
+        .then(|| x509_parser::num_bigint::BigUint::parse_bytes(text.as_bytes(), 10))??;
+    Some(serial(&number.to_str_radix(16)))
+}
+
+/// The serials that these digits can mean.
+fn serials(text: &str) -> Vec<Entry> {
+    let plain = hex(text).filter(|it| it.trim_start_matches('0').len() <= SHA1_DIGITS);
+    let decimal = decimal_serial(text).filter(|_| text.len() >= UNIQUE_DIGITS);
+    plain.map(|it| serial(&it)).into_iter().chain(decimal).collect()
+}
+
+fn fingerprint(text: &str) -> Option<Entry> {
+    let digits = hex(text)?;
+    match digits.len() {
+        SHA1_DIGITS => Some(Entry::Sha1(digits)),
+        SHA256_DIGITS => Some(Entry::Sha256(digits)),
+        _ => None,
+    }
+}
+
+/// The entries of a line, and why they deny nothing. No entry: the line cannot be read.
+fn read(line: &str, trust: &str) -> (Vec<Entry>, Option<String>) {
+    let uri = line.strip_prefix("URI:").unwrap_or(line);
+    if uri.starts_with("spiffe://") {
+        let why = match Principal::from_spiffe(uri, trust) {
+            Err(error) => Some(error.to_string()),
+            Ok(it) if it.name.ends_with('/') || it.name.contains([' ', '\t', ',', ';', '*']) => {
+                Some("write one identity, without a pattern or a slash at its end".to_owned())
+            }
+            Ok(_) => None,
+        };
+        return (vec![Entry::Identity(uri.to_owned())], why);
+    }
+    let line = line.to_ascii_lowercase().replace(['"', ' ', '\t'], "");
+    let line = line.trim_end_matches(',');
+    let after = |labels: &[&str]| labels.iter().find_map(|label| line.strip_prefix(label));
+    let entries = if let Some(value) = after(&["serial:", "serial="]) {
+        serials(value)
+    } else if let Some(value) = after(&["serialnumber:", "serial_number:"]) {
+        // `4660 (0x1234)`, or one of the two notations alone.
+        let number = value.split('(').next().unwrap_or_default();
+        decimal_serial(number).map_or_else(|| serials(number), |it| vec![it])
+    } else if let Some(value) =
+        after(&["sha256:", "sha256fingerprint=", "sha1:", "sha1fingerprint="])
+    {
+        match (fingerprint(value), hex(value)) {
+            (None, Some(digits)) => {
+                let why =
+                    format!("it has {} digits, and a SHA-256 has {SHA256_DIGITS}", digits.len());
+                return (vec![Entry::Sha256(digits)], Some(why));
+            }
+            (entry, _) => entry.into_iter().collect(),
+        }
+    } else {
+        serials(line).into_iter().chain(fingerprint(line)).collect()
+    };
+    (entries, None)
+}
+
+/// The entries that name a certificate.
+fn names(facts: &Facts) -> [Entry; 3] {
+    [
+        Entry::Serial(facts.serial.clone()),
+        Entry::Sha256(facts.fingerprint.clone()),
+        Entry::Sha1(facts.sha1.clone()),
+    ]
 }
 
 impl DenyList {
     /// Reads the file's text. A line that cannot be read is an error: without it, a peer could get
     /// in that the operator meant to keep out.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str, trust: &str) -> Result<Self, String> {
         let mut list = Self::default();
         for (at, line) in text.lines().enumerate() {
-            let line = line.split('#').next().unwrap_or_default().trim();
-            let digits = |text: &str| {
-                let hex: String = text.chars().filter(|c| *c != ':').collect();
-                let hex = hex.to_ascii_lowercase();
-                (!hex.is_empty() && hex.chars().all(|c| c.is_ascii_hexdigit())).then_some(hex)
-            };
-            let known = if line.is_empty() {
-                true
-            } else if line.starts_with("spiffe://") {
-                list.spiffe.insert(line.to_owned())
-            } else if let Some(hex) = digits(line.strip_prefix("serial:").unwrap_or(line))
-                && hex.len() <= MAX_SERIAL_DIGITS
-            {
-                list.serials.insert(hex.trim_start_matches('0').to_owned());
-                true
-            } else if let Some(hex) = line.strip_prefix("sha256:").and_then(digits) {
-                list.fingerprints.insert(hex);
-                true
-            } else {
-                false
-            };
-            if !known && !list.spiffe.contains(line) {
-                return Err(format!(
-                    "line {}: {line:?} is none of serial:<hex> (or the hex alone), sha256:<hex>, \
-                     spiffe://...",
-                    at + 1
-                ));
+            let (number, line) = (at + 1, line.split('#').next().unwrap_or_default().trim());
+            if line.is_empty() {
+                continue;
             }
+            let (entries, idle) = read(line, trust);
+            if entries.is_empty() {
+                return Err(format!("line {number}: {line:?} cannot be read; {FORMS}"));
+            }
+            list.idle.extend(idle.map(|why| format!("line {number} denies no certificate: {why}")));
+            list.entries.extend(entries);
         }
         Ok(list)
     }
 
-    /// Whether a certificate is refused, and by which line.
+    fn first_of(&self, names: impl IntoIterator<Item = Entry>) -> Option<String> {
+        names.into_iter().find(|it| self.entries.contains(it)).map(|it| match it {
+            Entry::Serial(digits) => format!("serial:{digits}"),
+            Entry::Sha1(digits) => format!("sha1:{digits}"),
+            Entry::Sha256(digits) => format!("sha256:{digits}"),
+            Entry::Identity(uri) => uri,
+        })
+    }
+
+    /// Whether a peer's own certificate is refused, and by which line.
     pub fn denies(&self, facts: &Facts) -> Option<String> {
-        if self.serials.contains(&facts.serial) {
-            return Some(format!("serial:{}", facts.serial));
-        }
-        if self.fingerprints.contains(&facts.fingerprint) {
-            return Some(format!("sha256:{}", facts.fingerprint));
-        }
-        facts.uris.iter().find(|uri| self.spiffe.contains(*uri)).cloned()
+        self.first_of(
+            names(facts).into_iter().chain(facts.uris.iter().cloned().map(Entry::Identity)),
+        )
+    }
+
+    /// Whether a line names this authority, and which one.
+    pub fn denies_authority(&self, facts: &Facts) -> Option<String> {
+        let is_unique =
+            |it: &Entry| !matches!(it, Entry::Serial(digits) if digits.len() < UNIQUE_DIGITS);
+        self.first_of(names(facts).into_iter().filter(is_unique))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
-    fn facts(serial: &str, uri: &str) -> Facts {
+    const SERIAL: &str = "1a2b3c4d5e6f708192a3b4c5d6e7f801";
+
+    fn facts(serial: &str) -> Facts {
         Facts {
-            uris: vec![uri.to_owned()],
+            uris: vec!["spiffe://t/client/x".to_owned()],
             serial: serial.to_owned(),
-            fingerprint: "ab".to_owned(),
+            fingerprint: "ab".repeat(32),
+            sha1: "cd".repeat(20),
             not_before: 0,
             not_after: 0,
         }
     }
 
-    #[test]
-    fn a_listed_serial_fingerprint_or_identity_is_denied_however_it_is_written() {
-        let list = DenyList::parse("# gone\nserial:00:0A:ff\nspiffe://t/client/x # left\n\n")
-            .expect("a good file");
-        assert!(list.denies(&facts("aff", "spiffe://t/client/y")).is_some());
-        assert!(list.denies(&facts("1", "spiffe://t/client/x")).is_some());
-        assert!(list.denies(&facts("1", "spiffe://t/client/y")).is_none());
-        let list = DenyList::parse("0a:FF\n12").expect("bare serials");
-        assert!(
-            list.denies(&facts("aff", "")).is_some() && list.denies(&facts("12", "")).is_some()
-        );
-        let list = DenyList::parse("sha256:AB").expect("a good file");
-        assert!(list.denies(&facts("1", "spiffe://t/client/y")).is_some());
+    fn list(text: &str) -> DenyList {
+        DenyList::parse(text, "t").expect(text)
     }
 
     #[test]
-    fn a_line_that_nobody_understands_is_an_error_that_names_it() {
-        let problem = DenyList::parse("serial:12\nclient/x\n").expect_err("not a line");
-        assert!(problem.contains("line 2") && problem.contains("client/x"), "{problem}");
-        assert!(DenyList::parse("serial:xyz").is_err());
-        let fingerprint = "ab".repeat(32);
-        DenyList::parse(&fingerprint).expect_err("taken for a serial it would deny nobody");
-        DenyList::parse(&format!("sha256:{fingerprint}")).expect("said what it is");
+    fn each_form_that_a_tool_prints_denies_its_certificate() {
+        let decimal = u128::from_str_radix(SERIAL, 16).expect("digits");
+        let (sha256, sha1) = (["AB"; 32].join(":"), ["CD"; 20].join(":"));
+        for line in [
+            "# gone\nspiffe://t/client/x # left\n\n".to_owned(),
+            "    URI:spiffe://t/client/x".to_owned(),
+            format!("serial:00:{SERIAL}"),
+            format!("serial={}", SERIAL.to_uppercase()),
+            format!("Serial Number: {decimal} (0x{SERIAL})"),
+            format!("  \"serial_number\": \"{decimal}\","),
+            format!("0x{SERIAL}"),
+            decimal.to_string(),
+            format!("sha256 Fingerprint={sha256}"),
+            format!("SHA1 Fingerprint={sha1}"),
+            format!("sha256:{sha256}"),
+            "ab".repeat(32),
+            sha1,
+        ] {
+            let list = list(&line);
+            assert!(list.denies(&facts(SERIAL)).is_some() && list.idle.is_empty(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_short_serial_has_one_meaning() {
+        assert!(list("12").denies(&facts("12")).is_some());
+        assert_eq!(list("12").denies(&facts("c")), None);
+        assert_eq!(list("Serial Number: 12 (0xc)").denies(&facts("12")), None);
+        assert_eq!(list("12").denies_authority(&facts("12")), None);
+        assert!(list(SERIAL).denies_authority(&facts(SERIAL)).is_some());
+    }
+
+    #[test]
+    fn a_line_that_denies_nothing_is_named_and_leaves_the_others_in_force() {
+        for line in [
+            "sha256:abc",
+            "spiffe://other/client/x",
+            "spiffe://t/clients/x",
+            "spiffe://t/client/x/",
+            "spiffe://t/client/*",
+            "spiffe://t/client/x ; left",
+            "spiffe://t/client/x, spiffe://t/client/y",
+        ] {
+            let list = list(&format!("12\n{line}"));
+            assert!(
+                matches!(&list.idle[..], [why] if why.starts_with("line 2")),
+                "{line}: {list:?}"
+            );
+            assert!(list.denies(&facts("12")).is_some());
+        }
+    }
+
+    #[test]
+    fn a_line_that_cannot_be_read_is_an_error_that_names_it() {
+        for line in ["client/x", "serial:xyz", "*", "Serial Number:", &"ab".repeat(31)] {
+            let problem = DenyList::parse(&format!("serial:12\n{line}\n"), "t").expect_err(line);
+            assert!(problem.contains("line 2") && problem.contains(line), "{problem}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn a_random_serial_alone_is_denied_in_each_notation(number in (1_u128 << 64)..u128::MAX) {
+            for line in [format!("{number}"), format!("{number:X}"), format!("serial=00{number:x}")] {
+                let denies = |it: u128| list(&line).denies(&facts(&format!("{it:x}"))).is_some();
+                prop_assert!(denies(number) && !denies(number + 1), "{}", line);
+            }
+        }
+
+        #[test]
+        fn each_line_is_an_entry_or_an_error(
+            line in "(serial[:=]|Serial Number: |sha256:|spiffe://|0x)?\\PC{1,70}"
+        ) {
+            let is_blank = line.split('#').next().unwrap_or_default().trim().is_empty();
+            let read = DenyList::parse(&line, "t");
+            prop_assert!(read.map_or(true, |list| list.entries.is_empty() == is_blank));
+        }
     }
 }

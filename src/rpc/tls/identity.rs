@@ -56,6 +56,8 @@ pub(super) struct Facts {
     pub uris: Vec<String>,
     pub serial: String,
     pub fingerprint: String,
+    /// Only for the deny list, because openssl prints this one by default.
+    pub sha1: String,
     /// Seconds since 1970.
     pub not_before: i64,
     pub not_after: i64,
@@ -78,6 +80,7 @@ impl Facts {
             uris,
             serial: serial_hex(cert.raw_serial()),
             fingerprint: hex(&Sha256::digest(der)),
+            sha1: hex(ring::digest::digest(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY, der).as_ref()),
             not_before: cert.validity().not_before.timestamp(),
             not_after: cert.validity().not_after.timestamp(),
         })

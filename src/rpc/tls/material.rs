@@ -3,20 +3,24 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use regent_core::authz::Principal;
+use regent_core::authz::{Principal, Role};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use sha2::{Digest, Sha256};
-use tokio_rustls::rustls::client::{ClientConfig, Resumption};
+use tokio_rustls::rustls::client::{
+    ClientConfig, Resumption, verify_server_cert_signed_by_trust_anchor,
+};
 use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
-use tokio_rustls::rustls::server::{NoServerSessionStorage, ServerConfig, WebPkiClientVerifier};
-use tokio_rustls::rustls::{RootCertStore, version};
+use tokio_rustls::rustls::server::{
+    NoServerSessionStorage, ParsedCertificate, ServerConfig, WebPkiClientVerifier,
+};
+use tokio_rustls::rustls::{CertificateError, Error, RootCertStore, version};
 
 use super::deny::DenyList;
 use super::identity::Facts;
 use super::verify::{ExpectPeer, NodeVerifier, PeerRules};
-use super::{TlsError, TlsFiles, facts};
+use super::{Flaw, TlsError, TlsFiles, facts};
 
 /// Largest file read: a bundle of a few hundred certificates.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
@@ -28,6 +32,7 @@ pub(super) struct Material {
     client: ClientConfig,
     clients: Arc<dyn ClientCertVerifier>,
     rules: Arc<PeerRules>,
+    chain: Vec<CertificateDer<'static>>,
     pub own: Facts,
     pub principal: Principal,
     pub trust: Arc<str>,
@@ -78,8 +83,7 @@ impl Material {
         let Contents { cert_pem, key_pem, ca_pem, denied_text, digest, .. } = contents;
         let denied_bytes = denied_text.clone().unwrap_or_default();
         let chain = certificates(&files.cert, &cert_pem)?;
-        let key = PrivateKeyDer::from_pem_slice(&key_pem)
-            .map_err(|e| content(&files.key, format!("no private key can be read: {e}")))?;
+        let key = private_key(&files.key, &key_pem)?;
         let authorities = certificates(&files.ca, &ca_pem)?;
         let own = facts(&chain[0]).map_err(|e| content(&files.cert, e.to_string()))?;
         let trust = trust_domain(files, &own)?;
@@ -89,8 +93,18 @@ impl Material {
             Some(path) => {
                 // A comment may be in another encoding; an entry never has such letters.
                 let text = String::from_utf8_lossy(&denied_bytes);
-                DenyList::parse(text.trim_start_matches('\u{feff}'))
-                    .map_err(|problem| content(path, problem))?
+                let mut list = DenyList::parse(text.trim_start_matches('\u{feff}'), &trust)
+                    .map_err(|problem| content(path, problem))?;
+                let trusted =
+                    authorities.iter().find_map(|der| list.denies_authority(&facts(der).ok()?));
+                list.idle.extend(trusted.map(|line| {
+                    format!(
+                        "{line} is an authority of {}: remove it from there",
+                        files.ca.display()
+                    )
+                }));
+                list.idle.iter_mut().for_each(|why| *why = format!("{}: {why}", path.display()));
+                list
             }
             None => DenyList::default(),
         };
@@ -112,12 +126,13 @@ impl Material {
             source,
         };
         let server = server_config(&provider, &clients, &chain, &key).map_err(unusable)?;
-        let client = client_config(&provider, &rules, chain, key).map_err(unusable)?;
+        let client = client_config(&provider, &rules, chain.clone(), key).map_err(unusable)?;
         Ok(Self {
             server: Arc::new(server),
             client,
             clients,
             rules,
+            chain,
             own,
             principal,
             trust,
@@ -135,10 +150,47 @@ impl Material {
         Arc::new(config)
     }
 
+    /// One sentence for each line of the deny list that denies no certificate.
+    pub fn idle_denials(&self) -> &[String] {
+        &self.rules.denied.idle
+    }
+
+    /// What a peer with the same files would hold against the own certificate. A node is a server too.
+    pub fn flaws(&self, files: &TlsFiles) -> Vec<Flaw> {
+        let (leaf, rest, now) = (&self.chain[0], &self.chain[1..], UnixTime::now());
+        let mut verdict = self.clients.verify_client_cert(leaf, rest, now).map(drop);
+        if self.principal.role == Role::Node {
+            let (roots, algorithms) = (&self.rules.roots, self.rules.algorithms.all);
+            verdict = verdict.and_then(|()| {
+                let leaf = ParsedCertificate::try_from(leaf)?;
+                verify_server_cert_signed_by_trust_anchor(&leaf, roots, rest, now, algorithms)
+            });
+        }
+        let flaw =
+            |is_certain, why| Flaw { is_certain, text: format!("{}: {why}", files.cert.display()) };
+        let chain = verdict.err().map(|error| match error {
+            // The nodes may trust more authorities than this process does.
+            Error::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature,
+            ) => {
+                let ca = files.ca.display();
+                let why = format!(
+                    "no authority of {ca} has signed it, or its file lacks an intermediate one"
+                );
+                flaw(self.principal.role == Role::Node, why)
+            }
+            error => flaw(true, error.to_string()),
+        });
+        let denied = self.rules.not_denied(&self.own, rest).err().map(|why| flaw(true, why));
+        let idle =
+            self.idle_denials().iter().map(|text| Flaw { is_certain: true, text: text.clone() });
+        chain.into_iter().chain(denied).chain(idle).collect()
+    }
+
     /// Whether an open connection's peer would still be let in.
     pub fn accepts(&self, chain: &[CertificateDer<'_>], facts: &Facts) -> Result<(), String> {
-        self.rules.not_denied(facts)?;
         let (leaf, rest) = chain.split_first().ok_or("it showed no certificate")?;
+        self.rules.not_denied(facts, rest)?;
         self.clients
             .verify_client_cert(leaf, rest, UnixTime::now())
             .map(|_| ())
@@ -174,7 +226,7 @@ fn server_config(
     clients: &Arc<dyn ClientCertVerifier>,
     chain: &[CertificateDer<'static>],
     key: &PrivateKeyDer<'static>,
-) -> Result<ServerConfig, tokio_rustls::rustls::Error> {
+) -> Result<ServerConfig, Error> {
     let mut config = ServerConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(Arc::clone(clients))
@@ -190,7 +242,7 @@ fn client_config(
     rules: &Arc<PeerRules>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-) -> Result<ClientConfig, tokio_rustls::rustls::Error> {
+) -> Result<ClientConfig, Error> {
     let verifier = NodeVerifier::new(Arc::clone(rules), ExpectPeer::AnyNode);
     let mut config = ClientConfig::builder_with_provider(Arc::clone(provider))
         .with_protocol_versions(&[&version::TLS13])?
@@ -216,8 +268,29 @@ pub(super) fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
     certificates(path, &read(path)?)
 }
 
+/// Editors put a byte order mark in front, and `cat` joins files that end without a line break. The parser
+/// would skip the section behind either one.
+pub fn plain_pem(pem: &[u8]) -> String {
+    String::from_utf8_lossy(pem)
+        .replace('\u{feff}', "")
+        .replace("----------BEGIN", "-----\n-----BEGIN")
+}
+
+fn private_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let pem = plain_pem(pem);
+    PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
+        let problem = match pem.contains("ENCRYPTED") {
+            true => "the key is encrypted; decrypt it with `openssl pkey -in FILE -out PLAIN`"
+                .to_owned(),
+            false => format!("no private key can be read: {error}"),
+        };
+        content(path, problem)
+    })
+}
+
 fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
+    let all: Result<Vec<_>, _> =
+        CertificateDer::pem_slice_iter(plain_pem(pem).as_bytes()).collect();
     let all = all.map_err(|e| content(path, format!("it is not PEM: {e}")))?;
     if all.is_empty() {
         return Err(content(path, "it holds no certificate".to_owned()));

@@ -40,6 +40,7 @@ pub use connection::Connection;
 pub use expiry::{expiry_of_der, expiry_of_file};
 pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
+pub use material::plain_pem;
 pub use places::{NoPlace, Shares};
 pub use verify::ExpectPeer;
 
@@ -60,9 +61,8 @@ pub struct TlsFiles {
     pub key: PathBuf,
     /// The certificates trusted to sign peers; more than one while a CA is being replaced.
     pub ca: PathBuf,
-    /// Deny list: one `serial:<hex>` (or the hex digits alone), `sha256:<hex>` or `spiffe://...`
-    /// per line, `#` begins a comment. A file that does not exist denies no peer. If the file goes
-    /// away while the process runs, its last content stays in force until the process ends.
+    /// The deny list (docs/security.md). A file that does not exist denies no peer. If the file goes away
+    /// while the process runs, its last content stays in force until the process ends.
     pub revoked: Option<PathBuf>,
     /// The trust domain peers must be of; `None`: the one of the own certificate.
     pub trust: Option<String>,
@@ -99,6 +99,15 @@ pub enum TlsError {
         #[source]
         source: tokio_rustls::rustls::Error,
     },
+}
+
+/// A fault of files that load. A check refuses them for a certain one; a process warns, and runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Flaw {
+    /// False: the files work if the peers are set up for them.
+    pub is_certain: bool,
+    /// The file, the fault and its fix.
+    pub text: String,
 }
 
 /// How long certificates are still valid.
@@ -182,7 +191,13 @@ impl Tls {
 
     /// What is wrong with the files; `None` when they are as they should be. For people.
     pub fn problem(&self) -> Option<String> {
-        self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let last_look = self.problem.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        last_look.or_else(|| self.material.load().idle_denials().first().cloned())
+    }
+
+    /// What keeps the files in force from working, by the verifiers of real connections.
+    pub fn flaws(&self) -> Vec<Flaw> {
+        self.material.load().flaws(&self.files)
     }
 
     /// `None`: the files say what is in force.

@@ -388,3 +388,79 @@ async fn files_that_cannot_be_used_change_nothing() {
     let problem = Tls::load(files).unwrap_err();
     assert!(problem.to_string().contains("bundle.crt"), "{problem}");
 }
+
+/// A client's files with an intermediate authority in the chain, and that authority's certificate.
+fn below_intermediate(
+    pki: &Pki,
+    change: impl Fn(&mut CertificateParams),
+) -> (TlsFiles, rcgen::Certificate) {
+    let read = |name: &str| std::fs::read_to_string(pki.dir().join(name)).unwrap();
+    let root =
+        Issuer::from_ca_cert_pem(&read("ca.crt"), KeyPair::from_pem(&read("ca.key")).unwrap())
+            .unwrap();
+    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    params.distinguished_name.push(rcgen::DnType::CommonName, "team");
+    let middle = params.signed_by(&key, &root).unwrap();
+    let (issuer, key) = (Issuer::new(params, key), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::default();
+    params
+        .subject_alt_names
+        .push(SanType::URI(format!("spiffe://{TRUST}/client/x").try_into().unwrap()));
+    change(&mut params);
+    let files = pki.files(Role::Client, "x");
+    std::fs::write(&files.cert, params.signed_by(&key, &issuer).unwrap().pem() + &middle.pem())
+        .unwrap();
+    std::fs::write(&files.key, key.serialize_pem()).unwrap();
+    (files, middle)
+}
+
+#[tokio::test]
+async fn a_denied_intermediate_authority_denies_the_certificates_below_it() {
+    let pki = Pki::new();
+    let (files, middle) = below_intermediate(&pki, |_| {});
+    let (node, client) = (pki.tls(Role::Node, "1"), Tls::load(files).unwrap());
+    let (addr, _peers) = serve(&node, AcceptLimits::default()).await;
+    talk(&client, addr, &ExpectPeer::AnyNode).await.unwrap();
+    let root = facts(&material::chain(&pki.dir().join("ca.crt")).unwrap()[0]).unwrap();
+    let list = format!("serial={}\n{}\n", facts(middle.der()).unwrap().serial, root.fingerprint);
+    std::fs::write(pki.dir().join("revoked"), list).unwrap();
+    assert!(node.reload().unwrap());
+    assert!(talk(&client, addr, &ExpectPeer::AnyNode).await.is_err());
+    assert!(node.problem().unwrap().contains("is an authority of"));
+}
+
+#[test]
+fn a_certificate_that_peers_would_refuse_has_a_flaw() {
+    let pki = Pki::new();
+    let flaws = |files| Tls::load(files).unwrap().flaws();
+    let with = |change: fn(&mut CertificateParams)| flaws(below_intermediate(&pki, change).0);
+    assert_eq!((with(|_| {}), flaws(pki.files(Role::Node, "1"))), (vec![], vec![]));
+    let expired = with(|it| it.not_after = rcgen::date_time_ymd(2020, 1, 1));
+    assert!(expired[0].is_certain && expired[0].text.contains("expired"), "{expired:?}");
+    let server =
+        with(|it| it.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth]);
+    assert!(server[0].is_certain && server[0].text.contains("key usage"), "{server:?}");
+    let other = Pki::new();
+    for (role, is_certain) in [(Role::Node, true), (Role::Client, false)] {
+        let foreign =
+            flaws(TlsFiles { ca: pki.dir().join("bundle.crt"), ..other.files(role, "1") });
+        assert!(foreign[0].is_certain == is_certain && foreign[0].text.contains("no authority of"));
+    }
+}
+
+#[test]
+fn pem_files_are_read_as_editors_save_them_and_an_encrypted_key_is_named() {
+    let (pki, other) = (Pki::new(), Pki::new());
+    let (files, read) =
+        (pki.files(Role::Node, "1"), |path: &Path| std::fs::read_to_string(path).unwrap());
+    let joined = read(&other.dir().join("ca.crt")).trim_end().to_owned() + &read(&files.ca);
+    std::fs::write(&files.ca, joined).unwrap();
+    for path in [&files.cert, &files.key, &files.ca] {
+        std::fs::write(path, format!("\u{feff}{}", read(path))).unwrap();
+    }
+    assert_eq!(material::chain(&files.ca).unwrap().len(), 2);
+    assert_eq!(Tls::load(files.clone()).unwrap().flaws(), []);
+    std::fs::write(&files.key, read(&files.key).replace("PRIVATE", "ENCRYPTED PRIVATE")).unwrap();
+    assert!(Tls::load(files).unwrap_err().to_string().contains("the key is encrypted"));
+}

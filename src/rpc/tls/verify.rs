@@ -44,9 +44,15 @@ pub(super) struct PeerRules {
 }
 
 impl PeerRules {
-    /// Whether the deny list lets this certificate in.
-    pub fn not_denied(&self, facts: &Facts) -> Result<(), String> {
-        match self.denied.denies(facts) {
+    /// Whether the deny list lets this certificate in, with the authorities of its chain.
+    pub fn not_denied(
+        &self,
+        own: &Facts,
+        authorities: &[CertificateDer<'_>],
+    ) -> Result<(), String> {
+        let above =
+            || authorities.iter().find_map(|der| self.denied.denies_authority(&facts(der).ok()?));
+        match self.denied.denies(own).or_else(above) {
             Some(line) => Err(format!("it is revoked by {line:?}")),
             None => Ok(()),
         }
@@ -65,9 +71,9 @@ impl NodeVerifier {
         Self { rules, expect }
     }
 
-    fn check_identity(&self, der: &[u8]) -> Result<(), String> {
+    fn check_identity(&self, der: &[u8], authorities: &[CertificateDer<'_>]) -> Result<(), String> {
         let facts = facts(der).map_err(|e| e.to_string())?;
-        self.rules.not_denied(&facts)?;
+        self.rules.not_denied(&facts, authorities)?;
         let principal = facts.principal(&self.rules.trust).map_err(|e| e.to_string())?;
         if principal.role != Role::Node {
             return Err(format!("{principal} is no node"));
@@ -95,7 +101,7 @@ impl ServerCertVerifier for NodeVerifier {
         let roots = &self.rules.roots;
         let algorithms = self.rules.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&cert, roots, intermediates, now, algorithms)?;
-        self.check_identity(end_entity).map_err(|problem| {
+        self.check_identity(end_entity, intermediates).map_err(|problem| {
             tracing::warn!(problem, "refused to speak to a server");
             Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
         })?;
