@@ -344,7 +344,10 @@ fn local(listener: &TcpListener) -> Result<SocketAddr, RunError> {
 }
 
 /// Reads the certificates and makes sure that they are this node's.
-pub(crate) fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, RunError> {
+///
+/// # Errors
+/// The files cannot be used, or are of another identity.
+pub fn load_tls(config: &NodeConfig) -> Result<Arc<Tls>, RunError> {
     let tls = Tls::load(TlsFiles {
         cert: config.tls.cert.clone(),
         key: config.tls.key.clone(),

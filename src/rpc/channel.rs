@@ -46,6 +46,21 @@ pub struct BadAddress {
     pub address: String,
 }
 
+/// The `host:port` of an address. Other tools write it as `https://host:port`.
+///
+/// # Errors
+/// It has no host or no port, another scheme, or a path.
+pub fn host_port(address: &str) -> Result<&str, BadAddress> {
+    let plain = address.strip_prefix("https://").map_or(address, |it| it.trim_end_matches('/'));
+    let is_whole = |(host, port): (&str, &str)| {
+        !host.is_empty() && !host.contains('/') && port.parse::<u16>().is_ok()
+    };
+    match plain.rsplit_once(':').is_some_and(is_whole) {
+        true => Ok(plain),
+        false => Err(BadAddress { address: address.to_owned() }),
+    }
+}
+
 /// A lazy channel to `address` (`host:port`), at which `expect` must answer.
 ///
 /// # Errors
@@ -67,11 +82,8 @@ pub(crate) fn connect_with(
     options: ChannelOptions,
     patience: Option<Duration>,
 ) -> Result<Channel, BadAddress> {
+    let address = host_port(address)?;
     let bad = || BadAddress { address: address.to_owned() };
-    let port = address.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
-    if !matches!(port, Some(Ok(_))) {
-        return Err(bad());
-    }
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| bad())?
         .connect_timeout(options.connect_timeout)
@@ -88,4 +100,21 @@ pub(crate) fn connect_with(
         async move { tls.dial_with(&address, &expect, patience).await.map(TokioIo::new) }
     };
     Ok(endpoint.connect_with_connector_lazy(tower::service_fn(dial)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::host_port;
+
+    #[test]
+    fn an_address_has_a_host_and_a_port_and_may_be_a_url() {
+        for written in ["[::1]:7400", "https://[::1]:7400", "https://[::1]:7400/"] {
+            assert_eq!(host_port(written), Ok("[::1]:7400"));
+        }
+        for wrong in
+            ["db1", ":7400", "https://db1", "http://db1:7400", "https://db1:7400/v1", "db1:99999"]
+        {
+            assert!(host_port(wrong).is_err(), "{wrong}");
+        }
+    }
 }

@@ -189,7 +189,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let path = args.config.expect("clap asks for it");
     let config = read(&path)?;
     let tls = load(&config)?;
+    let flaws = super::flaws::of_agent(&config, &tls);
     if args.check {
+        super::flaws::refuse(context, &path, flaws)?;
         return check(context, &path, &config).await;
     }
     let mut stop = Stop::listen()?;
@@ -200,6 +202,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     };
     let _telemetry = telemetry::init(&logging)
         .map_err(|error| CliError::usage("cannot set up logging").caused_by(error))?;
+    super::flaws::warn(flaws);
     let program = std::env::current_exe().or_internal(|| "cannot find this program".to_owned())?;
     let ended =
         regent_agent::run(config, program.clone(), tls, async move { stop.told().await }).await;

@@ -14,6 +14,7 @@ pub mod election;
 pub mod evacuate;
 pub mod explain;
 mod explanation;
+mod flaws;
 mod goal;
 pub mod haproxy_sync;
 pub mod instances;

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 
 use regent_node::config::{LogFormat, NodeConfig};
-use regent_node::run::RunError;
+use regent_node::run::{RunError, load_tls};
 use regent_node::telemetry::{self, TelemetryConfig};
-use regent_rpc::tls::{Tls, TlsFiles};
 use serde_json::json;
 
 use super::restore::{load, unusable};
@@ -88,6 +87,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let logging = logging(&args, &config, context.globals.verbose);
     let telemetry = telemetry::init(&logging)
         .map_err(|error| CliError::usage("cannot set up logging").caused_by(error))?;
+    if let Ok(tls) = load_tls(&config) {
+        super::flaws::warn(super::flaws::of_node(&config, &tls));
+    }
     let outcome = regent_node::run::run(config, async move {
         stop.told().await;
         // The second signal means it: what is under way is left to the log.
@@ -119,21 +121,15 @@ fn logging(args: &Args, config: &NodeConfig, verbose: u8) -> TelemetryConfig {
 }
 
 fn check(context: &Context, args: &Args, config: &NodeConfig) -> Outcome {
-    let tls = Tls::load(TlsFiles {
-        cert: config.tls.cert.clone(),
-        key: config.tls.key.clone(),
-        ca: config.tls.ca.clone(),
-        revoked: config.tls.revoked.clone(),
-        trust: Some(config.tls.trust_domain.clone()),
-    })
-    .map_err(|error| CliError::usage("cannot use the node's certificates").caused_by(error))?;
-    let found = tls.principal().to_string();
-    let want = format!("node/{}", config.node_id);
-    if found != want {
-        return Err(CliError::usage("the certificate is not this node's")
-            .because(format!("it is of {found}, but the node is {want}"))
-            .hint(format!("issue one: `regent pki issue node {}`", config.node_id)));
-    }
+    let tls = load_tls(config).map_err(|error| match error {
+        RunError::WrongCertificate { found, node, .. } => {
+            CliError::usage("the certificate is not this node's")
+                .because(format!("it is of {found}, but the node is node/{node}"))
+                .hint(format!("issue one: `regent pki issue node {node}`"))
+        }
+        error => CliError::usage("cannot use the node's certificates").caused_by(error),
+    })?;
+    super::flaws::refuse(context, &args.config, super::flaws::of_node(config, &tls))?;
     let file = args.config.display();
     context.out.value(
         || json!({ "config": args.config, "ok": true, "node": config.node_id.0 }),

@@ -1,0 +1,66 @@
+//! Faults of a node's or an agent's files that do not keep the process from starting.
+//!
+//! Earlier releases started with such files. So `--check` refuses them, and a start only warns.
+
+use std::path::Path;
+
+use regent_agent::AgentConfig;
+use regent_node::config::NodeConfig;
+use regent_rpc::channel::host_port;
+use regent_rpc::tls::{Flaw, Tls};
+
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+
+fn certain(text: String) -> Flaw {
+    Flaw { is_certain: true, text }
+}
+
+/// Only a shell expands `~`.
+fn tilde(key: &str, path: &Path) -> Option<Flaw> {
+    let why =
+        || format!("{key}: {} has a directory called ~; write the whole path", path.display());
+    path.iter().any(|part| part == "~").then(|| certain(why()))
+}
+
+pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
+    // Members' addresses are stored, and programs of earlier releases dial them.
+    let urls = config.initial_members.iter().filter(|it| it.address.contains('/'));
+    let urls = urls
+        .map(|it| certain(format!("initial_members: {:?} is a URL; write host:port", it.address)));
+    urls.chain(tilde("data_dir", &config.data_dir)).chain(tls.flaws()).collect()
+}
+
+pub(super) fn of_agent(config: &AgentConfig, tls: &Tls) -> Vec<Flaw> {
+    let nodes = config.nodes.iter().filter_map(|it| host_port(it).err());
+    let postgres = &config.postgres;
+    let paths = [
+        ("state_dir", Some(&config.state_dir)),
+        ("postgres.data_dir", Some(&postgres.data_dir)),
+        ("postgres.passfile", Some(&postgres.passfile)),
+        ("postgres.wal_dir", postgres.wal_dir.as_ref()),
+        ("postgres.socket_dir", postgres.socket_dir.as_ref()),
+    ];
+    let paths = paths.into_iter().filter_map(|(key, path)| tilde(key, path?));
+    nodes.map(|error| certain(format!("nodes: {error}"))).chain(paths).chain(tls.flaws()).collect()
+}
+
+/// For `--check`: fails for the certain ones, and warns of the others.
+pub(super) fn refuse(context: &Context, file: &Path, flaws: Vec<Flaw>) -> Outcome {
+    let mut causes = Vec::new();
+    for flaw in flaws {
+        match flaw.is_certain {
+            true => causes.push(flaw.text),
+            false => context.out.note(&format!("warning: {}", flaw.text)),
+        }
+    }
+    let error = CliError::usage(format!("{} has to be corrected", file.display()));
+    if causes.is_empty() { Ok(()) } else { Err(CliError { causes, ..error }) }
+}
+
+/// For a start.
+pub(super) fn warn(flaws: Vec<Flaw>) {
+    for flaw in flaws {
+        tracing::warn!(problem = flaw.text, "the configuration has a fault; starting anyway");
+    }
+}
