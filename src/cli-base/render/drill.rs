@@ -117,10 +117,18 @@ fn state(drill: &v1::Drill) -> &str {
     if drill.ended_revision > 0 { &drill.outcome } else { &drill.stage }
 }
 
+/// A text in which Markdown sees no HTML, link or cell. The page is read in terminals too, so marks that only
+/// change the font stay as they are.
+fn literal(text: &str) -> String {
+    let escaped = |c: char| "\\<[|&".contains(c).then_some('\\').into_iter().chain([c]);
+    text.chars().flat_map(escaped).collect()
+}
+
 fn markdown<const N: usize>(
     head: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> String {
+    let rows = rows.into_iter().map(|row| row.map(|cell| literal(&cell)));
     let mut rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
     let widths: [usize; N] =
         std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));
@@ -151,9 +159,10 @@ pub fn page(drill: &v1::Drill) -> String {
     let facts: String = facts
         .iter()
         .filter(|(_, it)| !it.is_empty())
-        .map(|(name, it)| format!("- {name}: {it}\n"))
+        .map(|(name, it)| format!("- {name}: {}\n", literal(it)))
         .collect();
-    let head = format!("# Drill {}, {}: {}\n\n{facts}", drill.id, plan.name, state(drill));
+    let head =
+        format!("# Drill {}, {}: {}\n\n{facts}", drill.id, literal(&plan.name), state(drill));
     if drill.taken.is_empty() {
         return head;
     }
@@ -203,4 +212,15 @@ pub fn page(drill: &v1::Drill) -> String {
         markdown(["step", "revision", "took", "primary", "expected"], taken),
     ]
     .join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reason_is_no_html_and_no_link() {
+        let drill = v1::Drill { reason: r"<img src=x> \[a](b)".to_owned(), ..v1::Drill::default() };
+        assert!(page(&drill).contains(r"- Reason: \<img src=x> \\\[a](b)"), "{}", page(&drill));
+    }
 }

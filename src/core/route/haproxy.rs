@@ -105,6 +105,10 @@ pub fn render(plan: &Plan) -> String {
     line("global".to_owned());
     line(format!("    maxconn {}", plan.max_sessions));
     if let Some(socket) = &plan.socket {
+        let is_plain =
+            socket.bytes().all(|it| it.is_ascii_alphanumeric() || b"/-._@".contains(&it));
+        let socket =
+            if is_plain { socket.clone() } else { format!("'{}'", socket.replace('\'', r"'\''")) };
         line(format!("    stats socket {socket} mode 600 level admin"));
     }
     line(String::new());

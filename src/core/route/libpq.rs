@@ -47,6 +47,19 @@ pub struct Plan<'a> {
     pub balance: bool,
 }
 
+/// A name as the driver reads it back.
+fn quoted(name: &str, dialect: Dialect) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    let encoded =
+        |byte| if is_plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+    match dialect {
+        _ if name.bytes().all(is_plain) => name.to_owned(),
+        Dialect::Words => format!("'{}'", name.replace('\\', r"\\").replace('\'', r"\'")),
+        Dialect::Uri | Dialect::Jdbc => name.bytes().map(encoded).collect(),
+        Dialect::Npgsql => format!("\"{}\"", name.replace('"', "\"\"")),
+    }
+}
+
 /// The string of libpq. Database, user and how to verify the server must still be added.
 pub fn render(servers: &[Server], want: Want) -> String {
     render_as(servers, &Plan { dialect: Dialect::Words, want, database: "", balance: false })
@@ -55,7 +68,7 @@ pub fn render(servers: &[Server], want: Want) -> String {
 /// The string of a driver. The user and how to verify the server must still be added.
 pub fn render_as(servers: &[Server], plan: &Plan<'_>) -> String {
     let addresses: Vec<&str> = servers.iter().map(|one| one.address.as_str()).collect();
-    let (all, database) = (addresses.join(","), plan.database);
+    let (all, database) = (addresses.join(","), quoted(plan.database, plan.dialect));
     let is_write = plan.want == Want::Write;
     let attrs = if is_write { "read-write" } else { "prefer-standby" };
     match plan.dialect {
@@ -148,5 +161,20 @@ mod tests {
             "Host=10.0.1.1:5432,[2001:db8::2]:5433;Target Session Attributes=read-write;Timeout=2;\
              Host Recheck Seconds=1;Database=app"
         );
+    }
+
+    #[test]
+    fn the_name_of_a_database_stays_one_value() {
+        for (dialect, wanted) in [
+            (Dialect::Words, r#" dbname='a\'s "b";\\?'"#),
+            (Dialect::Uri, "/a%27s%20%22b%22%3B%5C%3F?"),
+            (Dialect::Jdbc, "/a%27s%20%22b%22%3B%5C%3F?"),
+            (Dialect::Npgsql, r#";Database="a's ""b"";\?""#),
+        ] {
+            let plan =
+                Plan { dialect, want: Want::Write, database: r#"a's "b";\?"#, balance: false };
+            let text = render_as(&servers(), &plan);
+            assert!(text.contains(wanted), "{text}");
+        }
     }
 }

@@ -138,6 +138,14 @@ impl Format {
 
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
+    let values = [&args.write, &args.read, &args.databases_file, &args.users_file, &args.database];
+    if let Some(it) =
+        values.into_iter().chain(&args.socket).find(|it| it.contains(char::is_control))
+    {
+        return Err(CliError::usage(format!(
+            "{it:?} has a line break or another control character"
+        )));
+    }
     let cluster = Cluster::open(&context.globals)?;
     let answer = resolve(&cluster, &args.service, None).await?;
     let v1::Routes { instances, partition, .. } = answer.routes.unwrap_or_default();
