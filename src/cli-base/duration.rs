@@ -1,28 +1,34 @@
-//! Durations as people write them on a command line: `250ms`, `3s`, `2m`, `1h`.
+//! Durations as people write them on a command line: `250ms`, `3s`, `2m`, `1h30m`.
 //!
 //! A bare number is refused: "5" has been read as seconds and as milliseconds by too many tools.
 
 use std::time::Duration;
 
-/// Reads a duration with its unit (`ms`, `s`, `m`, `h`).
+/// Reads a duration of one or more numbers, each with its unit (`ms`, `s`, `m`, `h`, `d`), the largest first.
 ///
 /// # Errors
 /// A sentence for people that says what would be right.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    let split = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(split);
-    let wrong =
-        || format!("{text:?} is no duration; write a whole number and a unit: 250ms, 3s, 2m, 1h");
-    let number: u64 = digits.parse().map_err(|_| wrong())?;
-    let ms = match unit {
-        "ms" => number,
-        "s" => number.saturating_mul(1_000),
-        "m" => number.saturating_mul(60_000),
-        "h" => number.saturating_mul(3_600_000),
-        "d" => number.saturating_mul(86_400_000),
-        _ => return Err(wrong()),
+    let wrong = || {
+        format!(
+            "{text:?} is no duration; write a whole number and a unit: 250ms, 3s, 2m, 1h, 1h30m"
+        )
     };
-    Ok(Duration::from_millis(ms))
+    let mut units =
+        [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)].iter();
+    let (mut rest, mut ms) = (text, 0_u64);
+    loop {
+        let (digits, more) =
+            rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?);
+        let (unit, more) =
+            more.split_at(more.find(|c: char| c.is_ascii_digit()).unwrap_or(more.len()));
+        let (_, factor) = units.find(|(name, _)| *name == unit).ok_or_else(wrong)?;
+        let number: u64 = digits.parse().map_err(|_| wrong())?;
+        (rest, ms) = (more, ms.saturating_add(number.saturating_mul(*factor)));
+        if rest.is_empty() {
+            return Ok(Duration::from_millis(ms));
+        }
+    }
 }
 
 /// The same, in milliseconds.
@@ -52,7 +58,8 @@ mod tests {
     fn a_duration_needs_its_unit() {
         assert_eq!(parse("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(parse("3s"), Ok(Duration::from_secs(3)));
-        for wrong in ["5", "s", "", "1.5s", "3 s", "3w", "-1s"] {
+        assert_eq!(parse("1h30m0s5ms"), Ok(Duration::from_millis(5_400_005)));
+        for wrong in ["1h30", "30m1h", "1h1h", "5", "s", "", "1.5s", "3 s", "3w", "-1s"] {
             let message = parse(wrong).expect_err(wrong);
             assert!(message.contains("250ms"), "{message}");
         }

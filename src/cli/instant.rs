@@ -7,6 +7,8 @@ use regent_rpc::convert::windows::time_zone;
 use crate::duration;
 use crate::error::{CliError, Outcome};
 
+const FORM: &str = "it does not begin with a date and a time of the form YYYY-MM-DD HH:MM";
+
 /// Now, in milliseconds since 1970.
 pub fn now_ms() -> u64 {
     Timestamp::now().as_millisecond().unsigned_abs()
@@ -26,13 +28,17 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
     if let Some(later) = text.strip_prefix('+') {
         return Ok(base_ms.saturating_add(duration::parse_ms(later).map_err(wrong)?));
     }
+    // An empty name is usually a variable that is not set.
+    let zone = zone.filter(|name| !name.is_empty());
     let at = text.parse::<Timestamp>().or_else(|_| {
         if let Some((local, name)) = split_zone(text) {
             return logged(local, name, zone);
         }
-        let local: DateTime = text.parse().map_err(|_| String::new())?;
-        let zone =
-            time_zone(zone.ok_or("it names no time zone")?).map_err(|invalid| invalid.problem)?;
+        let local: DateTime = text.parse().map_err(|_| FORM.to_owned())?;
+        // The zone of `05:00[America/New_York]` wins, as an offset does.
+        let own = text.strip_suffix(']').and_then(|it| it.split_once('[')).map(|(_, name)| name);
+        let zone = own.or(zone).ok_or("it names no time zone")?;
+        let zone = time_zone(zone).map_err(|invalid| invalid.problem)?;
         let at = zone.to_ambiguous_timestamp(local).unambiguous();
         at.map_err(|_| "the clocks there skip this time, or show it twice".to_owned())
     });
@@ -77,9 +83,13 @@ mod tests {
         assert_eq!(parse("+2s", None, 5), Ok(2_005));
         assert_eq!(parse("1970-01-01T00:01Z", berlin, 0), Ok(60_000));
         assert_eq!(parse("1970-01-01 01:01", berlin, 0), Ok(60_000));
-        for (text, zone) in
-            [("2027-03-06 03:00", None), ("2027-03-28 02:30", berlin), ("03:00", berlin)]
-        {
+        assert_eq!(parse("1970-01-01 00:01[America/New_York]", berlin, 0), Ok(18_060_000));
+        for (text, zone) in [
+            ("2027-03-06 03:00", None),
+            ("2027-03-06 03:00", Some("")),
+            ("2027-03-28 02:30", berlin),
+            ("03:00", berlin),
+        ] {
             assert!(parse(text, zone, 0).is_err(), "{text}");
         }
     }

@@ -3,15 +3,30 @@
 //! Editors on Windows save UTF-16, or UTF-8 with a mark in front. The mark is dropped; any other
 //! encoding is an error that says how to save the file.
 
-use std::io::{Error, ErrorKind, Result};
+use std::io::{Error, ErrorKind, Read, Result};
 use std::path::Path;
+
+/// The parser of TOML needs twenty times as much memory.
+const MAX_MIB: u64 = 4;
 
 /// The text of a file.
 ///
 /// # Errors
-/// The file cannot be read, or is not UTF-8: the error then names the line, or the encoding.
+/// The file cannot be read, is too large, or is not UTF-8: the error then names the line, or the encoding.
 pub fn read(path: &Path) -> Result<String> {
-    decode(std::fs::read(path)?)
+    decode(bytes(std::fs::File::open(path)?)?)
+}
+
+/// All bytes of a file or a pipe.
+///
+/// # Errors
+/// It cannot be read, or is too large. No more than the limit is read.
+pub fn bytes(from: impl Read) -> Result<Vec<u8>> {
+    let (mut bytes, most) = (Vec::new(), MAX_MIB << 20);
+    match from.take(most + 1).read_to_end(&mut bytes)? as u64 > most {
+        true => Err(wrong(format!("it is larger than {MAX_MIB} MiB; is it the right file?"))),
+        false => Ok(bytes),
+    }
 }
 
 /// What was read from a file or from stdin, as text.
@@ -40,7 +55,13 @@ fn wrong(why: String) -> Error {
 
 #[cfg(test)]
 mod tests {
-    use super::decode;
+    use super::{bytes, decode};
+
+    #[test]
+    fn an_endless_input_is_refused_at_the_limit() {
+        let why = bytes(std::io::repeat(b'a')).expect_err("too large").to_string();
+        assert!(why.contains("larger than 4 MiB"), "{why}");
+    }
 
     #[test]
     fn a_text_is_read_with_and_without_a_mark() {

@@ -75,6 +75,30 @@ async fn an_export_that_fails_leaves_the_earlier_one() {
     let said = String::from_utf8_lossy(&failed.stderr);
     assert!(!failed.status.success() && said.contains("audit chain"), "{said}");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), earlier);
+
+    // A shell's `>` leaves an empty file instead.
+    for (text, code) in [(format!("\u{feff}{earlier}\n"), 0), (String::new(), 1)] {
+        std::fs::write(&file, text).unwrap();
+        let out = cluster.verb(&["audit", "verify", "--file", file.to_str().unwrap()]);
+        assert_eq!(out.status.code(), Some(code), "{}", String::from_utf8_lossy(&out.stderr));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_line_that_denies_no_certificate_fails_the_check_and_no_start() {
+    let mut cluster = Cluster::up("idle-line", 1).await;
+    let node = cluster.lab.nodes[0].clone();
+    let list = regent_node::config::NodeConfig::load(&node.config).unwrap().tls.revoked.unwrap();
+    std::fs::write(list, "spiffe://elsewhere/operator/bob\n").unwrap();
+    let check = cluster.verb(&["server", "--check", "--config", node.config.to_str().unwrap()]);
+    let said = String::from_utf8_lossy(&check.stderr);
+    assert!(check.status.code() == Some(2) && said.contains("line 1 denies no"), "{said}");
+    cluster.kill(node.id).await;
+    let _own = crate::own::Own::instead(&mut cluster, node.id);
+    crate::cluster::until("the warning", async || {
+        String::from_utf8_lossy(&cluster.verb(&["status"]).stdout).contains("line 1 denies no")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -227,11 +227,20 @@ fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
     let mut chain = Chain { from, ..Chain::default() };
     for (at, line) in std::io::BufReader::new(file).lines().enumerate() {
         let line = line.or_usage(what)?;
-        let record = exported(&line).ok_or_else(|| {
+        let line = line.trim_start_matches('\u{feff}').trim();
+        if line.is_empty() {
+            continue;
+        }
+        let record = exported(line).ok_or_else(|| {
             CliError::usage(format!("line {} of {} is no audit record", at + 1, path.display()))
                 .hint("verify a file that `regent audit export` made")
         })?;
         chain.add(record)?;
+    }
+    if chain.first.is_none() {
+        return Err(CliError::refused(format!("{} has no audit record", path.display())).hint(
+            "an export that fails leaves an empty file: export again, and check the exit code",
+        ));
     }
     chain.must_be_whole()?;
     chain.report(context);

@@ -1,7 +1,5 @@
 //! Reads the file of a service for the verbs that take one.
 
-use std::io::Read as _;
-
 use crate::declare::{self, Declaration};
 use crate::error::{Context as _, Outcome};
 
@@ -13,9 +11,8 @@ pub fn declaration(file: &std::path::Path) -> Outcome<Declaration> {
 pub(crate) fn text_of(file: &std::path::Path) -> Outcome<String> {
     let name = file.display();
     if file.as_os_str() == "-" {
-        let mut bytes = Vec::new();
-        let read = std::io::stdin().read_to_end(&mut bytes);
-        read.and_then(|_| regent_rpc::text::decode(bytes))
+        regent_rpc::text::bytes(std::io::stdin())
+            .and_then(regent_rpc::text::decode)
             .or_usage(|| "cannot read stdin".to_owned())
     } else {
         regent_rpc::text::read(file).or_usage(|| format!("cannot read {name}"))

@@ -206,9 +206,10 @@ struct Shown {
 
 fn show(context: &Context, file: PathBuf) -> Outcome {
     let what = || format!("cannot read {} as certificates", file.display());
-    let bytes = std::fs::read(&file).or_usage(what)?;
+    let bytes = std::fs::File::open(&file).and_then(regent_rpc::text::bytes).or_usage(what)?;
+    let pem = regent_rpc::tls::plain_pem(&bytes);
     let mut all = Vec::new();
-    for part in Pem::iter_from_buffer(&bytes) {
+    for part in Pem::iter_from_buffer(pem.as_bytes()) {
         let part = part.or_usage(what)?;
         if part.label == "CERTIFICATE" {
             let certificate = part.parse_x509().or_usage(what)?;

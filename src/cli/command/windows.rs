@@ -93,6 +93,11 @@ impl Add {
                 }),
                 None,
             )
+        } else if self.until.starts_with('+') || self.time_zone.as_deref() == Some("") {
+            return Err(CliError::usage(
+                "--days needs a time of day in --until, and no empty --time-zone",
+            )
+            .hint("write --from 02:00 --until 04:00 --time-zone Europe/Berlin"));
         } else {
             let (from, time_zone) =
                 (self.from.unwrap_or_default(), self.time_zone.unwrap_or_default());

@@ -13,7 +13,9 @@ use regent_rpc::suggest;
 
 /// What was found so far.
 pub struct Reader<'t> {
-    text: &'t str,
+    text: std::marker::PhantomData<&'t str>,
+    /// Where each line ends.
+    breaks: Vec<usize>,
     /// Line of each field seen, for problems that are found later.
     lines: BTreeMap<String, usize>,
     problems: Vec<Problem>,
@@ -37,7 +39,13 @@ impl Part<'_, '_> {
 impl<'t> Reader<'t> {
     /// A reader of this text.
     pub fn new(text: &'t str) -> Self {
-        Self { text, lines: BTreeMap::new(), problems: Vec::new() }
+        let breaks = text.match_indices('\n').map(|(at, _)| at).collect();
+        Self {
+            text: std::marker::PhantomData,
+            breaks,
+            lines: BTreeMap::new(),
+            problems: Vec::new(),
+        }
     }
 
     /// Whether everything was right so far.
@@ -220,8 +228,7 @@ impl<'t> Reader<'t> {
     }
 
     fn line(&self, at: usize) -> usize {
-        let before = &self.text.as_bytes()[..at.min(self.text.len())];
-        1 + before.iter().filter(|byte| **byte == b'\n').count()
+        1 + self.breaks.partition_point(|end| *end < at)
     }
 }
 

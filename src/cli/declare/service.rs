@@ -397,6 +397,19 @@ mod tests {
     }
 
     #[test]
+    fn a_parameter_keeps_its_number_in_each_radix_and_its_name_in_each_case() {
+        let with = |lines: &str| {
+            TEMPLATE
+                .replace("[postgresql.parameters]", &format!("[postgresql.parameters]\n{lines}"))
+        };
+        let text = with("log_file_mode = 0o400\nport_count = 0x1_00\nTimeZone = \"UTC\"");
+        let found = parse("orders.toml", &text).expect("good").settings.parameters;
+        let values = ["log_file_mode", "port_count", "timezone"].map(|name| found[name].as_str());
+        assert_eq!(values, ["256", "256", "UTC"]);
+        assert!(problems(&with("TimeZone = \"UTC\"\ntimezone = \"CET\"")).contains("twice"));
+    }
+
+    #[test]
     fn an_unknown_key_names_its_line_and_the_nearest_key() {
         let text = TEMPLATE.replace("ttl_ms", "ttl_sm");
         let line = 1 + text.lines().position(|line| line.starts_with("ttl_sm")).expect("there");

@@ -36,12 +36,21 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
     let Some(table) = reader.table(part, "parameters") else { return Parameters::new() };
     let mut parameters = Parameters::new();
     for (key, value) in table {
-        let name = key.get_ref().to_string();
+        // PostgreSQL ignores the case, and itself writes `TimeZone`.
+        let name = key.get_ref().to_ascii_lowercase();
         let field = format!("{}.{name}", part.field("parameters"));
         reader.place(field.clone(), key.span().start);
         let text = match value.get_ref() {
             DeValue::String(text) => text.to_string(),
-            DeValue::Integer(number) => number.as_str().to_owned(),
+            DeValue::Integer(number) => {
+                match i64::from_str_radix(number.as_str(), number.radix()) {
+                    Ok(number) => number.to_string(),
+                    Err(_) => {
+                        reader.problem(field, "the number is too large", "write it as a text");
+                        continue;
+                    }
+                }
+            }
             DeValue::Float(number) => number.as_str().to_owned(),
             DeValue::Boolean(true) => "on".to_owned(),
             DeValue::Boolean(false) => "off".to_owned(),
@@ -55,7 +64,9 @@ fn parameters<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>) -> Parameters {
                 continue;
             }
         };
-        parameters.insert(name, text);
+        if parameters.insert(name, text).is_some() {
+            reader.problem(field, "it is given twice, in different cases", "remove one of them");
+        }
     }
     parameters
 }
