@@ -185,7 +185,7 @@ async fn each_planted_difference_is_named_and_writes_cause_none() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_verification_keeps_its_rate_yields_to_a_role_change_and_follows_a_failover() {
-    let (site, primary) = up("verify-policy").await;
+    let (mut site, primary) = up("verify-policy").await;
     site.sql(
         primary,
         "CREATE TABLE wide AS SELECT n, repeat('x', 1000) FROM generate_series(1, 100000) n",
@@ -204,9 +204,13 @@ async fn a_verification_keeps_its_rate_yields_to_a_role_change_and_follows_a_fai
     let verify_policy =
         VerifyPolicy { every_ms: 0, after_failover: true, effort: Effort::default() };
     site.rig.declare(|policy| policy.verify = Some(verify_policy)).await;
-    site.rig.kill_postmaster(site.rig.redundant().await).await;
+    // Just after a switchover, an agent may restart a killed server before a failover begins.
+    let (second, old) = (site.rig.redundant().await, site.rig.role().await.epoch);
+    site.rig.kill_host(second);
+    until("a new primary", async || site.rig.role().await.epoch != old).await;
+    site.rig.heal().await;
     within(Duration::from_secs(90), "a verification after the failover", async || {
-        let report = shown();
+        let report = verify(&site, &["--show", "--no-wait"]);
         report["reason"].as_str().unwrap().starts_with("failover") && report["state"] == "equal"
     })
     .await;
