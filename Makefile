@@ -1,7 +1,7 @@
 # The commands for people and for CI. `verify` never writes to the tree, `fix` may.
 
 SHELL := bash
-.PHONY: basics demo deb release hosts test test-rest labs soak campaign quick check verify fix setup long bench clean
+.PHONY: basics demo deb release hosts test test-rest labs soak campaign quick check verify fix setup long fuzz bench clean
 
 # Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
 demo: basics
@@ -82,6 +82,11 @@ setup:
 # Runs that take too long for every change: an upgrade, hundreds of kills, thousands of seeds.
 long: setup
 	scripts/long
+
+# Fuzzes each reader that Regent has written itself, for FUZZ_SECONDS.
+FUZZ_SECONDS ?= 300
+fuzz: setup
+	REGENT_FUZZ_SECONDS=$(FUZZ_SECONDS) scripts/nextest --profile fuzz
 
 # Measures the rows of docs/performance.md on this machine.
 bench:

@@ -30,6 +30,7 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
     }
     // An empty name is usually a variable that is not set.
     let zone = zone.filter(|name| !name.is_empty());
+    let text = &with_two_digit_hour(text);
     let at = text.parse::<Timestamp>().or_else(|_| {
         if let Some((local, name)) = split_zone(text) {
             return logged(local, name, zone);
@@ -43,6 +44,14 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
         at.map_err(|_| "the clocks there skip this time, or show it twice".to_owned())
     });
     Ok(at.map_err(wrong)?.as_millisecond().try_into().unwrap_or(0))
+}
+
+/// People write `2027-03-06 3:00`.
+fn with_two_digit_hour(text: &str) -> String {
+    match text.split_once([' ', 'T']) {
+        Some((date, time)) if time.find(':') == Some(1) => format!("{date} 0{time}"),
+        _ => text.to_owned(),
+    }
 }
 
 /// PostgreSQL's log puts the zone behind a space: `2027-03-06 09:41:00.123 CET`.
@@ -83,6 +92,7 @@ mod tests {
         assert_eq!(parse("+2s", None, 5), Ok(2_005));
         assert_eq!(parse("1970-01-01T00:01Z", berlin, 0), Ok(60_000));
         assert_eq!(parse("1970-01-01 01:01", berlin, 0), Ok(60_000));
+        assert_eq!(parse("1970-01-01 1:01", berlin, 0), Ok(60_000));
         assert_eq!(parse("1970-01-01 00:01[America/New_York]", berlin, 0), Ok(18_060_000));
         for (text, zone) in [
             ("2027-03-06 03:00", None),
@@ -92,6 +102,39 @@ mod tests {
         ] {
             assert!(parse(text, zone, 0).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn each_form_of_an_instant_reads_as_that_instant() {
+        const ZONES: [&str; 5] =
+            ["UTC", "Europe/Berlin", "America/St_Johns", "Asia/Kathmandu", "Australia/Lord_Howe"];
+        for seed in 0..2_000 {
+            let mut dice = regent_formats::fuzz::Dice::new(seed);
+            let (ms, name) =
+                (1_600_000_000_000 + dice.below(500_000_000_000) as u64, dice.pick(&ZONES));
+            let zone = time_zone(name).expect("a zone");
+            let at = Timestamp::from_millisecond(ms as i64).expect("in range").to_zoned(zone);
+            for form in ["%FT%T%.3f%:z", "%F %T%.3f %z", "%F %T%.3f %Z", "%F %-H:%M:%S%.3f %z"] {
+                let text = at.strftime(form).to_string();
+                assert_eq!(parse(&text, Some(name), 0), Ok(ms), "{text} in {name}");
+            }
+        }
+    }
+
+    #[test]
+    fn fuzzed_instants_are_read_or_refused_with_a_cause() {
+        let samples = [
+            "+1h30m",
+            "2027-03-06T03:00Z",
+            "2026-10-25 02:30:00.123 CEST",
+            "9999-12-30 3:00[Asia/Tokyo]",
+            "2027-03-06 10:00 +0100",
+        ];
+        regent_formats::fuzz::texts(&samples, |text| {
+            for zone in [None, Some("Europe/Berlin")] {
+                assert!(parse(text, zone, 1).err().is_none_or(|error| !error.causes.is_empty()));
+            }
+        });
     }
 
     #[test]

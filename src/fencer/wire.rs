@@ -426,6 +426,27 @@ mod tests {
         assert_eq!(line(&hello), [old.as_bytes(), b"\n"].concat());
     }
 
+    #[test]
+    fn fuzzed_messages_that_are_accepted_stay_one_line_with_the_same_meaning() {
+        fn again<T: Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug>(
+            bytes: &[u8],
+        ) {
+            let Ok(value) = serde_json::from_slice::<T>(bytes) else { return };
+            let written = line(&value);
+            assert_eq!(written.iter().filter(|byte| **byte == b'\n').count(), 1);
+            assert_eq!(serde_json::from_slice::<T>(&written).unwrap(), value);
+        }
+        let mut samples = regent_formats::samples::<Request>().iter().map(line).collect::<Vec<_>>();
+        samples.extend(regent_formats::samples::<Message>().iter().map(line));
+        regent_formats::fuzz::bytes(
+            &samples.iter().map(Vec::as_slice).collect::<Vec<_>>(),
+            |bytes| {
+                again::<Request>(bytes);
+                again::<Message>(bytes);
+            },
+        );
+    }
+
     /// The other way round: a word that is not known yet is passed over.
     #[test]
     fn fields_of_the_release_after_are_passed_over() {

@@ -13,6 +13,7 @@
 //! has the rules for people.
 
 mod file;
+pub mod fuzz;
 mod sample;
 #[cfg(test)]
 mod tests;
@@ -40,6 +41,11 @@ const RENAMED: &[(&str, &str)] =
 /// bounds, so that changes no byte.
 const INLINED: &[&str] =
     &["sixth: Sixth", "seventh: Seventh", "eighth: Eighth", "ninth: Ninth", "tenth: Tenth"];
+
+/// Values that show each field and each variant of `T`, as samples for [`fuzz`].
+pub fn samples<T: DeserializeOwned>() -> Vec<T> {
+    sample::all().into_iter().map(|sample| sample.value).collect()
+}
 
 /// One format, and how the product reads and writes it.
 pub struct Format<'a, T> {

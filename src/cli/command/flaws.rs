@@ -64,3 +64,24 @@ pub(super) fn warn(flaws: Vec<Flaw>) {
         tracing::warn!(problem = flaw.text, "the configuration has a fault; starting anyway");
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use regent_rpc::tls::DenyList;
+
+    #[test]
+    fn fuzzed_deny_lists_are_refused_exactly_when_one_of_their_lines_is() {
+        let sha256 =
+            format!("sha256 Fingerprint={}AB\nsha256:{}", "AB:".repeat(31), "0f".repeat(32));
+        let serials = "serial=0AFF\r\nSerial Number: 2815 (0xaff)\n\
+          \"serial_number\": \"340282366920938463463\",\n0a:ff";
+        let samples = [sha256.as_str(), serials, "# list\nURI:spiffe://t/operator/bob # gone\n"];
+        let reads = |text: &str| DenyList::parse(text, "t").is_ok();
+        assert!(samples.into_iter().all(reads));
+        regent_formats::fuzz::texts(&samples, |text| {
+            if !text.contains('\u{feff}') {
+                assert_eq!(reads(text), text.lines().all(reads));
+            }
+        });
+    }
+}

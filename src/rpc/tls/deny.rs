@@ -28,7 +28,7 @@ enum Entry {
 
 /// What the file `revoked` says.
 #[derive(Clone, Debug, Default)]
-pub(super) struct DenyList {
+pub struct DenyList {
     entries: BTreeSet<Entry>,
     /// One sentence for each line that can deny no certificate. Earlier releases loaded such lines, so they
     /// do not keep a node from starting.
@@ -144,14 +144,14 @@ impl DenyList {
     }
 
     /// Whether a peer's own certificate is refused, and by which line.
-    pub fn denies(&self, facts: &Facts) -> Option<String> {
+    pub(super) fn denies(&self, facts: &Facts) -> Option<String> {
         self.first_of(
             names(facts).into_iter().chain(facts.uris.iter().cloned().map(Entry::Identity)),
         )
     }
 
     /// Whether a line names this authority, and which one.
-    pub fn denies_authority(&self, facts: &Facts) -> Option<String> {
+    pub(super) fn denies_authority(&self, facts: &Facts) -> Option<String> {
         let is_unique =
             |it: &Entry| !matches!(it, Entry::Serial(digits) if digits.len() < UNIQUE_DIGITS);
         self.first_of(names(facts).into_iter().filter(is_unique))

@@ -37,6 +37,7 @@ use tokio::task::JoinHandle;
 
 pub use accept::{AcceptLimits, TlsStats, seats_of};
 pub use connection::Connection;
+pub use deny::DenyList;
 pub use expiry::{expiry_of_der, expiry_of_file};
 pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
