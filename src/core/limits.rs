@@ -105,3 +105,5 @@ pub const MAX_PAIRS: usize = 256;
 pub const MAX_PAIR_PARTITIONS: usize = 256;
 /// Tables that a pair names as shared, or as local.
 pub const MAX_PAIR_TABLES: usize = 1_024;
+/// Bindings in a cluster. One answer lists all of them, and a pattern binds many identities.
+pub const MAX_BINDINGS: usize = 1_024;

@@ -7,10 +7,14 @@
 mod approvals;
 mod bypass;
 mod detection;
+mod keys;
 mod level;
 mod pair;
 mod placement;
 mod safer;
+mod secrets;
+#[cfg(test)]
+mod secrets_tests;
 mod settings;
 mod survival;
 mod validate;
@@ -21,8 +25,10 @@ mod words;
 pub use approvals::Approvals;
 pub use bypass::{BYPASSES, Bypass, Countermeasure};
 pub use detection::{Check, Detection};
+pub use keys::{Declared, KeyChange, KeyValue, Keys, is_privileged};
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
+pub use secrets::{HIDDEN, Setting, has_reference};
 pub use settings::{InstanceSettings, Parameters, Settings};
 pub use verify::VerifyPolicy;
 pub use weights::ReadWeights;

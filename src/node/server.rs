@@ -10,6 +10,7 @@ use regent_rpc::limits::{
 use regent_rpc::pb::FILE_DESCRIPTOR_SET;
 use regent_rpc::pb::raft::peer_service_server::PeerServiceServer;
 use regent_rpc::pb::raft::raft_service_server::RaftServiceServer;
+use regent_rpc::pb::v1::access_service_server::{self, AccessServiceServer};
 use regent_rpc::pb::v1::agent_service_server::{self, AgentServiceServer};
 use regent_rpc::pb::v1::audit_service_server::{self, AuditServiceServer};
 use regent_rpc::pb::v1::call_service_server::{self, CallServiceServer};
@@ -32,6 +33,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 
 use crate::context::NodeContext;
 use crate::peers::{MAX_MESSAGE_BYTES, WINDOW_BYTES};
+use crate::rpc::access::AccessHandler;
 use crate::rpc::ads::AdsSource;
 use crate::rpc::agent::AgentHandler;
 use crate::rpc::audit::AuditHandler;
@@ -63,7 +65,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 15] = [
+pub const SERVICES: [&str; 16] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -77,6 +79,7 @@ pub const SERVICES: [&str; 15] = [
     partition_service_server::SERVICE_NAME,
     cutover_service_server::SERVICE_NAME,
     verify_service_server::SERVICE_NAME,
+    access_service_server::SERVICE_NAME,
     drill_service_server::SERVICE_NAME,
     routing_service_server::SERVICE_NAME,
 ];
@@ -149,6 +152,9 @@ pub async fn serve(
     let verify = VerifyServiceServer::new(VerifyHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let access = AccessServiceServer::new(AccessHandler(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
     let drills = DrillServiceServer::new(DrillHandler::new(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
@@ -196,6 +202,7 @@ pub async fn serve(
         .add_service(Calls::of(pairs, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(cutovers, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(verify, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(access, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(drills, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(routing, Pace::Rare, context.metrics.clone()))

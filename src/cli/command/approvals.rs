@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use regent_rpc::convert::topology::spec_out;
+use regent_rpc::convert::upkeep::settings_out;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
@@ -20,7 +21,7 @@ use crate::render::{json, question, role};
 /// The verbs of `approvals`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
-    /// List the approval requests of failovers, takeovers, restores and weaker policies
+    /// List the approval requests of failovers, takeovers, restores and guarded changes
     List {
         /// Only of this service; default: of all
         #[arg(default_value = "", hide_default_value = true)]
@@ -38,7 +39,7 @@ pub enum Verb {
     },
     /// Take your own yes back, as long as Regent has not acted on it
     Withdraw(VoteArgs),
-    /// Allow a weaker policy for a service that approvers guard; an operator then applies the same file
+    /// Allow a guarded change of a declaration; an operator then applies the same file
     Allow {
         /// The declaration; - reads the standard input
         #[arg(short, long, value_name = "FILE")]
@@ -293,11 +294,15 @@ async fn withdraw(context: &Context, cluster: &Cluster, args: VoteArgs) -> Outco
 }
 
 async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String) -> Outcome {
-    let spec = declaration::declaration(file)?.spec;
-    let request =
-        v1::AllowPolicyRequest { request: cluster.request(), spec: Some(spec_out(&spec)), reason };
+    let crate::declare::Declaration { spec, settings } = declaration::declaration(file)?;
+    let request = v1::AllowPolicyRequest {
+        request: cluster.request(),
+        spec: Some(spec_out(&spec)),
+        reason,
+        settings: Some(settings_out(&settings)),
+    };
     let answer = cluster
-        .ask("allow the policy", |channel| {
+        .ask("allow the change", |channel| {
             let request = request.clone();
             async move { OperationServiceClient::new(channel).allow_policy(request).await }
         })

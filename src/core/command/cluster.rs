@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::authz::Verb;
 use crate::id::{Incarnation, NodeId, Nonce};
 use crate::reason::Reason;
+use crate::state::bindings::Binding;
 use crate::state::recovery::TierTargets;
-use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL};
+use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL, RIGHTS_LEVEL};
 use crate::timing::Timing;
 
 /// The cluster row, the members, and records that no table holds.
@@ -99,6 +100,14 @@ pub enum ClusterCommand {
         #[n(1)]
         targets: TierTargets,
     },
+    /// Replaces the binding of an identity or a pattern. `None` removes it.
+    #[n(10)]
+    Bind {
+        #[n(0)]
+        identity: String,
+        #[n(1)]
+        binding: Option<Binding>,
+    },
 }
 
 impl ClusterCommand {
@@ -114,6 +123,7 @@ impl ClusterCommand {
             | Self::RecordRefusals { .. }
             | Self::OpenGrants { .. } => FIRST_FEATURE_LEVEL,
             Self::SetTargets { .. } => DRILLS_LEVEL,
+            Self::Bind { .. } => RIGHTS_LEVEL,
         }
     }
 
@@ -129,6 +139,7 @@ impl ClusterCommand {
             Self::RecordRefusals { .. } => "refusals.record",
             Self::OpenGrants { .. } => "cluster.grants",
             Self::SetTargets { .. } => "targets.set",
+            Self::Bind { .. } => "binding.set",
         }
     }
 }

@@ -157,9 +157,7 @@ impl Command {
     /// What this command may touch.
     pub fn scope(&self) -> Scope {
         match self {
-            Self::Spec(SpecCommand::Put { spec, .. } | SpecCommand::AllowPolicy { spec, .. }) => {
-                Scope::Service(spec.name.clone())
-            }
+            Self::Spec(command) => Scope::Service(command.spec().name.clone()),
             Self::Service(service, _)
             | Self::Role(service, _)
             | Self::Work(service, _)

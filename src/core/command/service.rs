@@ -8,7 +8,9 @@ use crate::id::{Epoch, InstanceName, PartitionName};
 use crate::reason::Reason;
 use crate::spec::{ServiceSpec, Settings};
 use crate::state::recovery::Outage;
-use crate::state::version::{DRILLS_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL};
+use crate::state::version::{
+    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL, UPKEEP_LEVEL,
+};
 
 /// The declaration of a service, which names the service itself.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -31,21 +33,39 @@ pub enum SpecCommand {
         #[n(1)]
         reason: Reason,
     },
+    /// An approver allows this declaration with these settings (H5).
+    #[n(2)]
+    Allow {
+        #[n(0)]
+        spec: Box<ServiceSpec>,
+        #[n(1)]
+        settings: Box<Settings>,
+        #[n(2)]
+        reason: Reason,
+    },
 }
 
 impl SpecCommand {
+    /// The declared service.
+    pub fn spec(&self) -> &ServiceSpec {
+        let (Self::Put { spec, .. } | Self::AllowPolicy { spec, .. } | Self::Allow { spec, .. }) =
+            self;
+        spec
+    }
+
     pub(super) fn level(&self) -> u32 {
         match self {
             Self::Put { spec, settings: None, .. } => spec.policy.level(),
             Self::Put { spec, settings: Some(_), .. } => spec.policy.level().max(UPKEEP_LEVEL),
             Self::AllowPolicy { .. } => REGIONS_LEVEL,
+            Self::Allow { .. } => RIGHTS_LEVEL,
         }
     }
 
     pub(super) fn attempt(&self) -> &'static str {
         match self {
             Self::Put { .. } => "service.put",
-            Self::AllowPolicy { .. } => "policy.allow",
+            Self::AllowPolicy { .. } | Self::Allow { .. } => "policy.allow",
         }
     }
 }

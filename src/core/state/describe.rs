@@ -17,6 +17,9 @@ pub(super) fn resource(command: &Command) -> String {
         Command::Cluster(ClusterCommand::RecordAct { resource, .. }) => {
             clip(resource, MAX_NAME_BYTES).to_owned()
         }
+        Command::Cluster(ClusterCommand::Bind { identity, .. }) => {
+            clip(identity, MAX_NAME_BYTES).to_owned()
+        }
         Command::Session(SessionCommand::Close { session, .. }) => format!("session {session}"),
         other => scope(&other.scope()),
     }

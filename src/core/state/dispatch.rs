@@ -5,8 +5,8 @@ use super::cluster::{self, NodeBoot};
 use super::election::{self, Bid};
 use super::journal::Draft;
 use super::{
-    allowance, cutover, describe, drills, moves, pair, partition, recovery, refusals, role,
-    service, session, upkeep, windows,
+    allowance, bindings, cutover, declare, describe, drills, moves, pair, partition, recovery,
+    refusals, role, service, session, upkeep, windows,
 };
 use crate::command::{
     ClusterCommand, Command, DrillCommand, ElectionCommand, MoveCommand, Refusal, ServiceCommand,
@@ -21,6 +21,7 @@ use crate::timing::TtlAsk;
 type Handled = Result<Reply, Rejection>;
 
 pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Handled {
+    draft.rows().reach(draft.by).check_command(&command)?;
     let reply = handle(draft, command)?;
     super::operations::track(draft);
     Ok(reply)
@@ -74,6 +75,7 @@ fn of_cluster(draft: &mut Draft<'_>, command: ClusterCommand) -> Handled {
         }
         ClusterCommand::RecordRefusals { refusals } => record_refusals(draft, &refusals),
         ClusterCommand::SetTargets { tier, targets } => recovery::set_targets(draft, tier, targets),
+        ClusterCommand::Bind { identity, binding } => bindings::bind(draft, identity, binding),
     }
 }
 
@@ -109,11 +111,13 @@ fn of_election(draft: &mut Draft<'_>, name: &ElectionName, command: ElectionComm
 
 fn of_spec(draft: &mut Draft<'_>, command: SpecCommand) -> Handled {
     match command {
-        SpecCommand::Put { spec, settings: None, expect } => service::put(draft, *spec, expect),
-        SpecCommand::Put { spec, settings: Some(settings), expect } => {
-            upkeep::declare(draft, *spec, *settings, expect)
+        SpecCommand::Put { spec, settings, expect } => {
+            declare::put(draft, *spec, settings.map(|it| *it), expect)
         }
-        SpecCommand::AllowPolicy { spec, reason } => allowance::allow(draft, *spec, &reason),
+        SpecCommand::AllowPolicy { spec, reason } => allowance::allow(draft, *spec, None, &reason),
+        SpecCommand::Allow { spec, settings, reason } => {
+            allowance::allow(draft, *spec, Some(&settings), &reason)
+        }
     }
 }
 

@@ -17,7 +17,6 @@ use super::tables::{Tables, Touched};
 use crate::authz::Principal;
 use crate::effect::{Change, ClockEffect};
 use crate::id::{ElectionName, Epoch, Revision, ServiceName, SessionId};
-use crate::reason;
 use crate::reason::Reason;
 use crate::reply::Rejection;
 use crate::time::WallMs;
@@ -194,11 +193,7 @@ impl<'a> Draft<'a> {
 
     /// Refuses what makes no sense before the cluster is bootstrapped.
     pub fn bootstrapped(&self) -> Result<(), Rejection> {
-        if self.tables.cluster().is_bootstrapped() {
-            return Ok(());
-        }
-        let name = reason!(not_bootstrapped).recorded().into_owned();
-        Err(Rejection::NotFound { what: "cluster".to_owned(), name })
+        self.tables.bootstrapped()
     }
 
     pub fn set_cluster(&mut self, row: ClusterRow) {

@@ -18,6 +18,7 @@
 //!   way to write rows, and to undo a write.
 //! - [`cluster`], [`service`], [`pair`], [`partition`], [`session`], [`election`]: a row each, and its
 //!   handlers.
+//! - `declare` changes a declaration, [`allowance`] guards it, and [`bindings`] limit who may touch what.
 //! - [`operations`] one record for each operation of any kind; [`approvals`] the approval requests of any
 //!   kind.
 //! - `apply` the way of one entry, and `dispatch` the handler of each command; [`invariants`] what must be
@@ -31,8 +32,10 @@ pub mod annex;
 mod apply;
 pub mod approvals;
 pub mod audit;
+pub mod bindings;
 pub mod cluster;
 pub mod cutover;
+mod declare;
 mod dedup;
 mod describe;
 mod dispatch;

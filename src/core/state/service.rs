@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::describe::{check_expect, check_reason};
 use super::journal::Draft;
 use super::partition::Partition;
-use super::{allowance, cutover, pair, role, upkeep};
-use crate::authz::Role;
+use super::tables::Tables;
+use super::version::RIGHTS_LEVEL;
+use super::{allowance, cutover, declare, pair, role, upkeep};
 use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
-use crate::limits::{MAX_SERVICES, MAX_TEXT_BYTES};
-use crate::mutant::{Mutant, leaves_out};
+use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::spec::{Problem, ServiceSpec};
+use crate::spec::{Placement, Problem, ServiceSpec};
 
 /// One declared service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -71,7 +71,11 @@ pub struct Quarantine {
 
 /// The service, if it exists and is not quarantined.
 pub(super) fn open(draft: &Draft<'_>, name: &ServiceName) -> Result<Arc<Service>, Rejection> {
-    let row = draft.rows().services().get(name).cloned().ok_or_else(|| not_found(name))?;
+    open_in(draft.rows(), name)
+}
+
+pub(super) fn open_in(rows: &Tables, name: &ServiceName) -> Result<Arc<Service>, Rejection> {
+    let row = rows.services().get(name).cloned().ok_or_else(|| not_found(name))?;
     match &row.quarantine {
         None => Ok(row),
         Some(Quarantine { since, why }) => Err(Rejection::Quarantined {
@@ -82,60 +86,6 @@ pub(super) fn open(draft: &Draft<'_>, name: &ServiceName) -> Result<Arc<Service>
     }
 }
 
-/// Declares or changes a service. Declaring the same again changes nothing, not even the revision,
-/// so that `services apply` can be run from a timer.
-pub(super) fn put(
-    draft: &mut Draft<'_>,
-    spec: ServiceSpec,
-    expect: Expect,
-) -> Result<Reply, Rejection> {
-    draft.bootstrapped()?;
-    let name = spec.name.clone();
-    let old = match open(draft, &name) {
-        Ok(row) => Some(row),
-        Err(Rejection::NotFound { .. }) => None,
-        Err(refused) => return Err(refused),
-    };
-    check_expect("service", name.as_str(), old.as_ref().map(|row| row.changed), expect)?;
-    if let Some(old) = old.as_ref().filter(|old| old.spec == spec) {
-        return Ok(Reply::Unchanged { revision: old.changed });
-    }
-    if old.is_none() && draft.rows().services().len() >= MAX_SERVICES {
-        let what = reason!(limit_services);
-        return Err(Rejection::Quota { what, limit: MAX_SERVICES as u64 });
-    }
-    check_spec(&spec, draft)?;
-    check_regions(draft, old.as_deref(), &spec)?;
-    check_owners(draft, &spec)?;
-    allowance::check(draft.rows(), draft.by, draft.at, &spec)?;
-    role::life::may_change(draft, &spec)?;
-    cutover::may_change(draft, &spec)?;
-    pair::may_put_service(draft.rows(), &spec)?;
-
-    align_partitions(draft, &name, spec.partitions.iter().collect());
-    role::life::change(draft, &spec);
-    allowance::forget(draft, &name);
-    if let Some(old) = old.as_ref().filter(|old| old.spec.policy != spec.policy) {
-        role::holder::replaced(draft, &name, old.spec.policy.clone());
-    }
-    let (instances, partitions) = (spec.instances.len(), spec.partitions.len());
-    let what = if old.is_some() { "service.changed" } else { "service.declared" };
-    let row = Service {
-        spec,
-        life: old.as_ref().map_or(Life::Declared, |row| row.life),
-        created: old.as_ref().map_or(draft.revision, |row| row.created),
-        changed: draft.revision,
-        quarantine: None,
-    };
-    upkeep::align(draft, &row.spec);
-    cutover::align(draft, &row.spec);
-    draft.set_service(&name, Some(row));
-    let outcome =
-        reason!(service_declared, instance_count = instances, partition_count = partitions);
-    draft.note(what, name.as_str(), "", &outcome);
-    Ok(Reply::Done { revision: draft.revision })
-}
-
 pub(super) fn delete(
     draft: &mut Draft<'_>,
     name: &ServiceName,
@@ -143,11 +93,22 @@ pub(super) fn delete(
 ) -> Result<Reply, Rejection> {
     let row = open(draft, name)?;
     check_expect("service", name.as_str(), Some(row.changed), expect)?;
-    if let Some((partition, owner)) = owned_partitions(draft, name).next() {
+    if let Some((partition, owner)) = owned_partitions(draft.rows(), name).next() {
         let by = reason!(owns_partition, owner, partition);
         return Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by });
     }
     allowance::may_delete(&row.spec)?;
+    if draft.level() >= RIGHTS_LEVEL {
+        // The service could be declared again with any regions.
+        let limits = &row.spec.policy.placement;
+        if let Err(Rejection::Invalid { field, .. }) =
+            declare::check_regions(draft.by, limits, &Placement::default())
+        {
+            let (problem, fix) =
+                (reason!(delete_lifts_regions, service = name), reason!(fix_admin_deletes));
+            return Err(Rejection::Invalid { field, problem, fix });
+        }
+    }
     // The fence of a site that never returns stays open for good.
     if !pair::forget_site(draft, name)? {
         role::life::may_delete(draft, name)?;
@@ -215,60 +176,17 @@ pub(super) fn first_problem(problems: Vec<Problem>, place: &str) -> Result<(), R
     Err(Rejection::Invalid { field: format!("{place}{field}"), problem, fix })
 }
 
-fn check_spec(spec: &ServiceSpec, draft: &Draft<'_>) -> Result<(), Rejection> {
-    first_problem(spec.validate_at(&draft.rows().cluster().timing, draft.level()), "")
-}
-
-/// Where data may be is decided by an admin: people who declare services may only narrow it.
-fn check_regions(
-    draft: &Draft<'_>,
-    old: Option<&Service>,
-    spec: &ServiceSpec,
-) -> Result<(), Rejection> {
-    let placement = &spec.policy.placement;
-    let widened = old.and_then(|old| old.spec.policy.placement.widened_by(placement));
-    let may_widen = draft.by.role == Role::Admin || leaves_out(Mutant::AdminWidens);
-    let Some((list, more)) = widened.filter(|_| !may_widen) else {
-        return Ok(());
-    };
-    let what = if more.is_empty() { reason!(all_regions) } else { reason!(list, items = more) };
-    Err(Rejection::Invalid {
-        field: format!("policy.{list}"),
-        problem: reason!(may_not_widen, by = draft.by, regions = what),
-        fix: reason!(fix_ask_admin),
-    })
-}
-
-/// What is owned may not be dropped: the owner would go on under an epoch that clients cannot see.
-fn check_owners(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<(), Rejection> {
-    let instances: BTreeSet<_> = spec.instances.iter().map(|instance| &instance.name).collect();
-    let partitions: BTreeSet<_> = spec.partitions.iter().collect();
-    for (partition, owner) in owned_partitions(draft, &spec.name) {
-        if !partitions.contains(partition) {
-            let by = reason!(partition_owned, owner);
-            let name = partition.to_string();
-            return Err(Rejection::InUse { what: "partition".to_owned(), name, by });
-        }
-        if !instances.contains(owner) {
-            let by = reason!(instance_owns, partition);
-            let name = owner.to_string();
-            return Err(Rejection::InUse { what: "instance".to_owned(), name, by });
-        }
-    }
-    Ok(())
-}
-
-fn owned_partitions<'d>(
-    draft: &'d Draft<'_>,
+pub(super) fn owned_partitions<'d>(
+    rows: &'d Tables,
     service: &'d ServiceName,
 ) -> impl Iterator<Item = (&'d PartitionName, &'d InstanceName)> {
-    let rows = draft.rows().partitions_of(service);
+    let rows = rows.partitions_of(service);
     rows.filter_map(|(name, row)| row.owner.as_ref().map(|owner| (name, owner)))
 }
 
 /// Makes the rows those of `wanted`. A partition that comes back starts at `Epoch::NONE` again; S3
 /// holds all the same, because the epoch of a grant is made of its revision, not of the row.
-fn align_partitions(
+pub(super) fn align_partitions(
     draft: &mut Draft<'_>,
     service: &ServiceName,
     wanted: BTreeSet<&PartitionName>,

@@ -16,6 +16,8 @@ use super::session::Session;
 use super::table::{Before, Slot, Table, tables};
 use super::{OperationKey, PartitionKey, State};
 use crate::id::{ElectionName, PartitionName, Revision, ServiceName, SessionId};
+use crate::reason;
+use crate::reply::Rejection;
 
 tables! {
     /// Declared services.
@@ -34,7 +36,7 @@ tables! {
     11 upkeep, set_upkeep: ServiceName => super::upkeep::Upkeep;
     /// What can prove the end of each primary, beside receipts.
     12 outs, set_out: ServiceName => super::role::out::OutRow;
-    /// Weaker policies that approvers have allowed.
+    /// Changes of declarations that approvers have allowed.
     13 allowances, set_allowance: ServiceName => super::allowance::Allowance;
     /// Evacuations and failbacks, by the revision that began them.
     14 moves, set_move: Revision => super::moves::Move;
@@ -57,6 +59,8 @@ tables! {
     22 operation_records, set_operation_record: RecordKey => OperationRecord;
     /// The newest verification of each service and pair.
     23 verifications, set_verification: ServiceName => super::verification::Verification;
+    /// The resources to which identities are bound, by identity or pattern.
+    24 bindings, set_binding: String => super::bindings::Binding;
     /// Elections.
     3 elections, set_election_without_index: ElectionName => super::election::Election;
 }
@@ -64,6 +68,15 @@ tables! {
 impl Tables {
     pub fn cluster(&self) -> &ClusterRow {
         &self.cluster
+    }
+
+    /// Refuses what makes no sense before the cluster is bootstrapped.
+    pub fn bootstrapped(&self) -> Result<(), Rejection> {
+        if self.cluster.is_bootstrapped() {
+            return Ok(());
+        }
+        let name = reason!(not_bootstrapped).recorded().into_owned();
+        Err(Rejection::NotFound { what: "cluster".to_owned(), name })
     }
 
     pub fn sessions(&self) -> &BTreeMap<SessionId, Session> {

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use super::describe::check_reason;
 use super::journal::Draft;
-use super::{role, service};
+use super::role;
+use super::tables::Tables;
 use crate::authz::Role;
-use crate::command::Expect;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
@@ -98,25 +98,26 @@ fn row(draft: &Draft<'_>, name: &ServiceName) -> Upkeep {
     draft.rows().upkeep().get(name).map(|row| Upkeep::clone(row)).unwrap_or_default()
 }
 
-/// Declares a service and its settings together.
-pub(super) fn declare(
-    draft: &mut Draft<'_>,
-    spec: ServiceSpec,
-    settings: Settings,
-    expect: Expect,
-) -> Result<Reply, Rejection> {
-    let name = spec.name.clone();
-    service::first_problem(settings.validate_at(&spec, draft.level()), "")?;
-    let reply = service::put(draft, spec, expect)?;
-    let was = row(draft, &name);
-    if was.settings == settings {
-        return Ok(reply);
+/// The stored settings, and those after a declaration of `spec` with `settings`.
+pub(super) fn before_and_after(
+    rows: &Tables,
+    spec: &ServiceSpec,
+    settings: Option<&Settings>,
+) -> (Settings, Settings) {
+    let stored = rows.upkeep().get(&spec.name).map(|row| row.settings.clone()).unwrap_or_default();
+    let mut after = settings.unwrap_or(&stored).clone();
+    after.instances.retain(|name, _| spec.instance(name).is_some());
+    (stored, after)
+}
+
+/// Replaces the settings. Returns whether they were others.
+pub(super) fn set_settings(draft: &mut Draft<'_>, name: &ServiceName, settings: Settings) -> bool {
+    let was = row(draft, name);
+    let differs = was.settings != settings;
+    if differs {
+        draft.set_upkeep(name, Some(Upkeep { settings, declared: draft.revision, ..was }));
     }
-    let (count, rules) = (settings.parameters.len(), settings.access.as_ref().map_or(0, Vec::len));
-    draft.set_upkeep(&name, Some(Upkeep { settings, declared: draft.revision, ..was }));
-    let outcome = reason!(settings_declared, parameter_count = count, rule_count = rules);
-    draft.note("service.settings", name.as_str(), "", &outcome);
-    Ok(Reply::Done { revision: draft.revision })
+    differs
 }
 
 /// Instances that are gone have neither settings nor work.
@@ -165,7 +166,7 @@ pub(super) fn begin(
         let name = format!("{name}/{unknown}");
         return Err(Rejection::NotFound { what: "instance".to_owned(), name });
     }
-    super::cutover::none_open(draft, name)?;
+    super::cutover::none_open(draft.rows(), name)?;
     let mut row = row(draft, name);
     if let Some(open) = row.work.as_ref().filter(|work| work.end.is_none()) {
         let by = reason!(work_under_way, kind = open.kind.name(), id = open.id);

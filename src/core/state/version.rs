@@ -40,7 +40,8 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// 15: a failover after the way back of a cutover counts all standbys; 16: a refusal names no limit of
 /// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
 /// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
-/// reasons as codes, one record of operations, one kind of approval request, and verifications.
+/// reasons as codes, one record of operations, one kind of approval request, verifications, bindings, and
+/// approvers who guard the whole declaration.
 pub const FEATURE_LEVEL: u32 = 18;
 
 /// The level from which snapshots hold the roles of services.
@@ -103,6 +104,10 @@ pub const APPROVALS_LEVEL: u32 = 18;
 
 /// The level from which the log keeps verifications, and a policy may ask for them.
 pub const VERIFY_LEVEL: u32 = 18;
+
+/// The level from which a service and its settings have one revision, approvers guard both, the audit chain
+/// names each changed key, and the log keeps bindings.
+pub const RIGHTS_LEVEL: u32 = 18;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

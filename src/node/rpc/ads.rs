@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_core::authz::{Role, Verb};
+use regent_core::authz::{Principal, Role, Verb};
 use regent_core::id::ServiceName;
+use regent_core::state::bindings::Resource;
 use regent_xds::client::Client;
 use regent_xds::serve::{Routed, Source};
 use regent_xds::session::Note;
@@ -23,7 +24,7 @@ pub struct AdsSource(pub Arc<NodeContext>);
 
 /// A stream of a router.
 pub struct AdsCaller {
-    principal: String,
+    principal: Principal,
     is_router: bool,
     following: Mutex<BTreeMap<ServiceName, Following>>,
 }
@@ -33,20 +34,25 @@ impl Source for AdsSource {
 
     fn judge(&self, said: &MetadataMap, extensions: &Extensions) -> Result<AdsCaller, Status> {
         let request = Request::from_parts(said.clone(), extensions.clone(), ());
-        let caller = self.0.admit(&request, Verb::ServicesRead, "routes")?;
+        let caller = self.0.admit_role(&request, Verb::ServicesRead, "routes")?;
         self.0.must_know_routes()?;
         let is_router = caller.principal.role == Role::Router;
         let following = Mutex::default();
-        Ok(AdsCaller { principal: caller.principal.to_string(), is_router, following })
+        Ok(AdsCaller { principal: caller.principal, is_router, following })
     }
 
     fn follow(&self, caller: &AdsCaller, service: &ServiceName) -> Result<Routed, Status> {
+        self.0.within_binding(
+            &caller.principal,
+            Verb::ServicesRead,
+            Resource::Service(service.as_str()),
+        )?;
         let routed = {
             let state = self.0.state.read();
             self.0.routes.follow(&state, service)?
         };
         if caller.is_router {
-            let (principal, name) = (caller.principal.clone(), String::new());
+            let (principal, name) = (caller.principal.to_string(), String::new());
             let following = self.0.routers.follow(service, principal, name, "ads");
             caller.following.lock().insert(service.clone(), following);
         }

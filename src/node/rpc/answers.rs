@@ -10,12 +10,12 @@ use regent_core::state::approvals::Subject;
 use regent_core::state::cutover::CutoverChange;
 use regent_core::state::pair::PairChange;
 use regent_core::state::role::question::Say;
-use regent_core::state::version::APPROVALS_LEVEL;
-use regent_core::state::version::REGIONS_LEVEL;
+use regent_core::state::version::{APPROVALS_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL};
 use regent_rpc::convert::common::{positive, service_name};
 use regent_rpc::convert::records::request_out;
 use regent_rpc::convert::status;
 use regent_rpc::convert::topology::applied_spec;
+use regent_rpc::convert::upkeep::settings_in;
 use regent_rpc::pb::v1;
 use tokio::time::Instant;
 use tonic::{Request, Status};
@@ -145,17 +145,19 @@ impl OperationHandler {
         let (spec, reason) = (Box::new(applied_spec(request.spec)?), reason(&request.reason)?);
         self.0.reads.linearizable(caller.until).await?;
         let (name, until) = (spec.name.clone(), caller.until);
-        let old = self.0.state.read().services().get(&name).cloned();
-        let weaker = old.map(|old| old.spec.policy.weakened_by(&spec.policy)).unwrap_or_default();
-        let reply = self
-            .0
-            .write(
-                caller,
-                request.request,
-                &Command::Spec(SpecCommand::AllowPolicy { spec, reason }),
-            )
-            .await?;
-        let weaker = weaker.into_iter().map(str::to_owned).collect();
+        let guards_settings = self.0.state.read().level() >= RIGHTS_LEVEL;
+        let settings = match request.settings.filter(|_| guards_settings) {
+            Some(settings) => {
+                Some(self.0.with_secrets(&spec, settings_in(settings)?, until).await?)
+            }
+            None => None,
+        };
+        let weaker = self.0.state.read().guarded_keys(&spec, settings.as_ref());
+        let command = match settings {
+            Some(settings) => SpecCommand::Allow { spec, settings: Box::new(settings), reason },
+            None => SpecCommand::AllowPolicy { spec, reason },
+        };
+        let reply = self.0.write(caller, request.request, &Command::Spec(command)).await?;
         self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
         let (stamp, state) = (Some(self.0.stamp_at(reply.revision())), self.0.state.read());
         let found = state

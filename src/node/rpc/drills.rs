@@ -10,6 +10,7 @@ use regent_core::decide::roles::View;
 use regent_core::id::{Nonce, Revision, ServiceName};
 use regent_core::spec::ServiceSpec;
 use regent_core::state::State;
+use regent_core::state::bindings::Resource;
 use regent_core::time::WallMs;
 use regent_rpc::convert::common::{positive, service_name};
 use regent_rpc::convert::drills::{
@@ -196,7 +197,7 @@ impl DrillService for DrillHandler {
         request: Request<v1::BeginDrillRequest>,
     ) -> Answer<v1::DrillResponse> {
         // This one right covers each step, and the way home.
-        let caller = self.context.admit(&request, Verb::OperationsRun, "drills")?;
+        let caller = self.context.admit_role(&request, Verb::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let plan = Box::new(plan_in(&request.plan.unwrap_or_default(), self.context.clock.wall())?);
         let command = Command::Drill(DrillCommand::Begin {
@@ -212,7 +213,7 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::MeasureDrillRequest>,
     ) -> Answer<v1::DrillResponse> {
-        let caller = self.context.admit(&request, Verb::OperationsRun, "drills")?;
+        let caller = self.context.admit_role(&request, Verb::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, measured) =
             (Revision(request.id), Box::new(measured_in(request.measured.unwrap_or_default())));
@@ -234,7 +235,7 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::AbortDrillRequest>,
     ) -> Answer<v1::DrillResponse> {
-        let caller = self.context.admit(&request, Verb::OperationsRun, "drills")?;
+        let caller = self.context.admit_role(&request, Verb::OperationsRun, "drills")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), reason(&request.reason)?);
         self.context
@@ -251,8 +252,12 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::ShowDrillRequest>,
     ) -> Answer<v1::DrillResponse> {
-        let caller = self.context.admit(&request, Verb::OperationsRead, "drills")?;
-        self.show(Revision(request.get_ref().id), caller.until).await
+        let caller = self.context.admit_role(&request, Verb::OperationsRead, "drills")?;
+        let answer = self.show(Revision(request.get_ref().id), caller.until).await?;
+        let plan = answer.get_ref().drill.as_ref().and_then(|drill| drill.plan.as_ref());
+        let service = Resource::Service(plan.map_or("", |plan| &plan.service));
+        self.context.within_binding(&caller.principal, Verb::OperationsRead, service)?;
+        Ok(answer)
     }
 
     async fn list_drills(
@@ -260,12 +265,14 @@ impl DrillService for DrillHandler {
         request: Request<v1::ListDrillsRequest>,
     ) -> Answer<v1::ListDrillsResponse> {
         let name = &request.get_ref().service;
-        let caller = self.context.admit(&request, Verb::OperationsRead, name)?;
+        let caller = self.context.admit_list(&request, Verb::OperationsRead, name)?;
         self.context.reads.linearizable(caller.until).await?;
         let state = self.context.state.read();
+        let reach = state.reach(&caller.principal);
         let rows = state
             .drills()
             .iter()
+            .filter(|(_, row)| reach.sees(&row.plan.service))
             .filter(|(_, row)| name.is_empty() || row.plan.service.as_str() == name);
         let drills =
             rows.map(|(id, row)| v1::Drill { taken: Vec::new(), ..drill_out(*id, row) }).collect();
@@ -279,7 +286,7 @@ impl DrillService for DrillHandler {
         &self,
         request: Request<v1::SetTargetsRequest>,
     ) -> Answer<v1::SetTargetsResponse> {
-        let caller = self.context.admit(&request, Verb::ServicesWrite, "targets")?;
+        let caller = self.context.admit_cluster(&request, Verb::ServicesWrite, "targets")?;
         let request = request.into_inner();
         let (tier, targets) = tier_in(
             request
@@ -304,7 +311,7 @@ impl DrillService for DrillHandler {
         request: Request<v1::ShowRecoveryRequest>,
     ) -> Answer<v1::ShowRecoveryResponse> {
         let caller =
-            self.context.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+            self.context.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
         let (request, until) = (request.into_inner(), self.context.clock.wall());
         let period = Span {
             from: WallMs(until.0.saturating_sub(positive("days", request.days.into())? * DAY_MS)),
@@ -312,9 +319,10 @@ impl DrillService for DrillHandler {
         };
         self.context.reads.linearizable(caller.until).await?;
         let state = self.context.state.read();
+        let reach = state.reach(&caller.principal);
         let specs = services(&state, &request.service)?
             .into_iter()
-            .filter(|spec| spec.name.as_str() > request.after.as_str());
+            .filter(|spec| spec.name.as_str() > request.after.as_str() && reach.sees(&spec.name));
         let (services, more) =
             page(specs.map(|spec| recovery_out(spec, &state.recovery_of(spec, period))));
         Ok(Response::new(v1::ShowRecoveryResponse {

@@ -8,6 +8,7 @@ use regent_core::authz::Verb;
 use regent_core::command::{Command, SessionCommand};
 use regent_core::limits::RHO_PPM;
 use regent_core::reply::Reply;
+use regent_core::state::bindings::Resource;
 use regent_core::state::election::Election;
 use regent_rpc::convert::common::{election_name, epoch_out, freshness};
 use regent_rpc::convert::{election as convert, status};
@@ -151,7 +152,7 @@ impl ElectionService for ElectionHandler {
         request: Request<ListElectionsRequest>,
     ) -> Result<Response<ListElectionsResponse>, Status> {
         let resource = &request.get_ref().prefix;
-        let caller = self.0.admit(&request, Verb::ElectionsRead, resource)?;
+        let caller = self.0.admit_role(&request, Verb::ElectionsRead, resource)?;
         let ListElectionsRequest { prefix, read, after } = request.into_inner();
         let age_ms = self.0.reads.fresh(freshness(read), caller.until).await?;
         let state = self.0.state.read();
@@ -159,7 +160,10 @@ impl ElectionService for ElectionHandler {
             let live = row.holder.as_ref().is_some_and(|h| self.0.clocks.believed_live(h.session));
             election_view(&state, name, row, live)
         };
-        let (elections, more) = page(state.elections_named(&prefix, &after).map(view));
+        let (reach, named) =
+            (state.reach(&caller.principal), state.elections_named(&prefix, &after));
+        let own = named.filter(|(name, _)| reach.covers(Resource::Election(name.as_str())));
+        let (elections, more) = page(own.map(view));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(ListElectionsResponse { stamp, elections, more }))
     }

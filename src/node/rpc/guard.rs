@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use regent_core::authz::{Principal, Role, Verb, allows};
 use regent_core::id::NodeId;
+use regent_core::reply::Rejection;
+use regent_core::state::bindings::Resource;
 use regent_rpc::convert::status::{self, rule};
 use regent_rpc::tls::PeerIdentity;
 use tokio::time::Instant;
@@ -81,12 +83,90 @@ impl Inflight {
 }
 
 impl NodeContext {
-    /// Admits a request for `verb` on `resource`.
+    /// Admits a request for `verb` on the service or election `resource`. An empty name means all of them.
+    ///
+    /// # Errors
+    /// As [`Self::admit_role`], and PERMISSION_DENIED outside the caller's binding.
+    pub fn admit<T>(
+        &self,
+        request: &Request<T>,
+        verb: Verb,
+        resource: &str,
+    ) -> Result<Caller, Status> {
+        let caller = self.admit_role(request, verb, resource)?;
+        // These writes must not wait for the state's lock, and `apply` checks the binding of each command.
+        if let Some(resource) = Resource::of(verb, resource).filter(|_| verb != Verb::ElectionsLead)
+        {
+            self.within_binding(&caller.principal, verb, resource)?;
+        }
+        Ok(caller)
+    }
+
+    /// Admits a request for one service, or with an empty name for a list. The handler filters that list.
+    ///
+    /// # Errors
+    /// As [`Self::admit`].
+    pub fn admit_list<T>(
+        &self,
+        request: &Request<T>,
+        verb: Verb,
+        name: &str,
+    ) -> Result<Caller, Status> {
+        if name.is_empty() {
+            self.admit_role(request, verb, name)
+        } else {
+            self.admit(request, verb, name)
+        }
+    }
+
+    /// Admits a request that concerns all services. `label` names it in the record of a refusal.
+    ///
+    /// # Errors
+    /// As [`Self::admit`].
+    pub fn admit_cluster<T>(
+        &self,
+        request: &Request<T>,
+        verb: Verb,
+        label: &str,
+    ) -> Result<Caller, Status> {
+        let caller = self.admit_role(request, verb, label)?;
+        self.within_binding(&caller.principal, verb, Resource::All)?;
+        Ok(caller)
+    }
+
+    /// Checks the binding of `by`, and records a refusal.
+    ///
+    /// # Errors
+    /// PERMISSION_DENIED.
+    pub fn within_binding(
+        &self,
+        by: &Principal,
+        verb: Verb,
+        resource: Resource<'_>,
+    ) -> Result<(), Status> {
+        let checked = self.state.read().reach(by).check(resource);
+        let name = match resource {
+            Resource::All => "cluster",
+            Resource::Service(name) | Resource::Election(name) => name,
+        };
+        checked.map_err(|why| self.not_bound(by, verb, name, &why))
+    }
+
+    /// Records a refusal by a binding, and returns its answer.
+    pub fn not_bound(&self, by: &Principal, verb: Verb, resource: &str, why: &Rejection) -> Status {
+        self.refusals.note(&by.to_string(), verb, resource, "outside its binding");
+        let labels = Refused { role: by.role.as_str(), verb: verb.as_str() };
+        self.metrics.authz_refusals.get_or_create(&labels).inc();
+        status::rejected(why)
+    }
+
+    /// Admits a request by the caller's role alone. The handler or `apply` checks the binding. `resource`
+    /// names the request in the record of a refusal.
     ///
     /// # Errors
     /// UNAUTHENTICATED without an identity, PERMISSION_DENIED without the right (both recorded),
     /// RESOURCE_EXHAUSTED when too much is under way, UNAVAILABLE when the node is stopping.
-    pub fn admit<T>(
+    pub fn admit_role<T>(
         &self,
         request: &Request<T>,
         verb: Verb,

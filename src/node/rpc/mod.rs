@@ -1,6 +1,7 @@
 //! The gRPC services of a node, one file each. A handler authorizes, converts, proposes or reads,
 //! and answers; it decides nothing.
 
+pub mod access;
 pub mod ads;
 pub mod agent;
 mod answers;

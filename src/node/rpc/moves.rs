@@ -101,7 +101,7 @@ impl MoveHandler {
 #[tonic::async_trait]
 impl MoveService for MoveHandler {
     async fn plan_move(&self, request: Request<v1::PlanMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, "moves")?;
+        let caller = self.0.admit_cluster(&request, Verb::OperationsRead, "moves")?;
         let wish = wish_in(request.into_inner().wish)?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
@@ -134,7 +134,7 @@ impl MoveService for MoveHandler {
     }
 
     async fn begin_move(&self, request: Request<v1::BeginMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, "moves")?;
+        let caller = self.0.admit_cluster(&request, Verb::OperationsRun, "moves")?;
         let (request, until) = (request.into_inner(), caller.until);
         let mut wish = Box::new(wish_in(request.wish)?);
         reason(&wish.reason)?;
@@ -148,7 +148,7 @@ impl MoveService for MoveHandler {
     }
 
     async fn show_move(&self, request: Request<v1::ShowMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, "moves")?;
+        let caller = self.0.admit_cluster(&request, Verb::OperationsRead, "moves")?;
         self.show(request.get_ref().id, caller.until).await
     }
 
@@ -156,7 +156,7 @@ impl MoveService for MoveHandler {
         &self,
         request: Request<v1::ListMovesRequest>,
     ) -> Answer<v1::ListMovesResponse> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, "moves")?;
+        let caller = self.0.admit_role(&request, Verb::OperationsRead, "moves")?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
         let moves = state.moves().iter().map(|(id, row)| move_out(*id, row)).collect();
@@ -164,7 +164,7 @@ impl MoveService for MoveHandler {
     }
 
     async fn abort_move(&self, request: Request<v1::AbortMoveRequest>) -> Answer<v1::MoveResponse> {
-        let caller = self.0.admit(&request, Verb::OperationsRun, "moves")?;
+        let caller = self.0.admit_cluster(&request, Verb::OperationsRun, "moves")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), reason(&request.reason)?);
         self.0
@@ -199,7 +199,7 @@ impl MoveService for MoveHandler {
         &self,
         request: Request<v1::ApproveMoveRequest>,
     ) -> Answer<v1::ApproveMoveResponse> {
-        let caller = self.0.admit(&request, Verb::ApprovalsAnswer, "moves")?;
+        let caller = self.0.admit_cluster(&request, Verb::ApprovalsAnswer, "moves")?;
         let request = request.into_inner();
         let (reason, by, until) = (&reason(&request.reason)?, &caller.principal, caller.until);
         let say = if request.unproven_fence { Say::YesUnproven } else { Say::Yes };

@@ -11,6 +11,7 @@ use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::state::State;
 use regent_core::state::approvals::ApprovalRequest;
+use regent_core::state::bindings::Reach;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::windows::Freeze;
 use regent_rpc::convert::common::{freshness, instance_name, service_name, text};
@@ -96,6 +97,7 @@ impl OperationHandler {
     /// The rows of operations after `after` that `wanted` wants, in their order.
     fn operations(
         state: &State,
+        reach: Reach<'_>,
         service: Option<&ServiceName>,
         after: Option<(ServiceName, Revision)>,
     ) -> (Vec<v1::Operation>, bool) {
@@ -106,8 +108,8 @@ impl OperationHandler {
         };
         let rows = state.operations().range((from, Bound::Unbounded));
         let rows = rows.take_while(|((of, _), _)| service.is_none_or(|one| one == of));
-        let rows = rows.map(|((of, id), row)| operation_out(of, *id, row));
-        page(rows)
+        let rows = rows.filter(|((of, _), _)| reach.sees(of));
+        page(rows.map(|((of, id), row)| operation_out(of, *id, row)))
     }
 
     async fn set_pause<T>(
@@ -233,7 +235,8 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ListOperationsRequest>,
     ) -> Result<Response<v1::ListOperationsResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let caller =
+            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
         let service = one_or_all(&request.service)?;
         let after = match one_or_all(&request.after_service)? {
@@ -242,12 +245,13 @@ impl OperationService for OperationHandler {
         };
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
+        let reach = state.reach(&caller.principal);
         let (operations, more) = if request.all_kinds {
             let after =
                 after.map_or((None, Revision(request.after)), |(name, id)| (Some(name), id));
-            records::list(&state, service.as_ref(), after, request.open_since.map(Revision))
+            records::list(&state, reach, service.as_ref(), after, request.open_since.map(Revision))
         } else {
-            Self::operations(&state, service.as_ref(), after)
+            Self::operations(&state, reach, service.as_ref(), after)
         };
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListOperationsResponse { stamp, operations, more }))
@@ -298,14 +302,18 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ListRolesRequest>,
     ) -> Result<Response<v1::ListRolesResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let caller =
+            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
         let service = one_or_all(&request.service)?;
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
         let above = (Bound::Excluded(request.after.as_str()), Bound::Unbounded);
         let rows = state.roles().range::<str, _>(above);
-        let rows = rows.filter(|(name, _)| service.as_ref().is_none_or(|one| one == *name));
+        let reach = state.reach(&caller.principal);
+        let rows = rows.filter(|(name, _)| {
+            service.as_ref().is_none_or(|one| one == *name) && reach.sees(name)
+        });
         let (roles, more) = page(rows.map(|(name, role)| self.view(&state, name, role)));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(v1::ListRolesResponse { stamp, roles, more }))
@@ -377,13 +385,17 @@ impl OperationService for OperationHandler {
         &self,
         request: Request<v1::ListApprovalsRequest>,
     ) -> Result<Response<v1::ListApprovalsResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let caller =
+            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
         let service = one_or_all(&request.service)?;
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
+        let reach = state.reach(&caller.principal);
         let is_wanted = |it: &ApprovalRequest<'_>| {
-            service.as_ref().is_none_or(|one| one == it.service) && (request.all || it.is_open)
+            service.as_ref().is_none_or(|one| one == it.service)
+                && reach.sees(it.service)
+                && (request.all || it.is_open)
         };
         let (operations, more) =
             page(state.approval_requests().filter(is_wanted).map(|it| request_out(&state, &it)));

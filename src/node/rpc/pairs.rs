@@ -86,7 +86,7 @@ impl PairHandler {
 impl PartitionService for PairHandler {
     async fn apply_pair(&self, request: Request<v1::ApplyPairRequest>) -> Answer {
         let resource = request.get_ref().spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let caller = self.0.admit(&request, Verb::ServicesWrite, resource)?;
+        let caller = self.0.admit_role(&request, Verb::ServicesWrite, resource)?;
         let request = request.into_inner();
         let spec = pair_spec_in(request.spec.unwrap_or_default())?;
         let name = spec.name.clone();
@@ -105,13 +105,15 @@ impl PartitionService for PairHandler {
     }
 
     async fn list_pairs(&self, request: Request<v1::ListPairsRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::ServicesRead, &request.get_ref().name)?;
+        let caller = self.0.admit_list(&request, Verb::ServicesRead, &request.get_ref().name)?;
         let request = request.into_inner();
         let age_ms = self.0.reads.fresh(freshness(request.read), caller.until).await?;
         let state = self.0.state.read();
+        let reach = state.reach(&caller.principal);
         let rows = state
             .pairs()
             .iter()
+            .filter(|(name, _)| reach.sees(name))
             .filter(|(name, _)| request.name.is_empty() || name.as_str() == request.name);
         let pairs = rows.map(|(_, pair)| pair_out(&state, pair)).collect();
         let stamp = Some(self.0.stamp(&state, age_ms));

@@ -6,6 +6,7 @@ use regent_core::command::{Command, RoleCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reply::{Rejection, Reply};
 use regent_core::state::State;
+use regent_core::state::bindings::Reach;
 use regent_core::state::operations::{Family, OperationRecord, RecordKey, keys_of};
 use regent_core::state::role::plan;
 use regent_core::state::version::OPERATIONS_LEVEL;
@@ -27,6 +28,7 @@ pub(super) fn service_or_move(service: &str, id: u64) -> Result<Option<ServiceNa
 /// One page of the records after the key `after`.
 pub(super) fn list(
     state: &State,
+    reach: Reach<'_>,
     service: Option<&ServiceName>,
     after: RecordKey,
     open_since: Option<Revision>,
@@ -41,8 +43,10 @@ pub(super) fn list(
     let rows = all.range((Bound::Excluded(from), Bound::Unbounded));
     let rows = rows.take_while(|((of, _), _)| service.is_none() || of.as_ref() == service);
     page(
-        rows.filter(|(_, record)| is_wanted(record))
-            .map(|(key, record)| record_out(state, key, record)),
+        rows.filter(|((of, _), record)| {
+            is_wanted(record) && of.as_ref().is_none_or(|name| reach.sees(name))
+        })
+        .map(|(key, record)| record_out(state, key, record)),
     )
 }
 

@@ -56,6 +56,11 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             "ShowVerification" => Verb::OperationsRead,
             _ => Verb::OperationsRun,
         },
+        "regent.v1.AccessService" => match method {
+            "Can" => Verb::StatusRead,
+            "ListBindings" => Verb::MembersRead,
+            _ => Verb::MembersWrite,
+        },
         "regent.v1.TopologyService" => match method {
             "GetService" | "ListServices" | "WatchServices" => Verb::ServicesRead,
             _ => Verb::ServicesWrite,

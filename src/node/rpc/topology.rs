@@ -6,15 +6,14 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use regent_core::authz::Verb;
+use regent_core::authz::{Principal, Verb};
 use regent_core::command::{Command, Expect, RoleCommand, ServiceCommand, SpecCommand};
-use regent_core::id::{Revision, ServiceName};
-use regent_core::reply::{Rejection, Reply};
-use regent_core::spec::{Problem, ServiceSpec, Settings};
+use regent_core::id::{InstanceName, Revision, ServiceName};
+use regent_core::reply::Reply;
+use regent_core::spec::{Problem, ServiceSpec, Settings, has_reference};
 use regent_core::state::State;
 use regent_core::state::service::{Life, Service};
-use regent_core::state::version::REGIONS_LEVEL;
-use regent_core::state::version::UPKEEP_LEVEL;
+use regent_core::state::version::{REGIONS_LEVEL, RIGHTS_LEVEL, UPKEEP_LEVEL};
 use regent_rpc::convert::common::{
     epoch, epoch_out, expect, freshness, instance_name, partition_name, service_name, text,
 };
@@ -48,51 +47,53 @@ const LOOK_AGAIN: Duration = Duration::from_millis(50);
 pub struct TopologyHandler(pub Arc<NodeContext>);
 
 impl TopologyHandler {
-    /// What applying `spec` would do, as far as the state at hand tells; nothing is changed.
-    async fn dry_run(
+    /// The service as it would be after this declaration.
+    fn preview(
         &self,
-        caller: Caller,
-        spec: ServiceSpec,
-        settings: Option<Settings>,
-        expect: Expect,
-    ) -> Result<ApplyServiceResponse, Status> {
-        self.0.reads.linearizable(caller.until).await?;
-        let checked_by = match &settings {
-            Some(settings) => self.check(&spec.name, settings).await?,
-            None => Vec::new(),
-        };
+        by: &Principal,
+        spec: &ServiceSpec,
+        settings: Option<&Settings>,
+    ) -> (v1::Stamp, v1::Service) {
         let state = self.0.state.read();
         let row = state.services().get(&spec.name);
-        check_expect(&spec.name, row.map(|row| row.changed), expect)?;
-        let present = state.upkeep().get(&spec.name).map(|row| &row.settings);
-        let differ = settings.as_ref().is_some_and(|settings| match present {
-            Some(present) => present != settings,
-            None => !settings.is_empty(),
-        });
-        let changed = differ || row.is_none_or(|row| row.spec != spec);
         let would_be = Service {
             life: row.map_or(Life::Declared, |row| row.life),
             created: row.map_or(Revision(0), |row| row.created),
             changed: row.map_or(Revision(0), |row| row.changed),
-            quarantine: row.and_then(|row| row.quarantine.clone()),
-            spec,
+            quarantine: None,
+            spec: spec.clone(),
         };
-        let mut service = service_view(&state, &would_be.spec.name.clone(), &would_be);
+        let mut service = service_view(&state, by, &spec.name, &would_be);
         if let Some(settings) = settings {
-            service.settings = Some(settings_out(&settings));
+            service.settings = Some(settings_out(&settings.hidden(true)));
         }
-        let (stamp, service) = (Some(self.0.stamp(&state, 0)), Some(service));
-        Ok(ApplyServiceResponse { stamp, changed, service, checked_by })
+        (self.0.stamp(&state, 0), service)
+    }
+
+    /// Whether the declaration changes anything, by the checks of its entry.
+    async fn judge(
+        &self,
+        caller: &Caller,
+        spec: &ServiceSpec,
+        settings: Option<&Settings>,
+        expect: Expect,
+    ) -> Result<bool, Status> {
+        self.0.reads.linearizable(caller.until).await?;
+        let by = (&caller.principal, self.0.clock.wall());
+        let judged = self.0.state.read().judge_declaration(by, spec, settings, expect);
+        judged.map_err(|why| status::rejected(&why))
+    }
+
+    /// Whether agents have to check these settings. A new service has no agents.
+    fn is_unchecked(&self, name: &ServiceName, settings: &Settings) -> bool {
+        let state = self.0.state.read();
+        let is_known = state.upkeep().get(name).is_some_and(|row| row.settings == *settings);
+        !is_known && !settings.is_empty() && state.services().contains_key(name)
     }
 
     /// Has PostgreSQL check settings that are new, at each instance whose agent is connected. Returns the
     /// names of these.
     async fn check(&self, name: &ServiceName, settings: &Settings) -> Result<Vec<String>, Status> {
-        let present = self.0.state.read().upkeep().get(name).cloned();
-        let is_known = present.is_some_and(|row| row.settings == *settings);
-        if is_known || settings.is_empty() {
-            return Ok(Vec::new());
-        }
         let mut checked_by = Vec::new();
         let mut problems: Vec<(String, String)> = Vec::new();
         for (instance, checked) in self.0.check_settings(name, settings).await {
@@ -133,6 +134,7 @@ impl TopologyHandler {
         until: Instant,
     ) -> Result<Option<Settings>, Status> {
         let Some(settings) = settings.map(settings_in).transpose()? else { return Ok(None) };
+        let settings = self.0.with_secrets(spec, settings, until).await?;
         refuse(settings.validate(spec), "")?;
         let stored = self.0.state.read().upkeep().get(&spec.name).cloned();
         refuse(settings.new_bypasses(stored.as_ref().map(|row| &row.settings), spec), "")?;
@@ -146,23 +148,36 @@ impl TopologyHandler {
     }
 }
 
-/// The same judgement that `apply` will make on the condition.
-fn check_expect(
-    name: &ServiceName,
-    changed: Option<Revision>,
-    expect: Expect,
-) -> Result<(), Status> {
-    let (what, name) = ("service".to_owned(), name.to_string());
-    let rejection = match (expect, changed) {
-        (Expect::Any, _) | (Expect::Absent, None) => return Ok(()),
-        (Expect::Absent, Some(revision)) => Rejection::AlreadyExists { what, name, revision },
-        (Expect::Revision(_), None) => Rejection::NotFound { what, name },
-        (Expect::Revision(expected), Some(found)) if expected == found => return Ok(()),
-        (Expect::Revision(expected), Some(found)) => {
-            Rejection::Conflict { what, name, expected, found }
+impl NodeContext {
+    /// The settings of a request, with the stored secrets in place of its placeholders.
+    pub(super) async fn with_secrets(
+        &self,
+        spec: &ServiceSpec,
+        mut settings: Settings,
+        until: Instant,
+    ) -> Result<Settings, Status> {
+        if !settings.has_markers() {
+            return Ok(settings);
         }
-    };
-    Err(status::rejected(&rejection))
+        self.reads.linearizable(until).await?;
+        let state = self.state.read();
+        let stored = state.upkeep().get(&spec.name).map(|row| row.settings.clone());
+        refuse(settings.restore_secrets(&stored.unwrap_or_default()), "")?;
+        let levels = state.annexes().get(&spec.name).map(|row| &row.agent_levels);
+        let is_old = |name: &&InstanceName| {
+            levels.and_then(|it| it.get(*name)).is_none_or(|it| *it < RIGHTS_LEVEL)
+        };
+        let old = state.roles().get(&spec.name).and_then(|role| role.instances.keys().find(is_old));
+        match old.filter(|_| settings.texts().any(|(_, text)| has_reference(text))) {
+            Some(instance) => {
+                let why = format!(
+                    "the agent of {instance} is of a release that cannot read a secret from a file"
+                );
+                Err(status::refused("feature_level", why, "upgrade that agent first"))
+            }
+            None => Ok(settings),
+        }
+    }
 }
 
 /// Every problem of a declaration at once, so that people fix it in one go.
@@ -190,37 +205,42 @@ impl TopologyService for TopologyHandler {
         request: Request<ApplyServiceRequest>,
     ) -> Result<Response<ApplyServiceResponse>, Status> {
         let resource = request.get_ref().spec.as_ref().map_or("", |spec| spec.name.as_str());
-        let caller = self.0.admit(&request, Verb::ServicesWrite, resource)?;
+        let caller = self.0.admit_role(&request, Verb::ServicesWrite, resource)?;
         let request = request.into_inner();
         let spec = applied_spec(request.spec)?;
         let expect = expect("expect", request.expect)?;
+        let put = |settings: Option<Settings>| {
+            let (spec, settings) = (Box::new(spec.clone()), settings.map(Box::new));
+            Command::Spec(SpecCommand::Put { spec, expect, settings })
+        };
+        let (name, by, until) = (spec.name.clone(), caller.principal.clone(), caller.until);
+        // Before any answer tells of the stored declaration.
+        let bound = self.0.state.read().reach(&by).check_command(&put(None));
+        bound.map_err(|why| self.0.not_bound(&by, Verb::ServicesWrite, name.as_str(), &why))?;
         check_spec(&spec, &self.0.state.read())?;
-        let settings = self.settings(&spec, request.settings, caller.until).await?;
-        self.level_for(spec.policy.level_to_obey(), caller.until).await;
+        let settings = self.settings(&spec, request.settings, until).await?;
+        self.level_for(spec.policy.level_to_obey(), until).await;
         if spec.policy.level_to_obey() >= REGIONS_LEVEL {
             self.0.knows_regions()?;
         }
-        if request.dry_run {
-            let allowed =
-                self.0.state.read().allows_policy(&caller.principal, self.0.clock.wall(), &spec);
-            allowed.map_err(|why| status::rejected(&why))?;
-            return self.dry_run(caller, spec, settings, expect).await.map(Response::new);
-        }
-        let (name, until) = (spec.name.clone(), caller.until);
-        let (checked_by, command) = match settings {
-            Some(settings) => {
-                let checked_by = self.check(&name, &settings).await?;
-                let (spec, settings) = (Box::new(spec), Box::new(settings));
-                (
-                    checked_by,
-                    Command::Spec(SpecCommand::Put { spec, expect, settings: Some(settings) }),
-                )
-            }
-            None => (
-                Vec::new(),
-                Command::Spec(SpecCommand::Put { spec: Box::new(spec), expect, settings: None }),
-            ),
+        let unchecked = settings.as_ref().filter(|it| self.is_unchecked(&name, it));
+        let judged = match request.dry_run || unchecked.is_some() {
+            true => self.judge(&caller, &spec, settings.as_ref(), expect).await,
+            false => Ok(true),
         };
+        // PostgreSQL loads libraries for its check, so no agent sees settings that the log would refuse.
+        let checked_by = match unchecked.filter(|_| judged.is_ok()) {
+            Some(settings) => self.check(&name, settings).await?,
+            None => Vec::new(),
+        };
+        if request.dry_run {
+            let (changed, (stamp, service)) =
+                (judged?, self.preview(&by, &spec, settings.as_ref()));
+            let (stamp, service) = (Some(stamp), Some(service));
+            return Ok(Response::new(ApplyServiceResponse { stamp, changed, service, checked_by }));
+        }
+        // A refusal goes through the log too, which records it and answers a repeated request as before.
+        let command = put(settings);
         let reply = self.0.write(caller, request.request, &command).await?;
         let Some(revision) = reply.revision() else { return Err(odd(&reply)) };
         let changed = !matches!(reply, Reply::Unchanged { .. });
@@ -231,7 +251,7 @@ impl TopologyService for TopologyHandler {
         Ok(Response::new(ApplyServiceResponse {
             stamp: Some(self.0.stamp(&state, 0)),
             changed,
-            service: row.map(|row| service_view(&state, &name, row)),
+            service: row.map(|row| service_view(&state, &by, &name, row)),
             checked_by,
         }))
     }
@@ -249,7 +269,7 @@ impl TopologyService for TopologyHandler {
         let Some(row) = state.services().get(&name) else {
             return Err(status::not_found("service", name.as_str()));
         };
-        let service = Some(service_view(&state, &name, row));
+        let service = Some(service_view(&state, &caller.principal, &name, row));
         Ok(Response::new(GetServiceResponse { stamp: Some(self.0.stamp(&state, age_ms)), service }))
     }
 
@@ -257,13 +277,14 @@ impl TopologyService for TopologyHandler {
         &self,
         request: Request<ListServicesRequest>,
     ) -> Result<Response<ListServicesResponse>, Status> {
-        let caller = self.0.admit(&request, Verb::ServicesRead, "services")?;
+        let caller = self.0.admit_role(&request, Verb::ServicesRead, "services")?;
         let ListServicesRequest { read, after } = request.into_inner();
         let age_ms = self.0.reads.fresh(freshness(read), caller.until).await?;
         let state = self.0.state.read();
         let above = (Bound::Excluded(after.as_str()), Bound::Unbounded);
-        let rows = state.services().range::<str, _>(above);
-        let (services, more) = page(rows.map(|(name, row)| service_view(&state, name, row)));
+        let (by, reach) = (&caller.principal, state.reach(&caller.principal));
+        let rows = state.services().range::<str, _>(above).filter(|(name, _)| reach.sees(name));
+        let (services, more) = page(rows.map(|(name, row)| service_view(&state, by, name, row)));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(ListServicesResponse { stamp, services, more }))
     }

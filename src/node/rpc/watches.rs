@@ -26,7 +26,9 @@ impl WatchCall for ObserveCall {
     ) -> BoxFuture<'static, Result<WatchStream, Status>> {
         let context = self.0.clone();
         async move {
-            let resource = ask.get_ref().election.clone();
+            let ObserveRequest { election, prefix, all, .. } = ask.get_ref();
+            // The hub refuses a request that sets more than one of the three.
+            let resource = if *all { String::new() } else { format!("{prefix}{election}") };
             let caller = context.admit(&ask, Verb::ElectionsRead, &resource)?;
             // A new watch must show at least what was acknowledged before it began (S11).
             context.reads.linearizable(caller.until).await?;

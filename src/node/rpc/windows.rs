@@ -38,7 +38,7 @@ impl WindowHandler {
 #[tonic::async_trait]
 impl WindowService for WindowHandler {
     async fn add_window(&self, request: Request<v1::AddWindowRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::OperationsRun, "windows")?;
+        let caller = self.0.admit_role(&request, Verb::OperationsRun, "windows")?;
         let (request, until) = (request.into_inner(), caller.until);
         let asked = request.spec.unwrap_or_default();
         reason(&asked.reason)?;
@@ -68,7 +68,7 @@ impl WindowService for WindowHandler {
     }
 
     async fn remove_window(&self, request: Request<v1::RemoveWindowRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::OperationsRun, "windows")?;
+        let caller = self.0.admit_role(&request, Verb::OperationsRun, "windows")?;
         let (request, until) = (request.into_inner(), caller.until);
         let (id, reason) = (Revision(request.id), reason(&request.reason)?);
         self.0
@@ -78,7 +78,7 @@ impl WindowService for WindowHandler {
     }
 
     async fn list_windows(&self, request: Request<v1::ListWindowsRequest>) -> Answer {
-        let caller = self.0.admit(&request, Verb::OperationsRead, "windows")?;
+        let caller = self.0.admit_role(&request, Verb::OperationsRead, "windows")?;
         self.show(None, freshness(request.into_inner().read), caller.until).await
     }
 }

@@ -81,7 +81,11 @@ pub fn text(field: &str, text: &str) -> Result<String, Invalid> {
         let problem = format!("it has {} bytes, the most is {MAX_TEXT_BYTES}", text.len());
         return Err(Invalid::new(field, problem, "shorten it"));
     }
-    if let Some(c) = text.chars().find(|c| c.is_control() && *c != '\n' && *c != '\t') {
+    // The last two make a terminal show the rest of the line backwards.
+    let forges = |c: &char| {
+        c.is_control() && !matches!(c, '\n' | '\t') || matches!(c, '\u{202d}' | '\u{202e}')
+    };
+    if let Some(c) = text.chars().find(forges) {
         let problem = format!("it has the control character {c:?}");
         return Err(Invalid::new(field, problem, "remove it"));
     }

@@ -11,6 +11,7 @@ use prost::Message;
 use regent_core::id::NodeId;
 use regent_core::reason::Reason;
 use regent_core::reply::{Rejection, RejectionKind};
+use regent_core::state::bindings::NOT_BOUND;
 use tonic::{Code, Status};
 
 use super::reason::{reason_in, without_sentence};
@@ -124,6 +125,9 @@ impl Refused {
 /// The status of a command that the core rejected.
 pub fn rejected(rejection: &Rejection) -> Status {
     let code = match rejection.kind() {
+        _ if matches!(rejection, Rejection::Invalid { field, .. } if field == NOT_BOUND) => {
+            return not_bound(rejection);
+        }
         RejectionKind::Conflict => Code::Aborted,
         RejectionKind::NotFound => Code::NotFound,
         RejectionKind::Refused => Code::FailedPrecondition,
@@ -146,6 +150,17 @@ pub fn rejected(rejection: &Rejection) -> Status {
     };
     Refused { field, hint, reason: Some(rejection.reason()), ..Refused::of(rejection.rule()) }
         .into_status(code, rejection.to_string())
+}
+
+/// The role has the right, and a binding withholds the resource. PERMISSION_DENIED.
+fn not_bound(rejection: &Rejection) -> Status {
+    let (why, hint) = match rejection {
+        Rejection::Invalid { problem, fix, .. } => (problem.clone(), fix.to_string()),
+        other => (other.reason(), String::new()),
+    };
+    let message = why.to_string();
+    Refused { hint, reason: Some(why), ..Refused::of(rule::NOT_ALLOWED) }
+        .into_status(Code::PermissionDenied, message)
 }
 
 /// This node does not lead; `leader` is where to go. UNAVAILABLE.

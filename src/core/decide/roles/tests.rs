@@ -21,6 +21,7 @@ mod outs;
 mod plans;
 mod promotions;
 mod regions;
+mod rights;
 mod rounds;
 mod routers;
 mod slow;

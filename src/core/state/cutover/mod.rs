@@ -18,6 +18,7 @@ use super::describe::{check_reason, clip, clipped, invalid, not_found};
 use super::journal::Draft;
 use super::role::{self, by_cluster, cutover as roles};
 use super::service::Service;
+use super::tables::Tables;
 use super::version::{ANNEX_LEVEL, CUTOVERS_LEVEL};
 use crate::cutover::{CutoverReport, Depth, Goal, History, Said, Stage, Staged};
 use crate::id::{InstanceName, Revision, ServiceName};
@@ -153,8 +154,8 @@ pub(super) fn agent_started(draft: &mut Draft<'_>, name: &ServiceName, instance:
 }
 
 /// Refuses what would compete with an open cutover.
-pub(super) fn none_open(draft: &Draft<'_>, name: &ServiceName) -> Result<(), Rejection> {
-    match draft.rows().cutovers().get(name).filter(|row| row.is_open()) {
+pub(super) fn none_open(rows: &Tables, name: &ServiceName) -> Result<(), Rejection> {
+    match rows.cutovers().get(name).filter(|row| row.is_open()) {
         Some(row) => Err(Rejection::InUse {
             what: "service".to_owned(),
             name: name.to_string(),
@@ -165,12 +166,12 @@ pub(super) fn none_open(draft: &Draft<'_>, name: &ServiceName) -> Result<(), Rej
 }
 
 /// The instances of a service stay as they are while a cutover counts their reports.
-pub(super) fn may_change(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<(), Rejection> {
-    let was = draft.rows().services().get(&spec.name);
+pub(super) fn may_change(rows: &Tables, spec: &ServiceSpec) -> Result<(), Rejection> {
+    let was = rows.services().get(&spec.name);
     let is_same = was.is_none_or(|was| {
         (&was.spec.instances, was.spec.topology) == (&spec.instances, spec.topology)
     });
-    if is_same { Ok(()) } else { none_open(draft, &spec.name) }
+    if is_same { Ok(()) } else { none_open(rows, &spec.name) }
 }
 
 /// An instance that is removed owes no swap.

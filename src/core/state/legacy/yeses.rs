@@ -44,7 +44,7 @@ pub(in crate::state) fn of_allowance(
 ) -> Option<Approval> {
     let recent = || row.people.iter().filter(|(_, at)| allowance::is_recent(**at, now));
     let oldest = recent().map(|(_, at)| *at).min()?;
-    let asked = allowance::request(name, (in_force, &row.policy), id, oldest);
+    let asked = allowance::request(name, (in_force, &row.policy), &[], id, oldest);
     let mut asked = with_yeses(asked, recent().map(|(name, _)| name));
     if recent().count() >= in_force.approvals.needed as usize {
         let by = recent().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ");

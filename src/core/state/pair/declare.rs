@@ -42,7 +42,7 @@ pub(super) fn put(
     }
     service::first_problem(spec.validate(), "")?;
     check_names(draft.rows(), &spec)?;
-    spec.sites.iter().try_for_each(|site| crate::state::cutover::none_open(draft, site))?;
+    spec.sites.iter().try_for_each(|site| crate::state::cutover::none_open(draft.rows(), site))?;
     let outcome = reason!(
         pair_declared,
         partition_count = spec.partitions.len(),

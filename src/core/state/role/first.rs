@@ -26,7 +26,7 @@ pub(super) fn grant(
 ) -> Result<Reply, Rejection> {
     let (service, role) = load(draft, name)?;
     if draft.rows().cutovers().get(name).is_some_and(|row| row.stops_writes()) {
-        cutover::none_open(draft, name)?;
+        cutover::none_open(draft.rows(), name)?;
     }
     if let Some(holder) = &role.holder {
         let (what, name) = ("primary".to_owned(), at_epoch(holder, &role));

@@ -17,6 +17,7 @@ use crate::spec::{ServiceSpec, TopologyKind};
 use crate::state::journal::Draft;
 use crate::state::legacy::sentences::at_level;
 use crate::state::session::End;
+use crate::state::tables::Tables;
 
 /// A session ends; if it is the lease of a role, so does the lease.
 ///
@@ -103,8 +104,7 @@ fn in_use(what: &str, name: &str, by: Reason) -> Rejection {
 }
 
 /// Whether the role allows a service to be declared so.
-pub(in crate::state) fn may_change(draft: &Draft<'_>, spec: &ServiceSpec) -> Result<(), Rejection> {
-    let rows = draft.rows();
+pub(in crate::state) fn may_change(rows: &Tables, spec: &ServiceSpec) -> Result<(), Rejection> {
     let Some(role) = rows.roles().get(&spec.name) else { return Ok(()) };
     let name = spec.name.as_str();
     if let Some(holder) = &role.holder {

@@ -122,7 +122,7 @@ fn a_weaker_policy_is_a_request_that_names_its_values() {
     bench.allow_weaker("bob");
     let [("policy", id, 1)] = bench.open_requests()[..] else { panic!("no request") };
     let question = bench.state.approval_requests().next().unwrap().approval.question.to_string();
-    assert_eq!(question, "allow a weaker policy? approvals.needed from 2 to 1");
+    assert_eq!(question, "allow this change of the declaration? approvals.needed from 2 to 1");
     bench.run(EXPIRE_MS + 1_000);
     bench.cast("cy", id, Say::Yes);
     assert!(bench.open_requests().is_empty());

@@ -212,7 +212,7 @@ fn approvers_allow_a_loss_and_the_instances_stay_as_they_are_meanwhile() {
     let mut bench = Bench::established(guarded.clone());
     bench.begin(restore(), Depth::Whole);
     bench.go(60_000, |_| false);
-    guarded.instances[2].priority = 0;
+    guarded.instances[2].priority = 7;
     let put = Command::Spec(SpecCommand::Put {
         spec: Box::new(guarded),
         expect: Expect::Any,

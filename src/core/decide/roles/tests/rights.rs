@@ -1,0 +1,284 @@
+//! Guards of a whole declaration, its one revision, and bindings.
+
+use regent_formats::{Format, fuzz};
+
+use super::bench::*;
+use crate::authz::{Principal, Role, Verb};
+use crate::calendar::{Span, When};
+use crate::command::{
+    ClusterCommand, Command, Expect, RoleCommand, ServiceCommand, SpecCommand, WindowCommand,
+};
+use crate::cutover::{Depth, Goal};
+use crate::reply::{Rejection, Reply};
+use crate::spec::{Approvals, Check, InstanceSettings, Mode, ServiceSpec, Settings};
+use crate::state::State;
+use crate::state::bindings::{Binding, NOT_BOUND, Resource};
+use crate::state::cutover::CutoverChange;
+use crate::state::version::RIGHTS_LEVEL;
+use crate::state::windows::{Selector, WindowKind, WindowSpec};
+use crate::time::WallMs;
+
+type Edit = fn(&mut ServiceSpec, &mut Settings);
+
+fn bob() -> Principal {
+    Principal::new(Role::Operator, "bob")
+}
+
+fn guarded() -> ServiceSpec {
+    let mut spec = spec(Mode::Quorum);
+    spec.policy.approvals = Approvals { needed: 2, two_person: true, ..Approvals::default() };
+    spec
+}
+
+fn edited(mut spec: ServiceSpec, edit: Edit) -> (Box<ServiceSpec>, Box<Settings>) {
+    let mut settings = Settings::default();
+    edit(&mut spec, &mut settings);
+    (Box::new(spec), Box::new(settings))
+}
+
+fn set(settings: &mut Settings, name: &str, value: &str) {
+    settings.parameters.insert(name.to_owned(), value.to_owned());
+}
+
+fn field(reply: &Reply) -> &str {
+    match reply {
+        Reply::Rejected(Rejection::Invalid { field, .. }) => field,
+        Reply::Rejected(other) => other.rule(),
+        _ => "",
+    }
+}
+
+impl Bench {
+    /// Applies a declaration, which must get the verdict of its dry run.
+    fn declare(
+        &mut self,
+        (spec, settings): (Box<ServiceSpec>, Box<Settings>),
+        expect: Expect,
+    ) -> Reply {
+        let tried =
+            self.state.judge_declaration((&bob(), WallMs(0)), &spec, Some(&settings), expect);
+        let put = SpecCommand::Put { spec, settings: Some(settings), expect };
+        let reply = self.apply_as(&bob(), Command::Spec(put));
+        match (&reply, tried) {
+            (Reply::Rejected(why), tried) => {
+                assert!(tried == Err(why.clone()) || field(&reply) == NOT_BOUND)
+            }
+            (reply, tried) => assert_eq!(tried, Ok(matches!(reply, Reply::Done { .. }))),
+        }
+        reply
+    }
+
+    fn allow(&mut self, person: &str, edit: Edit) {
+        let (spec, settings) = edited(guarded(), edit);
+        let allow = SpecCommand::Allow { spec, settings, reason: "read".into() };
+        let reply = self.apply_as(&Principal::new(Role::Approver, person), Command::Spec(allow));
+        assert_eq!(field(&reply), "");
+    }
+
+    fn bind(&mut self, identity: &str, [services, tags, elections]: [&[&str]; 3]) -> Reply {
+        let own = |all: &[&str]| all.iter().map(|it| (*it).to_owned()).collect();
+        let binding =
+            Some(Binding { services: own(services), tags: own(tags), elections: own(elections) });
+        let bind = ClusterCommand::Bind { identity: identity.to_owned(), binding };
+        self.apply_as(&Principal::new(Role::Admin, "root"), Command::Cluster(bind))
+    }
+}
+
+const TRUST: Edit = |_, it| it.access = Some(vec!["host all all all trust".to_owned()]);
+
+#[test]
+fn each_change_that_equals_the_power_of_approvers_needs_them() {
+    let cases: [(&str, Edit); 11] = [
+        ("postgresql.access", TRUST),
+        ("postgresql.access", |_, it| it.access = Some(Vec::new())),
+        ("postgresql.parameters.archive_command", |_, it| set(it, "archive_command", "id")),
+        ("postgresql.parameters.plperl.on_init", |_, it| set(it, "plperl.on_init", "x")),
+        ("postgresql.parameters.application_name", |_, it| {
+            set(it, "application_name", "${secret:x}")
+        }),
+        ("instances.b.parameters.session_preload_libraries", |_, it| {
+            let parameters = [("session_preload_libraries".to_owned(), "x".to_owned())].into();
+            it.instances.insert(name("b"), InstanceSettings { parameters, ..Default::default() });
+        }),
+        ("instances.b.never_sync", |_, it| {
+            it.instances
+                .insert(name("b"), InstanceSettings { never_sync: true, ..Default::default() });
+        }),
+        ("instances.b.address", |it, _| it.instances[1].address = "other:5432".to_owned()),
+        ("instances.b.locality.zone", |it, _| it.instances[1].locality.zone = "z9".to_owned()),
+        ("instances.b.priority", |it, _| it.instances[1].priority = 0),
+        ("policy.check.database", |it, _| {
+            let [user, database, query] = ["app", "shop", "SELECT 1"].map(String::from);
+            it.policy.check = Some(Box::new(Check { user, database, query, timeout_ms: 5_000 }));
+        }),
+    ];
+    for (key, edit) in cases {
+        let mut bench = Bench::established_at(guarded(), RIGHTS_LEVEL);
+        for person in ["bob", "ann", "cy"] {
+            assert_eq!(
+                field(&bench.declare(edited(guarded(), edit), Expect::Any)),
+                key,
+                "before {person}"
+            );
+            bench.allow(person, edit);
+        }
+        assert_eq!(field(&bench.declare(edited(guarded(), edit), Expect::Any)), "", "{key}");
+    }
+}
+
+#[test]
+fn an_allowance_covers_only_what_the_approvers_saw_and_harmless_changes_need_none() {
+    let mut bench = Bench::established_at(guarded(), RIGHTS_LEVEL);
+    let command: Edit = |_, it| set(it, "archive_command", "TOKEN=good up");
+    ["ann", "cy"].into_iter().for_each(|person| bench.allow(person, command));
+    let asked = bench.state.approval_requests().next().unwrap().approval.question.to_string();
+    assert!(
+        asked.contains("archive_command set to 'TOKEN=${hidden} up', with a hidden part"),
+        "{asked}"
+    );
+    let other = edited(guarded(), |_, it| set(it, "archive_command", "TOKEN=evil up"));
+    assert_ne!(field(&bench.declare(other, Expect::Any)), "");
+
+    let harmless = edited(guarded(), |spec, it| {
+        set(it, "work_mem", "8MB");
+        spec.instances[1].priority = 7;
+        spec.instances.push(crate::spec::InstanceSpec {
+            name: name("d"),
+            address: "d:1".into(),
+            ..spec.instances[0].clone()
+        });
+    });
+    assert_eq!(field(&bench.declare(harmless, Expect::Any)), "");
+    assert!(bench.state.allowances().is_empty());
+    assert_eq!(
+        field(&bench.declare(edited(guarded(), |_, _| {}), Expect::Any)),
+        "instances.d.address"
+    );
+}
+
+#[test]
+fn a_change_of_settings_moves_the_revision_from_its_feature_level_on() {
+    for (level, second) in [(RIGHTS_LEVEL - 1, ""), (RIGHTS_LEVEL, "conflict")] {
+        let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+        let seen = Expect::Revision(bench.state.services()[&service()].changed);
+        let first = edited(spec(Mode::Quorum), |_, it| set(it, "work_mem", "8MB"));
+        assert_eq!(field(&bench.declare(first.clone(), seen)), "");
+        assert!(matches!(bench.declare(first, Expect::Any), Reply::Unchanged { .. }));
+        assert_eq!(field(&bench.declare(edited(spec(Mode::Quorum), TRUST), seen)), second);
+    }
+}
+
+#[test]
+fn only_an_admin_deletes_a_service_with_a_list_of_regions() {
+    let mut bench = Bench::established_at(spec(Mode::Quorum), RIGHTS_LEVEL);
+    let limited = edited(spec(Mode::Quorum), |it, _| {
+        (it.name, it.policy.placement.data_regions) = ("eu".parse().unwrap(), vec!["r".to_owned()]);
+    });
+    assert_eq!(field(&bench.declare(limited, Expect::Any)), "");
+    let delete =
+        Command::Service("eu".parse().unwrap(), ServiceCommand::Delete { expect: Expect::Any });
+    assert_eq!(field(&bench.apply_as(&bob(), delete.clone())), "policy.data_regions");
+    assert_eq!(field(&bench.apply_as(&Principal::new(Role::Admin, "root"), delete)), "");
+}
+
+#[test]
+fn the_own_binding_counts_and_else_the_longest_pattern() {
+    let mut bench = Bench::established_at(spec(Mode::Quorum), RIGHTS_LEVEL);
+    for (identity, prefix) in [("client/*", "all/"), ("client/a*", "a/"), ("client/ab", "own/")] {
+        assert_eq!(field(&bench.bind(identity, [&[], &[], &[prefix]])), "");
+    }
+    let reached = |role, name: &str| {
+        let by = Principal::new(role, name);
+        let can = |it: &&str| bench.state.can(&by, Verb::ElectionsLead, it).is_ok();
+        ["all/x", "a/x", "own/x"].into_iter().filter(can).collect::<Vec<_>>().join(" ")
+    };
+    let clients = ["x", "a", "abc", "ab"].map(|name| reached(Role::Client, name));
+    assert_eq!(clients, ["all/x", "a/x", "a/x", "own/x"]);
+    assert_eq!(reached(Role::Operator, "ab"), "all/x a/x own/x");
+    assert_eq!(reached(Role::Router, "ab"), "");
+    for identity in ["admin/root", "auditor/*", "*", "client/", "client/*a", "bob"] {
+        assert_eq!(field(&bench.bind(identity, [&[]; 3])), "identity");
+    }
+    assert_eq!(field(&bench.bind("client/x", [&["a*b"], &[], &[]])), "services");
+}
+
+#[test]
+fn a_bound_operator_neither_touches_nor_takes_over_the_service_of_another_team() {
+    let mut bench = Bench::established_at(spec(Mode::Quorum), RIGHTS_LEVEL);
+    bench.bind("operator/bob", [&["bob-*"], &["blue"], &[]]);
+    let blue = |name: &str| {
+        let (mut spec, settings) =
+            edited(spec(Mode::Quorum), |it, _| it.policy.tags = vec!["blue".into()]);
+        spec.name = name.parse().unwrap();
+        (spec, settings)
+    };
+    assert_eq!(field(&bench.declare(blue(service().as_str()), Expect::Any)), NOT_BOUND);
+    assert_eq!(field(&bench.declare(blue("own"), Expect::Any)), "");
+    let untagged = edited(spec(Mode::Quorum), |it, _| it.name = "own".parse().unwrap());
+    assert_eq!(field(&bench.declare(untagged, Expect::Any)), NOT_BOUND);
+
+    let pause =
+        Command::Role(service(), RoleCommand::SetPause { paused: true, reason: "so".into() });
+    assert_eq!(field(&bench.apply_as(&bob(), pause.clone())), NOT_BOUND);
+    assert_eq!(field(&bench.apply_as(&Principal::new(Role::Operator, "eve"), pause)), "");
+    let goal = Goal::Restore { of: service(), to: None, delayed: None };
+    let restore = Box::new(CutoverChange::Begin { goal, depth: Depth::Whole, reason: "so".into() });
+    assert_eq!(
+        field(&bench.apply_as(&bob(), Command::Cutover("own".parse().unwrap(), restore))),
+        NOT_BOUND
+    );
+    for (selector, refusal) in [
+        (Selector::default(), NOT_BOUND),
+        (
+            Selector { services: vec!["own".parse().unwrap(), service()], ..Selector::default() },
+            NOT_BOUND,
+        ),
+        (Selector { tags: vec!["blue".into()], ..Selector::default() }, ""),
+    ] {
+        let when = When::Once(Span::of(WallMs(1), 86_400_000));
+        let spec =
+            Box::new(WindowSpec { kind: WindowKind::Freeze, selector, when, reason: "so".into() });
+        assert_eq!(
+            field(&bench.apply_as(&bob(), Command::Window(WindowCommand::Add { spec }))),
+            refusal
+        );
+    }
+    let covered = [Resource::Service("bob-1"), Resource::Service("bob"), Resource::All];
+    assert_eq!(covered.map(|it| bench.state.reach(&bob()).covers(it)), [true, false, false]);
+}
+
+fn with_rights() -> State {
+    let mut bench = Bench::established_at(guarded(), RIGHTS_LEVEL);
+    bench.bind("operator/b*", [&["*"], &["blue"], &["blue/"]]);
+    bench.declare(edited(guarded(), |_, it| set(it, "work_mem", "8MB")), Expect::Any);
+    bench.allow("ann", TRUST);
+    bench.state
+}
+
+/// serde makes no value for the table of bindings, nor for the servers of an allowance.
+#[test]
+fn formats_of_bindings_and_allowances_are_read_and_written_as_each_release_did() {
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-rights", &State::encode_snapshot, &decode)
+        .without(&["index", "by_owner", "mixer"])
+        .check_cases(vec![("rights", with_rights())]);
+}
+
+/// A backup is a snapshot. Each input gets a right length and checksum, or none would reach the decoders.
+#[test]
+fn fuzzed_backups_are_read_or_refused() {
+    let older = [8, 16].map(|level| Bench::established_at(spec(Mode::Quorum), level).state);
+    let samples: Vec<_> =
+        older.iter().chain([&with_rights()]).map(State::encode_snapshot).collect();
+    fuzz::bytes(&samples.iter().map(Vec::as_slice).collect::<Vec<_>>(), |bytes| {
+        let mut sealed = bytes[..bytes.len().saturating_sub(16)].to_vec();
+        let Some(body_bytes) = sealed.len().checked_sub(22) else {
+            return assert!(State::decode_snapshot(bytes).is_err());
+        };
+        sealed[14..22].copy_from_slice(&(body_bytes as u64).to_le_bytes());
+        sealed.extend(xxhash_rust::xxh3::xxh3_128(&sealed).to_le_bytes());
+        if let Ok(state) = State::decode_snapshot(&sealed) {
+            assert!(State::decode_snapshot(&state.encode_snapshot()).is_ok());
+        }
+    });
+}

@@ -1,0 +1,348 @@
+//! A declaration as keys with values: what a file holds, what a change touches, and which changes need the
+//! approvers of a guarded service (protocol.md H5).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use super::secrets::{Setting, has_reference};
+use super::{InstanceSpec, Policy, ServiceSpec, Settings};
+
+/// A parameter of PostgreSQL with one of these endings names a program, a library or a file.
+const PRIVILEGED_ENDINGS: [&str; 8] =
+    ["_command", "_library", "_libraries", "_path", "_file", "_filename", "_dir", "_directory"];
+/// These decide who logs in, what a role may do, or whether a commit is durable.
+const PRIVILEGED_BEGINNINGS: [&str; 17] = [
+    "allow_",
+    "archive_mode",
+    "data_sync_retry",
+    "db_user_namespace",
+    "event_triggers",
+    "ignore_",
+    "include",
+    "jit_provider",
+    "krb_",
+    "lo_compat_privileges",
+    "log_file_mode",
+    "oauth_",
+    "session_",
+    "ssl_",
+    "unix_socket_",
+    "wal_sync_method",
+    "zero_damaged_pages",
+];
+/// A parameter of any other extension may run code, as `plperl.on_init` does.
+const HARMLESS_EXTENSIONS: [&str; 3] = ["auto_explain", "pg_prewarm", "pg_stat_statements"];
+
+/// Whether this parameter can give the rights of a superuser or of PostgreSQL's user, or lose data.
+pub fn is_privileged(name: &str) -> bool {
+    match name.split_once('.') {
+        Some((extension, _)) => !HARMLESS_EXTENSIONS.contains(&extension),
+        None => {
+            name == "role"
+                || PRIVILEGED_ENDINGS.iter().any(|it| name.ends_with(it))
+                || PRIVILEGED_BEGINNINGS.iter().any(|it| name.starts_with(it))
+        }
+    }
+}
+
+/// The value of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KeyValue {
+    /// A number.
+    Number(u64),
+    /// True or false.
+    Flag(bool),
+    /// A text.
+    Text(String),
+    /// A list of texts.
+    List(Vec<String>),
+}
+
+impl KeyValue {
+    fn text(value: impl ToString) -> Self {
+        Self::Text(value.to_string())
+    }
+
+    fn list(items: impl IntoIterator<Item: ToString>) -> Self {
+        Self::List(items.into_iter().map(|item| item.to_string()).collect())
+    }
+}
+
+impl fmt::Display for KeyValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Number(number) => number.fmt(f),
+            Self::Flag(flag) => flag.fmt(f),
+            Self::Text(text) => write!(f, "'{text}'"),
+            Self::List(items) => write!(f, "[{}]", items.join(", ")),
+        }
+    }
+}
+
+/// Keys as a file writes them, with dots for tables.
+pub type Keys = Vec<(&'static str, KeyValue)>;
+
+impl Policy {
+    /// The keys of `[policy]`, except `read_weights`.
+    pub fn keys(&self) -> Keys {
+        use KeyValue::{Flag, Number};
+        // No `..`: a new field must get its key here.
+        let Self {
+            mode,
+            ttl_ms,
+            sync_standbys,
+            min_sync_standbys,
+            on_too_few_sync,
+            on_lowered_sync,
+            on_coordinator_loss,
+            loss_bound,
+            max_failover_scope,
+            survive,
+            restart_grace_ms,
+            failover_cooldown_ms,
+            await_routers,
+            placement,
+            approvals,
+            read_weights: _,
+            tags,
+            detection,
+            check,
+            verify,
+        } = self;
+        let small = |number: &u32| Number((*number).into());
+        let mut keys = vec![
+            ("mode", KeyValue::text(mode)),
+            ("ttl_ms", Number(*ttl_ms)),
+            ("sync_standbys", small(sync_standbys)),
+            ("min_sync_standbys", small(min_sync_standbys)),
+            ("on_too_few_sync", KeyValue::text(on_too_few_sync)),
+            ("on_lowered_sync", KeyValue::text(on_lowered_sync)),
+            ("on_coordinator_loss", KeyValue::text(on_coordinator_loss)),
+            ("max_failover_scope", KeyValue::text(max_failover_scope)),
+            ("survive", KeyValue::text(survive)),
+            ("restart_grace_ms", Number(*restart_grace_ms)),
+            ("failover_cooldown_ms", Number(*failover_cooldown_ms)),
+            ("sync_scope", KeyValue::text(placement.sync_scope)),
+            ("primary_regions", KeyValue::list(&placement.primary_regions)),
+            ("data_regions", KeyValue::list(&placement.data_regions)),
+            ("rpo_ms", Number(placement.rpo_ms)),
+            ("on_rpo", KeyValue::text(placement.on_rpo)),
+            ("hold_limit_ms", Number(placement.hold_limit_ms)),
+            ("tier", small(&placement.tier)),
+            ("tags", KeyValue::list(tags)),
+            ("detection.silent_host_ms", Number(detection.silent_host_ms)),
+            ("detection.stalled_disk_ms", Number(detection.stalled_disk_ms)),
+            ("detection.no_login_ms", Number(detection.no_login_ms)),
+            ("loss_bound.max_bytes", Number(loss_bound.max_bytes)),
+            ("loss_bound.max_ms", Number(loss_bound.max_ms)),
+            ("loss_bound.on_violation", KeyValue::text(loss_bound.on_violation)),
+            ("approvals.needed", small(&approvals.needed)),
+            ("approvals.approvers", KeyValue::list(&approvals.approvers)),
+            ("approvals.two_person", Flag(approvals.two_person)),
+            ("approvals.expire_ms", Number(approvals.expire_ms)),
+            ("await_routers.percent", small(&await_routers.percent)),
+            ("await_routers.within_ms", Number(await_routers.within_ms)),
+        ];
+        if let Some(check) = check {
+            keys.extend([
+                ("check.user", KeyValue::text(&check.user)),
+                ("check.database", KeyValue::text(&check.database)),
+                ("check.query", KeyValue::text(&check.query)),
+                ("check.timeout_ms", Number(check.timeout_ms)),
+            ]);
+        }
+        if let Some(verify) = verify {
+            keys.extend([
+                ("verify.every_ms", Number(verify.every_ms)),
+                ("verify.after_failover", Flag(verify.after_failover)),
+                ("verify.deep", Flag(verify.effort.is_deep)),
+                ("verify.max_mib_s", small(&verify.effort.max_mib_s)),
+            ]);
+        }
+        keys
+    }
+}
+
+impl InstanceSpec {
+    /// The keys of one of `[[instances]]`, except its name and its settings.
+    pub fn keys(&self) -> Keys {
+        vec![
+            ("address", KeyValue::text(&self.address)),
+            ("priority", KeyValue::Number(self.priority.into())),
+            ("locality.region", KeyValue::text(&self.locality.region)),
+            ("locality.zone", KeyValue::text(&self.locality.zone)),
+            ("locality.host", KeyValue::text(&self.locality.host)),
+        ]
+    }
+}
+
+/// Which changes of a key need approvers, beside those that [`Policy::weakened_by`] names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Guard {
+    Never,
+    /// A new value, another value, and the removal.
+    Always,
+    /// Another value and the removal. A new instance needs a certificate, which no operator can issue.
+    OnceSet,
+}
+
+#[derive(Debug)]
+struct Entry {
+    value: KeyValue,
+    /// Without secrets.
+    shown: KeyValue,
+    guard: Guard,
+    is_setting: bool,
+}
+
+/// One key that differs between two declarations.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyChange {
+    /// The key, such as `instances.pg2.address`.
+    pub key: String,
+    /// The old value without secrets. `None`: the key is new.
+    pub from: Option<KeyValue>,
+    /// The new value without secrets. `None`: the key is removed.
+    pub to: Option<KeyValue>,
+    /// The new value has a part that `to` hides.
+    pub hides: bool,
+    /// A guarded service needs its approvers for this change.
+    pub is_guarded: bool,
+    /// The key belongs to [`Settings`].
+    pub is_setting: bool,
+}
+
+/// A service with its settings.
+#[derive(Clone, Copy, Debug)]
+pub struct Declared<'a> {
+    /// The service.
+    pub spec: &'a ServiceSpec,
+    /// The settings of its servers.
+    pub settings: &'a Settings,
+}
+
+impl Declared<'_> {
+    /// The keys in which `new` differs, in the order of their names.
+    pub fn changes_to(self, new: Declared<'_>) -> Vec<KeyChange> {
+        let (was, now) = (self.entries(), new.entries());
+        let keys: BTreeSet<_> = was.keys().chain(now.keys()).collect();
+        let change = |key: &String| {
+            let (was, now) = (was.get(key), now.get(key));
+            if was.map(|it| &it.value) == now.map(|it| &it.value) {
+                return None;
+            }
+            let bars =
+                key.ends_with(".priority") && now.is_some_and(|it| it.value == KeyValue::Number(0));
+            Some(KeyChange {
+                key: key.clone(),
+                from: was.map(|it| it.shown.clone()),
+                to: now.map(|it| it.shown.clone()),
+                hides: now.is_some_and(|it| it.shown != it.value),
+                is_guarded: was.is_some_and(|it| it.guard != Guard::Never || bars)
+                    || now.is_some_and(|it| it.guard == Guard::Always),
+                is_setting: was.or(now)?.is_setting,
+            })
+        };
+        keys.into_iter().filter_map(change).collect()
+    }
+
+    fn entries(self) -> BTreeMap<String, Entry> {
+        let Self { spec, settings } = self;
+        let mut all = BTreeMap::new();
+        let mut add = |key: String, value: KeyValue, guard, is_setting| {
+            all.insert(key, Entry { shown: value.clone(), value, guard, is_setting });
+        };
+        for (key, value) in [
+            ("description", KeyValue::text(&spec.description)),
+            ("engine", KeyValue::text(spec.engine)),
+            ("topology", KeyValue::text(spec.topology)),
+            ("partitions", KeyValue::list(&spec.partitions)),
+            ("instances", KeyValue::list(spec.instances.iter().map(|one| &one.name))),
+        ] {
+            add(key.to_owned(), value, Guard::Never, false);
+        }
+        for (key, value) in spec.policy.keys() {
+            // The agents run the check's query with a password of their passfile.
+            let runs = key.starts_with("check.") && key != "check.timeout_ms";
+            add(
+                format!("policy.{key}"),
+                value,
+                if runs { Guard::Always } else { Guard::Never },
+                false,
+            );
+        }
+        for (name, weight) in &spec.policy.read_weights.0 {
+            add(
+                format!("policy.read_weights.{name}"),
+                KeyValue::Number((*weight).into()),
+                Guard::Never,
+                false,
+            );
+        }
+        for one in &spec.instances {
+            let key = |own: &str| format!("instances.{}.{own}", one.name);
+            for (own, value) in one.keys() {
+                add(
+                    key(own),
+                    value,
+                    if own == "priority" { Guard::Never } else { Guard::OnceSet },
+                    false,
+                );
+            }
+            let own = settings.instances.get(&one.name);
+            add(
+                key("never_sync"),
+                KeyValue::Flag(own.is_some_and(|it| it.never_sync)),
+                Guard::OnceSet,
+                true,
+            );
+            if own.is_some_and(|it| it.clone_source) {
+                add(key("clone_source"), KeyValue::Flag(true), Guard::Never, true);
+            }
+        }
+        if let Some(rules) = &settings.access {
+            // Without the key, the rules of each agent's file are in force.
+            add(
+                "postgresql.access".to_owned(),
+                KeyValue::text(format!("{} rules", rules.len())),
+                Guard::Always,
+                true,
+            );
+        }
+        all.extend(self.texts());
+        all
+    }
+
+    /// The parameters and the access rules.
+    fn texts(self) -> Vec<(String, Entry)> {
+        let entry = |place: Setting<'_>, text: &str| {
+            let is_plain = matches!(place, Setting::Parameter(name) if !is_privileged(name));
+            Entry {
+                value: KeyValue::text(text),
+                shown: KeyValue::Text(place.hide(text)),
+                // A client can read most parameters, and so the secret that one of them names.
+                guard: if is_plain && !has_reference(text) { Guard::Never } else { Guard::Always },
+                is_setting: true,
+            }
+        };
+        let own = self
+            .settings
+            .instances
+            .iter()
+            .map(|(name, own)| (format!("instances.{name}"), &own.parameters));
+        let mut all = Vec::new();
+        for (place, parameters) in own.chain([("postgresql".to_owned(), &self.settings.parameters)])
+        {
+            for (name, value) in parameters {
+                all.push((
+                    format!("{place}.parameters.{name}"),
+                    entry(Setting::Parameter(name), value),
+                ));
+            }
+        }
+        for (at, rule) in self.settings.access.iter().flatten().enumerate() {
+            all.push((format!("postgresql.access[{at}]"), entry(Setting::Rule, rule)));
+        }
+        all
+    }
+}

@@ -1,0 +1,123 @@
+//! `regent.v1.AccessService`: bindings, and questions about rights.
+
+use std::sync::Arc;
+
+use regent_core::authz::{Principal, Verb, allows};
+use regent_core::command::{ClusterCommand, Command};
+use regent_core::reply::Reply;
+use regent_core::state::bindings::Binding;
+use regent_rpc::convert::common::text;
+use regent_rpc::convert::{Invalid, status};
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::access_service_server::AccessService;
+use tonic::{Request, Response, Status};
+
+use super::guard::Caller;
+use crate::context::NodeContext;
+
+type Answer<T = v1::BindingsResponse> = Result<Response<T>, Status>;
+
+/// Serves bindings.
+pub struct AccessHandler(pub Arc<NodeContext>);
+
+impl AccessHandler {
+    async fn bind(
+        &self,
+        caller: Caller,
+        id: Option<v1::RequestId>,
+        identity: String,
+        binding: Option<Binding>,
+    ) -> Answer {
+        let (command, until) =
+            (Command::Cluster(ClusterCommand::Bind { identity, binding }), caller.until);
+        let reply = self.0.write(caller, id, &command).await?;
+        self.0.reads.applied(reply.revision().unwrap_or_default(), until).await?;
+        Ok(Response::new(v1::BindingsResponse {
+            stamp: Some(self.0.stamp_at(reply.revision())),
+            bindings: Vec::new(),
+            changed: !matches!(reply, Reply::Unchanged { .. }),
+        }))
+    }
+}
+
+fn principal(identity: &str) -> Result<Principal, Invalid> {
+    let wrong = |problem: String| {
+        Invalid::new("identity", problem, "write ROLE/NAME, such as operator/bob")
+    };
+    let parts = identity.split_once('/').filter(|(_, name)| !name.is_empty());
+    let (role, name) = parts.ok_or_else(|| wrong("it lacks a role or a name".to_owned()))?;
+    let role = role.parse().map_err(|unknown| wrong(format!("{unknown}")))?;
+    Ok(Principal::new(role, text("identity", name)?))
+}
+
+#[tonic::async_trait]
+impl AccessService for AccessHandler {
+    async fn set_binding(&self, request: Request<v1::SetBindingRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::MembersWrite, "bindings")?;
+        let request = request.into_inner();
+        let v1::Binding { identity, services, tags, election_prefixes } =
+            request.binding.unwrap_or_default();
+        let binding = Binding { services, tags, elections: election_prefixes };
+        self.bind(caller, request.request, identity, Some(binding)).await
+    }
+
+    async fn remove_binding(&self, request: Request<v1::RemoveBindingRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::MembersWrite, "bindings")?;
+        let request = request.into_inner();
+        self.bind(caller, request.request, request.identity, None).await
+    }
+
+    async fn list_bindings(&self, request: Request<v1::ListBindingsRequest>) -> Answer {
+        let caller = self.0.admit(&request, Verb::MembersRead, "bindings")?;
+        self.0.reads.linearizable(caller.until).await?;
+        let state = self.0.state.read();
+        let bindings = state.bindings().iter().map(|(identity, row)| v1::Binding {
+            identity: identity.clone(),
+            services: row.services.clone(),
+            tags: row.tags.clone(),
+            election_prefixes: row.elections.clone(),
+        });
+        let stamp = Some(self.0.stamp(&state, 0));
+        Ok(Response::new(v1::BindingsResponse {
+            stamp,
+            bindings: bindings.collect(),
+            changed: false,
+        }))
+    }
+
+    async fn can(&self, request: Request<v1::CanRequest>) -> Answer<v1::CanResponse> {
+        let caller = self.0.admit(&request, Verb::StatusRead, "rights")?;
+        let v1::CanRequest { right, resource, identity } = request.into_inner();
+        let verb = Verb::ALL.into_iter().find(|verb| verb.as_str() == right).ok_or_else(|| {
+            Invalid::new(
+                "right",
+                "there is no such right",
+                format!("use one of {}", Verb::ALL.map(Verb::as_str).join(", ")),
+            )
+        })?;
+        let by = if identity.is_empty() { caller.principal.clone() } else { principal(&identity)? };
+        if by != caller.principal && !allows(caller.principal.role, Verb::MembersRead) {
+            self.0.refusals.note(
+                &caller.principal.to_string(),
+                Verb::MembersRead,
+                "rights",
+                "not allowed",
+            );
+            return Err(status::not_allowed(format!(
+                "{} may ask only for its own rights",
+                caller.principal
+            )));
+        }
+        let resource = text("resource", &resource)?;
+        self.0.reads.linearizable(caller.until).await?;
+        let state = self.0.state.read();
+        let answer = state.can(&by, verb, &resource);
+        let (Ok(why) | Err(why)) = &answer;
+        Ok(Response::new(v1::CanResponse {
+            stamp: Some(self.0.stamp(&state, 0)),
+            identity: by.to_string(),
+            allowed: answer.is_ok(),
+            why: why.to_string(),
+        }))
+    }
+}
