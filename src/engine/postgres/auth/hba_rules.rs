@@ -13,6 +13,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use regent_core::spec::Setting;
+
 use super::pg_hba;
 use crate::error::DiskError;
 use crate::postgres::config::trial_start::{self, Judgement};
@@ -70,7 +72,8 @@ impl Fault {
         match self {
             Self::Peer(at, why) => format!("postgres.peers, {:?}: {why}", rules.peers[*at]),
             Self::Client(at, why) => {
-                format!("postgres.client_hba, line {}: {why} in {:?}", at + 1, rules.clients[*at])
+                let rule = Setting::Rule.hide(&rules.clients[*at]);
+                format!("postgres.client_hba, line {}: {why} in {rule:?}", at + 1)
             }
             Self::Unknown(why) => format!("postgres.client_hba: {why}"),
         }

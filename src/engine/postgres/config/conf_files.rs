@@ -1,4 +1,4 @@
-//! The files of a PostgreSQL that Regent did not make: its settings and its access rules.
+//! The files of a PostgreSQL that Regent did not make: their places, and its settings.
 //!
 //! They are read to say what an adoption replaces. Nothing here judges, and nothing is changed.
 
@@ -56,15 +56,6 @@ fn unquoted(text: &str) -> String {
 pub(crate) fn settings<'a>(texts: impl IntoIterator<Item = &'a str>) -> BTreeMap<String, String> {
     let lines = texts.into_iter().flat_map(str::lines);
     lines.filter_map(setting).filter(|(key, _)| !key.starts_with("include")).collect()
-}
-
-/// The rules of a `pg_hba.conf`, one blank between words.
-pub(crate) fn rules(text: &str) -> Vec<String> {
-    let line = |line: &str| {
-        let words: Vec<_> = line.split('#').next()?.split_whitespace().collect();
-        (!words.is_empty()).then(|| words.join(" "))
-    };
-    text.lines().filter_map(line).collect()
 }
 
 /// Where the files are: as the command line of the last start says, which the server keeps in
@@ -200,8 +191,11 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_compared_by_their_words() {
-        let text = "# TYPE\nlocal   all all\tpeer # local\n\nhost app app 10.0.0.0/8 md5\n";
-        assert_eq!(rules(text), ["local all all peer", "host app app 10.0.0.0/8 md5"]);
+    fn fuzzed_values_read_back_after_quoting() {
+        regent_formats::fuzz::texts(&["search_path 'it''s \\' # c", " Port = 5433"], |text| {
+            let _ = settings([text]);
+            let line = format!("key = {}", crate::postgres::config::quoting::quote(text));
+            assert_eq!(setting(&line), Some(("key".to_owned(), text.to_owned())));
+        });
     }
 }

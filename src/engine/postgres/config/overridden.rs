@@ -78,7 +78,10 @@ impl Postgres {
             // A command may hold a secret.
             let said = |value: &str| match name.ends_with("_command") {
                 true => format!("the value of {name}"),
-                false => format!("{name} = '{value}'"),
+                false => format!(
+                    "{name} = '{}'",
+                    regent_core::spec::Setting::Parameter(name).hide(value)
+                ),
             };
             let why = match managed.need(name) {
                 _ if required::OF_THE_ROLE.contains(&name) => continue,

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use regent_core::spec::Parameters;
 
+use super::quoting::quote;
 use crate::error::DiskError;
 use crate::postgres::auth::ssl::TlsFiles;
 use crate::postgres::options::Options;
@@ -256,13 +257,21 @@ pub(crate) async fn starts(
     let (data_dir, known) = (options.data_dir.clone(), programs.clone());
     let (scratch, is_laid) = beside(move || lay(&data_dir, &known)).await?;
     let dir = &scratch.0;
+    // Each user of the host can read arguments, and a value may hold a secret. In a file, `include` would be
+    // a directive: as an argument it is refused.
+    let (directives, values): (Vec<_>, Vec<_>) =
+        parameters.iter().partition(|(key, _)| key.starts_with("include"));
+    let text: String =
+        values.iter().map(|(key, value)| format!("{key} = {}\n", quote(value))).collect();
+    let (file, owner) = (dir.join("declared.conf"), programs.owner);
     let mut settings: Vec<(&str, OsString)> =
-        parameters.iter().map(|(key, value)| (key.as_str(), value.into())).collect();
+        directives.iter().map(|(key, _)| (key.as_str(), "".into())).collect();
+    settings.push(("config_file", file.clone().into()));
+    beside(move || put(&file, text.as_bytes(), owner)).await?;
     let said = if is_laid {
         settings.extend(MEMORY.iter().chain(&LOG).map(|&(key, value)| (key, value.into())));
         settings.push(("unix_socket_directories", dir.into()));
         let rules = dir.join("pg_hba.conf");
-        let owner = programs.owner;
         beside(move || put(&rules, b"local all all reject\n", owner)).await?;
         let ended =
             programs.run("postgres", &refs(&words(dir, &settings)), &[], "", WITHIN).await?;
@@ -282,8 +291,12 @@ pub(crate) async fn starts(
     let all = lines(&said);
     // It says before its log begins which settings do not fit together.
     let plain = || said.lines().last().unwrap_or_default().trim_start_matches("postgres: ");
-    let fault = all.iter().find(|line| line.level == "FATAL");
-    Ok(Err(fault.map_or_else(|| plain().to_owned(), Line::said)))
+    // For a fault in the file, the line before the fatal one has the cause.
+    let fatal = all.iter().position(|line| line.level == "FATAL");
+    let cause =
+        |at: usize| if all[at].text.contains("declared.conf") { at.saturating_sub(1) } else { at };
+    let why = fatal.map_or_else(|| plain().to_owned(), |at| all[cause(at)].said());
+    Ok(Err(why.split(" in file \"").next().unwrap_or_default().to_owned()))
 }
 
 /// The server had read everything, and found no WAL.

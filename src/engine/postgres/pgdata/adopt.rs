@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use regent_core::spec::Bypass;
+use regent_core::spec::Setting;
 
 use super::pg_control::{self, Running};
 use super::{durable, initdb, marker, start};
 use crate::error::{DiskError, RebuildError};
 use crate::facts::{ClusterState, Discovery, GenerationId};
 use crate::orders::Secrets;
-use crate::postgres::auth::{hba_rules, passfile};
+use crate::postgres::auth::{hba_rules, passfile, rule_files};
 use crate::postgres::config::conf_files::{self, Files};
 use crate::postgres::config::managed::Managed;
 use crate::postgres::connection::link;
@@ -297,11 +298,10 @@ impl Survey {
 
     /// Rules that go out of force.
     fn access(&mut self, options: &Options, ask: &AdoptChoices) -> Result<(), DiskError> {
-        let text = durable::read(&self.files.hba)?.unwrap_or_default();
-        let kept: Vec<_> =
-            options.client_hba.iter().flat_map(|line| conf_files::rules(line)).collect();
-        let gone = conf_files::rules(&text).into_iter().filter(|rule| !kept.contains(rule));
-        let gone: Vec<_> = gone.collect();
+        let kept = options.client_hba.iter().flat_map(|line| rule_files::rules(line, self.version));
+        let kept: std::collections::BTreeSet<_> = kept.collect();
+        let mut gone = rule_files::read(&self.files.hba, self.version)?;
+        gone.retain(|rule| !kept.contains(rule));
         if !gone.is_empty() && !ask.replace_access {
             self.obstacles.push(format!(
                 "{} rules of {} are not in client_hba of the agent's file: add those that you \
@@ -310,14 +310,18 @@ impl Survey {
                 self.files.hba.display()
             ));
         }
-        self.replaced.extend(gone.into_iter().map(|rule| format!("access: {rule}")));
+        let shown = gone.iter().map(|rule| Setting::Rule.hide(&rule.join(" ")));
+        self.replaced.extend(shown.map(|rule| format!("access: {rule}")));
         Ok(())
     }
 }
 
 /// A connection string may hold a password.
-fn shown<'a>(key: &str, value: &'a str) -> &'a str {
-    if key == crate::postgres::config::managed::CONNINFO { "..." } else { value }
+fn shown(key: &str, value: &str) -> String {
+    match key {
+        crate::postgres::config::managed::CONNINFO => "...".to_owned(),
+        key => Setting::Parameter(key).hide(value),
+    }
 }
 
 /// The passwords: those that are there, or new ones.
@@ -399,7 +403,7 @@ pub(crate) async fn adopt(
     if *config != inside {
         let text = durable::read(config)?.unwrap_or_default();
         durable::write(&inside, &conf_files::moved_in(&text, config), programs.owner)?;
-        if let Some(text) = durable::read(ident)? {
+        if let Some(text) = rule_files::self_contained(ident, survey.version)? {
             durable::write_if_other(&dir.join("pg_ident.conf"), &text, programs.owner)?;
         }
     } else {

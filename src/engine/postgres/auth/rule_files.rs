@@ -1,0 +1,184 @@
+//! Reads a `pg_hba.conf` or `pg_ident.conf` that Regent did not write, as PostgreSQL reads it.
+
+use std::path::{Path, PathBuf};
+
+use crate::error::DiskError;
+use crate::postgres::pgdata::durable;
+
+/// PostgreSQL's own limit for files that include each other.
+const MAX_DEPTH: u32 = 10;
+/// A directory whose files include it again would be read for ages within that depth.
+const MAX_FILES: usize = 1_000;
+/// The first version that continues a line after a backslash.
+const CONTINUES: u32 = 14;
+/// The first version with `include`, `include_if_exists` and `include_dir`.
+const INCLUDES: u32 = 16;
+
+/// One rule as its fields. A field keeps its quotes, because `"all"` is a name and `all` is a keyword.
+pub(crate) type Rule = Vec<String>;
+
+/// The rules of a text.
+pub(crate) fn rules(text: &str, version: u32) -> Vec<Rule> {
+    let (mut all, mut whole) = (Vec::new(), String::new());
+    for line in text.lines().map(|line| line.trim_end_matches('\r')).chain([""]) {
+        // A backslash continues a comment or a quoted text too.
+        match line.strip_suffix('\\').filter(|_| version >= CONTINUES) {
+            Some(begun) => whole += begun,
+            None => all.push(fields(&(std::mem::take(&mut whole) + line))),
+        }
+    }
+    all.retain(|rule| !rule.is_empty());
+    all
+}
+
+fn fields(line: &str) -> Rule {
+    let (mut all, mut field, mut is_quoted) = (Vec::new(), String::new(), false);
+    for c in line.chars() {
+        match c {
+            '#' if !is_quoted => break,
+            // A list goes on after its comma.
+            ' ' | '\t' | '\r' if !is_quoted && field.ends_with(',') => {}
+            ' ' | '\t' | '\r' if !is_quoted => all.push(std::mem::take(&mut field)),
+            c => {
+                is_quoted ^= c == '"';
+                field.push(c);
+            }
+        }
+    }
+    all.push(field);
+    all.retain(|field| !field.is_empty());
+    all
+}
+
+/// The rules of a file, with those of each included file in place of its directive.
+pub(crate) fn read(file: &Path, version: u32) -> Result<Vec<Rule>, DiskError> {
+    let (mut all, mut left) = (Vec::new(), MAX_FILES);
+    read_in(file, version, (0, &mut left), &mut all)?;
+    Ok(all)
+}
+
+fn read_in(
+    file: &Path,
+    version: u32,
+    (depth, left): (u32, &mut usize),
+    all: &mut Vec<Rule>,
+) -> Result<(), DiskError> {
+    if depth > MAX_DEPTH || *left == 0 {
+        let source = std::io::Error::other("the files include each other too often");
+        return Err(DiskError::Io { what: "read", path: file.to_owned(), source });
+    }
+    *left -= 1;
+    for rule in rules(&durable::read(file)?.unwrap_or_default(), version) {
+        match included(&rule, file).filter(|_| version >= INCLUDES) {
+            Some(files) => {
+                files?.iter().try_for_each(|it| read_in(it, version, (depth + 1, left), all))?
+            }
+            None => all.push(rule),
+        }
+    }
+    Ok(())
+}
+
+/// The files that a directive in `file` names. `None`: the rule is no directive.
+fn included(rule: &Rule, file: &Path) -> Option<Result<Vec<PathBuf>, DiskError>> {
+    let [directive, name] = &rule[..] else { return None };
+    let named = durable::parent(file).join(name.trim_matches('"').replace("\"\"", "\""));
+    let is_read = |name: &String| name.ends_with(".conf") && !name.starts_with('.');
+    match directive.as_str() {
+        "include" | "include_if_exists" => Some(Ok(vec![named])),
+        "include_dir" => Some(durable::names(&named).map(|mut names| {
+            names.sort();
+            names
+                .into_iter()
+                .filter(is_read)
+                .map(|name| named.join(name))
+                .filter(|it| !it.is_dir())
+                .collect()
+        })),
+        _ => None,
+    }
+}
+
+/// The text of a file for another directory. If it includes others, their rules stand in it, so that each
+/// clone of the data directory has them.
+pub(crate) fn self_contained(file: &Path, version: u32) -> Result<Option<String>, DiskError> {
+    let Some(text) = durable::read(file)? else { return Ok(None) };
+    let all = read(file, version)?;
+    if all == rules(&text, version) {
+        return Ok(Some(text));
+    }
+    let lines: String = all.iter().map(|rule| rule.join(" ") + "\n").collect();
+    Ok(Some(format!(
+        "# The lines of {} and of the files that it included.\n{lines}",
+        file.display()
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use regent_formats::fuzz::{self, Dice};
+
+    use super::*;
+
+    fn lines(text: &str, version: u32) -> Vec<String> {
+        rules(text, version).iter().map(|rule| rule.join("|")).collect()
+    }
+
+    #[test]
+    fn quotes_comments_lists_and_continued_lines_are_read_as_the_server_reads_them() {
+        let text = "# TYPE\nlocal   all all\tpeer # local\r\n\n\
+          host a, b \"team #2\" \\\r\n all md5\n# x \\\nhost";
+        assert_eq!(lines(text, 14), ["local|all|all|peer", "host|a,b|\"team #2\"|all|md5"]);
+        assert_eq!(lines(text, 13)[1..], ["host|a,b|\"team #2\"|\\", "all|md5", "host"]);
+    }
+
+    #[test]
+    fn included_rules_stand_in_their_place_and_a_circle_is_an_error() {
+        let dir = std::env::temp_dir().join(format!("regent-rules-{}", rand::random::<u64>()));
+        std::fs::create_dir_all(dir.join("my rules")).unwrap();
+        let put = |name: &str, text: &str| std::fs::write(dir.join(name), text).unwrap();
+        put("top", "a a a\ninclude_dir \"my rules\"\ninclude_if_exists gone\nd d d\n");
+        put("my rules/2.conf", "include ../c\n");
+        put("my rules/1.conf", "b b b\n");
+        put("my rules/3.conf.off", "x x x\n");
+        put("c", "c c c\n");
+        put("circle", "include circle\n");
+        let [new, old] = [16, 15].map(|version| self_contained(&dir.join("top"), version));
+        let circle = read(&dir.join("circle"), 16);
+        std::fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(lines(&new.unwrap().unwrap(), 16), ["a|a|a", "b|b|b", "c|c|c", "d|d|d"]);
+        assert!(old.unwrap().unwrap().contains("include_dir"));
+        assert!(circle.is_err());
+    }
+
+    #[test]
+    fn the_layout_of_a_file_changes_no_rule() {
+        const FIELDS: [&str; 7] =
+            ["host", "all", "\"all\"", "\"a #b\"", "a,\"b c\"", "x=\"\"\"\"", "ü"];
+        for seed in 0..500 {
+            let (mut dice, mut text, mut want) = (Dice::new(seed), String::new(), Vec::new());
+            for _ in 0..dice.below(5) {
+                let rule: Rule =
+                    (0..=dice.below(6)).map(|_| dice.pick(&FIELDS).to_string()).collect();
+                for field in &rule {
+                    text += &field.replace(',', dice.pick(&[",", ", ", ",\\\n\t"]));
+                    text += dice.pick(&[" ", "\t ", " \\\n", " \\\r\n  "]);
+                }
+                text += dice.pick(&["\n", "\r\n", "# \"c\n", "\n\n# c \\\nstill c\n"]);
+                want.push(rule);
+            }
+            assert_eq!(rules(&text, 18), want, "seed {seed}: {text:?}");
+        }
+    }
+
+    #[test]
+    fn fuzzed_rules_read_the_same_when_they_are_written_again() {
+        let samples = ["host a, b \"t #\"\"2\" \\\r\n all md5 # c\n", "include_dir \"a b\"\n"];
+        fuzz::texts(&samples, |text| {
+            for rule in rules(text, 18) {
+                assert_eq!(fields(&rule.join(" ")), rule);
+            }
+        });
+    }
+}
