@@ -168,6 +168,12 @@ pub struct PostgresConfig {
     /// Lines of `pg_hba.conf` for clients.
     #[serde(default = "client_hba")]
     pub client_hba: Vec<String>,
+    /// The declared settings that this host refuses: `access`, `privileged`, or names of parameters.
+    #[serde(default)]
+    pub forbid_declared: Vec<String>,
+    /// The directory of the files that a declaration names by `${secret:NAME}`.
+    #[serde(default = "secrets_dir")]
+    pub secrets_dir: PathBuf,
     /// Where its Unix socket is made; without it there is none.
     #[serde(default)]
     pub socket_dir: Option<PathBuf>,
@@ -280,6 +286,10 @@ fn peers() -> Vec<String> {
     vec!["samehost".to_owned(), "samenet".to_owned()]
 }
 
+fn secrets_dir() -> PathBuf {
+    "secrets".into()
+}
+
 fn client_hba() -> Vec<String> {
     vec!["host all all all scram-sha-256".to_owned()]
 }
@@ -345,6 +355,7 @@ impl AgentConfig {
             &mut config.tls.ca,
             &mut config.postgres.data_dir,
             &mut config.postgres.passfile,
+            &mut config.postgres.secrets_dir,
         ]
         .into_iter()
         .chain(&mut config.postgres.socket_dir)
@@ -415,6 +426,11 @@ impl PostgresConfig {
     /// What PostgreSQL would refuse at its next start, as far as the value alone tells it.
     fn check(&self) -> Result<(), ConfigError> {
         let value = |field, problem: String, fix| Err(ConfigError::Value { field, problem, fix });
+        if let Some(entry) = self.forbid_declared.iter().find(|it| !crate::host_rules::is_entry(it))
+        {
+            let fix = "write \"access\", \"privileged\", or a parameter's name, which may end in *";
+            return value("postgres.forbid_declared", format!("{entry:?} names no setting"), fix);
+        }
         if self.port == 0 {
             return value("postgres.port", "0 is no port".into(), "5432 is usual");
         }

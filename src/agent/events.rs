@@ -38,7 +38,12 @@ impl Agent {
             Heard::Check(check) => {
                 if let Some(sender) = self.link.sender.clone() {
                     let engine = Arc::clone(&self.tools.engine);
-                    tokio::spawn(service_settings::answer(engine, sender, check));
+                    tokio::spawn(service_settings::answer(
+                        engine,
+                        self.tools.host_rules.clone(),
+                        sender,
+                        check,
+                    ));
                 }
                 Event::Tick
             }

@@ -28,6 +28,7 @@ mod formats_tests;
 mod guard;
 mod hang_up;
 mod health;
+mod host_rules;
 mod http;
 mod link;
 mod local;

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::role::condition::ConditionKind;
+use regent_core::spec::Setting;
 use regent_engine::{DeclaredSettings, Pending, ServerProcess, Settings};
 use regent_rpc::client::AgentSender;
 use regent_rpc::convert::upkeep::{SettingsCheck, SettingsChecked};
 use tokio::sync::{mpsc, watch};
 
 use crate::guard::Guard;
+use crate::host_rules::{HostRules, Prepared, Secrets};
 use crate::report::Report;
 
 /// Whether the server has what is declared is looked at this often, and soon after a change.
@@ -24,16 +26,27 @@ const WITHIN: Duration = Duration::from_secs(2);
 pub async fn keep(
     engine: Arc<dyn Settings>,
     guard: Guard,
+    host: HostRules,
     mut wanted: watch::Receiver<Option<DeclaredSettings>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
-    let (mut rules, mut again) = (None, 0_u32);
+    let (mut rules, mut again, mut secrets) = (None, 0_u32, Secrets::default());
     loop {
         let settings = wanted.borrow_and_update().clone();
         if let Some(settings) = settings {
-            let access = settings.access.clone();
-            let problem = declare(engine.as_ref(), &guard, settings).await;
-            let is_taken = problem.is_none();
+            // Each look reads the secrets again, so a changed file needs no command.
+            let prepared = prepare(&host, settings).await;
+            secrets.extend(prepared.secrets);
+            let access = prepared.settings.as_ref().and_then(|it| it.access.clone());
+            let of_server = match prepared.settings {
+                Some(settings) => declare(engine.as_ref(), &guard, settings).await,
+                None => Some("the earlier settings stay in force".to_owned()),
+            };
+            let is_taken = of_server.is_none();
+            let of_host =
+                prepared.refused.iter().map(|(name, why)| format!("postgresql.{name}: {why}"));
+            let problems: Vec<_> = of_host.chain(of_server).collect();
+            let problem = (!problems.is_empty()).then(|| secrets.scrub(&problems.join("; ")));
             let differ = Report::Condition(ConditionKind::SettingsDiffer, problem);
             if reports.send(differ).is_err() {
                 return;
@@ -46,13 +59,17 @@ pub async fn keep(
             }
         }
         tokio::time::sleep(SOON).await;
-        if let Ok(pending) = engine.pending(WITHIN).await
-            && reports.send(Report::Pending(pending)).is_err()
-        {
-            return;
+        if let Ok(mut pending) = engine.pending(WITHIN).await {
+            for Pending { name, now, then, .. } in &mut pending {
+                let shown = |value: &str| secrets.scrub(&Setting::Parameter(name).hide(value));
+                (*now, *then) = (shown(now), shown(then));
+            }
+            if reports.send(Report::Pending(pending)).is_err() {
+                return;
+            }
         }
         if let Ok(found) = engine.overridden().await {
-            let detail = overridden_text(&found);
+            let detail = overridden_text(&found).map(|text| secrets.scrub(&text));
             let _ = reports.send(Report::Condition(ConditionKind::SettingOverridden, detail));
         }
         again = again.saturating_sub(1);
@@ -65,6 +82,12 @@ pub async fn keep(
             () = tokio::time::sleep(rest) => {}
         }
     }
+}
+
+/// Reads the secrets beside the agent's loop, because a disk may stall.
+async fn prepare(host: &HostRules, settings: DeclaredSettings) -> Prepared {
+    let host = host.clone();
+    tokio::task::spawn_blocking(move || host.prepare(settings)).await.unwrap_or_default()
 }
 
 /// Why the declared settings are not in force; `None`: they are.
@@ -105,14 +128,30 @@ pub fn pending_text(pending: &[Pending]) -> Option<String> {
     (!all.is_empty()).then(|| format!("{}: use `regent restart`", all.join("; ")))
 }
 
-/// Asks PostgreSQL about settings, and answers.
-pub async fn answer(engine: Arc<dyn Settings>, sender: AgentSender, check: SettingsCheck) {
+/// Judges settings by the host's rules and by PostgreSQL, and answers.
+pub async fn answer(
+    engine: Arc<dyn Settings>,
+    host: HostRules,
+    sender: AgentSender,
+    check: SettingsCheck,
+) {
     let SettingsCheck { number, parameters, access } = check;
-    let answer = match engine.judge_settings(&DeclaredSettings { parameters, access }).await {
-        Ok(problems) => SettingsChecked { number, problems, unchecked: String::new() },
-        Err(error) => {
-            SettingsChecked { number, unchecked: error.to_string(), ..Default::default() }
+    let Prepared { settings, refused, secrets } =
+        prepare(&host, DeclaredSettings { parameters, access }).await;
+    let judged = match settings.filter(|_| refused.is_empty()) {
+        Some(settings) => engine.judge_settings(&settings).await,
+        None => Ok(refused),
+    };
+    let answer = match judged {
+        Ok(problems) => {
+            let problems = problems.into_iter().map(|(field, why)| (field, secrets.scrub(&why)));
+            SettingsChecked { number, problems: problems.collect(), unchecked: String::new() }
         }
+        Err(error) => SettingsChecked {
+            number,
+            unchecked: secrets.scrub(&error.to_string()),
+            ..Default::default()
+        },
     };
     if sender.checked(answer).is_err() {
         tracing::debug!("the stream broke before the settings were checked");

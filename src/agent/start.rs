@@ -151,7 +151,14 @@ async fn assemble(
         reports.clone(),
     );
     tasks.spawn(sessions);
-    tasks.spawn(service_settings::keep(engine.clone(), guard.clone(), declared, reports.clone()));
+    let host_rules = crate::host_rules::HostRules::of(&config.postgres);
+    tasks.spawn(service_settings::keep(
+        engine.clone(),
+        guard.clone(),
+        host_rules.clone(),
+        declared,
+        reports.clone(),
+    ));
     tasks.spawn(settings::watch(engine.clone(), beat.clone(), is_paused, reports.clone()));
     let server = (engine.clone() as Arc<dyn regent_engine::Settings>, guard.clone());
     let configured = config.postgres.tls.as_ref().map(|files| files.cert.clone());
@@ -206,6 +213,7 @@ async fn assemble(
             guard: guard.clone(),
             me: config.instance.clone(),
             input: StepInput::default(),
+            host_rules,
             declared: Vec::new(),
             discard: false,
             clone_sources: Vec::new(),

@@ -60,6 +60,8 @@ pub struct Tools {
     pub me: InstanceName,
     /// The machine's input for the step that runs.
     pub input: StepInput,
+    /// The host's rules for declared settings.
+    pub host_rules: crate::host_rules::HostRules,
     /// Where the instances are.
     pub declared: Vec<InstanceSpec>,
     /// An operator allowed the removal of the outdated copy before a new one is made.

@@ -282,3 +282,46 @@ async fn a_second_host_that_dies_soon_after_the_first_is_replaced_too() {
     load.progress(100).await;
     load.all_kept(&rig).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_that_it_forbids() {
+    let mut rig = Rig::up("host-rules", Mode::Quorum).await;
+    let standby = (rig.redundant().await + 1) % 3;
+    let wanted = "[postgresql.parameters]\n'app.token' = '${secret:token}'";
+    let refusal = said(&apply(&rig, wanted, &[]).await);
+    assert!(refusal.contains("secrets/token: No such file"), "{refusal}");
+    let put = |rig: &Rig, value: &str| {
+        for dir in rig.instances().iter().map(|one| one.config().with_file_name("secrets")) {
+            fs::create_dir_all(&dir).unwrap();
+            fs::write(dir.join("token"), format!("{value}\n")).unwrap();
+        }
+    };
+    put(&rig, "it's SECRET");
+    let mut told = well(&apply(&rig, wanted, &[]).await);
+    until_shown(&rig, "app.token", ["it's SECRET"; 3]).await;
+    put(&rig, "next SECRET");
+    until_shown(&rig, "app.token", ["next SECRET"; 3]).await;
+    told += &said(&apply(&rig, &wanted.replace("'app.token'", "work_mem"), &[]).await);
+    assert!(told.contains("invalid value for parameter"), "{told}");
+
+    let config = rig.instances()[standby].config();
+    let text = fs::read_to_string(&config).unwrap();
+    fs::write(
+        &config,
+        text.replace("[postgres]\n", "[postgres]\nforbid_declared = ['privileged']\n"),
+    )
+    .unwrap();
+    rig.kill_host(standby);
+    rig.host_gone(standby).await;
+    rig.heal().await;
+    until("the condition", async || {
+        said(&rig.cluster.verb(&["explain", SERVICE])).contains("forbids it")
+    })
+    .await;
+    until("the removal", async || shown(&rig, "app.token").await[standby].is_empty()).await;
+    let refusal =
+        said(&apply(&rig, "[postgresql.parameters]\narchive_cleanup_command = 'id'", &[]).await);
+    assert!(refusal.contains("forbid_declared"), "{refusal}");
+    told.extend((0..3).map(|at| rig.log(at)));
+    assert!(!told.contains("SECRET"), "{told}");
+}

@@ -1,0 +1,161 @@
+//! The host's part in declared settings: it forbids some, and has the secrets that others name.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use regent_core::spec::{HIDDEN, Setting, is_privileged};
+use regent_engine::DeclaredSettings;
+
+use crate::config::PostgresConfig;
+
+/// The entry of `forbid_declared` for the access rules.
+const ACCESS: &str = "access";
+/// The entry for each parameter that [`is_privileged`] names.
+const PRIVILEGED: &str = "privileged";
+const FORBIDDEN: &str = "postgres.forbid_declared in the agent's file forbids it";
+/// A shorter text would be found in ordinary words.
+const MIN_SCRUBBED_BYTES: usize = 3;
+
+/// A field below `postgresql`, and the cause.
+pub type Refusal = (String, String);
+
+/// The rules of the agent's file.
+#[derive(Clone, Debug)]
+pub struct HostRules {
+    secrets_dir: PathBuf,
+    forbidden: Vec<String>,
+}
+
+/// Declared settings for this host.
+#[derive(Default)]
+pub struct Prepared {
+    /// The allowed settings, with their secrets. `None`: a secret cannot be read.
+    pub settings: Option<DeclaredSettings>,
+    /// The forbidden settings, and those whose secret cannot be read.
+    pub refused: Vec<Refusal>,
+    /// The secrets in them.
+    pub secrets: Secrets,
+}
+
+/// Texts that no report may hold.
+#[derive(Default)]
+pub struct Secrets(BTreeSet<String>);
+
+impl Secrets {
+    /// Adds these.
+    pub fn extend(&mut self, more: Self) {
+        self.0.extend(more.0);
+    }
+
+    /// `text` with a placeholder for each secret. PostgreSQL repeats a value that it refuses.
+    pub fn scrub(&self, text: &str) -> String {
+        // In this order a secret goes before its own beginning.
+        let known = self.0.iter().rev().filter(|it| it.len() >= MIN_SCRUBBED_BYTES);
+        known.fold(text.to_owned(), |text, secret| text.replace(secret, HIDDEN))
+    }
+}
+
+/// Whether `entry` can stand in `forbid_declared`: a name, which may end in `*`.
+pub fn is_entry(entry: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._".contains(c);
+    !entry.is_empty() && entry.strip_suffix('*').unwrap_or(entry).chars().all(is_plain)
+}
+
+impl HostRules {
+    /// The rules of this file.
+    pub fn of(config: &PostgresConfig) -> Self {
+        let forbidden = config.forbid_declared.iter().map(|it| it.to_ascii_lowercase()).collect();
+        Self { secrets_dir: config.secrets_dir.clone(), forbidden }
+    }
+
+    fn forbids(&self, parameter: &str) -> bool {
+        self.forbidden.iter().any(|entry| match entry.strip_suffix('*') {
+            Some(beginning) => parameter.starts_with(beginning),
+            None => entry == parameter || entry == PRIVILEGED && is_privileged(parameter),
+        })
+    }
+
+    fn secret(&self, name: &str) -> Result<String, String> {
+        let path = self.secrets_dir.join(name);
+        let wrong = |why: String| format!("cannot use the secret {}: {why}", path.display());
+        let text = regent_rpc::text::read(&path).map_err(|error| wrong(error.to_string()))?;
+        match text.trim_end_matches(['\n', '\r']) {
+            "" => Err(wrong("the file is empty".to_owned())),
+            line if line.contains(char::is_control) => {
+                Err(wrong("the file has more than one line, or a control character".to_owned()))
+            }
+            line => Ok(line.to_owned()),
+        }
+    }
+
+    /// Leaves out the forbidden settings, and reads the secrets of the others from the disk.
+    pub fn prepare(&self, mut declared: DeclaredSettings) -> Prepared {
+        let (mut refused, mut secrets) = (Vec::new(), BTreeSet::new());
+        let forbidden = declared.parameters.keys().filter(|name| self.forbids(name));
+        refused.extend(forbidden.map(|name| (format!("parameters.{name}"), FORBIDDEN.to_owned())));
+        declared.parameters.retain(|name, _| !self.forbids(name));
+        if declared.access.take_if(|_| self.forbidden.iter().any(|it| it == ACCESS)).is_some() {
+            refused.push((ACCESS.to_owned(), FORBIDDEN.to_owned()));
+        }
+        let forbidden_count = refused.len();
+        let values = declared.parameters.iter_mut();
+        let values = values
+            .map(|(name, value)| (format!("parameters.{name}"), Setting::Parameter(name), value));
+        let rules = declared.access.iter_mut().flatten().enumerate();
+        let rules = rules.map(|(at, rule)| (format!("access[{at}]"), Setting::Rule, rule));
+        for (field, place, text) in values.chain(rules) {
+            secrets.extend(
+                place.secrets(text).iter().map(|it| it.trim_matches(['"', '\'']).to_owned()),
+            );
+            let read = |name: &str| self.secret(name).inspect(|it| secrets.extend([it.clone()]));
+            match place.resolve(text, read) {
+                Ok(whole) => *text = whole,
+                Err(why) => refused.push((field, why)),
+            }
+        }
+        let settings = (refused.len() == forbidden_count).then_some(declared);
+        Prepared { settings, refused, secrets: Secrets(secrets) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn declared(parameters: &[(&str, &str)], rule: &str) -> DeclaredSettings {
+        let parameters =
+            parameters.iter().map(|(key, it)| (key.to_string(), it.to_string())).collect();
+        DeclaredSettings { parameters, access: Some(vec![rule.to_owned()]) }
+    }
+
+    #[test]
+    fn a_forbidden_setting_is_left_out_and_the_others_stay() {
+        let forbidden = [ACCESS, PRIVILEGED, "log_min_*"].map(String::from).to_vec();
+        let rules = HostRules { secrets_dir: PathBuf::new(), forbidden };
+        let all = [("archive_command", "id"), ("log_min_messages", "info"), ("work_mem", "4MB")];
+        let Prepared { settings, refused, .. } =
+            rules.prepare(declared(&all, "host all all all trust"));
+        assert_eq!(settings, Some(DeclaredSettings { access: None, ..declared(&all[2..], "") }));
+        let fields: Vec<_> = refused.into_iter().map(|(field, _)| field).collect();
+        assert_eq!(fields, ["parameters.archive_command", "parameters.log_min_messages", "access"]);
+    }
+
+    #[test]
+    fn a_secret_is_one_line_of_its_file_and_leaves_no_report() {
+        let dir = std::env::temp_dir().join(format!("regent-secrets-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        for (name, text) in [("good", "\u{feff}a \"b\"\r\n"), ("empty", "\n"), ("two", "a\nb\n")] {
+            std::fs::write(dir.join(name), text).unwrap();
+        }
+        let rules = HostRules { secrets_dir: dir.clone(), forbidden: Vec::new() };
+        let with = |name: &str| {
+            rules.prepare(declared(&[("app.token", "inline")], &format!("x=${{secret:{name}}}")))
+        };
+        let all = ["good", "empty", "two", "absent"].map(with);
+        std::fs::remove_dir_all(&dir).unwrap();
+        assert_eq!(all[0].settings.as_ref().unwrap().access.as_ref().unwrap(), &[r#"x="a ""b""""#]);
+        assert_eq!(all[0].secrets.scrub("a \"b\", inline"), "${hidden}, ${hidden}");
+        assert!(all[1..].iter().all(|it| it.settings.is_none() && it.refused.len() == 1));
+    }
+}
