@@ -8,6 +8,7 @@ use std::error::Error as StdError;
 use std::fmt;
 
 use regent_core::reason::Reason;
+use regent_core::spec::Setting;
 use regent_rpc::convert::reason::reason_out;
 use serde_json::{Value, json};
 
@@ -102,7 +103,7 @@ impl CliError {
     /// out.
     #[must_use]
     pub fn caused_by(mut self, error: impl StdError) -> Self {
-        self.causes.push(error.to_string());
+        self.causes.push(with_excerpts(&error.to_string()));
         let mut source = error.source();
         while let Some(error) = source {
             self = self.because(error.to_string());
@@ -114,7 +115,7 @@ impl CliError {
     /// Adds a cause in words.
     #[must_use]
     pub fn because(mut self, cause: impl Into<String>) -> Self {
-        let cause = cause.into();
+        let cause = with_excerpts(&cause.into());
         let known = self.causes.last().is_some_and(|last| last.contains(&cause));
         if !cause.is_empty() && !known {
             self.causes.push(cause);
@@ -145,6 +146,23 @@ impl CliError {
             "reason": self.reason.as_deref().and_then(reason_out).as_ref().map(crate::render::json::reason),
         }})
     }
+}
+
+/// The parser of TOML repeats the faulty line as `12 | text`. That line can be long, and can hold a secret.
+fn with_excerpts(cause: &str) -> String {
+    const MAX_CHARS: usize = 160;
+    let excerpt = |line: &str| {
+        let (margin, text) = line
+            .split_once(" | ")
+            .filter(|(it, _)| it.trim().bytes().all(|c| c.is_ascii_digit()))?;
+        let (key, value) = text.split_at(text.find(" = ").map_or(0, |at| at + 3));
+        let setting = Setting::Parameter(key.trim_matches([' ', '=', '"', '\'']));
+        let shown = format!("{}{}", Setting::Parameter("").hide(key), setting.hide(value));
+        let end = if shown.chars().count() > MAX_CHARS { "..." } else { "" };
+        Some(format!("{margin} | {}{end}", shown.chars().take(MAX_CHARS).collect::<String>()))
+    };
+    let lines = cause.split('\n').map(|line| excerpt(line).unwrap_or_else(|| line.to_owned()));
+    lines.collect::<Vec<_>>().join("\n")
 }
 
 impl fmt::Display for CliError {
@@ -198,6 +216,19 @@ mod tests {
             "error: cannot read orders.toml\n  because: no such file\nhint: check the path"
         );
         assert_eq!(error.kind.exit_code(), 2);
+    }
+
+    #[test]
+    fn a_faulty_line_of_a_file_is_shown_short_and_without_its_secret() {
+        let long = format!("a = {}", "[".repeat(100_000));
+        for text in ["access = [\"ldap ldapbindpasswd=SECRET]", "\"app.token\" = \"SECRET", &long] {
+            let error = text.parse::<toml::Table>().expect_err("it is no TOML");
+            let said = CliError::usage("no").caused_by(error).to_string();
+            assert!(
+                said.contains("line 1") && !said.contains("SECRET") && said.len() < 600,
+                "{said}"
+            );
+        }
     }
 
     #[test]

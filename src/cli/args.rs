@@ -119,6 +119,11 @@ pub enum Command {
     Restore(command::restore::Args),
     /// Bring back a cluster that lost its majority for good
     Recover(command::recover::Args),
+    /// Limit identities to services and elections
+    #[command(subcommand)]
+    Bindings(command::access::Verb),
+    /// Say whether an identity has a right on a resource, and why
+    Can(command::access::Can),
     /// Read, verify and export the audit chain
     #[command(subcommand)]
     Audit(command::audit::Verb),

@@ -5,17 +5,27 @@ use futures::future::BoxFuture;
 
 use crate::args::{Cli, Command};
 use crate::command::{
-    agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill, election,
-    evacuate, explain, haproxy_sync, instances, internal, lab, members, operations, partitions,
-    pgbouncer_sync, pki, recover, recovery, restore, role_change, routes, server, services,
-    simulate, status, verify, wait, windows, work,
+    access, agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill,
+    election, evacuate, explain, haproxy_sync, instances, internal, lab, members, operations,
+    partitions, pgbouncer_sync, pki, recover, recovery, restore, role_change, routes, server,
+    services, simulate, status, verify, wait, windows, work,
 };
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
+use crate::render::Format;
 
 /// Runs a verb. Boxed because `lab exec` runs a verb inside a verb.
 pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
     Box::pin(async move {
+        let prints_toml = matches!(
+            command,
+            Command::Services(services::Verb::Show { .. }) | Command::Lab(lab::Verb::Exec(_))
+        );
+        if context.out.format == Format::Toml && !prints_toml {
+            return Err(
+                CliError::usage("only `regent services show` prints TOML").hint("use -o json")
+            );
+        }
         match command {
             Command::Server(args) => server::run(context, args).await,
             Command::Agent(args) => agent::run(context, args).await,
@@ -54,6 +64,8 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Backup(args) => backup::run(context, args).await,
             Command::Restore(args) => restore::run(context, args).await,
             Command::Recover(args) => recover::run(context, args).await,
+            Command::Bindings(verb) => access::run(context, verb).await,
+            Command::Can(args) => access::can(context, args).await,
             Command::Audit(verb) => audit::run(context, verb).await,
             Command::Deploy(args) => deploy::run(context, args),
             Command::Pki(verb) => pki::run(context, verb).await,

@@ -6,10 +6,12 @@
 #![allow(clippy::unwrap_used)]
 
 mod approvals;
+mod bindings;
 mod clients;
 mod cluster;
 mod cut_off;
 mod database;
+mod declarations;
 mod drain;
 mod elections;
 mod evacuate;

@@ -25,6 +25,8 @@ pub enum Format {
     Table,
     /// For programs: one JSON value, or one per line where the verb goes on (watch, observe).
     Json,
+    /// A declaration that can be applied; only for `services show`
+    Toml,
 }
 
 /// The value of `-o`. For `backup`, `-o FILE` names a file instead of a format: this verb has only
@@ -41,8 +43,8 @@ impl Destination {
     /// A format, or else the name of a file.
     pub fn parse(text: &str) -> Result<Self, std::convert::Infallible> {
         Ok(match <Format as clap::ValueEnum>::from_str(text, false) {
-            Ok(format) => Self::Format(format),
-            Err(_) => Self::File(text.into()),
+            Ok(format @ (Format::Table | Format::Json)) => Self::Format(format),
+            Ok(Format::Toml) | Err(_) => Self::File(text.into()),
         })
     }
 
@@ -73,8 +75,13 @@ impl Output {
     pub fn value(self, json: impl FnOnce() -> Value, table: impl FnOnce() -> String) {
         match self.format {
             Format::Json => line(&json().to_string()),
-            Format::Table => line(table().trim_end_matches('\n')),
+            Format::Table | Format::Toml => line(&harmless(table().trim_end_matches('\n'))),
         }
+    }
+
+    /// Prints a script or a file, in which each character counts.
+    pub fn verbatim(self, json: impl FnOnce() -> Value, text: impl FnOnce() -> String) {
+        line(if self.is_json() { json().to_string() } else { text() }.trim_end_matches('\n'));
     }
 
     /// Prints a table, or its JSON.
@@ -86,13 +93,14 @@ impl Output {
     pub fn note(self, text: &str) {
         if !self.is_json() {
             // A closed stderr is no reason to fail: the remark was a courtesy.
-            let _ = writeln!(std::io::stderr(), "{text}");
+            let _ = writeln!(std::io::stderr(), "{}", harmless(text));
         }
     }
 
     /// Prints an error on stderr.
     pub fn error(self, error: &CliError) {
-        let text = if self.is_json() { error.to_json().to_string() } else { error.to_string() };
+        let text =
+            if self.is_json() { error.to_json().to_string() } else { harmless(&error.to_string()) };
         let _ = writeln!(std::io::stderr(), "{text}");
     }
 
@@ -102,11 +110,30 @@ impl Output {
     }
 }
 
+/// Whether a terminal would obey this character instead of showing it. Some reverse the text that follows.
+pub fn steers_terminal(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Names of tables, reasons and messages of servers come from other people.
+fn harmless(text: &str) -> String {
+    text.replace(|c| steers_terminal(c) && !matches!(c, '\n' | '\t'), "\u{fffd}")
+}
+
 /// Writes one line to stdout. A reader that went away (`| head`) ends the program quietly, as with
 /// any tool of a pipeline.
 fn line(text: &str) {
     let mut out = std::io::stdout().lock();
     if writeln!(out, "{text}").and_then(|()| out.flush()).is_err() {
         std::process::exit(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn text_keeps_its_lines_and_scripts_and_cannot_steer_the_terminal() {
+        let shown = super::harmless("a\u{1b}[2J\r\u{9b}\u{202e}\n\tשלום");
+        assert_eq!(shown, "a\u{fffd}[2J\u{fffd}\u{fffd}\u{fffd}\n\tשלום");
     }
 }

@@ -38,7 +38,7 @@ fn clean(cell: &str) -> String {
     if cell.is_empty() {
         return "-".to_owned();
     }
-    cell.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+    cell.replace(super::steers_terminal, "\u{fffd}")
 }
 
 impl fmt::Display for Table {

@@ -157,13 +157,18 @@ async fn replace(
 ) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let at = known(&read(&cluster, service).await?.0, instance)?;
+    let what = format!("replace the host of {instance}");
+    if let Some(address) = address.clone() {
+        // Approvers may guard the address, and a refusal must not come after the replacement.
+        let change = |spec: &mut ServiceSpec| spec.instances[at].address = address;
+        send(&cluster, service, &what, change, true).await?;
+    }
     let request = v1::ReplaceInstanceRequest {
         request: cluster.request(),
         service: service.to_owned(),
         instance: instance.to_owned(),
         reason,
     };
-    let what = format!("replace the host of {instance}");
     let answer = cluster
         .ask(&what, |channel| {
             let request = request.clone();
@@ -197,6 +202,32 @@ async fn read(cluster: &Cluster, service: &str) -> Outcome<(ServiceSpec, u64)> {
     Ok((row.spec, changed))
 }
 
+/// Applies the present declaration with a change.
+async fn send(
+    cluster: &Cluster,
+    service: &str,
+    what: &str,
+    change: impl FnOnce(&mut ServiceSpec),
+    dry_run: bool,
+) -> Outcome<v1::ApplyServiceResponse> {
+    let (mut spec, revision) = read(cluster, service).await?;
+    change(&mut spec);
+    let condition = Some(v1::expect::Condition::Revision(revision));
+    let request = v1::ApplyServiceRequest {
+        request: cluster.request(),
+        spec: Some(spec_out(&spec)),
+        expect: Some(v1::Expect { condition }),
+        dry_run,
+        settings: None,
+    };
+    cluster
+        .ask(what, |channel| {
+            let request = request.clone();
+            async move { TopologyServiceClient::new(channel).apply_service(request).await }
+        })
+        .await
+}
+
 async fn edit(
     context: &Context,
     service: &str,
@@ -204,23 +235,7 @@ async fn edit(
     change: impl FnOnce(&mut ServiceSpec),
     done: String,
 ) -> Outcome {
-    let cluster = Cluster::open(&context.globals)?;
-    let (mut spec, revision) = read(&cluster, service).await?;
-    change(&mut spec);
-    let condition = Some(v1::expect::Condition::Revision(revision));
-    let request = v1::ApplyServiceRequest {
-        request: cluster.request(),
-        spec: Some(spec_out(&spec)),
-        expect: Some(v1::Expect { condition }),
-        dry_run: false,
-        settings: None,
-    };
-    let answer = cluster
-        .ask(what, |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).apply_service(request).await }
-        })
-        .await?;
+    let answer = send(&Cluster::open(&context.globals)?, service, what, change, false).await?;
     let service = answer.service.as_ref().map(json::service);
     let result = || json!({ "stamp": json::stamp(&answer.stamp), "service": service });
     context.out.value(result, || done);

@@ -1,7 +1,9 @@
 //! The verbs, one file each.
 
+pub mod access;
 pub mod agent;
 mod agent_backup;
+mod apply;
 pub mod approvals;
 pub mod audit;
 pub mod backup;

@@ -1,29 +1,29 @@
 //! `regent services ...`: declare, show, watch and delete services.
 
 use std::ops::ControlFlow;
-use std::path::PathBuf;
 
-use regent_core::state::version::{DETECTION_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL};
 use regent_rpc::convert::page::gets_on;
-use regent_rpc::convert::topology;
-use regent_rpc::convert::upkeep::settings_out;
+use regent_rpc::convert::pairs::pair_spec_in;
+use regent_rpc::convert::topology::spec_in;
+use regent_rpc::convert::upkeep::settings_in;
 use regent_rpc::limits::MAX_ANSWER_BYTES;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
 use regent_rpc::pb::v1::watch_services_response::Event;
 use serde_json::{Value, json};
 
-use super::declaration::text_of;
+pub use super::apply::Apply;
+use super::apply::{apply, expect};
 use super::election::Read;
 use super::{partitions, role_change};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::{self, Declaration};
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, Context as _, Outcome};
 use crate::follow::{Mark, Step, follow};
-use crate::render::diff::{self, Difference};
+use crate::render::diff;
 use crate::render::table::Table;
-use crate::render::{json, role, text};
+use crate::render::{Format, json, role, text};
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
@@ -35,8 +35,9 @@ Examples:
   regent services apply -f orders.toml --dry-run
   regent services apply -f orders.toml
   regent services apply -f orders.toml --expect-revision 1043
+  regent services apply -f services/ --dry-run --exit-code
 
-The file is checked whole before anything is sent; every problem names line, field and fix.
+Each file is checked whole before anything is sent; every problem names line, field and fix.
 ")]
     Apply(Apply),
     /// List services
@@ -44,7 +45,7 @@ The file is checked whole before anything is sent; every problem names line, fie
         #[command(flatten)]
         read: Read,
     },
-    /// Show one service
+    /// Show one service; with `-o toml`, as a file that applies without a difference
     Show {
         /// Its name
         name: String,
@@ -80,20 +81,6 @@ The file is checked whole before anything is sent; every problem names line, fie
     Template,
 }
 
-/// Options of `services apply`.
-#[derive(Debug, clap::Args)]
-pub struct Apply {
-    /// The declaration (TOML); `-` reads stdin
-    #[arg(short, long, value_name = "FILE")]
-    pub file: PathBuf,
-    /// Say what would change; change nothing
-    #[arg(long)]
-    pub dry_run: bool,
-    /// Apply it only if the last change was at this revision; 0: only if there is no such service
-    #[arg(long, value_name = "N")]
-    pub expect_revision: Option<u64>,
-}
-
 /// Runs one of them.
 pub async fn run(context: &Context, verb: Verb) -> Outcome {
     match verb {
@@ -113,113 +100,6 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             Ok(())
         }
     }
-}
-
-fn expect(revision: Option<u64>) -> Option<v1::Expect> {
-    use v1::expect::Condition;
-    let condition = match revision? {
-        0 => Condition::Absent(true),
-        revision => Condition::Revision(revision),
-    };
-    Some(v1::Expect { condition: Some(condition) })
-}
-
-async fn apply(context: &Context, args: Apply) -> Outcome {
-    let (file, text) = (args.file.display().to_string(), text_of(&args.file)?);
-    match declare::pair::parse(&file, &text)? {
-        Some(pair) => {
-            partitions::declared::apply(context, &pair, expect(args.expect_revision), args.dry_run)
-                .await
-        }
-        None => apply_service(context, args, declare::parse(&file, &text)?).await,
-    }
-}
-
-async fn apply_service(context: &Context, args: Apply, declared: Declaration) -> Outcome {
-    let Declaration { spec, settings } = declared;
-    for warning in spec.warnings() {
-        context.out.note(&format!("warning: {warning}"));
-    }
-    let cluster = Cluster::open(&context.globals)?;
-    if spec.policy.verify.is_some() {
-        crate::level::needs_level(&cluster, "policy.verify", spec.policy.level()).await?;
-    } else if spec.policy.level() >= DETECTION_LEVEL {
-        crate::level::needs_level(&cluster, "detection and check", DETECTION_LEVEL).await?;
-    } else if !spec.policy.tags.is_empty() {
-        crate::level::needs_level(&cluster, "tags", DRILLS_LEVEL).await?;
-    } else if spec.policy.level_to_obey() >= REGIONS_LEVEL {
-        crate::level::needs_level(
-            &cluster,
-            "approvals, read_weights and hold_limit_ms",
-            REGIONS_LEVEL,
-        )
-        .await?;
-    }
-    let request = v1::ApplyServiceRequest {
-        request: cluster.request(),
-        spec: Some(topology::spec_out(&spec)),
-        expect: expect(args.expect_revision),
-        dry_run: args.dry_run,
-        settings: Some(settings_out(&settings)),
-    };
-    let before = present(&cluster, spec.name.as_str()).await;
-    let answer = cluster
-        .ask(&format!("declare service {}", spec.name), |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).apply_service(request).await }
-        })
-        .await?;
-    let changed = answer.changed;
-    let after = answer.service.as_ref().map(json::service);
-    let differences = match (&before, &after) {
-        (Some(before), Some(after)) if changed => diff::services(before, after),
-        _ => Vec::new(),
-    };
-    for difference in differences.iter().filter(|_| !context.out.is_json()) {
-        println!("{}", difference.line());
-    }
-    if !settings.is_empty() && changed && answer.checked_by.is_empty() {
-        context.out.note(
-            "warning: no agent of the service is connected, so PostgreSQL did not check the settings; \
-             `regent explain` shows what it refuses later",
-        );
-    }
-    context.out.value(
-        || {
-            json!({
-                "stamp": json::stamp(&answer.stamp),
-                "dry_run": args.dry_run,
-                "changed": changed,
-                "differences": differences.iter().map(Difference::to_json).collect::<Vec<_>>(),
-                "checked_by": answer.checked_by,
-                "service": answer.service.as_ref().map(json::service),
-            })
-        },
-        || {
-            let revision = answer.service.as_ref().map(|row| row.changed).unwrap_or_default();
-            match (args.dry_run, changed) {
-                (true, true) => format!("{} would change; nothing was changed", spec.name),
-                (true, false) => {
-                    format!("{} is declared so already; nothing would change", spec.name)
-                }
-                (false, true) => format!("{} is declared at revision {revision}", spec.name),
-                (false, false) => {
-                    format!("{} was declared so already (revision {revision})", spec.name)
-                }
-            }
-        },
-    );
-    Ok(())
-}
-
-/// The service as it is declared now, if it is.
-async fn present(cluster: &Cluster, name: &str) -> Option<Value> {
-    let request = v1::GetServiceRequest { name: name.to_owned(), read: None };
-    let answer = cluster.ask("read the present declaration", |channel| {
-        let request = request.clone();
-        async move { TopologyServiceClient::new(channel).get_service(request).await }
-    });
-    answer.await.ok()?.service.as_ref().map(json::service)
 }
 
 async fn list_page(
@@ -301,8 +181,15 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
             async move { TopologyServiceClient::new(channel).get_service(request).await }
         })
         .await?;
+    let unreadable = || format!("the declaration of {name} cannot be read");
     let Some(row) = answer.service else {
-        if let pairs @ [_] = &partitions::find(&cluster, &name, read.to_wire()).await[..] {
+        if let pairs @ [pair] = &partitions::find(&cluster, &name, read.to_wire()).await[..] {
+            if context.out.format == Format::Toml {
+                let spec =
+                    pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(unreadable)?;
+                context.out.verbatim(Value::default, || declare::writer::pair(&spec));
+                return Ok(());
+            }
             partitions::show::pairs(context, pairs);
             return Ok(());
         }
@@ -310,6 +197,15 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
             .because("there is no such service")
             .hint("`regent services list` shows those there are"));
     };
+    if context.out.format == Format::Toml {
+        let spec = spec_in(row.spec.unwrap_or_default()).or_internal(unreadable)?;
+        let settings = settings_in(row.settings.unwrap_or_default()).or_internal(unreadable)?;
+        context
+            .out
+            .verbatim(Value::default, || declare::writer::service(&Declaration { spec, settings }));
+        context.out.note(&format!("{name} is at revision {}", row.changed));
+        return Ok(());
+    }
     let roles = role_change::roles(&cluster, &name, &read).await.unwrap_or_default();
     context.out.value(
         || {

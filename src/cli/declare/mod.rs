@@ -23,5 +23,6 @@ pub mod pair;
 mod reader;
 mod service;
 mod settings;
+pub mod writer;
 
 pub use service::{Declaration, TEMPLATE, parse};

@@ -24,11 +24,12 @@ const MAX_PASSES: usize = 4;
 #[command(after_help = "\
 Examples:
   regent partitions add shop --dsn user=admin --discard
-  regent partitions add shop --dsn user=admin --second-dsn 'user=admin password=other'
+  regent partitions add shop --dsn user=admin --second-dsn user=admin2
 
-It logs in at the primary of each site as a superuser, with the password from PGPASSWORD. It may be
-repeated at any time. It compares the rows of the tables that a migration has changed, and refills
-the sites if they differ. A refill goes on if you interrupt the wait for it.
+It logs in at the primary of each site as a superuser, with the password from PGPASSWORD. For the
+second site, REGENT_SECOND_PASSWORD comes first. The command may be repeated at any time. It compares
+the rows of the tables that a migration has changed, and refills the sites if they differ. A refill
+goes on if you interrupt the wait for it.
 ")]
 pub struct Args {
     /// The pair
@@ -56,7 +57,11 @@ fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login,
         return if site.state == "lost" { Ok(None) } else { Err(CliError::refused(why)) };
     }
     let dsn = args.second_dsn.as_ref().filter(|_| side == Side::Second).unwrap_or(&args.dsn);
-    let login = Login::new(dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+    let second = std::env::var("REGENT_SECOND_PASSWORD").ok().filter(|_| side == Side::Second);
+    let variable = |name: &str| {
+        second.clone().filter(|_| name == "PGPASSWORD").or_else(|| std::env::var(name).ok())
+    };
+    let login = Login::new(dsn, args.dsn_ca.as_deref(), variable);
     let login = login.or_usage(|| "cannot use this connection string".to_owned())?;
     if login.names_hosts() {
         return Err(CliError::usage("the connection string names a host")

@@ -108,7 +108,7 @@ fn script(context: &Context, report: &Report) -> Outcome {
     let statements = script.iter().map(|statement| format!("{statement};\n"));
     context
         .out
-        .value(|| as_json(report), || SCRIPT_HEAD.to_owned() + &statements.collect::<String>());
+        .verbatim(|| as_json(report), || SCRIPT_HEAD.to_owned() + &statements.collect::<String>());
     for it in &report.server {
         context.out.note(&format!("warning: {}; {}", it.problem, it.advice));
     }

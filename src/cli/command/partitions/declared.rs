@@ -12,13 +12,13 @@ use crate::context::Context;
 use crate::error::Outcome;
 use crate::render::json;
 
-/// Declares a pair.
+/// Declares a pair. Returns whether the declaration differs from the stored one.
 pub async fn apply(
     context: &Context,
     spec: &PairSpec,
     expect: Option<v1::Expect>,
     dry_run: bool,
-) -> Outcome {
+) -> Outcome<bool> {
     let (cluster, name) = (open(context).await?, &spec.name);
     let request = v1::ApplyPairRequest {
         request: cluster.request(),
@@ -46,7 +46,7 @@ pub async fn apply(
             "next: `regent partitions add {name}` guards and replicates its tables"
         ));
     }
-    Ok(())
+    Ok(changed)
 }
 
 /// Removes the declaration of a pair.

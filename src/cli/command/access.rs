@@ -1,0 +1,242 @@
+//! `regent bindings` and `regent can`: rights by resource.
+
+use regent_core::authz::Verb as Right;
+use regent_core::state::version::RIGHTS_LEVEL;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::access_service_client::AccessServiceClient;
+use serde_json::{Value, json};
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+use crate::render::json;
+use crate::render::table::Table;
+
+/// The verbs that need each right.
+const VERBS: [(Right, &str); 13] = [
+    (Right::StatusRead, "status"),
+    (Right::MembersWrite, "members bindings"),
+    (Right::ServicesRead, "show routes"),
+    (Right::ServicesWrite, "apply delete release instances"),
+    (Right::OperationsRead, "explain simulate"),
+    (
+        Right::OperationsRun,
+        "switchover failover pause resume abort restart reload reinit verify database",
+    ),
+    (Right::OperationsRun, "drill freeze maintenance evacuate failback"),
+    (Right::ApprovalsAnswer, "approve deny allow"),
+    (Right::ElectionsRead, "observe"),
+    (Right::ElectionsLead, "campaign proclaim"),
+    (Right::ElectionsWrite, "prefer"),
+    (Right::AuditRead, "audit"),
+    (Right::Backup, "backup"),
+];
+
+/// The verbs of `bindings`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Limit an identity to services and elections, or replace its binding
+    #[command(after_help = "\
+Examples:
+  regent bindings set operator/bob --service orders --tag payments
+  regent bindings set 'client/billing-*' --election-prefix billing/
+  regent bindings set 'client/*' --nothing
+
+The identity's own binding counts, or else that of the longest pattern. Without either, the identity
+has the rights of its role everywhere.
+")]
+    Set(Set),
+    /// List the bindings
+    List,
+    /// Remove a binding
+    Remove {
+        /// ROLE/NAME, or the pattern ROLE/PREFIX*
+        identity: String,
+    },
+}
+
+/// Options of `bindings set`.
+#[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("resources").required(true).multiple(true)))]
+pub struct Set {
+    /// ROLE/NAME, or the pattern ROLE/PREFIX*
+    identity: String,
+    /// Services; a * at the end stands for any rest
+    #[arg(long, value_name = "NAME", value_delimiter = ',', group = "resources")]
+    service: Vec<String>,
+    /// Each service with one of these tags
+    #[arg(long, value_delimiter = ',', group = "resources")]
+    tag: Vec<String>,
+    /// Each election whose name begins with one of these; * for all
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',', group = "resources",
+          value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    election_prefix: Vec<String>,
+    /// No service and no election
+    #[arg(long, group = "resources", conflicts_with_all = ["service", "tag", "election_prefix"])]
+    nothing: bool,
+}
+
+/// Options of `can`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent can switchover orders
+  regent can campaign billing/cron --identity client/billing-1
+
+Exit code 0 means yes, and 1 means no. The answer is about rights: a freeze or the state of the
+service can still refuse the command.
+")]
+pub struct Can {
+    /// A verb such as switchover, apply, approve or campaign, or a right such as operations.run
+    verb: String,
+    /// A service, a pair or an election; default: the whole cluster
+    #[arg(default_value = "", hide_default_value = true)]
+    resource: String,
+    /// Ask for this identity instead of your own
+    #[arg(long, value_name = "ROLE/NAME")]
+    identity: Option<String>,
+}
+
+async fn open(context: &Context, what: &str) -> Outcome<Cluster> {
+    let cluster = Cluster::open(&context.globals)?;
+    crate::level::needs_level(&cluster, what, RIGHTS_LEVEL).await?;
+    Ok(cluster)
+}
+
+/// A certificate and the deny list have `spiffe://TRUST_DOMAIN/` before the identity.
+fn short(identity: &str) -> String {
+    let path = identity.strip_prefix("spiffe://").and_then(|it| it.split_once('/'));
+    path.map_or(identity, |(_, rest)| rest).to_owned()
+}
+
+fn as_json(binding: &v1::Binding) -> Value {
+    let v1::Binding { identity, services, tags, election_prefixes } = binding;
+    json!({
+        "identity": identity,
+        "services": services,
+        "tags": tags,
+        "election_prefixes": election_prefixes,
+    })
+}
+
+fn as_table(bindings: &[v1::Binding]) -> Table {
+    let mut table = Table::new(["identity", "services", "tags", "elections"]);
+    for one in bindings {
+        let elections: Vec<_> = one.election_prefixes.iter().map(|it| format!("{it}*")).collect();
+        table.row([
+            one.identity.clone(),
+            one.services.join(","),
+            one.tags.join(","),
+            elections.join(","),
+        ]);
+    }
+    table
+}
+
+/// Runs a verb of `bindings`.
+pub async fn run(context: &Context, verb: Verb) -> Outcome {
+    let cluster = open(context, "bindings").await?;
+    match verb {
+        Verb::Set(args) => set(context, &cluster, args).await,
+        Verb::List => {
+            let answer = cluster.ask("list the bindings", |channel| async move {
+                let client = AccessServiceClient::new(channel);
+                let mut client =
+                    client.max_decoding_message_size(regent_rpc::limits::MAX_ANSWER_BYTES);
+                client.list_bindings(v1::ListBindingsRequest {}).await
+            });
+            let v1::BindingsResponse { stamp, bindings, .. } = answer.await?;
+            let all = || bindings.iter().map(as_json).collect::<Vec<_>>();
+            context.out.table(
+                || json!({ "stamp": json::stamp(&stamp), "bindings": all() }),
+                || as_table(&bindings),
+            );
+            Ok(())
+        }
+        Verb::Remove { identity } => {
+            let identity = short(&identity);
+            let request =
+                v1::RemoveBindingRequest { request: cluster.request(), identity: identity.clone() };
+            let answer = cluster.ask("remove the binding", |channel| {
+                let request = request.clone();
+                async move { AccessServiceClient::new(channel).remove_binding(request).await }
+            });
+            let stamp = answer.await?.stamp;
+            context.out.value(
+                || json!({ "stamp": json::stamp(&stamp), "removed": identity }),
+                || format!("the binding is removed: {identity} has that of a pattern, or no limit"),
+            );
+            Ok(())
+        }
+    }
+}
+
+async fn set(context: &Context, cluster: &Cluster, args: Set) -> Outcome {
+    let prefixes =
+        args.election_prefix.iter().map(|it| it.strip_suffix('*').unwrap_or(it).to_owned());
+    let binding = v1::Binding {
+        identity: short(&args.identity),
+        election_prefixes: prefixes.collect(),
+        services: args.service,
+        tags: args.tag,
+    };
+    let request =
+        v1::SetBindingRequest { request: cluster.request(), binding: Some(binding.clone()) };
+    let answer = cluster.ask("set the binding", |channel| {
+        let request = request.clone();
+        async move { AccessServiceClient::new(channel).set_binding(request).await }
+    });
+    let v1::BindingsResponse { stamp, changed, .. } = answer.await?;
+    context.out.table(
+        || json!({ "stamp": json::stamp(&stamp), "changed": changed, "binding": as_json(&binding) }),
+        || as_table(std::slice::from_ref(&binding)),
+    );
+    Ok(())
+}
+
+fn right_of(verb: &str) -> Outcome<Right> {
+    let named = Right::ALL.into_iter().find(|right| right.as_str() == verb);
+    let needed = VERBS.iter().find(|(_, verbs)| verbs.split(' ').any(|it| it == verb));
+    named.or(needed.map(|(right, _)| *right)).ok_or_else(|| {
+        let verbs = VERBS.map(|(_, verbs)| verbs).join(" ").replace(' ', ", ");
+        CliError::usage(format!("{verb:?} is neither a verb nor a right"))
+            .hint(format!("use one of {verbs}"))
+    })
+}
+
+/// Runs `can`.
+pub async fn can(context: &Context, args: Can) -> Outcome {
+    let right = right_of(&args.verb)?.as_str();
+    if args.verb == "evacuate" && !args.resource.is_empty() {
+        return Err(CliError::usage("an evacuation concerns the whole cluster")
+            .hint("leave out the resource"));
+    }
+    let cluster = open(context, "can").await?;
+    let request = v1::CanRequest {
+        right: right.to_owned(),
+        resource: args.resource.clone(),
+        identity: args.identity.as_deref().map(short).unwrap_or_default(),
+    };
+    let answer = cluster.ask("ask for the right", |channel| {
+        let request = request.clone();
+        async move { AccessServiceClient::new(channel).can(request).await }
+    });
+    let v1::CanResponse { stamp, identity, allowed, why } = answer.await?;
+    context.out.value(
+        || {
+            json!({
+                "stamp": json::stamp(&stamp),
+                "identity": identity,
+                "right": right,
+                "resource": args.resource,
+                "allowed": allowed,
+                "why": why,
+            })
+        },
+        || format!("{}: {why}", if allowed { "yes" } else { "no" }),
+    );
+    let refusal = || {
+        CliError::refused(format!("{identity} may not {} {}", args.verb, args.resource).trim_end())
+    };
+    if allowed { Ok(()) } else { Err(refusal()) }
+}

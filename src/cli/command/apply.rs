@@ -1,0 +1,280 @@
+//! `regent services apply`: declares the services and pairs of a file or a directory.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use regent_core::id::ServiceName;
+use regent_core::spec::PairSpec;
+use regent_core::state::version::{DETECTION_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL};
+use regent_rpc::convert::topology;
+use regent_rpc::convert::upkeep::settings_out;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
+use serde_json::{Value, json};
+
+use super::declaration::text_of;
+use super::partitions;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::declare::{self, Declaration};
+use crate::error::{CliError, Context as _, Kind, Outcome};
+use crate::render::diff::{self, Difference};
+use crate::render::json;
+
+/// Ends the search in directories whose links form a circle.
+const MAX_DEPTH: u32 = 16;
+
+/// Options of `services apply`.
+#[derive(Debug, clap::Args)]
+pub struct Apply {
+    /// The declaration (TOML), or a directory for each *.toml below it; `-` reads stdin
+    #[arg(short, long, value_name = "FILE")]
+    pub file: PathBuf,
+    /// Say what would change; change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// With --dry-run: end with exit code 1 if a declaration would change
+    #[arg(long, requires = "dry_run")]
+    pub exit_code: bool,
+    /// Apply it only if the last change was at this revision; 0: only if there is no such service
+    #[arg(long, value_name = "N")]
+    pub expect_revision: Option<u64>,
+}
+
+enum Declared {
+    Service(Box<Declaration>),
+    Pair(Box<PairSpec>),
+}
+
+impl Declared {
+    fn read(path: &Path) -> Outcome<Self> {
+        let (file, text) = (path.display().to_string(), text_of(path)?);
+        Ok(match declare::pair::parse(&file, &text)? {
+            Some(pair) => Self::Pair(Box::new(pair)),
+            None => Self::Service(Box::new(declare::parse(&file, &text)?)),
+        })
+    }
+
+    fn name(&self) -> &ServiceName {
+        match self {
+            Self::Service(declared) => &declared.spec.name,
+            Self::Pair(pair) => &pair.name,
+        }
+    }
+
+    /// Returns whether the declaration differs from the stored one.
+    async fn apply(self, context: &Context, cluster: &Cluster, args: &Apply) -> Outcome<bool> {
+        match self {
+            Self::Service(declared) => apply_service(context, cluster, args, *declared).await,
+            Self::Pair(pair) => {
+                partitions::declared::apply(
+                    context,
+                    &pair,
+                    expect(args.expect_revision),
+                    args.dry_run,
+                )
+                .await
+            }
+        }
+    }
+}
+
+pub(super) fn expect(revision: Option<u64>) -> Option<v1::Expect> {
+    use v1::expect::Condition;
+    let condition = match revision? {
+        0 => Condition::Absent(true),
+        revision => Condition::Revision(revision),
+    };
+    Some(v1::Expect { condition: Some(condition) })
+}
+
+pub(super) async fn apply(context: &Context, args: Apply) -> Outcome {
+    let changed = match args.file.is_dir() {
+        true => apply_directory(context, &args).await?,
+        false => {
+            let declared = Declared::read(&args.file)?;
+            let (name, cluster) = (declared.name().to_string(), Cluster::open(&context.globals)?);
+            Vec::from_iter(declared.apply(context, &cluster, &args).await?.then_some(name))
+        }
+    };
+    if !args.exit_code || changed.is_empty() {
+        return Ok(());
+    }
+    let error = CliError::refused(format!("the cluster differs from {}", args.file.display()));
+    let error = error.because(format!("these would change: {}", changed.join(", ")));
+    Err(CliError { rule: Some("drift".into()), ..error })
+}
+
+/// The `*.toml` files below `dir`. Names that begin with a dot belong to Git, editors and mounts.
+fn find_files(dir: &Path, depth: u32, found: &mut Vec<PathBuf>) -> Outcome {
+    let failed = || format!("cannot read {}", dir.display());
+    if depth > MAX_DEPTH {
+        return Err(CliError::usage(failed())
+            .because(format!("it is more than {MAX_DEPTH} directories deep")));
+    }
+    for entry in std::fs::read_dir(dir).or_usage(failed)? {
+        let entry = entry.or_usage(failed)?;
+        let path = entry.path();
+        if entry.file_name().as_encoded_bytes().starts_with(b".") {
+            continue;
+        } else if path.is_dir() {
+            find_files(&path, depth + 1, found)?;
+        } else if path.extension().is_some_and(|it| it.eq_ignore_ascii_case("toml")) {
+            found.push(path);
+        }
+    }
+    Ok(())
+}
+
+/// All declarations below `dir`, with the services before the pairs that name them.
+fn read_directory(dir: &Path) -> Outcome<Vec<Declared>> {
+    let mut files = Vec::new();
+    find_files(dir, 0, &mut files)?;
+    files.sort();
+    let (mut all, mut places, mut problems) = (Vec::new(), BTreeMap::new(), Vec::new());
+    for file in &files {
+        match Declared::read(file) {
+            Ok(declared) => {
+                if let Some(first) = places.insert(declared.name().clone(), file.display()) {
+                    problems.push(format!(
+                        "{first} and {} both declare {}",
+                        file.display(),
+                        declared.name()
+                    ));
+                }
+                all.push(declared);
+            }
+            Err(error) => problems.extend([error.what].into_iter().chain(error.causes)),
+        }
+    }
+    problems.extend(files.is_empty().then(|| "it has no *.toml file".to_owned()));
+    if !problems.is_empty() {
+        let error = CliError::usage(format!("nothing of {} was applied", dir.display()));
+        return Err(CliError { causes: problems, ..error });
+    }
+    all.sort_by_key(|declared| matches!(declared, Declared::Pair(_)));
+    Ok(all)
+}
+
+/// A refused declaration does not hold back the others. Returns the names of those that differ.
+async fn apply_directory(context: &Context, args: &Apply) -> Outcome<Vec<String>> {
+    if args.expect_revision.is_some() {
+        return Err(CliError::usage("--expect-revision needs a single file")
+            .because("each service has its own revision"));
+    }
+    let (all, cluster) = (read_directory(&args.file)?, Cluster::open(&context.globals)?);
+    let (count, mut changed, mut refused) = (all.len(), Vec::new(), Vec::new());
+    for declared in all {
+        let name = declared.name().to_string();
+        match declared.apply(context, &cluster, args).await {
+            Ok(differs) => changed.extend(differs.then_some(name)),
+            Err(error) if error.kind == Kind::Unreachable => return Err(error),
+            Err(error) => {
+                context.out.error(&error);
+                refused.push((name, error.kind));
+            }
+        }
+    }
+    let Some((_, kind)) = refused.first() else { return Ok(changed) };
+    let names: Vec<_> = refused.iter().map(|(name, _)| name.as_str()).collect();
+    Err(CliError::new(
+        *kind,
+        format!("{} of {count} declarations were refused: {}", names.len(), names.join(", ")),
+    ))
+}
+
+async fn apply_service(
+    context: &Context,
+    cluster: &Cluster,
+    args: &Apply,
+    declared: Declaration,
+) -> Outcome<bool> {
+    let Declaration { spec, settings } = declared;
+    for warning in spec.warnings() {
+        context.out.note(&format!("warning: {warning}"));
+    }
+    if settings.has_markers() {
+        crate::level::needs_level(cluster, "secrets in settings", RIGHTS_LEVEL).await?;
+    }
+    if spec.policy.verify.is_some() {
+        crate::level::needs_level(cluster, "policy.verify", spec.policy.level()).await?;
+    } else if spec.policy.level() >= DETECTION_LEVEL {
+        crate::level::needs_level(cluster, "detection and check", DETECTION_LEVEL).await?;
+    } else if !spec.policy.tags.is_empty() {
+        crate::level::needs_level(cluster, "tags", DRILLS_LEVEL).await?;
+    } else if spec.policy.level_to_obey() >= REGIONS_LEVEL {
+        crate::level::needs_level(
+            cluster,
+            "approvals, read_weights and hold_limit_ms",
+            REGIONS_LEVEL,
+        )
+        .await?;
+    }
+    let request = v1::ApplyServiceRequest {
+        request: cluster.request(),
+        spec: Some(topology::spec_out(&spec)),
+        expect: expect(args.expect_revision),
+        dry_run: args.dry_run,
+        settings: Some(settings_out(&settings)),
+    };
+    let before = present(cluster, spec.name.as_str()).await;
+    let answer = cluster
+        .ask(&format!("declare service {}", spec.name), |channel| {
+            let request = request.clone();
+            async move { TopologyServiceClient::new(channel).apply_service(request).await }
+        })
+        .await?;
+    let changed = answer.changed;
+    let after = answer.service.as_ref().map(json::service);
+    let differences = match (&before, &after) {
+        (Some(before), Some(after)) if changed => diff::services(before, after),
+        _ => Vec::new(),
+    };
+    let mut lines: Vec<_> = differences.iter().map(Difference::line).collect();
+    if changed && before.is_some() && lines.is_empty() {
+        lines.push("~ a secret, the partitions or the order of the instances".to_owned());
+    }
+    if !settings.is_empty() && changed && answer.checked_by.is_empty() {
+        context.out.note(
+            "warning: no agent of the service is connected, so PostgreSQL did not check the settings; \
+             `regent explain` shows what it refuses later",
+        );
+    }
+    context.out.value(
+        || {
+            json!({
+                "stamp": json::stamp(&answer.stamp),
+                "dry_run": args.dry_run,
+                "changed": changed,
+                "differences": differences.iter().map(Difference::to_json).collect::<Vec<_>>(),
+                "checked_by": answer.checked_by,
+                "service": answer.service.as_ref().map(json::service),
+            })
+        },
+        || {
+            let revision = answer.service.as_ref().map(|row| row.changed).unwrap_or_default();
+            let outcome = match (args.dry_run, changed) {
+                (true, true) => format!("{} would change; nothing was changed", spec.name),
+                (true, false) => {
+                    format!("{} is declared so already; nothing would change", spec.name)
+                }
+                (false, true) => format!("{} is declared at revision {revision}", spec.name),
+                (false, false) => {
+                    format!("{} was declared so already (revision {revision})", spec.name)
+                }
+            };
+            lines.into_iter().chain([outcome]).collect::<Vec<_>>().join("\n")
+        },
+    );
+    Ok(changed)
+}
+
+/// The service as it is declared now, if it is.
+async fn present(cluster: &Cluster, name: &str) -> Option<Value> {
+    let request = v1::GetServiceRequest { name: name.to_owned(), read: None };
+    let answer = cluster.ask("read the present declaration", |channel| {
+        let request = request.clone();
+        async move { TopologyServiceClient::new(channel).get_service(request).await }
+    });
+    answer.await.ok()?.service.as_ref().map(json::service)
+}
