@@ -431,6 +431,10 @@ impl PostgresConfig {
             let fix = "write \"access\", \"privileged\", or a parameter's name, which may end in *";
             return value("postgres.forbid_declared", format!("{entry:?} names no setting"), fix);
         }
+        if self.client_hba.iter().any(|rule| regent_core::spec::has_reference(rule)) {
+            let problem = "only a declaration can name a secret's file".to_owned();
+            return value("postgres.client_hba", problem, "write the secret itself here");
+        }
         if self.port == 0 {
             return value("postgres.port", "0 is no port".into(), "5432 is usual");
         }

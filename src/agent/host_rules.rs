@@ -104,9 +104,10 @@ impl HostRules {
         let rules = declared.access.iter_mut().flatten().enumerate();
         let rules = rules.map(|(at, rule)| (format!("access[{at}]"), Setting::Rule, rule));
         for (field, place, text) in values.chain(rules) {
-            secrets.extend(
-                place.secrets(text).iter().map(|it| it.trim_matches(['"', '\'']).to_owned()),
-            );
+            for secret in place.secrets(text).iter().map(|it| it.trim_matches(['"', '\''])) {
+                // PostgreSQL splits an unquoted secret at a comma, and repeats the part that it refuses.
+                secrets.extend(secret.split([',', '#']).chain([secret]).map(String::from));
+            }
             let read = |name: &str| self.secret(name).inspect(|it| secrets.extend([it.clone()]));
             match place.resolve(text, read) {
                 Ok(whole) => *text = whole,
@@ -150,12 +151,15 @@ mod tests {
         }
         let rules = HostRules { secrets_dir: dir.clone(), forbidden: Vec::new() };
         let with = |name: &str| {
-            rules.prepare(declared(&[("app.token", "inline")], &format!("x=${{secret:{name}}}")))
+            rules.prepare(declared(
+                &[("app.token", "inline,part")],
+                &format!("x=${{secret:{name}}}"),
+            ))
         };
         let all = ["good", "empty", "two", "absent"].map(with);
         std::fs::remove_dir_all(&dir).unwrap();
         assert_eq!(all[0].settings.as_ref().unwrap().access.as_ref().unwrap(), &[r#"x="a ""b""""#]);
-        assert_eq!(all[0].secrets.scrub("a \"b\", inline"), "${hidden}, ${hidden}");
+        assert_eq!(all[0].secrets.scrub("a \"b\", part"), "${hidden}, ${hidden}");
         assert!(all[1..].iter().all(|it| it.settings.is_none() && it.refused.len() == 1));
     }
 }

@@ -155,6 +155,7 @@ fn with_excerpts(cause: &str) -> String {
         let (margin, text) = line
             .split_once(" | ")
             .filter(|(it, _)| it.trim().bytes().all(|c| c.is_ascii_digit()))?;
+        let text: String = text.chars().take(32 * MAX_CHARS).collect();
         let (key, value) = text.split_at(text.find(" = ").map_or(0, |at| at + 3));
         let setting = Setting::Parameter(key.trim_matches([' ', '=', '"', '\'']));
         let shown = format!("{}{}", Setting::Parameter("").hide(key), setting.hide(value));

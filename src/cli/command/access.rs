@@ -214,6 +214,7 @@ pub async fn can(context: &Context, args: Can) -> Outcome {
     let cluster = open(context, "can").await?;
     let request = v1::CanRequest {
         right: right.to_owned(),
+        deletes: args.verb == "delete",
         resource: args.resource.clone(),
         identity: args.identity.as_deref().map(short).unwrap_or_default(),
     };

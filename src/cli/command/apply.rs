@@ -234,7 +234,9 @@ async fn apply_service(
     if changed && before.is_some() && lines.is_empty() {
         lines.push("~ a secret, the partitions or the order of the instances".to_owned());
     }
-    if !settings.is_empty() && changed && answer.checked_by.is_empty() {
+    let has_new_settings =
+        before.is_none() || differences.iter().any(|it| it.field.starts_with("postgresql"));
+    if !settings.is_empty() && has_new_settings && answer.checked_by.is_empty() {
         context.out.note(
             "warning: no agent of the service is connected, so PostgreSQL did not check the settings; \
              `regent explain` shows what it refuses later",

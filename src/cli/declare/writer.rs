@@ -143,7 +143,7 @@ mod tests {
 
     const PAIR: &str = "name = 'shop'\ntopology = 'active-active'\nsites = ['eu', 'us']\n\
       database = 'd'\ndescription = '\"'\nshared = ['a.b']\nlocal = ['c']\nrouters_ms = 5\n\
-      partitions = [{ name = 'p', value = 1, home = 'eu' }, { name = 'q', value = 2, home = 'us' }]\n";
+      partitions = [{ name = 'p', value = 0, home = 'eu' }, { name = 'q', value = 2, home = 'us' }]\n";
 
     /// The template with its optional tables.
     fn whole_template() -> String {

@@ -11,7 +11,7 @@ use super::{InstanceSpec, Policy, ServiceSpec, Settings};
 const PRIVILEGED_ENDINGS: [&str; 8] =
     ["_command", "_library", "_libraries", "_path", "_file", "_filename", "_dir", "_directory"];
 /// These decide who logs in, what a role may do, or whether a commit is durable.
-const PRIVILEGED_BEGINNINGS: [&str; 17] = [
+const PRIVILEGED_BEGINNINGS: [&str; 19] = [
     "allow_",
     "archive_mode",
     "data_sync_retry",
@@ -24,6 +24,8 @@ const PRIVILEGED_BEGINNINGS: [&str; 17] = [
     "lo_compat_privileges",
     "log_file_mode",
     "oauth_",
+    "password_encryption",
+    "scram_iterations",
     "session_",
     "ssl_",
     "unix_socket_",

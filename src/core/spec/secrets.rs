@@ -79,25 +79,25 @@ impl Setting<'_> {
         at
     }
 
-    /// The secret that follows `word`, which ends at `end`.
-    fn after(self, text: &str, word: &str, end: usize, open: Option<u8>) -> Option<Range<usize>> {
-        let rest = &text[end..];
-        if let Some(url) = rest.strip_prefix("://") {
-            let authority = url.split(|c: char| "/\"'".contains(c) || c.is_whitespace()).next()?;
-            let (user, password) = authority.rsplit_once('@')?.0.split_once(':')?;
-            let start = end + "://".len() + user.len() + 1;
-            return Some(start..start + password.len());
-        }
-        let is_option = word.starts_with("--") && names_secret(word);
-        let follows = rest.starts_with('=') && names_secret(word)
-            || rest.starts_with(' ') && (is_option || word == "Bearer");
-        let start = Some(end + 1).filter(|_| follows && !rest[1..].starts_with("$("))?;
-        Some(start..self.value_end(text.as_bytes(), start, open))
+    /// Where the value of a secret's key begins in `rest`, which follows the key.
+    fn value_start(self, key: &str, rest: &str) -> Option<usize> {
+        let is_word_before = key == "Bearer" || key.starts_with("--") && names_secret(key);
+        let value = match self {
+            _ if is_word_before && rest.starts_with(' ') => rest.trim_start_matches(' '),
+            _ if !names_secret(key) => return None,
+            Self::Rule => rest.strip_prefix('=')?,
+            // libpq allows blanks around `=`. JSON and headers have a colon.
+            Self::Parameter(_) => {
+                let rest = rest.strip_prefix(['"', '\'']).unwrap_or(rest).trim_start_matches(' ');
+                rest.strip_prefix(['=', ':'])?.trim_start_matches(' ')
+            }
+        };
+        (!value.starts_with("$(")).then_some(rest.len() - value.len())
     }
 
-    /// The places of the inline secrets, from left to right.
-    fn spans(self, text: &str) -> Vec<Range<usize>> {
-        let is_inline = |span: &Range<usize>| {
+    /// The inline secrets from left to right: the key before each, and its place.
+    fn spans(self, text: &str) -> Vec<(&str, Range<usize>)> {
+        let is_inline = |(_, span): &(&str, Range<usize>)| {
             let bare = text[span.clone()].trim_matches(['"', '\'']);
             let name = bare.strip_prefix(REFERENCE).and_then(|it| it.strip_suffix('}'));
             !bare.is_empty() && !name.is_some_and(is_secret_name)
@@ -105,7 +105,7 @@ impl Setting<'_> {
         if let Self::Parameter(name) = self
             && name.rsplit_once('.').is_some_and(|(_, own)| names_secret(own) || own == "salt")
         {
-            return Some(0..text.len()).into_iter().filter(is_inline).collect();
+            return Some(("", 0..text.len())).into_iter().filter(is_inline).collect();
         }
         let (bytes, mut found) = (text.as_bytes(), Vec::new());
         let (mut at, mut open) = (0, None);
@@ -115,22 +115,33 @@ impl Setting<'_> {
                 (at, open) = (at + 1, self.toggle(open, byte));
                 continue;
             }
-            let span = self.after(text, &text[at..end], end, open);
-            at = span.as_ref().map_or(end, |span| span.end);
-            found.extend(span.filter(is_inline));
+            let (key, rest) = (&text[at..end], &text[end..]);
+            let secret = if let Some(url) = rest.strip_prefix("://") {
+                let begun = end + "://".len();
+                url_password(url)
+                    .map(|it| (&text[at..begun + it.start], begun + it.start..begun + it.end))
+            } else {
+                let is_reference = text[..at].ends_with("${");
+                self.value_start(key, rest).filter(|_| !is_reference).map(|gap| {
+                    open = rest[..gap].bytes().fold(open, |open, byte| self.toggle(open, byte));
+                    (key, end + gap..self.value_end(bytes, end + gap, open))
+                })
+            };
+            at = secret.as_ref().map_or(end, |(_, span)| span.end);
+            found.extend(secret.filter(is_inline));
         }
         found
     }
 
     /// The inline secrets of `text`, with their quotes.
     pub fn secrets(self, text: &str) -> Vec<&str> {
-        self.spans(text).into_iter().map(|span| &text[span]).collect()
+        self.spans(text).into_iter().map(|(_, span)| &text[span]).collect()
     }
 
     /// `text` with a placeholder for each inline secret.
     pub fn hide(self, text: &str) -> String {
         let (mut shown, mut from) = (String::new(), 0);
-        for span in self.spans(text) {
+        for (_, span) in self.spans(text) {
             shown.extend([&text[from..span.start], HIDDEN]);
             from = span.end;
         }
@@ -161,13 +172,35 @@ impl Setting<'_> {
         Ok(whole + &text[from..])
     }
 
-    /// `text` with `secrets` for its placeholders. A secret goes only where the next reader hides it again.
-    fn fill(self, text: &str, secrets: &[&str]) -> Option<String> {
-        let parts: Vec<_> = text.split(HIDDEN).collect();
-        let both = parts.iter().zip(secrets.iter().chain(&[""]));
-        let whole: String = both.flat_map(|(part, secret)| [*part, *secret]).collect();
-        (parts.len() == secrets.len() + 1 && self.hide(&whole) == text).then_some(whole)
+    /// `text` with the one secret that each placeholder's key has in the `stored` texts. A secret goes only
+    /// where the next reader hides it again.
+    fn fill(self, text: &str, stored: &[String]) -> Option<String> {
+        let keyed = stored
+            .iter()
+            .flat_map(|it| self.spans(it).into_iter().map(|(key, span)| (key, &it[span])));
+        let known: BTreeSet<_> = keyed.collect();
+        let (mut whole, mut from) = (String::new(), 0);
+        for (key, span) in
+            self.spans(text).into_iter().filter(|(_, span)| &text[span.clone()] == HIDDEN)
+        {
+            let mut secrets = known.iter().filter(|(of, _)| *of == key);
+            let (_, secret) = secrets.next().filter(|_| secrets.next().is_none())?;
+            whole.extend([&text[from..span.start], secret]);
+            from = span.end;
+        }
+        whole += &text[from..];
+        (!whole.contains(HIDDEN) && self.hide(&whole) == self.hide(text)).then_some(whole)
     }
+}
+
+/// The place of the password in a URL without its scheme. People paste keys of S3 with a slash into it.
+fn url_password(url: &str) -> Option<Range<usize>> {
+    let url = url.split(|c: char| "\"'".contains(c) || c.is_whitespace()).next()?;
+    let authority = url.split('/').next()?;
+    let (user, rest) = authority.split_once(':').filter(|(user, _)| !user.starts_with('['))?;
+    let is_port = rest.bytes().all(|byte| byte.is_ascii_digit());
+    let end = authority.rfind('@').or_else(|| url.find('@').filter(|_| !is_port))?;
+    (end > user.len()).then(|| user.len() + 1..end)
 }
 
 /// The name is that of a file in one directory, so it has no slash and no leading dot.
@@ -261,7 +294,7 @@ fn restore_values(
         let setting = Setting::Parameter(name);
         let whole = stored.and_then(|all| all.get(name)).and_then(|was| {
             let is_same = setting.hide(was) == *value;
-            is_same.then(|| was.clone()).or_else(|| setting.fill(value, &setting.secrets(was)))
+            is_same.then(|| was.clone()).or_else(|| setting.fill(value, std::slice::from_ref(was)))
         });
         match whole {
             Some(whole) => *value = whole,
@@ -271,15 +304,15 @@ fn restore_values(
     unknown
 }
 
-/// An unchanged rule keeps its own secret. A changed rule gets the stored one only if there is no second.
+/// An unchanged rule keeps its own secret. A changed rule gets one only if its key has no second.
 fn restore_rules(rules: &mut [String], stored: &[String]) -> Vec<String> {
     let mut unused: Vec<_> = stored.iter().map(|rule| (Setting::Rule.hide(rule), rule)).collect();
-    let secrets: BTreeSet<_> = stored.iter().flat_map(|rule| Setting::Rule.secrets(rule)).collect();
-    let only = Vec::from_iter(secrets.iter().copied().filter(|_| secrets.len() == 1));
     let mut unknown = Vec::new();
     for (at, rule) in rules.iter_mut().enumerate().filter(|(_, rule)| rule.contains(HIDDEN)) {
         let same = unused.iter().position(|(shown, _)| shown == rule);
-        match same.map(|it| unused.remove(it).1.clone()).or_else(|| Setting::Rule.fill(rule, &only))
+        match same
+            .map(|it| unused.remove(it).1.clone())
+            .or_else(|| Setting::Rule.fill(rule, stored))
         {
             Some(whole) => *rule = whole,
             None => unknown.push(format!("postgresql.access[{at}]")),

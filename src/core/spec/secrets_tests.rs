@@ -38,6 +38,13 @@ fn a_secret_is_hidden_in_each_usual_form_and_other_text_stays() {
             "curl -H 'Auth: Bearer ?' https://u:?@h/%f",
         ),
         (COMMAND, "TOKEN=$(cat t) up https://h:443/a@b", "TOKEN=$(cat t) up https://h:443/a@b"),
+        (
+            COMMAND,
+            "psql 'host=h password = a' s3://key:a/b@h/c",
+            "psql 'host=h password = ?' s3://key:?@h/c",
+        ),
+        (COMMAND, r#"{"password": "a b" } X-Token: c"#, r#"{"password": ? } X-Token: ?"#),
+        (COMMAND, "up ${secret:key} --token ${secret:t}", "up ${secret:key} --token ${secret:t}"),
         (Setting::Parameter("pgrst.jwt_secret"), "a b", "?"),
         (Setting::Parameter("password_encryption"), "md5", "md5"),
     ] {
@@ -61,6 +68,18 @@ fn a_placeholder_keeps_its_own_secret_and_is_refused_where_that_is_unknown_or_wo
 }
 
 #[test]
+fn a_secret_follows_its_key_through_an_edit() {
+    let command = |text: &str| {
+        let parameters = [("archive_command".to_owned(), text.replace('?', HIDDEN))].into();
+        Settings { parameters, ..Settings::default() }
+    };
+    let stored = command("up --token t --password p");
+    let edited = command("up --password ? --secret s --token ?");
+    assert_eq!(restored(&stored, edited), Some(command("up --password p --secret s --token t")));
+    assert_eq!(restored(&stored, command("up --secret ? --token ?")), None);
+}
+
+#[test]
 fn a_reference_names_a_file_of_one_directory_and_is_quoted_in_a_rule() {
     let read = |name: &str| Ok::<_, ()>(format!("{name} \"#"));
     let resolved = Setting::Rule.resolve(r#"a=${secret:x} "b=${secret:y}""#, read);
@@ -78,6 +97,7 @@ fn fuzzed_settings_are_restored_from_their_hidden_form() {
     let samples = [
         r#"host all all all ldap "ldapbindpasswd=a ""b" radiussecrets="${secret:x},b" # c"#,
         "TOKEN='a b';curl --password x -H \"Bearer ${hidden}\" https://u:p@h/%f",
+        "{\"token\" : 'a'} password = b s3://k:a/b@h:1/ü",
     ];
     fuzz::texts(&samples, |text| {
         let mut stored = rules(&[text, samples[0]]);

@@ -159,7 +159,15 @@ impl State {
         let (reach, has) = (self.reach(by), reason!(role_has_right, role, right));
         let Some(resource) = Resource::of(verb, name) else { return Ok(has) };
         if !reach.covers(resource) {
-            return Err(reach.why_not(resource.reason()));
+            let is_new = ServiceName::parse(name).is_ok()
+                && !self.services().contains_key(name)
+                && reach.sites_of(name).is_none();
+            return match reach.bound.map(|(_, it)| &it.tags).filter(|tags| !tags.is_empty()) {
+                Some(tags) if is_new && verb == Verb::ServicesWrite => {
+                    Ok(reason!(new_with_tag, name, tags))
+                }
+                _ => Err(reach.why_not(resource.reason())),
+            };
         }
         let rules = self.services().get(name).map(|row| &row.spec.policy.approvals);
         if verb == Verb::ApprovalsAnswer && rules.is_some_and(|it| !it.admits(&by.name)) {
@@ -173,6 +181,19 @@ impl State {
         let parts =
             [has, bound].into_iter().chain(is_guarded.then_some(reason!(some_changes_guarded)));
         Ok(reason!(may_because, parts = parts.collect::<Vec<_>>()))
+    }
+
+    /// Why `by` may delete the service `name`.
+    ///
+    /// # Errors
+    /// Why it may not.
+    pub fn can_delete(&self, by: &Principal, name: &str) -> Result<Reason, Reason> {
+        let why = self.can(by, Verb::ServicesWrite, name)?;
+        let checked = self.reach(by).check(Resource::Service(name)).and_then(|()| {
+            let row = self.services().get(name);
+            row.map_or(Ok(()), |row| super::service::may_delete(by, self.level(), &row.spec))
+        });
+        checked.map(|()| why).map_err(|refusal| refusal.reason())
     }
 }
 
@@ -340,22 +361,14 @@ fn check_binding(binding: &Binding) -> Result<(), Rejection> {
         (1..=MAX_NAME_BYTES).contains(&it.len())
             && !it.contains(|c: char| c == '*' || c.is_control())
     };
-    let lists: [(_, _, &dyn Fn(&str) -> bool); 3] = [
-        ("services", services, &is_service),
-        ("tags", tags, &is_tag),
-        ("elections", elections, &is_prefix),
-    ];
-    for (field, entries, is_good) in lists {
-        if let Some(entry) = entries.iter().find(|it| !is_good(it)) {
-            check_text(field, entry, MAX_NAME_BYTES)?;
-            return Err(invalid(
-                field,
-                reason!(matches_no_name, entry),
-                reason!(fix_binding_entry),
-            ));
-        }
-    }
-    Ok(())
+    let check = |field, entries: &[String], is_good: fn(&str) -> bool| {
+        let Some(entry) = entries.iter().find(|it| !is_good(it)) else { return Ok(()) };
+        check_text(field, entry, MAX_NAME_BYTES)?;
+        Err(invalid(field, reason!(matches_no_name, entry), reason!(fix_binding_entry)))
+    };
+    check("services", services, is_service)?;
+    check("tags", tags, is_tag)?;
+    check("elections", elections, is_prefix)
 }
 
 pub(super) fn bind(

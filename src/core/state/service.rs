@@ -15,6 +15,7 @@ use super::partition::Partition;
 use super::tables::Tables;
 use super::version::RIGHTS_LEVEL;
 use super::{allowance, cutover, declare, pair, role, upkeep};
+use crate::authz::Principal;
 use crate::command::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
@@ -86,6 +87,18 @@ pub(super) fn open_in(rows: &Tables, name: &ServiceName) -> Result<Arc<Service>,
     }
 }
 
+/// A deleted service could be declared again, with any policy and any regions.
+pub(super) fn may_delete(by: &Principal, level: u32, spec: &ServiceSpec) -> Result<(), Rejection> {
+    allowance::may_delete(spec)?;
+    match declare::check_regions(by, &spec.policy.placement, &Placement::default()) {
+        Err(Rejection::Invalid { field, .. }) if level >= RIGHTS_LEVEL => {
+            let problem = reason!(delete_lifts_regions, service = spec.name);
+            Err(Rejection::Invalid { field, problem, fix: reason!(fix_admin_deletes) })
+        }
+        _ => Ok(()),
+    }
+}
+
 pub(super) fn delete(
     draft: &mut Draft<'_>,
     name: &ServiceName,
@@ -97,18 +110,7 @@ pub(super) fn delete(
         let by = reason!(owns_partition, owner, partition);
         return Err(Rejection::InUse { what: "service".to_owned(), name: name.to_string(), by });
     }
-    allowance::may_delete(&row.spec)?;
-    if draft.level() >= RIGHTS_LEVEL {
-        // The service could be declared again with any regions.
-        let limits = &row.spec.policy.placement;
-        if let Err(Rejection::Invalid { field, .. }) =
-            declare::check_regions(draft.by, limits, &Placement::default())
-        {
-            let (problem, fix) =
-                (reason!(delete_lifts_regions, service = name), reason!(fix_admin_deletes));
-            return Err(Rejection::Invalid { field, problem, fix });
-        }
-    }
+    may_delete(draft.by, draft.level(), &row.spec)?;
     // The fence of a site that never returns stays open for good.
     if !pair::forget_site(draft, name)? {
         role::life::may_delete(draft, name)?;

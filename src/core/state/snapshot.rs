@@ -83,6 +83,10 @@ impl State {
         if left_count > 0 {
             return Err(SnapshotError::Body(format!("{left_count} bytes are left over")));
         }
+        // The level in the header is only a copy of this one.
+        if state.level() > FEATURE_LEVEL {
+            return Err(SnapshotError::TooNew { version, level: state.level() });
+        }
         state.tables.rebuild();
         state.lanes.rebuild();
         if version != SNAPSHOT_VERSION {

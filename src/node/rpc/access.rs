@@ -87,7 +87,7 @@ impl AccessService for AccessHandler {
 
     async fn can(&self, request: Request<v1::CanRequest>) -> Answer<v1::CanResponse> {
         let caller = self.0.admit(&request, Verb::StatusRead, "rights")?;
-        let v1::CanRequest { right, resource, identity } = request.into_inner();
+        let v1::CanRequest { right, resource, identity, deletes } = request.into_inner();
         let verb = Verb::ALL.into_iter().find(|verb| verb.as_str() == right).ok_or_else(|| {
             Invalid::new(
                 "right",
@@ -111,7 +111,11 @@ impl AccessService for AccessHandler {
         let resource = text("resource", &resource)?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
-        let answer = state.can(&by, verb, &resource);
+        let answer = if deletes {
+            state.can_delete(&by, &resource)
+        } else {
+            state.can(&by, verb, &resource)
+        };
         let (Ok(why) | Err(why)) = &answer;
         Ok(Response::new(v1::CanResponse {
             stamp: Some(self.0.stamp(&state, 0)),

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use regent_core::authz::{Principal, Role, Verb};
 use regent_core::id::ServiceName;
+use regent_core::route::table::Routes;
 use regent_core::state::bindings::Resource;
 use regent_xds::client::Client;
 use regent_xds::serve::{Routed, Source};
 use regent_xds::session::Note;
+use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Extensions, Request, Status};
 
@@ -27,6 +29,8 @@ pub struct AdsCaller {
     principal: Principal,
     is_router: bool,
     following: Mutex<BTreeMap<ServiceName, Following>>,
+    /// The routes of each service outside the caller's binding: there are none.
+    absent: watch::Sender<Option<Arc<Routes>>>,
 }
 
 impl Source for AdsSource {
@@ -37,16 +41,16 @@ impl Source for AdsSource {
         let caller = self.0.admit_role(&request, Verb::ServicesRead, "routes")?;
         self.0.must_know_routes()?;
         let is_router = caller.principal.role == Role::Router;
-        let following = Mutex::default();
-        Ok(AdsCaller { principal: caller.principal, is_router, following })
+        let (following, absent) = (Mutex::default(), watch::Sender::new(None));
+        Ok(AdsCaller { principal: caller.principal, is_router, following, absent })
     }
 
     fn follow(&self, caller: &AdsCaller, service: &ServiceName) -> Result<Routed, Status> {
-        self.0.within_binding(
-            &caller.principal,
-            Verb::ServicesRead,
-            Resource::Service(service.as_str()),
-        )?;
+        let resource = Resource::Service(service.as_str());
+        // An error would end the stream, and with it the routes of the caller's own services.
+        if self.0.within_binding(&caller.principal, Verb::ServicesRead, resource).is_err() {
+            return Ok(caller.absent.subscribe());
+        }
         let routed = {
             let state = self.0.state.read();
             self.0.routes.follow(&state, service)?

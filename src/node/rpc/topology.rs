@@ -135,7 +135,6 @@ impl TopologyHandler {
     ) -> Result<Option<Settings>, Status> {
         let Some(settings) = settings.map(settings_in).transpose()? else { return Ok(None) };
         let settings = self.0.with_secrets(spec, settings, until).await?;
-        refuse(settings.validate(spec), "")?;
         let stored = self.0.state.read().upkeep().get(&spec.name).cloned();
         refuse(settings.new_bypasses(stored.as_ref().map(|row| &row.settings), spec), "")?;
         let needed = if settings.is_empty() { 0 } else { UPKEEP_LEVEL };
@@ -149,13 +148,15 @@ impl TopologyHandler {
 }
 
 impl NodeContext {
-    /// The settings of a request, with the stored secrets in place of its placeholders.
+    /// The valid settings of a request, with the stored secrets in place of its placeholders.
     pub(super) async fn with_secrets(
         &self,
         spec: &ServiceSpec,
         mut settings: Settings,
         until: Instant,
     ) -> Result<Settings, Status> {
+        // This bounds the length of each text that is searched for secrets.
+        refuse(settings.validate(spec), "")?;
         if !settings.has_markers() {
             return Ok(settings);
         }

@@ -7602,7 +7602,7 @@ pub mod operation_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// An approver allows a guarded change of a service that approvers guard. `ApplyService` follows.
+        /// An approver allows a change of a service that approvers guard. `ApplyService` follows.
         pub async fn allow_policy(
             &mut self,
             request: impl tonic::IntoRequest<super::AllowPolicyRequest>,
@@ -7791,7 +7791,7 @@ pub mod operation_service_server {
             tonic::Response<super::AnswerApprovalResponse>,
             tonic::Status,
         >;
-        /// An approver allows a guarded change of a service that approvers guard. `ApplyService` follows.
+        /// An approver allows a change of a service that approvers guard. `ApplyService` follows.
         async fn allow_policy(
             &self,
             request: tonic::Request<super::AllowPolicyRequest>,
@@ -13544,6 +13544,9 @@ pub struct CanRequest {
     /// `ROLE/NAME`. Empty: the caller. Another identity needs the right to read the members.
     #[prost(string, tag = "3")]
     pub identity: ::prost::alloc::string::String,
+    /// True: ask for the deletion of the service, which has further rules. `right` does not count then.
+    #[prost(bool, tag = "4")]
+    pub deletes: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CanResponse {

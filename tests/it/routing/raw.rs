@@ -109,6 +109,21 @@ fn usage(stage: &Stage) -> Usage {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_service_outside_a_routers_binding_is_absent_and_its_own_routes_go_on() {
+    let addresses = addresses();
+    let stage = Stage::up("raw-bound", 1, &addresses).await;
+    let mut other = spec(&addresses);
+    other.name = "stock".parse().unwrap();
+    stage.declare(&other).await;
+    stage.cluster.json(&["bindings", "set", "router/*", "--service", "shop/*"]);
+    let mut raw = Raw::open(&stage.cluster.client("router")).await.unwrap();
+    raw.ask(EDS, &["shop/orders.write", "stock.write"]).await;
+    raw.is_told(EDS, 1, &["stock.write"]).await;
+    stage.ask_for("b").await;
+    raw.is_sent_to(2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_of_xds_over_a_real_port_keeps_the_rules_of_the_protocol() {
     let addresses = addresses();
     let stage = Stage::up("raw", 1, &addresses).await;

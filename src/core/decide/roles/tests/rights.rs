@@ -14,7 +14,8 @@ use crate::spec::{Approvals, Check, InstanceSettings, Mode, ServiceSpec, Setting
 use crate::state::State;
 use crate::state::bindings::{Binding, NOT_BOUND, Resource};
 use crate::state::cutover::CutoverChange;
-use crate::state::version::RIGHTS_LEVEL;
+use crate::state::snapshot::SnapshotError;
+use crate::state::version::{FEATURE_LEVEL, RIGHTS_LEVEL};
 use crate::state::windows::{Selector, WindowKind, WindowSpec};
 use crate::time::WallMs;
 
@@ -177,6 +178,7 @@ fn only_an_admin_deletes_a_service_with_a_list_of_regions() {
     assert_eq!(field(&bench.declare(limited, Expect::Any)), "");
     let delete =
         Command::Service("eu".parse().unwrap(), ServiceCommand::Delete { expect: Expect::Any });
+    assert!(bench.state.can_delete(&bob(), "eu").is_err());
     assert_eq!(field(&bench.apply_as(&bob(), delete.clone())), "policy.data_regions");
     assert_eq!(field(&bench.apply_as(&Principal::new(Role::Admin, "root"), delete)), "");
 }
@@ -213,6 +215,8 @@ fn a_bound_operator_neither_touches_nor_takes_over_the_service_of_another_team()
         (spec, settings)
     };
     assert_eq!(field(&bench.declare(blue(service().as_str()), Expect::Any)), NOT_BOUND);
+    let can_apply = |name| bench.state.can(&bob(), Verb::ServicesWrite, name).is_ok();
+    assert_eq!(["own", "s"].map(can_apply), [true, false]);
     assert_eq!(field(&bench.declare(blue("own"), Expect::Any)), "");
     let untagged = edited(spec(Mode::Quorum), |it, _| it.name = "own".parse().unwrap());
     assert_eq!(field(&bench.declare(untagged, Expect::Any)), NOT_BOUND);
@@ -262,6 +266,17 @@ fn formats_of_bindings_and_allowances_are_read_and_written_as_each_release_did()
     Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-rights", &State::encode_snapshot, &decode)
         .without(&["index", "by_owner", "mixer"])
         .check_cases(vec![("rights", with_rights())]);
+}
+
+#[test]
+fn a_backup_whose_header_understates_its_feature_level_is_refused() {
+    let mut bench = Bench::established_at(spec(Mode::Quorum), RIGHTS_LEVEL);
+    bench.apply(Command::Cluster(ClusterCommand::RaiseFeatureLevel { to: FEATURE_LEVEL + 1 }));
+    let mut bytes = bench.state.encode_snapshot();
+    bytes.truncate(bytes.len() - 16);
+    bytes[10..14].copy_from_slice(&FEATURE_LEVEL.to_le_bytes());
+    bytes.extend(xxhash_rust::xxh3::xxh3_128(&bytes).to_le_bytes());
+    assert!(matches!(State::decode_snapshot(&bytes), Err(SnapshotError::TooNew { .. })));
 }
 
 /// A backup is a snapshot. Each input gets a right length and checksum, or none would reach the decoders.
