@@ -93,6 +93,8 @@ async fn assemble(
     let postgres = Postgres::new(engine_options(&config))?;
     postgres.programs().untested().inspect(|warning| tracing::warn!("{warning}"));
     if let Some(running) = postgres.running().await?.filter(|_| !guard.is_running()) {
+        // The idle fencer would prevent the adoption that the error asks for.
+        let _ = guard.quit().await;
         return Err(StartError::Foreign { pid: running.pid });
     }
     let site = postgres.site();

@@ -42,6 +42,8 @@ pub async fn back_up(
         let all = postgres.backups().await?.into_iter();
         Ok::<_, ChangeError>(all.filter(|(_, leads)| *leads).map(|(backup, _)| backup).next_back())
     };
+    // A backup that runs now may be the recent one.
+    drop(postgres.backup_turn().await?);
     // An archive that is not prepared yet cannot be listed.
     let before = newest().await.ok().flatten();
     if let Some(recent) = before.as_ref().filter(|it| unless_after.is_some_and(|at| it.ended > at))

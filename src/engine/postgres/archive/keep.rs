@@ -249,15 +249,28 @@ impl Postgres {
     }
 
     /// Waits until no other process of this host takes a backup. The agent's own and that of a timer can
-    /// meet, and pgBackRest fails the second one.
-    async fn backup_turn(&self) -> Result<File, DiskError> {
+    /// meet, and pgBackRest fails the second one. The turn lasts until the file is dropped.
+    ///
+    /// # Errors
+    /// When the lock cannot be taken.
+    pub async fn backup_turn(&self) -> Result<File, DiskError> {
         let path = self.status_dir();
         let failed = |source| DiskError::Io { what: "lock", path: path.clone(), source };
         let dir = File::open(&path).map_err(failed)?;
+        let mut waited_s = 0_u64;
         loop {
             match dir.try_lock() {
                 Ok(()) => return Ok(dir),
-                Err(TryLockError::WouldBlock) => tokio::time::sleep(Duration::from_secs(1)).await,
+                Err(TryLockError::WouldBlock) => {
+                    if waited_s.is_multiple_of(600) {
+                        tracing::warn!(
+                            waited_s,
+                            "another backup runs on this host; waiting for it"
+                        );
+                    }
+                    tokio::time::sleep(Duration::from_secs(1)).await;
+                    waited_s += 1;
+                }
                 Err(TryLockError::Error(error)) => return Err(failed(error)),
             }
         }

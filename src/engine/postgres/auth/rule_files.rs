@@ -1,5 +1,6 @@
 //! Reads a `pg_hba.conf` or `pg_ident.conf` that Regent did not write, as PostgreSQL reads it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::error::DiskError;
@@ -73,10 +74,53 @@ fn read_in(
             Some(files) => {
                 files?.iter().try_for_each(|it| read_in(it, version, (depth + 1, left), all))?
             }
-            None => all.push(rule),
+            None => all.push(anchored(rule, durable::parent(file))),
         }
     }
     Ok(())
+}
+
+/// The rule with the whole path of each `@file`. PostgreSQL looks for it in `dir`, beside the rule's file.
+pub(crate) fn anchored(rule: Rule, dir: &Path) -> Rule {
+    let item = |item: &str| match item.strip_prefix('@').filter(|name| !name.is_empty()) {
+        Some(name) => {
+            let path = dir.join(name.trim_matches('"'));
+            format!("@\"{}\"", path.canonicalize().unwrap_or(path).display())
+        }
+        None => item.to_owned(),
+    };
+    let field = |field: String| match field.starts_with('"') || field.contains('=') {
+        true => field,
+        false => field.split(',').map(item).collect::<Vec<_>>().join(","),
+    };
+    rule.into_iter().map(field).collect()
+}
+
+/// The method of a rule with its options, which follow the address and perhaps a mask.
+fn method(rule: &Rule) -> &[String] {
+    let is_local = rule.first().is_some_and(|kind| kind == "local");
+    let has_mask = rule.get(4).is_some_and(|it| it.parse::<std::net::IpAddr>().is_ok());
+    rule.get(if is_local { 3 } else { 4 + usize::from(has_mask) }..).unwrap_or_default()
+}
+
+/// Each rule of `old` that `new` keeps, with the first rule that only `new` puts before it. The first
+/// match decides, so such a pair can change a login, unless both rules have the same method or never meet.
+pub(crate) fn overtaken<'r>(old: &[Rule], new: &'r [Rule]) -> Vec<(&'r Rule, &'r Rule)> {
+    let mut places = BTreeMap::new();
+    for (at, rule) in old.iter().enumerate().rev() {
+        places.insert(rule, at);
+    }
+    let is_local = |rule: &Rule| rule.first().is_some_and(|kind| kind == "local");
+    let pair = |(at, kept): (usize, &'r Rule)| {
+        let was = places.get(kept)?;
+        let overtakes = |it: &&Rule| {
+            places.get(it).is_none_or(|other| other > was)
+                && is_local(it) == is_local(kept)
+                && method(it) != method(kept)
+        };
+        Some((kept, new[..at].iter().find(overtakes)?))
+    };
+    new.iter().enumerate().filter_map(pair).collect()
 }
 
 /// The files that a directive in `file` names. `None`: the rule is no directive.
@@ -150,6 +194,26 @@ mod tests {
         assert_eq!(lines(&new.unwrap().unwrap(), 16), ["a|a|a", "b|b|b", "c|c|c", "d|d|d"]);
         assert!(old.unwrap().unwrap().contains("include_dir"));
         assert!(circle.is_err());
+    }
+
+    #[test]
+    fn a_rule_that_a_later_or_a_new_one_overtakes_is_found() {
+        let (reject, allow) =
+            ("host all eve all reject\n", "host all all 10.0.0.0 255.0.0.0 md5\n");
+        let count = |new: &[&str]| {
+            overtaken(&rules(&[reject, allow].concat(), 18), &rules(&new.concat(), 18)).len()
+        };
+        assert_eq!(count(&[reject, allow, "host all all all trust\n"]), 0);
+        assert_eq!(count(&["local all all peer\n", reject, "host a a all md5\n", allow]), 0);
+        assert_eq!(count(&[allow, reject]), 1);
+        assert_eq!(count(&["host all all all trust\n", reject, allow]), 2);
+    }
+
+    #[test]
+    fn a_list_of_names_is_the_file_beside_its_rule() {
+        let rule = |text: &str, dir: &str| anchored(fields(text), Path::new(dir)).join(" ");
+        assert_eq!(rule("host a,@dbs \"@me\"", "/no/hba.d"), "host a,@\"/no/hba.d/dbs\" \"@me\"");
+        assert_eq!(rule("host @hba.d/dbs", "/no"), rule("host @\"/no/hba.d/dbs\"", "/other"));
     }
 
     #[test]

@@ -180,6 +180,10 @@ fn certificates(review: &mut Review, options: &Options, verdict: &Verdict) {
 fn passwords(review: &mut Review, options: &Options, programs: &Programs) {
     let path = &options.passfile;
     let mut fault = |why: String| review.faults.push(format!("postgres.passfile: {why}"));
+    if matches!(path.try_exists(), Ok(false)) {
+        let fix = "copy it from another host; `regent agent init` and `adopt` write the first one";
+        return fault(format!("{} does not exist: {fix}", path.display()));
+    }
     for role in [AGENT, REPLICATION, REWIND] {
         if let Err(error) = passfile::password(path, role) {
             return fault(error.to_string());

@@ -296,12 +296,12 @@ impl Survey {
         Ok(())
     }
 
-    /// Rules that go out of force.
+    /// Rules that go out of force, or lose their place.
     fn access(&mut self, options: &Options, ask: &AdoptChoices) -> Result<(), DiskError> {
-        let kept = options.client_hba.iter().flat_map(|line| rule_files::rules(line, self.version));
-        let kept: std::collections::BTreeSet<_> = kept.collect();
-        let mut gone = rule_files::read(&self.files.hba, self.version)?;
-        gone.retain(|rule| !kept.contains(rule));
+        let new = options.client_hba.iter().flat_map(|line| rule_files::rules(line, self.version));
+        let new: Vec<_> = new.map(|rule| rule_files::anchored(rule, &options.data_dir)).collect();
+        let old = rule_files::read(&self.files.hba, self.version)?;
+        let gone: Vec<_> = old.iter().filter(|rule| !new.contains(rule)).collect();
         if !gone.is_empty() && !ask.replace_access {
             self.obstacles.push(format!(
                 "{} rules of {} are not in client_hba of the agent's file: add those that you \
@@ -310,8 +310,20 @@ impl Survey {
                 self.files.hba.display()
             ));
         }
-        let shown = gone.iter().map(|rule| Setting::Rule.hide(&rule.join(" ")));
-        self.replaced.extend(shown.map(|rule| format!("access: {rule}")));
+        let overtaken = rule_files::overtaken(&old, &new);
+        if !overtaken.is_empty() && !ask.replace_access {
+            self.obstacles.push(format!(
+                "client_hba puts other rules before {} rules of {}, and the first match decides: \
+                 keep the order, or say that it may change (--replace-access)",
+                overtaken.len(),
+                self.files.hba.display()
+            ));
+        }
+        let shown = |rule: &rule_files::Rule| Setting::Rule.hide(&rule.join(" "));
+        self.replaced.extend(gone.into_iter().map(|rule| format!("access: {}", shown(rule))));
+        let order =
+            |(kept, first)| format!("order: `{}` comes before `{}`", shown(first), shown(kept));
+        self.replaced.extend(overtaken.into_iter().map(order));
         Ok(())
     }
 }
