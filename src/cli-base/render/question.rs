@@ -65,7 +65,7 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
     )
 }
 
-/// The request of a cutover or of a weaker policy. `notes` are the findings of the cutover.
+/// The request of a cutover or of a guarded change. `notes` are the findings of the cutover.
 pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String]) -> String {
     let (terms, mut head) = (asked.terms.clone().unwrap_or_default(), Table::pairs());
     head.pair("question", &asked.question);
@@ -79,7 +79,7 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
     }
     head.pair("needs", needs_of(asked, &terms));
     let (yes, no, later) = match row.kind.as_str() {
-        "policy" => ("an operator may apply this policy", "the policy stays", "it ends at"),
+        "policy" => ("an operator may apply this change", "the declaration stays", "it ends at"),
         _ => (
             "the data of the service is replaced or removed",
             "the operation is aborted",
