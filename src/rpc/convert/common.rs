@@ -81,15 +81,13 @@ pub fn text(field: &str, text: &str) -> Result<String, Invalid> {
         let problem = format!("it has {} bytes, the most is {MAX_TEXT_BYTES}", text.len());
         return Err(Invalid::new(field, problem, "shorten it"));
     }
-    // The last two make a terminal show the rest of the line backwards.
-    let forges = |c: &char| {
-        c.is_control() && !matches!(c, '\n' | '\t') || matches!(c, '\u{202d}' | '\u{202e}')
-    };
-    if let Some(c) = text.chars().find(forges) {
+    if let Some(c) = text.chars().find(|c| c.is_control() && *c != '\n' && *c != '\t') {
         let problem = format!("it has the control character {c:?}");
         return Err(Invalid::new(field, problem, "remove it"));
     }
-    Ok(text.to_owned())
+    // These two make a terminal show the rest of the line backwards. They are no error, because an agent's
+    // report may quote them from a server.
+    Ok(text.replace(['\u{202d}', '\u{202e}'], "\u{fffd}"))
 }
 
 /// A proclaimed value.

@@ -326,6 +326,12 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
     prop_oneof![answer, told, check]
 }
 
+#[test]
+fn a_report_with_a_reversing_character_is_kept_without_it() {
+    let seen = Observation { problem: "a\u{202e}b".to_owned(), ..Observation::default() };
+    assert_eq!(observation_in(observation_out(&seen)).unwrap().problem, "a\u{fffd}b");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
