@@ -59,8 +59,10 @@ fn recorded_logs_give_the_same_decisions_in_both_encodings() {
                 (&new.reply, &changes(&new), &new.clocks),
                 "{place}"
             );
+            // Only the numbered records name each changed key of a declaration.
+            let differ = ["cluster.feature_level", "service.changed", "service.settings"];
             let records = |applied: &Applied| -> Vec<_> {
-                let records = applied.audit.iter().filter(|it| it.what != "cluster.feature_level");
+                let records = applied.audit.iter().filter(|it| !differ.contains(&&*it.what));
                 records.map(|it| (it.what.clone(), it.why.clone(), it.outcome.clone())).collect()
             };
             assert_eq!(records(&old), records(&new), "{place}");
