@@ -67,7 +67,7 @@ impl Declared {
         match self {
             Self::Service(declared) => apply_service(context, cluster, args, *declared).await,
             Self::Pair(pair) => {
-                partitions::declared::apply(
+                partitions::declared::declare(
                     context,
                     &pair,
                     expect(args.expect_revision),

@@ -37,7 +37,7 @@ use super::page::page;
 use super::watches::WatchServicesCall;
 use crate::context::NodeContext;
 use crate::watch::serve::WatchCall as _;
-use crate::watch::service_view;
+use crate::watch::service_view_for;
 
 /// How long settings wait until all members of a new cluster can read them.
 const RISES_WITHIN: Duration = Duration::from_secs(5);
@@ -63,7 +63,7 @@ impl TopologyHandler {
             quarantine: None,
             spec: spec.clone(),
         };
-        let mut service = service_view(&state, by, &spec.name, &would_be);
+        let mut service = service_view_for(&state, by, &spec.name, &would_be);
         if let Some(settings) = settings {
             service.settings = Some(settings_out(&settings.hidden(true)));
         }
@@ -252,7 +252,7 @@ impl TopologyService for TopologyHandler {
         Ok(Response::new(ApplyServiceResponse {
             stamp: Some(self.0.stamp(&state, 0)),
             changed,
-            service: row.map(|row| service_view(&state, &by, &name, row)),
+            service: row.map(|row| service_view_for(&state, &by, &name, row)),
             checked_by,
         }))
     }
@@ -270,7 +270,7 @@ impl TopologyService for TopologyHandler {
         let Some(row) = state.services().get(&name) else {
             return Err(status::not_found("service", name.as_str()));
         };
-        let service = Some(service_view(&state, &caller.principal, &name, row));
+        let service = Some(service_view_for(&state, &caller.principal, &name, row));
         Ok(Response::new(GetServiceResponse { stamp: Some(self.0.stamp(&state, age_ms)), service }))
     }
 
@@ -285,7 +285,8 @@ impl TopologyService for TopologyHandler {
         let above = (Bound::Excluded(after.as_str()), Bound::Unbounded);
         let (by, reach) = (&caller.principal, state.reach(&caller.principal));
         let rows = state.services().range::<str, _>(above).filter(|(name, _)| reach.sees(name));
-        let (services, more) = page(rows.map(|(name, row)| service_view(&state, by, name, row)));
+        let (services, more) =
+            page(rows.map(|(name, row)| service_view_for(&state, by, name, row)));
         let stamp = Some(self.0.stamp(&state, age_ms));
         Ok(Response::new(ListServicesResponse { stamp, services, more }))
     }

@@ -81,19 +81,27 @@ pub fn election_view(
     election_out(name, row, name_holder, |session| facts_of(state, session))
 }
 
-/// One service of `state` for the wire, with its partitions and without secrets, as `by` may read it.
-pub fn service_view(
+/// One service of `state` for the wire, with its partitions and without secrets. For reads and lists.
+pub fn service_view(state: &State, name: &ServiceName, row: &Service) -> v1::Service {
+    view(state, name, row, true)
+}
+
+/// The same as `by` may read it: routers and the agents of other services get no text of a command.
+pub fn service_view_for(
     state: &State,
     by: &Principal,
     name: &ServiceName,
     row: &Service,
 ) -> v1::Service {
+    let is_own_agent = by.instance().is_some_and(|(service, _)| service == *name);
+    view(state, name, row, is_own_agent || !matches!(by.role, Role::Router | Role::Agent))
+}
+
+fn view(state: &State, name: &ServiceName, row: &Service, shows_commands: bool) -> v1::Service {
     let partitions = partitions_of(state, name);
     let partitions = partitions.iter().map(|(name, row)| (name.as_str(), row.as_ref()));
     let upkeep = state.upkeep().get(name);
     let settings = upkeep.map(|row| &row.settings).filter(|settings| !settings.is_empty());
-    let is_own_agent = by.instance().is_some_and(|(service, _)| service == *name);
-    let shows_commands = is_own_agent || !matches!(by.role, Role::Router | Role::Agent);
     v1::Service {
         settings: settings.map(|it| settings_out(&it.hidden(shows_commands))),
         work: upkeep.and_then(|row| row.work.as_ref()).map(work_out),

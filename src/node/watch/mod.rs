@@ -26,7 +26,7 @@ mod tests;
 
 use regent_core::id::SessionId;
 
-pub use change::{election_view, service_view};
+pub use change::{election_view, service_view, service_view_for};
 pub use hub::{Hub, HubConfig};
 pub use mailbox::Ending;
 pub use stream::WatchStream;

@@ -12,8 +12,18 @@ use crate::context::Context;
 use crate::error::Outcome;
 use crate::render::json;
 
-/// Declares a pair. Returns whether the declaration differs from the stored one.
+/// Declares a pair.
 pub async fn apply(
+    context: &Context,
+    spec: &PairSpec,
+    expect: Option<v1::Expect>,
+    dry_run: bool,
+) -> Outcome {
+    declare(context, spec, expect, dry_run).await.map(drop)
+}
+
+/// [`apply`], which also returns whether the declaration differs from the stored one.
+pub async fn declare(
     context: &Context,
     spec: &PairSpec,
     expect: Option<v1::Expect>,
