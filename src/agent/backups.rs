@@ -120,9 +120,12 @@ async fn close_gaps(engine: &dyn Archiver, mut has_gap: watch::Receiver<bool>) {
     while has_gap.wait_for(|has_gap| *has_gap).await.is_ok() {
         tracing::warn!("the archive has a gap after its newest backup; taking a backup");
         match engine.back_up().await {
-            Ok(()) => tracing::info!("the backup after the gap is taken"),
+            Ok(()) => tracing::info!("took a backup after the gap in the archive"),
             Err(error) => {
-                tracing::warn!(error = failed("")(error).why, "the backup after the gap has failed")
+                tracing::warn!(
+                    error = failed("")(error).why,
+                    "the backup after the gap in the archive failed"
+                )
             }
         }
         let _ = tokio::time::timeout(BACKUP_AGAIN, async {

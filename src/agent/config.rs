@@ -390,7 +390,7 @@ impl AgentConfig {
         }
         if self.fence_budget_ms < 250 {
             let problem = format!("{} ms is too short to be sure", self.fence_budget_ms);
-            return value("fence_budget_ms", problem, "use at least 250 (C6)");
+            return value("fence_budget_ms", problem, "use at least 250");
         }
         if self.postgres.max_senders < 10 {
             let problem = format!("{} is too few", self.postgres.max_senders);
@@ -516,7 +516,7 @@ impl Watchdog {
             }
             None if kind.file_type().is_char_device() => tracing::warn!(
                 device = %device.display(),
-                "the kernel does not say which timeout the watchdog has: it must be {timeout_ms} ms"
+                "cannot read the watchdog's timeout; make sure that it is {timeout_ms} ms"
             ),
             _ => {}
         }

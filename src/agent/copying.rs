@@ -71,7 +71,13 @@ impl Tools {
             }
             Ok(())
         };
-        let tell = |error: &StepError| tracing::info!(%error, "this standby waits for {name}");
+        let tell = |error: &StepError| {
+            tracing::info!(
+                %error,
+                upstream = %name,
+                "the upstream does not answer as a primary; this standby waits"
+            )
+        };
         let is_primary = ask.await.inspect_err(tell).is_ok();
         Done::AskedUpstream { is_primary }
     }
@@ -84,13 +90,13 @@ impl Tools {
         match tokio::time::timeout(LEFTOVERS, self.engine.archive_leftovers(&line.history)).await {
             Ok(Ok(0)) => {}
             Ok(Ok(count)) => {
-                tracing::info!(count, "archived the segments that this former primary had left")
+                tracing::info!(count, "archived the remaining WAL segments of this former primary")
             }
             Ok(Err(error)) => {
                 tracing::warn!(%error, "this former primary cannot archive its last segments")
             }
             Err(_) => {
-                tracing::warn!("this former primary has no time to archive all its last segments")
+                tracing::warn!("archiving this former primary's last WAL segments timed out")
             }
         }
         let diverged = match self.engine.compare(&line).await.map_err(failed(doing))? {
@@ -98,7 +104,7 @@ impl Tools {
             Relation::Diverged => true,
             Relation::WalGone { from } => {
                 let why = format!("{name} has no WAL from {from} on any more: a clone is needed");
-                tracing::warn!(why);
+                tracing::warn!(why, "this standby cannot catch up by streaming");
                 return Ok(Done::NeedsClone(why));
             }
             Relation::OtherCluster { found, wanted } => {
@@ -131,8 +137,10 @@ impl Tools {
             }
         };
         tracing::info!(
-            lost = lost.count, from = %lost.from, to = %lost.to,
-            "rewound; what only this instance had was kept aside"
+            lost = lost.count,
+            from = %lost.from,
+            to = %lost.to,
+            "rewound this instance; its diverged WAL was saved first"
         );
         Ok(Done::Rewound(generation.0))
     }
@@ -170,7 +178,7 @@ impl Tools {
             tell(ConditionKind::Copying, Some(text));
         };
         progress(Copied::default());
-        tracing::info!(from = %name, "copies the whole database");
+        tracing::info!(from = %name, "starting a clone of the whole database");
         let clone = async {
             if source != primary {
                 self.engine.leave_fork(&primary).await?;

@@ -116,7 +116,11 @@ impl Agent {
         let guard = self.guard.clone();
         tokio::spawn(async move {
             if let Err(error) = guard.terminate(pid).await {
-                tracing::warn!(%error, pid, "cannot end a foreign stream of WAL; trying again");
+                tracing::warn!(
+                    %error,
+                    pid,
+                    "cannot disconnect a foreign WAL receiver; trying again"
+                );
             }
         });
     }

@@ -69,7 +69,7 @@ impl Agent {
                 let (rule, why) = (refused.rule, refused.why);
                 if self.link.refusals.is_worth_a_line(&why) {
                     let times = self.link.refusals.times;
-                    tracing::warn!(rule, why, times, "this start of the agent is refused");
+                    tracing::warn!(rule, why, times, "a node refused to register this agent");
                 }
                 let is_quarantined = rule == "instance_quarantined";
                 Event::HelloRefused { is_transient: refused.transient, is_quarantined }
@@ -90,7 +90,7 @@ impl Agent {
             News::Crashed { at } => Ok(Event::ServerCrashed { at }),
             // Only a new start of the agent can find out what became of the server (E2).
             News::Lost => {
-                tracing::error!("the fencer is gone, and everything under it");
+                tracing::error!("the fencer is gone, and PostgreSQL with it; the agent exits");
                 Err(StartError::FencerGone)
             }
         }

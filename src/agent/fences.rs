@@ -47,7 +47,10 @@ impl Fences {
     pub fn open(dir: &Path, budget: Duration) -> Self {
         let text = std::fs::read_to_string(dir.join(FILE)).unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
-                tracing::warn!(%error, "the slowest fence cannot be read: none is known (C6)");
+                tracing::warn!(
+                    %error,
+                    "cannot read the record of the slowest fence; starting without it"
+                );
             }
             String::new()
         });
@@ -66,12 +69,19 @@ impl Fences {
     pub fn took(&self, took: Duration, by: By, what: &str) {
         let budget = self.budget;
         if took > budget {
-            tracing::warn!(what, ?took, ?budget, ?by, "a fence took longer than its budget (C6)");
+            tracing::warn!(what, ?took, ?budget, ?by, "a fence took longer than fence_budget_ms");
         } else if took * TIMES > budget {
-            let fix = "raise fence_budget_ms (C6)";
-            tracing::warn!(what, ?took, ?budget, ?by, fix, "a fence took half of its budget");
+            let fix = "raise fence_budget_ms";
+            tracing::warn!(
+                what,
+                ?took,
+                ?budget,
+                ?by,
+                fix,
+                "a fence took more than half of fence_budget_ms"
+            );
         } else {
-            tracing::info!(what, ?took, ?by, "a fence took");
+            tracing::info!(what, ?took, ?by, "a fence finished within its budget");
         }
         let mut slowest = self.slowest.lock();
         let before = *slowest;
@@ -91,7 +101,11 @@ impl Fences {
             let text = format!("{} {}\n", now.any.as_millis(), now.own.as_millis());
             // Whole or not at all: a start at this moment must not read that there was none.
             if let Err(error) = regent_fencer::replace(&fences.dir, FILE, text.as_bytes()) {
-                tracing::warn!(%error, "the slowest fence is forgotten with this start (C6)");
+                tracing::warn!(
+                    %error,
+                    "cannot save the record of the slowest fence; it is lost when the agent \
+                     restarts"
+                );
             }
         };
         drop(std::thread::Builder::new().name("fences".to_owned()).spawn(write));

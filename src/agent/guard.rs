@@ -124,8 +124,8 @@ impl Guard {
         silence.confirmed(status.lock().lease.until);
         if is_without_keeper(&status.lock()) {
             tracing::warn!(
-                "the kernel holds no deadline behind that of the fencer that runs (A3): stop the \
-                 instance and start its agent again to have one"
+                "the running fencer has no kernel deadline as a backstop; to get one, stop the \
+                 instance and start its agent again"
             );
         }
         let pid = fencer.pid();
@@ -133,8 +133,10 @@ impl Guard {
         let watchdog = fed_by(pid);
         if watchdog != options.watchdog {
             tracing::warn!(
-                fed = ?watchdog, configured = ?options.watchdog,
-                "the fencer that runs was launched with another watchdog: it keeps that until its end"
+                fed = ?watchdog,
+                configured = ?options.watchdog,
+                "the running fencer has other watchdog settings than the configuration; they stay \
+                 in force until the fencer exits"
             );
         }
         listen(&fencer, news, Lapse { fences: fences.clone(), status: Arc::clone(&status) })?;
@@ -192,7 +194,7 @@ impl Guard {
     /// calls: a deadline never overtakes a disarming that came before it, nor the other way round.
     pub fn post_arm(&self, arm: Arm) {
         let pending = self.silence.arm(arm.until);
-        self.post("take a later deadline", move |fencer| {
+        self.post("extend its deadline", move |fencer| {
             let _pending = pending;
             fencer.arm(&arm).map(drop)
         });
@@ -200,7 +202,7 @@ impl Guard {
 
     /// No deadline: clients are shut out. Posted, as [`Self::post_arm`].
     pub fn disarm(&self) {
-        self.post("give up its deadline", |fencer| {
+        self.post("clear its deadline", |fencer| {
             let pause = fencer.status()?.lease.pause;
             fencer.disarm(pause).map(drop)
         });
@@ -208,7 +210,7 @@ impl Guard {
 
     /// No deadline while people keep Regent's hands off (E5). Posted, as [`Self::post_arm`].
     pub fn disarm_for(&self, pause: Revision) {
-        self.post("give up its deadline", move |fencer| fencer.disarm(pause).map(drop));
+        self.post("clear its deadline", move |fencer| fencer.disarm(pause).map(drop));
     }
 
     fn post(
@@ -439,8 +441,11 @@ impl Lapse {
         let kernel = self.status.lock().kernel;
         let until_us = kernel.and_then(|kernel| kernel.until_us);
         if until_us.is_some_and(|us| us <= regent_fencer::clock::now().boottime_us) {
-            let why = "agent and fencer got no time until then";
-            tracing::error!(why, "the kernel ended everything at its own deadline (A3)");
+            let why = "neither agent nor fencer got CPU time before the deadline";
+            tracing::error!(
+                why,
+                "the kernel's deadline passed; the kernel killed the fencer and PostgreSQL"
+            );
         }
     }
 

@@ -27,7 +27,8 @@ pub async fn meanwhile<T>(fencer: i32, killing: impl Future<Output = T>) -> T {
         if let Ok(count @ 1..) = hung_up.await {
             tracing::warn!(
                 count,
-                "ended connections of processes that do not die: their disk stalls"
+                "killed PostgreSQL processes have not exited, probably because the disk stalls; \
+                 closed their connections"
             );
         }
     }

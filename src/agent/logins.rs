@@ -175,7 +175,7 @@ pub async fn probe(
                 if !was_scarce {
                     tracing::error!(
                         %error,
-                        "no connection can be made from here: this host lacks files or memory"
+                        "cannot connect to PostgreSQL: this host lacks files or memory"
                     );
                 }
             }

@@ -4,13 +4,19 @@ use regent_core::agent::machine::{Notice, ServerEnd};
 
 pub(crate) fn log(notice: Notice) {
     match notice {
-        Notice::Directed(directive) => tracing::info!(%directive, "told"),
+        Notice::Directed(directive) => tracing::info!(%directive, "directive received"),
         Notice::StaleDirective { have, got } => {
-            tracing::warn!(?have, ?got, "refused a directive below the highest seen (S4)");
+            tracing::warn!(
+                ?have,
+                ?got,
+                "refused a directive below the highest seen, because it is stale"
+            );
         }
-        Notice::StaleCutoverOrder => tracing::debug!("refused an outdated order of a cutover (R2)"),
+        Notice::StaleCutoverOrder => {
+            tracing::debug!("refused a stale order of a restore or upgrade")
+        }
         Notice::NotStored { error, so } => {
-            tracing::error!(error, "the notebook cannot be written; {so}");
+            tracing::error!(error, "cannot write the agent's state file (notebook); {so}");
         }
         Notice::MakesRoom => {
             tracing::warn!("another instance is about to become primary; killing PostgreSQL");
@@ -18,42 +24,51 @@ pub(crate) fn log(notice: Notice) {
         Notice::Latched(why) => {
             tracing::info!(
                 why,
-                "no certificate is renewed until the coordinators confirm the lease"
+                "standby acknowledgements no longer extend this primary's right to write, until \
+                 the nodes confirm its lease"
             );
         }
         Notice::Paused(pause) => {
-            tracing::info!(%pause, "paused: the primary does not end with its lease");
+            tracing::info!(
+                %pause,
+                "the service is paused; the primary keeps running after its lease ends"
+            );
         }
         Notice::Drilled(fault) => tracing::warn!(?fault, "a drill orders a fault"),
         Notice::StepChosen(step) => regent_faults::reach("before", &step),
         Notice::Pledged(step) => regent_faults::reach("after", &step),
         Notice::StepDone(step) => {
-            tracing::info!(?step, "done");
+            tracing::info!(?step, "step done");
             regent_faults::reach("after", &step);
         }
         Notice::StepFailed { step, error, is_repeated: true } => {
-            tracing::debug!(?step, %error, "failed again");
+            tracing::debug!(?step, %error, "step failed again");
         }
-        Notice::StepFailed { step, error, .. } => tracing::warn!(?step, %error, "failed"),
-        Notice::StepAborted(step) => tracing::info!(?step, "interrupted by a new directive"),
+        Notice::StepFailed { step, error, .. } => tracing::warn!(?step, %error, "step failed"),
+        Notice::StepAborted(step) => {
+            tracing::info!(?step, "step aborted, because the instruction from the nodes changed")
+        }
         Notice::ServerEnded(ServerEnd {
             is_proven: proven,
             is_in_order: in_order,
             is_fired: fired,
             ..
         }) => {
-            tracing::info!(proven, in_order, fired, "nothing of the database runs any more");
+            tracing::info!(proven, in_order, fired, "PostgreSQL is down");
         }
         Notice::Condition(kind, Some(why)) => {
             tracing::warn!(condition = %kind, why, "the instance is impaired");
         }
-        Notice::Condition(kind, None) => tracing::info!(condition = %kind, "the condition is over"),
+        Notice::Condition(kind, None) => tracing::info!(
+            condition = %kind,
+            "a condition of the instance has cleared"
+        ),
         Notice::NamesChanged(found) => tracing::warn!(
             found,
             "synchronous_standby_names was changed outside Regent; the committed value is put back"
         ),
         Notice::SessionsUnseen(why) => {
-            tracing::warn!(why, "sessions that lower synchronous_commit can hardly be seen");
+            tracing::warn!(why, "cannot reliably detect sessions that lower synchronous_commit");
         }
         Notice::Checkpointed(operation) => {
             tracing::info!(%operation, "checkpointed for the announced switchover");

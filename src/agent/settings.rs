@@ -51,7 +51,10 @@ pub async fn watch(
                 Ok(found) => review = found,
                 Err(error) if problem != error.to_string() => {
                     problem = error.to_string();
-                    tracing::warn!(%error, "the configuration cannot be reviewed");
+                    tracing::warn!(
+                        %error,
+                        "cannot check PostgreSQL's configuration; keeping the last result"
+                    );
                 }
                 Err(_) => {}
             }
@@ -127,7 +130,10 @@ impl Tools {
         if !self.engine.review(false).await.is_ok_and(|found| found.is_deaf) {
             return Err(error);
         }
-        tracing::warn!(%error, "the server does not read its settings: all is ended");
+        tracing::warn!(
+            %error,
+            "PostgreSQL cannot reload its invalid configuration; killing PostgreSQL"
+        );
         self.kill().await
     }
 
@@ -136,7 +142,11 @@ impl Tools {
         match self.engine.recruit(&self.guard, within).await {
             Ok(end) => Ok(Done::Replayed(end)),
             Err(error @ ChangeError::SettingsTooLow(_)) => {
-                tracing::warn!(%error, "all is ended, and started with what it lacks");
+                tracing::warn!(
+                    %error,
+                    "replay needs the primary's higher settings; killing PostgreSQL to start it \
+                     again with them"
+                );
                 self.kill().await
             }
             Err(error) => Err(failed("replaying")(error)),

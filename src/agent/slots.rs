@@ -71,7 +71,10 @@ pub async fn keep(
         }
         let problem = problems.join("; ");
         if problem != said && !problem.is_empty() {
-            tracing::warn!(problem, "what a change of roles needs is not all there");
+            tracing::warn!(
+                problem,
+                "cannot prepare the sessions or replication slots that a failover needs"
+            );
         }
         said = problem;
         let next = beat.within(EVERY);
@@ -110,7 +113,11 @@ pub async fn copy(engine: Arc<dyn Database>, mut wanted: watch::Receiver<Option<
             },
         };
         if problem != said && !problem.is_empty() {
-            tracing::warn!(problem, "logical subscribers could not go on at this standby");
+            tracing::warn!(
+                problem,
+                "cannot synchronize logical slots to this standby; subscribers may be unable to \
+                 resume here after a failover"
+            );
         }
         said = problem;
         if let Ok(Err(_)) = tokio::time::timeout(COPY_EVERY, wanted.changed()).await {

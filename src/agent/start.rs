@@ -199,7 +199,7 @@ async fn assemble(
     let bound = listener.local_addr().map_err(|source| StartError::Http { address, source })?;
     tasks.spawn(async move {
         if let Err(error) = http::serve(listener, port).await {
-            tracing::error!(%error, "health checks are not served any more");
+            tracing::error!(%error, "the HTTP server failed; health checks get no answer");
         }
     });
 
@@ -321,5 +321,8 @@ async fn adopt(known: &mut Local, guard: &Guard, book: &Notebook, engine: &dyn E
         }
         Err(_) => {}
     }
-    tracing::info!(led = %book.led, "took over what runs under the fencer");
+    tracing::info!(
+        led = %book.led,
+        "PostgreSQL already runs under the fencer; the agent supervises it again"
+    );
 }

@@ -189,7 +189,7 @@ impl Tools {
                 Ok(found) => return found,
                 Err(error) if said != error.to_string() => {
                     said = error.to_string();
-                    tracing::warn!(%error, "what lies on disk cannot be read");
+                    tracing::warn!(%error, "cannot inspect the data directory; trying again");
                 }
                 Err(_) => {}
             }
@@ -200,18 +200,21 @@ impl Tools {
     pub(crate) async fn kill(&self) -> Result<Done, StepError> {
         let killing = self.guard.stop(StopMode::Kill, Duration::ZERO);
         let stopped = crate::hang_up::meanwhile(self.guard.pid(), killing).await;
-        let proven = stopped.map_err(failed("ending all"))?;
+        let proven = stopped.map_err(failed("killing PostgreSQL"))?;
         Ok(Done::Ended { is_proven: proven })
     }
 
     /// Without standbys an orderly stop could wait for them. After a checkpoint the next start is short.
     async fn withdraw(&self) -> Result<Done, StepError> {
         tracing::warn!(
-            "this primary is cut off and may serve no client: the agent ends it, so that clients go on to \
-             the next host; it starts again with its lease, or follows the new primary"
+            "this primary is cut off and may serve no client; killing PostgreSQL so that clients \
+             go on to the next host. It starts again with its lease, or follows the new primary"
         );
         if let Err(error) = self.engine.checkpoint(BEFORE_THE_END).await {
-            tracing::info!(%error, "there was no checkpoint before the end: the next start takes longer");
+            tracing::info!(
+                %error,
+                "the checkpoint before the kill failed; the next start takes longer"
+            );
         }
         self.kill().await
     }
@@ -229,7 +232,10 @@ impl Tools {
         let (clean, closed) = tokio::join!(self.engine.clean_stop(), self.engine.close_on_disk());
         // It is over, whether its end can be read at once or not: then it is looked for later.
         let clean = clean.unwrap_or_else(|error| {
-            tracing::warn!(%error, "where an orderly stop ended cannot be read");
+            tracing::warn!(
+                %error,
+                "cannot read the end of the WAL after the shutdown; trying again later"
+            );
             None
         });
         let clean = clean.map(|it| at(it.end, it.timeline));
@@ -360,7 +366,11 @@ impl Tools {
         if !leaves_out(Mutant::FollowCompares)
             && !may_follow.await.map_err(failed("comparing histories"))?
         {
-            tracing::warn!("this standby has WAL that {name} lacks, and does not stream from it");
+            tracing::warn!(
+                upstream = %name,
+                "this standby has WAL that its new upstream lacks; not streaming from that \
+                 upstream"
+            );
             return Ok(Done::Compared { has_diverged: true });
         }
         self.engine.follow(&upstream, &self.guard).await.map_err(failed("following"))?;
@@ -376,7 +386,7 @@ impl Tools {
     }
 
     async fn set_names(&self, set: &SyncSet) -> Result<Done, StepError> {
-        let doing = "setting the names";
+        let doing = "setting synchronous_standby_names";
         let status = self.guard.look().await.map_err(failed(doing))?;
         if status.running.is_none() {
             return Ok(Done::WillHaveNames(set.revision));
@@ -394,7 +404,10 @@ impl Tools {
         if !others.is_empty()
             && let Err(error) = self.engine.ensure_slots(&others, SOON).await
         {
-            tracing::warn!(%error, "not every slot could be made");
+            tracing::warn!(
+                %error,
+                "cannot create every replication slot; trying again in the background"
+            );
         }
         Ok(Done::HasSlots)
     }
@@ -406,7 +419,11 @@ impl Tools {
         self.guard.arm(arm).await.map_err(failed(doing))?;
         let switch =
             self.engine.promote(timeline, &self.guard, COMMIT).await.map_err(failed(doing))?;
-        tracing::info!(timeline = switch.timeline, at = %switch.at, "promoted");
+        tracing::info!(
+            timeline = switch.timeline,
+            at = %switch.at,
+            "promoted this instance to primary"
+        );
         Ok(Done::Promoted(switch.timeline))
     }
 
@@ -449,11 +466,21 @@ impl Tools {
         done.map_err(failed("shutting lowered commits out"))?;
         for one in &refused {
             let (value, role, database) = (&one.value, &one.role, &one.database);
-            tracing::warn!(value, role, database, "refused: it lowers synchronous_commit");
+            tracing::warn!(
+                value,
+                role,
+                database,
+                "a role or database lowers synchronous_commit; refusing its logins"
+            );
         }
         for one in &ended {
             let (value, role, pid) = (&one.value, &one.role, one.pid);
-            tracing::warn!(value, role, pid, "ended: the session lowers synchronous_commit");
+            tracing::warn!(
+                value,
+                role,
+                pid,
+                "a session lowers synchronous_commit; terminated the session"
+            );
         }
         Ok(Done::ShutOut(refused))
     }
@@ -469,7 +496,11 @@ impl Tools {
         match self.engine.close_clients(&self.guard, READERS).await {
             Ok(()) => Ok(Done::Closed),
             Err(error) => {
-                tracing::warn!(%error, "readers do not leave: all is ended, and comes up closed");
+                tracing::warn!(
+                    %error,
+                    "cannot disconnect read sessions before the promotion; killing PostgreSQL to \
+                     start it again closed to clients"
+                );
                 self.kill().await
             }
         }

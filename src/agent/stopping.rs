@@ -82,14 +82,14 @@ pub(crate) fn laggards(senders: &[Sender]) -> Vec<i32> {
 async fn end_laggards(laggards: &[i32], server: &dyn ServerProcess) {
     tokio::time::sleep(PATIENCE).await;
     for pid in laggards {
-        tracing::warn!(pid, "the stop does not wait for a standby that is far behind");
+        tracing::warn!(pid, "a lagging standby would hold up the stop; disconnecting the standby");
     }
     // After the first signal a walsender tries to tell its standby, and waits for the same full socket. The
     // second signal ends that wait.
     while !laggards.is_empty() {
         for pid in laggards {
             if let Err(error) = server.terminate(*pid).await {
-                tracing::debug!(%error, pid, "the stream to that standby was not ended");
+                tracing::debug!(%error, pid, "cannot disconnect the lagging standby");
             }
         }
         tokio::time::sleep(SIGNAL_AGAIN).await;
@@ -126,7 +126,10 @@ async fn end_other_receivers(server: &dyn ServerProcess) {
             children.filter(|it| it.title.contains(": walsender ") && !it.streams_to_instance())
         {
             if !told.contains(&pid) {
-                tracing::warn!(title, "a receiver of WAL holds up the stop; ending its stream");
+                tracing::warn!(
+                    title,
+                    "a receiver of WAL holds up the stop; disconnecting the receiver"
+                );
                 told.push(pid);
             }
             let _ = server.terminate(pid).await;

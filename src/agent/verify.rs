@@ -100,7 +100,13 @@ async fn run(
     let verified =
         verified.map_err(|error| format!("the primary cannot be read: {}", error.words()))?;
     for it in &verified.findings.differences {
-        tracing::warn!(%id, at = it.at, object = it.object, detail = it.detail, "the copies differ");
+        tracing::warn!(
+            %id,
+            at = it.at,
+            object = it.object,
+            detail = it.detail,
+            "the verification found a difference in the data"
+        );
     }
     Ok(verified)
 }

@@ -95,7 +95,7 @@ fn guarded<S: Source>(zone: &Zone, source: &S, bytes: &[u8], over: Over) -> Opti
     let (reply, outcome) = answered.unwrap_or_else(|_| {
         tracing::error!(
             length = bytes.len(),
-            "a question of DNS was dropped: a bug in decoding it"
+            "bug: answering a DNS query panicked; dropping the query"
         );
         (None, Outcome::Dropped)
     });
@@ -111,7 +111,7 @@ async fn datagrams<S: Source>(udp: UdpSocket, zone: &Zone, source: &S) {
         let (length, from) = match udp.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                tracing::debug!(%error, "no datagram");
+                tracing::debug!(%error, "cannot receive a DNS query over UDP");
                 sleep(AFTER_ERROR).await;
                 continue;
             }
@@ -119,7 +119,7 @@ async fn datagrams<S: Source>(udp: UdpSocket, zone: &Zone, source: &S) {
         if let Some(reply) = guarded(zone, source, &buffer[..length], Over::Udp)
             && let Err(error) = udp.send_to(&reply, from).await
         {
-            tracing::debug!(%from, %error, "an answer was not sent");
+            tracing::debug!(%from, %error, "cannot send a DNS answer");
         }
     }
 }
@@ -144,7 +144,7 @@ async fn connections<S: Source>(
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "no connection");
+                tracing::debug!(%error, "cannot accept a DNS connection");
                 sleep(AFTER_ERROR).await;
                 continue;
             }

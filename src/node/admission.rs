@@ -183,9 +183,10 @@ impl Admission {
             let first = !matches!(standing, Standing::Quarantined { .. });
             if first {
                 tracing::error!(
-                    node = %self.node, why,
-                    "QUARANTINED: this process will not vote; put right what another node objects \
-                     to, here or there, and start it again"
+                    node = %self.node,
+                    why,
+                    "QUARANTINED: this process will not vote, because another node objects to it; \
+                     correct the cause on either node, and start this node again"
                 );
                 *standing = Standing::Quarantined { why, disk: false };
             }

@@ -74,7 +74,10 @@ impl NodeContext {
                     self.take_seat(&mut seat).await;
                     let before = std::mem::replace(&mut missed, self.misses_goal(None, None));
                     if let Some(why) = missed.as_ref().filter(|_| missed != before) {
-                        tracing::warn!(why, "the voters miss coordinators_survive");
+                        tracing::warn!(
+                            why,
+                            "the placement of the voters does not satisfy coordinators_survive"
+                        );
                     }
                     tokio::time::sleep(LOOK).await;
                 }
@@ -116,9 +119,9 @@ impl NodeContext {
         // Recorded first: this duty ends with the term.
         let (resource, outcome) = (format!("leader to node {to}"), "begun".to_owned());
         self.record(&Principal::cluster(), Verb::MembersWrite, &resource, why, outcome).await;
-        tracing::info!(%to, why, "the leader hands over");
+        tracing::info!(%to, why, "transferring leadership to a better placed node");
         if let Err(error) = self.consensus.transfer_leader(Some(to)).await {
-            tracing::warn!(%to, %error, "the leadership stays here");
+            tracing::warn!(%to, %error, "the leadership transfer failed");
         }
     }
 }

@@ -109,7 +109,10 @@ impl NodeContext {
                 "a cluster was not begun: node {node} belongs to incarnation {life} of it already; \
                  add this node to that one under a new id (`regent members add`)"
             );
-            tracing::error!(why, "NOT BEGUN");
+            tracing::error!(
+                why,
+                "NOT BEGUN: the cluster exists already; this node does not initialize another one"
+            );
             self.health.set(START, Some(&why));
             return;
         }
@@ -127,7 +130,7 @@ impl NodeContext {
             .collect();
         match self.consensus.initialize(members).await {
             Ok(()) => tracing::info!("initialized a new cluster"),
-            Err(error) => tracing::warn!(%error, "a cluster was not initialized"),
+            Err(error) => tracing::warn!(%error, "cannot initialize a new cluster"),
         }
     }
 
@@ -201,7 +204,10 @@ impl NodeContext {
                 Standing::Quarantined { why, disk } => {
                     self.consensus.set_votes_allowed(false);
                     if *disk && let Err(error) = mark_quarantined(&self.config.data_dir, why) {
-                        tracing::error!(%error, "the quarantine could not be noted on disk yet");
+                        tracing::error!(
+                            %error,
+                            "cannot record this node's quarantine on disk; trying again"
+                        );
                         again = true;
                     }
                     if voted && !again {
@@ -247,14 +253,18 @@ impl NodeContext {
                         self.admission.stand_aside(format!("node {id} says: {why}"));
                     }
                     Ok(Welcome::NotYet(why)) | Err(why) => {
-                        tracing::debug!(node = %id, why, "no hello yet")
+                        tracing::debug!(
+                            node = %id,
+                            why,
+                            "a peer has not accepted this node's start yet"
+                        )
                     }
                 }
             }
             // Too slow for this cluster, it is about to stop; it must not be elected before.
             if self.too_slow().is_none() && content > voters / 2 && self.admission.admit() {
                 self.consensus.set_votes_allowed(true);
-                tracing::info!(content, voters, "admitted: this node votes");
+                tracing::info!(content, voters, "a majority admitted this node; it votes now");
                 return;
             }
             tokio::time::sleep(backoff.pause()).await;

@@ -239,8 +239,9 @@ impl NodeContext {
                     SkewVerdict::Differs { against, peers } => tracing::error!(
                         against,
                         peers,
-                        "this node's clock runs differently from its peers': it proposes no expiry \
-                         until they agree again; look at the machine's clock"
+                        "this node's clock runs differently from its peers' clocks; the node \
+                         proposes no lease expiry until they agree again. Check the machine's \
+                         clock"
                     ),
                     SkewVerdict::Agrees => tracing::info!("the clocks agree again"),
                 }

@@ -32,8 +32,14 @@ impl Disks {
         *self.why.lock() = each.join("; ");
         if self.refuses.swap(refuses, Ordering::Relaxed) != refuses {
             match refuses {
-                true => tracing::error!(why = each.join("; "), "a majority cannot write"),
-                false => tracing::info!("a majority can write again, or is not heard of"),
+                true => tracing::error!(
+                    why = each.join("; "),
+                    "too many nodes cannot write their Raft log; the cluster has no quorum for \
+                     changes"
+                ),
+                false => {
+                    tracing::info!("storage problems of reachable nodes no longer prevent a quorum")
+                }
             }
         }
     }

@@ -141,7 +141,11 @@ impl DnsSource {
         let told = match told {
             Ok(told) => told,
             Err(status) => {
-                tracing::warn!(%service, why = status.message(), "DNS cannot answer for it");
+                tracing::warn!(
+                    %service,
+                    why = status.message(),
+                    "cannot follow the routes of a service; DNS cannot answer for the service"
+                );
                 return None;
             }
         };
@@ -193,7 +197,7 @@ impl DnsSource {
         let (services, left) = by_label(names);
         for (service, why) in &left {
             if !left_out.contains(service) {
-                tracing::warn!(%service, why, "DNS does not answer for it");
+                tracing::warn!(%service, why, "DNS leaves a service out");
             }
         }
         *left_out = left.into_iter().map(|(service, _)| service).collect();

@@ -56,8 +56,19 @@ impl NodeContext {
         loop {
             let place = places.acquire().await;
             match hook::run(&hooks.question, &facts, hooks.timeout()).await {
-                Ok(_) => return tracing::info!(%service, %approval, "the question is announced"),
-                Err(why) => tracing::error!(%service, %approval, why, "the question hook failed"),
+                Ok(_) => {
+                    return tracing::info!(
+                        %service,
+                        %approval,
+                        "the question hook announced the approval request"
+                    );
+                }
+                Err(why) => tracing::error!(
+                    %service,
+                    %approval,
+                    why,
+                    "the question hook failed to announce the approval request; trying again"
+                ),
             }
             drop(place);
             tokio::time::sleep(ANNOUNCE_AGAIN).await;
@@ -99,7 +110,7 @@ impl NodeContext {
             Ok(line) => (false, format!("its last line is {line:?}, and not {verified:?}")),
             Err(why) => (false, why),
         };
-        tracing::warn!(%service, is_off, detail, "the fence hook has ended");
+        tracing::warn!(%service, is_off, detail, "the fence hook has finished");
         let command = Command::Role(service, RoleCommand::EndHook { call, is_off, detail });
         for _ in 0..RECORD_TRIES {
             if self.propose_as_cluster(&command).await.is_some() {

@@ -117,11 +117,15 @@ impl NodeContext {
         let command = Command::Cluster(ClusterCommand::Bootstrap { incarnation, cluster, timing });
         match self.propose_as_cluster(&command).await {
             Some(Reply::Rejected(why)) => {
-                tracing::warn!(%why, "the cluster has begun already");
+                tracing::warn!(%why, "the cluster is bootstrapped already; skipping the bootstrap");
                 true
             }
             Some(_) => {
-                tracing::info!(%incarnation, cluster = self.config.cluster, "the cluster begins");
+                tracing::info!(
+                    %incarnation,
+                    cluster = self.config.cluster,
+                    "bootstrapped the cluster"
+                );
                 true
             }
             None => false,
@@ -161,7 +165,7 @@ impl NodeContext {
         match reply {
             Ok(reply) => Some(reply),
             Err(error) => {
-                tracing::debug!(%error, "a duty of the leader was not committed");
+                tracing::debug!(%error, "a proposal of the leader was not committed");
                 None
             }
         }
@@ -225,7 +229,11 @@ impl NodeContext {
             .propose_as_cluster(&Command::Cluster(ClusterCommand::RaiseFeatureLevel { to }))
             .await
         {
-            Some(Reply::Rejected(why)) => tracing::warn!(%why, to, "raising the feature level"),
+            Some(Reply::Rejected(why)) => tracing::warn!(
+                %why,
+                to,
+                "cannot raise the feature level"
+            ),
             Some(_) => tracing::info!(to, "raised the feature level"),
             None => {}
         }
@@ -252,11 +260,14 @@ impl NodeContext {
                         return;
                     }
                     Ok(Reply::Rejected(why)) => {
-                        tracing::error!(%why, "this start could not be recorded");
+                        tracing::error!(%why, "the cluster refused to record this node's start");
                         return;
                     }
                     Ok(_) => return,
-                    Err(error) => tracing::debug!(%error, "this start is not recorded yet"),
+                    Err(error) => tracing::debug!(
+                        %error,
+                        "this node's start is not recorded yet; trying again"
+                    ),
                 }
             }
             tokio::time::sleep(Duration::from_millis(100)).await;

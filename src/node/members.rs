@@ -90,8 +90,11 @@ impl Additions {
         waiting.retain(|node, it| {
             let late = it.until <= now;
             if late {
-                tracing::warn!(%node, address = it.member.address,
-                    "the node was not seen in time; add it again when it runs");
+                tracing::warn!(
+                    %node,
+                    address = it.member.address,
+                    "a new node did not join in time; add it again when it runs"
+                );
             }
             !late && it.term == term
         });
@@ -103,8 +106,12 @@ impl Additions {
         if let Some(it) = self.waiting.lock().get_mut(&node)
             && it.objection != objection
         {
-            tracing::warn!(%node, address = it.member.address, objection,
-                "a node that is to be added answers, but not as one of this cluster");
+            tracing::warn!(
+                %node,
+                address = it.member.address,
+                objection,
+                "a new node answers, but does not match this cluster; not adding it yet"
+            );
             it.objection = objection;
         }
     }
@@ -190,7 +197,12 @@ impl NodeContext {
                     continue;
                 }
                 Err(why) => {
-                    tracing::debug!(%node, address = member.address, why, "a new node is not there");
+                    tracing::debug!(
+                        %node,
+                        address = member.address,
+                        why,
+                        "a new node does not answer yet"
+                    );
                     continue;
                 }
             };
@@ -334,7 +346,7 @@ impl NodeContext {
         });
         let until = Instant::now() + Duration::from_secs(3);
         if let Err(error) = self.propose(by.clone(), None, &command, until).await {
-            tracing::warn!(%error, %verb, resource, "an act could not be recorded");
+            tracing::warn!(%error, %verb, resource, "cannot record an action in the audit log");
         }
     }
 

@@ -208,7 +208,10 @@ impl Node {
                 serve_within(most, http, verified, metrics, health, http_stop).await
             };
             if let Err(error) = served {
-                tracing::error!(%error, "the HTTP port is lost");
+                tracing::error!(
+                    %error,
+                    "the HTTP server failed; metrics and health checks get no answer"
+                );
             }
         });
         let (reporter, grpc_health) = tonic_health::server::health_reporter();
@@ -288,7 +291,7 @@ impl Node {
     /// Stops in order: leadership first, then requests, then the log.
     pub async fn drain(self) {
         let context = self.context.clone();
-        tracing::info!("stopping: handing over, then finishing what is under way");
+        tracing::info!("stopping: handing over leadership if held, then finishing open requests");
         let others = context.leadership.status().members.iter().filter(|(_, _, v)| *v).count() > 1;
         if context.leadership.is_here() && others {
             let handed = context.consensus.transfer_leader(None);
@@ -407,7 +410,10 @@ async fn assemble(
     if let Err(error) = RealDisk.keep_private(&config.raft_dir())
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, "other users of this host may read the log");
+        tracing::warn!(
+            %error,
+            "cannot restrict access to the Raft log; other users of this host may read it"
+        );
     }
     let mut settings = ConsensusConfig::new(node, config.raft_dir(), timing);
     settings.votes_allowed = false;
@@ -547,8 +553,8 @@ fn begin(context: &Arc<NodeContext>) {
         let why = compared.clone().compare_forever().await;
         tracing::error!(
             why,
-            "STATE MISMATCH: this node stops; restore it from a snapshot of \
-            the others: empty its data directory and add it under a new node id"
+            "STATE MISMATCH: this node's state differs from the majority's; stopping. Add the \
+             node again under a new node id, with an empty data directory"
         );
         compared.consensus.set_votes_allowed(false);
         compared.metrics.state_hash_mismatch.set(1);

@@ -52,10 +52,10 @@ async fn failed(inner: &Inner) -> bool {
     if failed.is_empty() || inner.raft.metrics().borrow_watched().running_state.is_err() {
         return false;
     }
-    tracing::error!("the log has failed, this node stops: {failed}");
+    tracing::error!("the Raft log has failed; stopping this node: {failed}");
     *inner.machine.stopped.lock() = failed;
     if let Err(error) = inner.raft.shutdown().await {
-        tracing::warn!("consensus did not end cleanly: {error}");
+        tracing::warn!("Raft did not shut down cleanly: {error}");
     }
     true
 }
@@ -66,18 +66,18 @@ async fn disk(inner: &Inner, memory: &mut Memory) {
     inner.apply_election_switch();
     if problem.is_empty() {
         if std::mem::take(&mut memory.had_problem) {
-            tracing::info!("the log can be written again");
+            tracing::info!("the Raft log can be written again");
         }
         return;
     }
     if !memory.had_problem {
         memory.had_problem = true;
-        tracing::error!("the log cannot be written, nothing is acknowledged here: {problem}");
+        tracing::error!("cannot write the Raft log; this node acknowledges no entry: {problem}");
     }
     let leads = inner.raft.server_metrics().borrow_watched().state.is_leader();
     let successor = inner.best_successor().filter(|_| leads);
     if let Some(to) = successor {
-        tracing::warn!(%to, "handing leadership over because the log cannot be written here");
+        tracing::warn!(%to, "this leader cannot write its Raft log; handing leadership over");
         if let Err(error) = inner.raft.trigger().transfer_leader(to.0).await {
             tracing::warn!("leadership was not handed over: {error}");
         }
@@ -98,7 +98,7 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
     if due && !asked {
         memory.snapshot_asked = Some((Instant::now(), snapshot));
         if let Err(error) = inner.raft.trigger().snapshot().await {
-            tracing::warn!("no snapshot was taken: {error}");
+            tracing::warn!("cannot start a Raft snapshot: {error}");
         }
     } else if !due {
         memory.snapshot_asked = None;
@@ -112,7 +112,7 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
     if target.is_some() && target > memory.purged {
         memory.purged = target;
         if let Err(error) = inner.raft.trigger().purge_log(target.unwrap_or(0)).await {
-            tracing::warn!("the log was not purged: {error}");
+            tracing::warn!("cannot purge the Raft log: {error}");
         }
     }
 }
@@ -138,7 +138,7 @@ async fn joint(inner: &Inner, memory: &mut Memory) {
     memory.joint_since = None;
     match inner.finish_joint_locked().await {
         Ok(()) => tracing::info!("finished an interrupted membership change"),
-        Err(error) => tracing::warn!("an interrupted membership change is not finished: {error}"),
+        Err(error) => tracing::warn!("cannot finish an interrupted membership change: {error}"),
     }
 }
 

@@ -111,7 +111,10 @@ pub(crate) fn open_log(
     let (wal, recovered) = Wal::open_as(vfs.clone(), &config.dir.join(LOG_DIR), options, presence)
         .map_err(|e| storage(status::chain(&e)))?;
     if recovered.has_cut_a_write() {
-        tracing::warn!(bytes = recovered.cut_bytes, "the log ended in an unfinished write; cut it");
+        tracing::warn!(
+            bytes = recovered.cut_bytes,
+            "the Raft log ended in an unfinished write; discarded that write"
+        );
     }
     let writer = match config.mode {
         RunMode::Threads => Writer::spawn_thread(wal).map_err(|e| storage(e.to_string()))?,
@@ -328,11 +331,11 @@ impl Consensus {
             task.abort();
         }
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::warn!("consensus did not end cleanly: {error}");
+            tracing::warn!("Raft did not shut down cleanly: {error}");
         }
         let log = self.inner.log.clone();
         if let Err(error) = Rt::spawn_blocking(move || log.close()).await {
-            tracing::warn!("the log did not close cleanly: {error}");
+            tracing::warn!("the Raft log did not close cleanly: {error}");
         }
     }
 }

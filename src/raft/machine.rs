@@ -238,7 +238,7 @@ impl RaftStateMachine<Types> for Machine {
                 snapshots.newest = meta.as_ref().and_then(|meta: &SnapshotMeta| meta.last_log_id);
                 snapshots.fallback = None;
             }
-            tracing::warn!("a new snapshot is made, because one is damaged");
+            tracing::warn!("a Raft snapshot is damaged; taking a new one");
             return self.get_snapshot_builder().await.build_snapshot().await.map(Some);
         }
         let (Some(stored), Some(meta)) = (loaded.newest, meta) else { return Ok(None) };

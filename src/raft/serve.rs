@@ -70,7 +70,7 @@ impl Consensus {
             })
             .take_while(|request: &Result<_, TransportError>| {
                 if let Err(error) = request {
-                    tracing::warn!("replication stream refused: {error}");
+                    tracing::warn!("refused a Raft replication stream: {error}");
                 }
                 std::future::ready(request.is_ok())
             })

@@ -53,7 +53,12 @@ impl Voice {
             StageError::Refused(why) => why,
             other => vec![failed("")(other).why],
         };
-        tracing::warn!(id = %order.id, stage = %order.stage, ?why, "the cutover cannot go on");
+        tracing::warn!(
+            id = %order.id,
+            stage = %order.stage,
+            ?why,
+            "this stage of the restore or upgrade failed"
+        );
         // A message of an agent is small.
         why.truncate(30);
         why.iter_mut().for_each(|line| *line = line.chars().take(500).collect());
@@ -97,7 +102,7 @@ impl Worker {
 
     async fn tidy(&mut self) {
         if let Err(error) = self.staging.tidy().await {
-            tracing::warn!(%error, "the staged copy of a cutover cannot be removed");
+            tracing::warn!(%error, "cannot remove the staged copy of a restore or upgrade");
         }
     }
 
@@ -119,7 +124,11 @@ impl Worker {
                     match self.staging.unpublish().await {
                         Ok(()) => drop(tokio::fs::write(&self.unpublished, mark).await),
                         Err(error) => {
-                            tracing::warn!(%error, "slots and publications of an upgrade are still there");
+                            tracing::warn!(
+                                %error,
+                                "cannot drop the slots and publications of an upgrade; trying \
+                                 again"
+                            );
                             tokio::time::sleep(AGAIN * 5).await;
                             continue;
                         }
@@ -135,7 +144,11 @@ impl Worker {
     /// Never returns: a copy that waits is watched.
     async fn take_part(&mut self, order: &CutoverOrder, now: &Situation) {
         if order.is_due {
-            tracing::info!(id = %order.id, stage = %order.stage, "takes part in a cutover");
+            tracing::info!(
+                id = %order.id,
+                stage = %order.stage,
+                "starting a stage of a restore or upgrade"
+            );
             if order.stage == Stage::Check {
                 self.voice.say(order, Said::Progress("checks".to_owned()));
             }

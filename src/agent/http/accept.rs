@@ -76,7 +76,10 @@ async fn accept_forever(
             Err(error) => {
                 // Out of file descriptors, mostly: going on at once would spin.
                 if quiet_until.is_none_or(|at| Instant::now() >= at) {
-                    tracing::warn!(%error, "the port for health checks cannot accept");
+                    tracing::warn!(
+                        %error,
+                        "cannot accept a connection on the health check port; trying again"
+                    );
                     quiet_until = Some(Instant::now() + LOG_INTERVAL);
                 }
                 tokio::time::sleep(Duration::from_millis(100)).await;

@@ -55,7 +55,7 @@ impl Member {
         let problem = Some(reportable(problem));
         if self.known.lock().problem != problem {
             if let Some(problem) = problem.as_ref().filter(|it| !it.is_empty()) {
-                tracing::warn!(problem, "the site needs people");
+                tracing::warn!(problem, "the site needs operator action");
             }
             self.note(|known| known.problem = problem);
         }
@@ -191,8 +191,10 @@ impl Member {
             }
             Task::Pledge => {
                 let (heard, beat) = session.pledge().await?;
-                tracing::warn!(position = %heard.position,
-                    "the other site is given up: nothing more of it is applied");
+                tracing::warn!(
+                    position = %heard.position,
+                    "takeover: this site applies no more changes from the other site"
+                );
                 Fact::Pledged { heard, beat }
             }
             Task::Export { after } => {
@@ -204,7 +206,7 @@ impl Member {
                 tracing::warn!(
                     count,
                     file,
-                    "the transactions that the other site never got are exported"
+                    "exported the transactions that the other site never received"
                 );
                 Fact::Exported(export)
             }
@@ -248,7 +250,7 @@ async fn drain(session: &dyn SiteSession, value: u32, ms: u64) -> Result<(), Sit
         tracing::warn!(
             count,
             value,
-            "ended: sessions that wrote the partition for longer than {ms} ms"
+            "terminated sessions that still wrote to the partition after {ms} ms"
         );
     }
     Ok(())

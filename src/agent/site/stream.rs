@@ -53,7 +53,11 @@ impl Member {
                 Err(error) => reportable(&error.to_string()),
             };
             if self.known.lock().stream_says != error {
-                tracing::warn!(error, is_refill, "the other site's changes cannot be received");
+                tracing::warn!(
+                    error,
+                    is_refill,
+                    "cannot receive the other site's changes; trying again"
+                );
             }
             // A refill that cannot even begin costs the other site nothing.
             let most = AGAIN_AT_MOST[usize::from(is_refill && began.elapsed() > LOOK_EVERY)];
@@ -81,7 +85,7 @@ impl Member {
             Hearing::From(source) => self.listen(&*open.await?, role, source).await.map(Some),
             Hearing::Refill { id, source, values } => {
                 let progress = |table: &str, row_count: u64| {
-                    tracing::info!(table, row_count, "the refill goes on");
+                    tracing::info!(table, row_count, "the refill is loading the next table");
                     self.known.lock().stream_says =
                         format!("{row_count} rows are loaded, and {table} is next");
                 };

@@ -138,7 +138,7 @@ pub fn next(notebook: &Notebook, world: &World) -> Step {
         Order::Stop { fence } => stop(notebook, world, *fence, false),
         Order::Resign { fence } => stop(notebook, world, *fence, true),
         Order::Quarantined if world.is_running() => Step::Kill,
-        Order::Quarantined => Step::Stuck("quarantined: it is to be cloned anew"),
+        Order::Quarantined => Step::Stuck("quarantined: this instance must be cloned again"),
     }
 }
 
@@ -186,7 +186,9 @@ fn lead(notebook: &Notebook, world: &World, epoch: Epoch, set: &SyncSet) -> Step
         }
         (Data::Present(OnDisk::Primary), Run::Down) => Step::StartPrimary,
         (Data::Present(OnDisk::Standby(_)), Run::Down) => Step::StartStandby(None),
-        (_, Run::Standby) if world.timeline == 0 => Step::Stuck("no timeline was set aside for it"),
+        (_, Run::Standby) if world.timeline == 0 => {
+            Step::Stuck("no timeline is reserved for the promotion")
+        }
         (_, Run::Standby) => Step::Promote(world.timeline),
     }
 }
@@ -387,7 +389,7 @@ fn fetch(
         }
         (Run::Standby, Some(None)) if is_here && !world.replayed => Step::Replay,
         (Run::Standby, _) if world.diverged == Some(true) => {
-            Step::Stuck("it has WAL that the other recruit lacks, so it cannot fetch")
+            Step::Stuck("cannot fetch: this standby has WAL that the source standby lacks")
         }
         (Run::Standby, _) => Step::Follow(from.clone()),
         // D16: only `Follow` compares.

@@ -67,7 +67,10 @@ impl Engine for Postgres {
         if let Err(error) =
             standby_minimums::fit(&self.options, self.programs(), start, &mut command).await
         {
-            tracing::warn!(%error, "whether the settings suffice for a start is not known");
+            tracing::warn!(
+                %error,
+                "cannot check PostgreSQL's settings before the start; starting anyway"
+            );
         }
         command
     }

@@ -86,7 +86,10 @@ impl Postgres {
     pub(crate) fn use_version(&self, of_source: u32) -> Result<(), DiskError> {
         if self.programs().version != of_source {
             let found = self.options.programs(of_source)?;
-            tracing::info!(version = of_source, "uses the programs of the source's version");
+            tracing::info!(
+                version = of_source,
+                "using the PostgreSQL programs of the clone source's major version"
+            );
             found.untested().inspect(|warning| tracing::warn!("{warning}"));
             let _ = self.of_source.set(found);
         }

@@ -316,7 +316,11 @@ impl NodeContext {
         match sent {
             Ok(Ok(_)) => true,
             Ok(Err(status)) => {
-                tracing::debug!(leader = %leader.node, %status, "facts were not taken");
+                tracing::debug!(
+                    leader = %leader.node,
+                    %status,
+                    "cannot relay agent reports to the leader"
+                );
                 false
             }
             Err(_) => false,

@@ -56,14 +56,18 @@ impl RecordSource for Sources {
                 let records: Result<Vec<_>, _> = match asked {
                     Ok(answer) => answer.records.into_iter().map(record_in).collect(),
                     Err(status) => {
-                        tracing::debug!(%node, %status, "no audit records came");
+                        tracing::debug!(%node, %status, "cannot fetch audit records from a node");
                         continue;
                     }
                 };
                 match records {
                     Ok(records) if !records.is_empty() => return records,
                     Ok(_) => {}
-                    Err(error) => tracing::warn!(%node, %error, "malformed audit records came"),
+                    Err(error) => tracing::warn!(
+                        %node,
+                        %error,
+                        "a node sent malformed audit records; ignoring them"
+                    ),
                 }
             }
             Vec::new()

@@ -239,7 +239,7 @@ impl History {
         let offered = records.len();
         records.retain(asked);
         if records.len() < offered {
-            tracing::warn!(?gap, "a source offered audit records that do not verify");
+            tracing::warn!(?gap, "fetched audit records failed verification; discarding them");
         }
         records.sort_by_key(|record| record.number);
         let count = records.len();
@@ -431,7 +431,7 @@ impl Inner {
                 }
             }
             if let Some((number, None)) = bad {
-                tracing::warn!(number, "an audit record of the history is damaged: fetched again");
+                tracing::warn!(number, "a stored audit record is damaged; fetching it again");
                 if store.remove(number, number).is_ok() {
                     self.ranges.lock().remove(number, number);
                 }
@@ -476,7 +476,7 @@ impl Inner {
         if !bad.is_empty() {
             tracing::warn!(
                 count = bad.len(),
-                "damaged audit records of the history are fetched again"
+                "stored audit records are damaged; fetching them again"
             );
         }
         if let Some(newest) = ranges.newest() {
@@ -498,17 +498,31 @@ impl Inner {
         if error.may_pass(&self.config.dir) {
             let problem = if source.is_empty() { why.clone() } else { format!("{why}: {source}") };
             *self.problem.lock() = problem;
-            tracing::warn!(%why, %source, "the audit history is closed, and opened again soon");
+            tracing::warn!(
+                %why,
+                %source,
+                "the audit history's store failed; closing it and opening it again soon"
+            );
             return;
         }
         self.metrics.audit_rebuilt.inc();
         match set_aside(&self.config.dir) {
             Ok(aside) => {
                 let aside = aside.display();
-                tracing::warn!(%why, %source, %aside, "the audit history is set aside and rebuilt");
+                tracing::warn!(
+                    %why,
+                    %source,
+                    %aside,
+                    "the audit history's store is unusable; moved it aside to rebuild it"
+                );
             }
             Err(error) => {
-                tracing::warn!(%why, %source, %error, "the audit history cannot be set aside")
+                tracing::warn!(
+                    %why,
+                    %source,
+                    %error,
+                    "the audit history's store is unusable, and cannot be moved aside"
+                )
             }
         }
         match Store::open(&self.config.dir) {
@@ -518,7 +532,10 @@ impl Inner {
             }
             Err(error) => {
                 *self.problem.lock() = format!("it cannot be opened: {error}");
-                tracing::warn!(%error, "the node goes on without an audit history");
+                tracing::warn!(
+                    %error,
+                    "cannot open the audit history; the node continues without it"
+                );
             }
         }
     }

@@ -205,7 +205,10 @@ async fn accept_loop<S: Secure>(
             Err(error) => {
                 // No file is left, mostly: going on at once would spin.
                 if quiet_until.is_none_or(|at| Instant::now() >= at) {
-                    tracing::warn!(%error, "the HTTP port cannot accept");
+                    tracing::warn!(
+                        %error,
+                        "cannot accept a connection on the HTTP port; trying again"
+                    );
                     quiet_until = Some(Instant::now() + LOG_INTERVAL);
                 }
                 tokio::time::sleep(AFTER_ERROR).await;

@@ -70,7 +70,7 @@ impl NodeContext {
     pub async fn hear_fitness_forever(self: Arc<Self>) {
         loop {
             if let Err(status) = self.hear_fitness().await {
-                tracing::debug!(%status, "the leader says nothing of standbys");
+                tracing::debug!(%status, "cannot get the health of standbys from the leader");
             }
             tokio::time::sleep(AGAIN_AFTER).await;
         }
@@ -101,7 +101,11 @@ impl NodeContext {
                 Ok(row) => Some(row),
                 // The row may come from a newer leader. The other rows must be taken all the same.
                 Err(invalid) => {
-                    tracing::debug!(leader = %leader.node, %invalid, "a row cannot be read");
+                    tracing::debug!(
+                        leader = %leader.node,
+                        %invalid,
+                        "cannot decode the leader's report on a standby; skipping the report"
+                    );
                     None
                 }
             });

@@ -87,7 +87,7 @@ impl Source for AdsSource {
             }
             Note::Refused { kind, version, why, .. } => {
                 let (who, id) = (&caller.principal, &client.id);
-                tracing::warn!(%who, id, ?kind, version, why, "a router refused what it was sent");
+                tracing::warn!(%who, id, ?kind, version, why, "a router rejected an xDS update");
                 self.0.metrics.route_refusals.get_or_create(&Kind { kind: kind.as_str() }).inc();
                 for following in following.values() {
                     following.named(&client.id);
@@ -95,7 +95,11 @@ impl Source for AdsSource {
                 }
             }
             Note::UnknownKind { type_url } => {
-                tracing::debug!(who = %caller.principal, type_url, "asked for what there is not");
+                tracing::debug!(
+                    who = %caller.principal,
+                    type_url,
+                    "a router asked for an unknown xDS resource type"
+                );
             }
             Note::LeftOut { name, unroutable } => {
                 for one in unroutable {

@@ -246,7 +246,11 @@ impl ClusterService for ClusterHandler {
         });
         let (stamp, cluster, data) =
             encoded.await.map_err(|_| Status::internal("encoding the state failed"))?;
-        tracing::info!(who = %caller.principal, bytes = data.len(), "a backup is being taken");
+        tracing::info!(
+            who = %caller.principal,
+            bytes = data.len(),
+            "sending a backup of the cluster state"
+        );
         let header = BackupHeader { stamp: Some(stamp), cluster, size: data.len() as u64 };
         let first = BackupChunk { header: Some(header), data: Bytes::new() };
         let rest = (0..data.len()).step_by(CHUNK_BYTES).map(move |at| {

@@ -204,6 +204,6 @@ impl ElectionService for ElectionHandler {
 
 /// A reply that does not belong to its command: a bug of ours, never the caller's.
 pub fn odd(reply: &Reply) -> Status {
-    tracing::error!(?reply, "a command was answered with an odd reply");
+    tracing::error!(?reply, "bug: a command got a reply of the wrong kind; failing the call");
     Status::internal("the cluster gave an odd reply")
 }

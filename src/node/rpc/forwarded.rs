@@ -32,7 +32,12 @@ pub fn serve(
     let (context, node) = (context.clone(), from.node());
     let judge = move || {
         from.still_good().map_err(|why| {
-            tracing::warn!(from = %from.node(), why, "forwarding was ended");
+            tracing::warn!(
+                from = %from.node(),
+                why,
+                "a peer's process is no longer accepted; closing its stream of forwarded \
+                 proposals"
+            );
             went_back(why)
         })
     };
@@ -54,7 +59,11 @@ async fn propose(context: Arc<NodeContext>, from: NodeId, call: Call) -> Answer 
         match context.proposer.as_leader(entry, Instant::now() + ttl).await {
             Ok(reply) => Outcome::Response(reply.to_forwarded().into()),
             Err(status) => {
-                tracing::debug!(code = ?status.code(), why = status.message(), "refused");
+                tracing::debug!(
+                    code = ?status.code(),
+                    why = status.message(),
+                    "a forwarded proposal failed"
+                );
                 mux::failure(&status, String::new())
             }
         }

@@ -168,7 +168,11 @@ impl PeerService for PeerHandler {
             Ok(told) => Some(told),
             // Of a newer agent, perhaps; the others must not suffer for it.
             Err(invalid) => {
-                tracing::debug!(%from, %invalid, "a fact cannot be read");
+                tracing::debug!(
+                    %from,
+                    %invalid,
+                    "cannot decode a relayed agent report; skipping the report"
+                );
                 None
             }
         });

@@ -68,7 +68,11 @@ impl RaftService for RaftHandler {
         let mut sender = self.sender(&request)?;
         let judge = move || {
             sender.still_good().map_err(|why| {
-                tracing::warn!(from = %sender.node(), why, "a stream of heartbeats was ended");
+                tracing::warn!(
+                    from = %sender.node(),
+                    why,
+                    "a peer's process is no longer accepted; closing its heartbeat stream"
+                );
                 went_back(why)
             })
         };
@@ -100,7 +104,12 @@ impl RaftService for RaftHandler {
             std::future::ready(match sender.still_good() {
                 Ok(()) => message.ok().map(|message| message.body),
                 Err(why) => {
-                    tracing::warn!(from = %sender.node(), why, "a replication stream was ended");
+                    tracing::warn!(
+                        from = %sender.node(),
+                        why,
+                        "a peer's process is no longer accepted; closing its Raft replication \
+                         stream"
+                    );
                     None
                 }
             })

@@ -371,7 +371,11 @@ impl Shared {
                 true
             }
             Err(RenewError::Unknown(why)) => {
-                tracing::debug!(%why, count = flights.len(), "renewals have to be sent anew");
+                tracing::debug!(
+                    %why,
+                    count = flights.len(),
+                    "the outcome of renewals is unknown; clients must send them again"
+                );
                 let mut answers = Answers::new(cells);
                 flights.iter().for_each(|flight| answers.resend(flight));
                 answers.deliver();

@@ -49,7 +49,10 @@ fn attempt<T>(most: u32, open: impl Fn() -> io::Result<T>) -> io::Result<T> {
         match open() {
             Err(error) if is_out_of_files(&error) => {
                 if attempt % PER_WARNING == 0 {
-                    tracing::warn!(%error, "the log waits until a file can be opened");
+                    tracing::warn!(
+                        %error,
+                        "no file descriptor is free; the Raft log waits for one"
+                    );
                 }
                 // Another thread may be faster at taking what this one gave back.
                 if KEPT.lock().pop().is_none() {

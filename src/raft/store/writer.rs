@@ -218,7 +218,7 @@ impl Driver {
             self.prepare(&mut wal);
         }
         if let Err(error) = wal.close() {
-            tracing::warn!(%error, "the log was closed without a mark; nothing is lost");
+            tracing::warn!(%error, "cannot mark the Raft log as cleanly closed; no entry is lost");
         }
         // Ends the other thread, before the lock of the directory could be taken again.
         self.messages.close();
@@ -382,7 +382,7 @@ impl Driver {
     /// The disk has failed: nothing that waits or comes later is ever acknowledged.
     async fn fail_all(mut self, what: &str) {
         self.set_problem(what);
-        tracing::error!(what, "the log has failed; this node neither votes nor acknowledges");
+        tracing::error!(what, "the Raft log has failed; this node neither votes nor acknowledges");
         loop {
             while let Some(request) = self.waiting.pop_front() {
                 self.complete(request, Err(io::Error::other(what.to_string())));
@@ -405,7 +405,10 @@ impl Driver {
         let mut trouble = self.shared.trouble.lock();
         if *trouble != what {
             if !what.is_empty() {
-                tracing::warn!(what, "the log goes on, but something is wrong");
+                tracing::warn!(
+                    what,
+                    "cannot remove an old segment of the Raft log; writes continue"
+                );
             }
             what.clone_into(&mut trouble);
         }
@@ -415,9 +418,9 @@ impl Driver {
         let mut problem = self.shared.problem.lock();
         if *problem != what {
             if what.is_empty() {
-                tracing::info!("the log is well again");
+                tracing::info!("the Raft log accepts writes again");
             } else {
-                tracing::warn!(what, "the log has a problem");
+                tracing::warn!(what, "the Raft log accepts no writes");
             }
             what.clone_into(&mut problem);
         }

@@ -431,7 +431,8 @@ impl Task {
             tracing::error!(
                 ?reason,
                 sessions = self.sessions.len(),
-                "this machine's clock cannot be trusted: every lease of this client is over"
+                "this machine's clock cannot be trusted; treating every lease of this client as \
+                 lost"
             );
             self.void(reason, |_| true);
         }

@@ -40,7 +40,11 @@ impl Resignation {
         // If the place was dropped, no task waits for the outcome.
         let _ = first.send(outcome.clone());
         while let Err(error) = outcome {
-            tracing::debug!(election = %self.election, %error, "a place given up is not resigned");
+            tracing::debug!(
+                election = %self.election,
+                %error,
+                "cannot resign an abandoned candidacy"
+            );
             if !error.is_transient() {
                 return;
             }

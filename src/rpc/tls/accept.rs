@@ -102,7 +102,7 @@ impl TlsStats {
     }
     fn count_over_limit(&self, who: &str, addr: SocketAddr, why: &dyn std::fmt::Display) {
         if self.over_limit.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
-            tracing::warn!(who, %addr, %why, "a connection was closed: there are too many");
+            tracing::warn!(who, %addr, %why, "a connection limit is reached; closed a connection");
         }
     }
     pub(super) fn count_revoked(&self, count: u64) {
@@ -261,7 +261,7 @@ async fn accept_loop(
             Err(error) => {
                 // No file is left, mostly: trying again at once would only burn the processor.
                 if Instant::now() >= quiet_until {
-                    tracing::error!(%error, "no connection can be accepted");
+                    tracing::error!(%error, "cannot accept a connection; trying again");
                     quiet_until = Instant::now() + LOG_INTERVAL;
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -298,7 +298,10 @@ async fn accept_loop(
                 // There may be thousands a second of these.
                 None => {
                     if tls.stats.failed.fetch_add(1, Ordering::Relaxed).is_power_of_two() {
-                        tracing::info!(%addr, "a connection was closed that did not introduce itself");
+                        tracing::info!(
+                            %addr,
+                            "a client did not finish its handshake in time; closed the connection"
+                        );
                     }
                 }
             }

@@ -208,7 +208,11 @@ impl Tls {
             // A peer knows this process by the certificate of their handshake, for as long as they talk.
             if before.principal != self.principal() {
                 let (was, is) = (&before.principal, self.principal());
-                tracing::warn!(%was, %is, "the certificate has another identity: all connections begin anew");
+                tracing::warn!(
+                    %was,
+                    %is,
+                    "the reloaded certificate has another identity; closing every connection"
+                );
                 self.registry.end_all();
             }
             let ended = self.registry.end_unaccepted(&self.material.load());
@@ -238,11 +242,14 @@ impl Tls {
                     );
                 }
                 Ok(Ok(false) | Err(_)) => {}
-                Err(error) => tracing::error!(%error, "looking at the certificate files failed"),
+                Err(error) => tracing::error!(
+                    %error,
+                    "cannot check the certificate files for changes"
+                ),
             }
             let problem = self.problem();
             if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {
-                tracing::error!(problem, "the certificate files are not as they should be");
+                tracing::error!(problem, "the certificate files need operator action");
             }
             logged = problem;
         }

@@ -100,8 +100,12 @@ impl Registry {
         for open in all {
             if let Err(problem) = accepts(&open) {
                 let who = open.facts.uris.first().map_or("", String::as_str);
-                tracing::warn!(peer = who, serial = %open.facts.serial, problem,
-                    "an open connection was ended: its certificate is no longer accepted");
+                tracing::warn!(
+                    peer = who,
+                    serial = %open.facts.serial,
+                    problem,
+                    "a peer's certificate is no longer accepted; closing its connection"
+                );
                 open.kill.kill();
                 ended += 1;
             }

@@ -102,7 +102,7 @@ impl ServerCertVerifier for NodeVerifier {
         let algorithms = self.rules.algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&cert, roots, intermediates, now, algorithms)?;
         self.check_identity(end_entity, intermediates).map_err(|problem| {
-            tracing::warn!(problem, "refused to speak to a server");
+            tracing::warn!(problem, "a server's certificate is not accepted; refusing to connect");
             Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
         })?;
         Ok(ServerCertVerified::assertion())

@@ -10,7 +10,7 @@ use super::rig::Rig;
 use crate::cluster::{PATIENCE, until};
 
 /// What an agent says when it has a new copy.
-const COPIED: &str = "copied anew";
+const COPIED: &str = "the clone is complete";
 
 /// These cases judge no time, and each ends with a whole service. So they share one lab.
 #[tokio::test(flavor = "multi_thread")]

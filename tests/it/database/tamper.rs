@@ -87,7 +87,7 @@ async fn what_a_session_lowers_is_told_and_under_a_strict_policy_it_is_shut_out(
     rig.declare(is(LoweredSync::Strict)).await;
     ends(&session).await;
     ends(&lowered().await).await;
-    assert!(rig.log(old).contains("ended: the session lowers synchronous_commit"));
+    assert!(rig.log(old).contains("lowers synchronous_commit; terminated the session"));
     quiet().await;
     load.progress(100).await;
 

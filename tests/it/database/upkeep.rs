@@ -174,7 +174,7 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     ]);
     assert!(!refused.status.success() && said(&refused).contains("switch over first"));
     let words = ["reinit", SERVICE, name.as_str(), "--reason", "broken index", "--yes"];
-    let copies = || rig.log(standby).matches("copies the whole database").count();
+    let copies = || rig.log(standby).matches("a clone of the whole database").count();
     let before = copies();
     let told = well(&rig.cluster.verb(&words));
     assert!(told.contains("is done") && copies() > before, "{told}");
@@ -211,7 +211,7 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     assert!(well(&rig.cluster.verb(&given_up)).contains("is given up"));
     start_agent(&mut rig.cluster.lab, standby).unwrap();
     assert_eq!(rig.redundant().await, primary);
-    let copied = format!("copies the whole database from={source}");
+    let copied = format!("a clone of the whole database from={source}");
     assert!(rig.log(standby).contains(&copied), "{}", rig.log(standby));
 
     // No commit waits for it any more, and the service goes on without it.

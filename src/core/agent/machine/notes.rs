@@ -97,16 +97,16 @@ impl Machine {
         let so = match purpose {
             Purpose::Directive(told, _) => return self.put_off(told, error),
             Purpose::Start { .. } => "this start does not count as accepted",
-            Purpose::Latch => "the latch lasts only until the agent ends",
-            Purpose::Certify => "no certificate counts",
-            Purpose::Pledge(_) => "no receipt is sent",
+            Purpose::Latch => "a restart forgets that this primary needs a confirmed lease",
+            Purpose::Certify => "standby acknowledgements cannot replace the lease",
+            Purpose::Pledge(_) => "the nodes get no receipt for the fence",
             Purpose::Lead => "this instance does not become primary",
         };
         self.log(Notice::NotStored { error, so });
     }
 
     fn put_off(&mut self, told: Box<Instruction>, error: String) {
-        let problem = format!("the notebook cannot be written: {error}");
+        let problem = format!("cannot write the agent's state file (notebook): {error}");
         if self.local.problem != problem {
             self.local.problem = problem;
             self.log(Notice::NotStored { error, so: "the new directive waits" });

@@ -186,7 +186,7 @@ pub(crate) async fn settle(options: &Options, programs: &Programs) {
     match decide(options, programs).await {
         Ok(settled) => *options.access.0.write() = Some(Arc::new(settled)),
         Err(error) => {
-            tracing::warn!(%error, "whether PostgreSQL takes the access rules is not known");
+            tracing::warn!(%error, "cannot validate the access rules; using them as configured");
         }
     }
 }

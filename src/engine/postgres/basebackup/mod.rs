@@ -114,7 +114,8 @@ fn make_room(
         }
         tracing::warn!(
             copies = origin.copies,
-            "the disk has no room for two copies: the outdated one is removed first"
+            "the disk has no room for both the old data and the clone; removing the old data \
+             first"
         );
         for dir in owned::recorded(options, owned::OLD)? {
             owned::remove_cluster(options, &dir, owner)?;
@@ -238,7 +239,10 @@ pub(super) async fn copy(
     let origin = match origin::ask(options, source).await {
         Ok(origin) => origin,
         Err(error) => {
-            tracing::warn!(%error, "the size of the source is not known: its copy may not fit");
+            tracing::warn!(
+                %error,
+                "cannot read the size of the source; the clone may not fit on the disk"
+            );
             Origin::default()
         }
     };
@@ -254,7 +258,12 @@ pub(super) async fn copy(
     let total = origin.bytes();
     let layout =
         pg.change(move |o, programs| Ok(lay_out(o, &origin, discard, programs.owner))).await??;
-    tracing::info!(mib = total >> 20, from = source.host, port = source.port, "copying begins");
+    tracing::info!(
+        mib = total >> 20,
+        from = source.host,
+        port = source.port,
+        "starting the base backup"
+    );
     run(pg, source, &layout, total, progress).await?;
     host_files::put_back(options, pg.programs(), &layout.new).await?;
     // A copy takes hours, and the directory may have got other content meanwhile.
@@ -274,7 +283,11 @@ pub(super) async fn copy(
         })
         .await?;
     let cluster = pg_control::read(&options.data_dir, pg.programs()).await?;
-    tracing::info!(%generation, system_identifier = cluster.system_identifier, "copied anew");
+    tracing::info!(
+        %generation,
+        system_identifier = cluster.system_identifier,
+        "the clone is complete"
+    );
     Ok(generation)
 }
 

@@ -190,7 +190,11 @@ pub(crate) fn take_back(options: &Options, aside: &Path) -> Result<(), DiskError
     }
     if fs::remove_dir(aside).is_err() {
         let aside = aside.display();
-        tracing::warn!(%aside, "the source has files of the same names; leaving these aside");
+        tracing::warn!(
+            %aside,
+            "the rewind brought files with the same names; this host's own files stay in the \
+             directory they were moved to"
+        );
     }
     Ok(())
 }

@@ -216,7 +216,10 @@ pub(crate) async fn put_back(
 fn fit(dir: &Path, owner: Owner, theirs: &str) -> Result<(), DiskError> {
     let (text, absent) = conf_files::without_absent(theirs, dir);
     for line in &absent {
-        tracing::warn!(line, "left out of postgresql.conf: this host has no such file");
+        tracing::warn!(
+            line,
+            "an included file is missing on this host; leaving the include out of postgresql.conf"
+        );
     }
     durable::write_if_other(&dir.join(CONFIG), &text, owner)
 }

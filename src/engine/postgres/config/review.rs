@@ -78,7 +78,7 @@ pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskErro
     if !found.is_deaf
         && let Err(error) = pg.change(|o, programs| host_files::keep(o, programs.owner)).await
     {
-        tracing::warn!(%error, "this host's own settings cannot be kept: a clone would lose them");
+        tracing::warn!(%error, "cannot save this host's own settings; a clone would lose them");
     }
     if !found.is_deaf
         && let Ok(link) = pg.monitor(by).await

@@ -115,7 +115,7 @@ pub(crate) async fn fit(
     {
         tracing::error!(
             why,
-            "postgresql.conf has a fault: the server starts with its last settings"
+            "postgresql.conf is invalid; PostgreSQL starts with the settings of its last run"
         );
         option(command, "config_file", &last);
         has = Ok(values);
@@ -136,7 +136,11 @@ pub(crate) async fn fit(
     let low = lower(has, demanded(dir, programs).await?);
     if !low.is_empty() {
         let why = list(&low);
-        tracing::warn!(why, "the standby starts with the primary's values: raise its own ones");
+        tracing::warn!(
+            why,
+            "this standby's settings are too low, so it starts with the primary's values; raise \
+             them in its configuration"
+        );
     }
     for one in low {
         option(command, one.setting, one.needs.to_string());

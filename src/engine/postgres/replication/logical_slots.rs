@@ -137,7 +137,11 @@ pub(crate) async fn copy(
     for (name, copy) in &copies {
         let is_over = was.contains(name) && !names.contains(name);
         if !copy.is_active && (is_over || copy.is_lost && names.contains(name)) {
-            tracing::info!(slot = name, "the copy of a logical slot goes");
+            tracing::info!(
+                slot = name,
+                "this standby's copy of a logical slot is obsolete or invalidated; dropping the \
+                 copy"
+            );
             let sql = format!("SELECT pg_drop_replication_slot({})::text", escape_literal(name));
             link.rows("drop the copy of a slot", &sql, by).await?;
             gone.insert(name.clone());
@@ -220,7 +224,7 @@ async fn finish(draft: &Draft, slot: &Wanted, by: Instant) -> Result<(), SqlErro
         escape_literal(&slot.name)
     );
     draft.link.rows("keep the copy of a slot", &sql, by).await?;
-    tracing::info!(slot = slot.name, "this standby has a copy of the logical slot");
+    tracing::info!(slot = slot.name, "synchronized a logical slot to this standby");
     Ok(())
 }
 
@@ -269,7 +273,8 @@ pub(crate) async fn cared_for(
         for name in former.into_iter().filter(|name| theirs.contains(name)) {
             tracing::info!(
                 slot = name,
-                "the primary has this logical slot: it is copied from there"
+                "the primary has this logical slot too; dropping the local slot to synchronize it \
+                 from the primary"
             );
             let sql = format!("SELECT pg_drop_replication_slot({})::text", escape_literal(&name));
             link.rows("drop a logical slot", &sql, by).await?;

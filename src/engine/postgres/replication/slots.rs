@@ -119,7 +119,11 @@ pub(crate) async fn ensure(
         pg.change(move |options, programs| note(options, &made, programs.owner)).await?;
     }
     for name in &changes.drop {
-        tracing::info!(slot = name, "a replication slot goes, or is made anew");
+        tracing::info!(
+            slot = name,
+            "a replication slot is obsolete or unusable; dropping the slot, and creating it again \
+             if needed"
+        );
         let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
         change(&link, "drop a slot", &sql, by).await?;
     }
@@ -205,7 +209,11 @@ pub(crate) async fn hand_over(
             let Some(from) = slot.from else { continue };
             let name = &slot.slot.name;
             if is_held(pg, source, &there, (name, from, timeline_of(&line, from)), by).await? {
-                tracing::info!(slot = name, %from, "the primary has this slot now: it goes here");
+                tracing::info!(
+                    slot = name,
+                    %from,
+                    "the primary has this replication slot now; dropping the local slot"
+                );
                 let sql = format!("SELECT pg_drop_replication_slot('{name}')::text");
                 change(&link, "drop a slot", &sql, by).await?;
             } else {

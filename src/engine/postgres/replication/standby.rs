@@ -227,7 +227,11 @@ async fn replay_all(
         match now.received {
             Some(received) if now.replayed >= received => break now,
             _ if idle && since.elapsed() > RETRY => {
-                tracing::debug!(received = ?now.received, replayed = %now.replayed, "no whole record more");
+                tracing::debug!(
+                    received = ?now.received,
+                    replayed = %now.replayed,
+                    "replay is idle; the remaining WAL has no complete record"
+                );
                 break now;
             }
             // Replay waits for a query on this standby. A role change does not.
@@ -239,7 +243,7 @@ async fn replay_all(
         }
         pause(by, "replay reaches the end").await?;
     };
-    tracing::debug!(took = ?begun.elapsed(), "replayed");
+    tracing::debug!(took = ?begun.elapsed(), "replayed to the end of the WAL");
     unreplayed::check(pg, last.replayed, last.received).await?;
     Ok(last.replayed)
 }

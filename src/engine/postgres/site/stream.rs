@@ -292,7 +292,7 @@ impl Session {
                 true => tracing::warn!(
                     pid,
                     role,
-                    "ended: the idle session blocked the other site's changes"
+                    "an idle transaction blocked the other site's changes; terminated its session"
                 ),
                 false => stays = Some(format!("session {pid} of {role} blocks the apply worker")),
             }

@@ -295,7 +295,10 @@ impl Staging {
     pub async fn swap(&mut self, order: &CutoverOrder) -> Result<bool, StageError> {
         self.coming = None;
         if let Err(error) = self.stop_server().await {
-            tracing::warn!(%error, "the new data begins with a crash recovery");
+            tracing::warn!(
+                %error,
+                "cannot shut down the staged copy cleanly; it will start with crash recovery"
+            );
         }
         let order = order.clone();
         Ok(self

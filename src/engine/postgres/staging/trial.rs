@@ -51,7 +51,7 @@ impl Drop for Scratch {
         let home = durable::parent(&self.0.data_dir);
         if let Err(error) = dirs::remove(&self.0.data_dir).and_then(|()| layout::remove_tree(home))
         {
-            tracing::error!(%error, "the restored copy is still there");
+            tracing::error!(%error, "cannot remove the data that the drill restored");
         }
     }
 }

@@ -42,7 +42,11 @@ pub(crate) async fn write(link: &Link, version: u32) -> Result<(), SqlError> {
     };
     match link.execute("write a checkpoint", sql).await {
         Err(SqlError::Statement { source, .. }) if source.code().is_some_and(refused) => {
-            tracing::warn!(%source, "no checkpoint is written: this role may not");
+            tracing::warn!(
+                %source,
+                "the database role lacks the privilege or function for CHECKPOINT; skipping the \
+                 checkpoint"
+            );
             Ok(())
         }
         other => other,

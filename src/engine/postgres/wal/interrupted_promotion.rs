@@ -186,7 +186,10 @@ pub(crate) fn newest_begun(dir: &Path, cluster: &Cluster) -> Result<u32, DiskErr
 /// Removes an unbegun timeline. No server may run on the directory.
 pub(crate) fn remove(dir: &Path, cluster: &Cluster) -> Result<(), DiskError> {
     let Some(Unbegun { timeline, segments, shared }) = find(dir, cluster)? else { return Ok(()) };
-    tracing::info!(timeline, "removes a timeline without transactions");
+    tracing::info!(
+        timeline,
+        "an interrupted promotion left a timeline without transactions; removing the timeline"
+    );
     // The steps of the promotion in reverse, so that `find` knows what a crash leaves of this.
     if let (Some(shared), Some(Segment { path, .. })) = (shared, segments.first()) {
         let blank = || {
