@@ -42,6 +42,15 @@ pub enum By {
     Fencer,
 }
 
+impl std::fmt::Display for By {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Agent => "agent",
+            Self::Fencer => "fencer",
+        })
+    }
+}
+
 impl Fences {
     /// With what was kept below `dir`. A file that is not there or says nothing is no fence.
     pub fn open(dir: &Path, budget: Duration) -> Self {
@@ -69,19 +78,19 @@ impl Fences {
     pub fn took(&self, took: Duration, by: By, what: &str) {
         let budget = self.budget;
         if took > budget {
-            tracing::warn!(what, ?took, ?budget, ?by, "a fence took longer than fence_budget_ms");
+            tracing::warn!(what, ?took, ?budget, %by, "a fence took longer than fence_budget_ms");
         } else if took * TIMES > budget {
             let fix = "raise fence_budget_ms";
             tracing::warn!(
                 what,
                 ?took,
                 ?budget,
-                ?by,
+                %by,
                 fix,
                 "a fence took more than half of fence_budget_ms"
             );
         } else {
-            tracing::info!(what, ?took, ?by, "a fence finished within its budget");
+            tracing::info!(what, ?took, %by, "a fence finished within its budget");
         }
         let mut slowest = self.slowest.lock();
         let before = *slowest;

@@ -133,8 +133,8 @@ impl Guard {
         let watchdog = fed_by(pid);
         if watchdog != options.watchdog {
             tracing::warn!(
-                fed = ?watchdog,
-                configured = ?options.watchdog,
+                fed = watchdog_text(watchdog.as_ref()),
+                configured = watchdog_text(options.watchdog.as_ref()),
                 "the running fencer has other watchdog settings than the configuration; they stay \
                  in force until the fencer exits"
             );
@@ -376,6 +376,13 @@ fn fed_by(pid: i32) -> Option<WatchdogOptions> {
     let words = words.map(|word| OsString::from_vec(word.to_vec()));
     // The program and the verb come first.
     Options::parse(words.skip(2)).ok()?.watchdog
+}
+
+fn watchdog_text(watchdog: Option<&WatchdogOptions>) -> String {
+    match watchdog {
+        Some(it) => format!("{} ({} ms)", it.path.display(), it.timeout_ms),
+        None => "none".to_owned(),
+    }
 }
 
 fn end(fencer: &mut Fencer) -> GuardError {

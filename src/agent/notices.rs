@@ -1,14 +1,17 @@
 //! The log lines for the decisions and findings of the machine.
 
 use regent_core::agent::machine::{Notice, ServerEnd};
+use regent_core::drill::Fault;
 
 pub(crate) fn log(notice: Notice) {
     match notice {
         Notice::Directed(directive) => tracing::info!(%directive, "directive received"),
         Notice::StaleDirective { have, got } => {
+            let [have, got] =
+                [have, got].map(|it| format!("(epoch {}, directive {})", it.epoch, it.revision));
             tracing::warn!(
-                ?have,
-                ?got,
+                %have,
+                %got,
                 "refused a directive below the highest seen, because it is stale"
             );
         }
@@ -34,19 +37,28 @@ pub(crate) fn log(notice: Notice) {
                 "the service is paused; the primary keeps running after its lease ends"
             );
         }
-        Notice::Drilled(fault) => tracing::warn!(?fault, "a drill orders a fault"),
+        Notice::Drilled(Fault::Kill) => {
+            tracing::warn!(fault = "kill", "a drill orders a fault; killing the postmaster");
+        }
+        Notice::Drilled(Fault::Cut { seconds }) => {
+            tracing::warn!(
+                fault = "cut",
+                seconds,
+                "a drill orders a fault; disconnecting from the nodes"
+            );
+        }
         Notice::StepChosen(step) => regent_faults::reach("before", &step),
         Notice::Pledged(step) => regent_faults::reach("after", &step),
         Notice::StepDone(step) => {
-            tracing::info!(?step, "step done");
+            tracing::info!(%step, "step done");
             regent_faults::reach("after", &step);
         }
         Notice::StepFailed { step, error, is_repeated: true } => {
-            tracing::debug!(?step, %error, "step failed again");
+            tracing::debug!(%step, %error, "step failed again");
         }
-        Notice::StepFailed { step, error, .. } => tracing::warn!(?step, %error, "step failed"),
+        Notice::StepFailed { step, error, .. } => tracing::warn!(%step, %error, "step failed"),
         Notice::StepAborted(step) => {
-            tracing::info!(?step, "step aborted, because the instruction from the nodes changed")
+            tracing::info!(%step, "step aborted, because the instruction from the nodes changed")
         }
         Notice::ServerEnded(ServerEnd {
             is_proven: proven,

@@ -65,7 +65,16 @@ impl Member {
             failures = failures.saturating_add(1);
             sleep(Backoff::new(AGAIN, most).after(failures)).await;
         };
-        tracing::info!(?fact, "the stream from the other site is reported");
+        if let Fact::Refilled { id, row_count } = &fact {
+            tracing::info!(fact = "refilled", %id, row_count, "the refill is committed");
+        } else if let Fact::Broken { why, both } = &fact {
+            tracing::info!(
+                fact = "broken",
+                why,
+                both,
+                "the stream from the other site is broken; a refill is needed"
+            );
+        }
         self.note(|known| (known.attached, known.heard) = (None, Some((hearing.clone(), fact))));
         std::future::pending().await
     }

@@ -239,7 +239,8 @@ impl History {
         let offered = records.len();
         records.retain(asked);
         if records.len() < offered {
-            tracing::warn!(?gap, "fetched audit records failed verification; discarding them");
+            let gap = format!("{} to {}", gap.first, gap.last);
+            tracing::warn!(gap, "fetched audit records failed verification; discarding them");
         }
         records.sort_by_key(|record| record.number);
         let count = records.len();

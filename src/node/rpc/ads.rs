@@ -87,7 +87,14 @@ impl Source for AdsSource {
             }
             Note::Refused { kind, version, why, .. } => {
                 let (who, id) = (&caller.principal, &client.id);
-                tracing::warn!(%who, id, ?kind, version, why, "a router rejected an xDS update");
+                tracing::warn!(
+                    %who,
+                    id,
+                    kind = kind.as_str(),
+                    version,
+                    why,
+                    "a router rejected an xDS update"
+                );
                 self.0.metrics.route_refusals.get_or_create(&Kind { kind: kind.as_str() }).inc();
                 for following in following.values() {
                     following.named(&client.id);

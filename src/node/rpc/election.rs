@@ -204,6 +204,12 @@ impl ElectionService for ElectionHandler {
 
 /// A reply that does not belong to its command: a bug of ours, never the caller's.
 pub fn odd(reply: &Reply) -> Status {
-    tracing::error!(?reply, "bug: a command got a reply of the wrong kind; failing the call");
+    let whole = format!("{reply:?}");
+    let kind = whole.split([' ', '(']).next().unwrap_or_default();
+    tracing::error!(
+        reply = kind,
+        revision = reply.revision().map(|it| it.0),
+        "bug: a command got a reply of the wrong kind; failing the call"
+    );
     Status::internal("the cluster gave an odd reply")
 }

@@ -407,7 +407,7 @@ impl Shared {
             self.leave(watcher);
             let kind = Ending::Slow.as_str();
             self.metrics.watchers_cut_off.get_or_create(&Kind { kind }).inc();
-            tracing::info!(filter = ?watcher.filter, "a watcher was too slow and is cut off");
+            tracing::info!(filter = %watcher.filter, "a watcher was too slow and is cut off");
         }
     }
 }

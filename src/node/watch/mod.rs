@@ -74,6 +74,15 @@ pub enum Filter {
     Prefix(String),
 }
 
+impl std::fmt::Display for Filter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::One(name) => f.write_str(name),
+            Self::Prefix(prefix) => write!(f, "{prefix}*"),
+        }
+    }
+}
+
 impl Filter {
     fn covers(&self, name: &str) -> bool {
         match self {

@@ -3,6 +3,11 @@
 
 use super::record::Record;
 
+/// The index of an entry, for an error message.
+pub(super) fn index_text(index: Option<u64>) -> String {
+    index.map_or_else(|| "(none)".to_owned(), |index| index.to_string())
+}
+
 /// Where a log ends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Cursor {
@@ -27,8 +32,9 @@ impl Cursor {
             Record::TruncateAfter { index } => {
                 if self.purged.is_some() && *index < self.purged {
                     return Err(format!(
-                        "a truncation after {index:?} would cut entries that were purged up to {:?}",
-                        self.purged
+                        "a truncation after {} would cut entries that were purged up to {}",
+                        index_text(*index),
+                        index_text(self.purged)
                     ));
                 }
                 if *index < self.last {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::cursor::Cursor;
+use super::cursor::{Cursor, index_text};
 use super::frame::{self, HEAD_BYTES, Head, HeadState, Kind};
 use super::outcome::{OpenError, Recovered};
 use super::record::{self, Record, Stored};
@@ -163,9 +163,10 @@ impl Replay {
                     self.absent_until = last;
                 } else if self.cursor.last != last {
                     return Err(format!(
-                        "this segment continues after entry {last:?}, but the one before it ends \
-                         with {:?}",
-                        self.cursor.last
+                        "this segment continues after entry {}, but the one before it ends \
+                         with {}",
+                        index_text(last),
+                        index_text(self.cursor.last)
                     ));
                 }
                 return Ok(());
@@ -200,9 +201,10 @@ impl Replay {
         let purged = self.recovered.purged.as_ref().map(|(index, _)| *index);
         if self.absent_until > purged {
             return Err(format!(
-                "entries up to {:?} are missing, but only those up to {purged:?} were purged: an \
+                "entries up to {} are missing, but only those up to {} were purged: an \
                  older file of the log is gone",
-                self.absent_until
+                index_text(self.absent_until),
+                index_text(purged)
             ));
         }
         let entries = &mut self.recovered.entries;

@@ -29,6 +29,7 @@ use tonic::Status;
 
 use super::clocks::{Clocks, Moment};
 use super::kept::Kept;
+use super::lease::void_text;
 use super::nodes::{Node, Nodes};
 use crate::backoff::Backoff;
 use crate::clock::Clock;
@@ -429,7 +430,7 @@ impl Task {
     fn judge_clock(&mut self) {
         if let Some(reason) = self.clocks.verdict(self.clock.as_ref()) {
             tracing::error!(
-                ?reason,
+                reason = void_text(reason),
                 sessions = self.sessions.len(),
                 "this machine's clock cannot be trusted; treating every lease of this client as \
                  lost"

@@ -118,7 +118,7 @@ pub enum LeaseError {
     },
 }
 
-fn void_text(reason: VoidReason) -> &'static str {
+pub(super) fn void_text(reason: VoidReason) -> &'static str {
     match reason {
         VoidReason::SessionGone => "the cluster says that it is not open",
         VoidReason::NonceStale => "another start of this client owns it",

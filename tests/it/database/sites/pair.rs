@@ -238,7 +238,7 @@ impl Pair {
     /// How many refills the agents have committed.
     pub fn refills(&self) -> usize {
         (0..self.rig.instances().len())
-            .map(|at| self.rig.log(at).matches("Refilled {").count())
+            .map(|at| self.rig.log(at).matches("the refill is committed").count())
             .sum()
     }
 }
