@@ -133,9 +133,11 @@ fn with_labs(places: Places, work: impl FnOnce(&Campaign) -> Result<Outcome>) ->
 }
 
 fn write_evidence(root: &Path) -> Result {
-    let page = root.join("docs/correctness.md");
-    let text = std::fs::read_to_string(&page).doing(format!("read {}", page.display()))?;
-    Ok(std::fs::write(&page, evidence::rewrite(&text, &root.join("jepsen/results"))?)?)
+    for page in evidence::PAGES.map(|page| root.join(page)) {
+        let text = std::fs::read_to_string(&page).doing(format!("read {}", page.display()))?;
+        std::fs::write(&page, evidence::rewrite(&text, &root.join("jepsen/results"))?)?;
+    }
+    Ok(())
 }
 
 fn strike(lab: &Path, faults: &[String]) -> Result<Outcome> {

@@ -1,4 +1,4 @@
-//! The tables of `docs/correctness.md`, made from `jepsen/results`. The page has no figure from elsewhere.
+//! The tables of the published pages, made from `jepsen/results`. They have no figure from elsewhere.
 //!
 //! A table stands between a line `<!-- results: NAME -->` and a line `<!-- end -->`.
 
@@ -13,6 +13,8 @@ use crate::records::{self, FileError};
 use crate::series::{Series, Summary};
 use crate::verdict::Outcome;
 
+/// The pages with tables, from the root of the repository: the summary, and the single runs.
+pub const PAGES: [&str; 2] = ["docs/correctness.md", "jepsen/results/README.md"];
 /// The soaks, by the stems of their files.
 pub const SOAKS: [&str; 3] = ["soak-quorum", "soak-lease", "soak-previous"];
 /// The stem of the file with a run of each named plan.
@@ -243,13 +245,10 @@ mod tests {
     #[test]
     fn the_manual_has_the_figures_of_the_results_and_no_others() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let page = std::fs::read_to_string(root.join("docs/correctness.md")).unwrap();
+        let page = PAGES.map(|page| std::fs::read_to_string(root.join(page)).unwrap()).concat();
         let results = root.join("jepsen/results");
         for name in tables(&results).unwrap().keys() {
-            assert!(
-                page.contains(&format!("{BEGIN}{name} -->")),
-                "the page lacks the table {name}"
-            );
+            assert!(page.contains(&format!("{BEGIN}{name} -->")), "no page has the table {name}");
         }
         assert!(rewrite(&page, &results).unwrap() == page, "run `jepsen/run evidence`");
         let forged = page.replacen(END, &format!("| one more | row |\n{END}"), 1);
