@@ -8,6 +8,7 @@ mod config;
 mod manifests;
 mod metrics;
 mod reasons;
+mod runbooks;
 mod texts;
 
 use std::fs;

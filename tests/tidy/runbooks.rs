@@ -1,0 +1,54 @@
+//! Each message that the runbooks quote exists in the product, so that a search for a log line
+//! finds its entry. The quotes are the code spans in the first column of the tables.
+
+use std::fs;
+
+/// Quotes that no source has: an error of the operating system, and column titles with a value.
+const NOT_MESSAGES: [&str; 3] = ["Too many open files", "ARMED weak", "SYNC 1 of pg2, pg3"];
+
+/// Words that stand for a value in a quote. So does each word with a digit.
+const PLACEHOLDERS: [&str; 3] = ["...", "N", "ZONE"];
+
+/// The product's code without comments and tests, and the sentences of its reasons.
+fn product_text() -> String {
+    let mut text = String::new();
+    let is_product = |path: &str| path.starts_with("src/") && !path.contains("test");
+    for source in super::sources().iter().filter(|it| is_product(&it.path)) {
+        let lines = source.product().map(|(_, line)| line.trim_start());
+        text.extend(lines.filter(|line| !line.starts_with("//")).flat_map(|line| [line, "\n"]));
+    }
+    let mut lists = Vec::new();
+    for dir in ["src/core/reason", "src/core/state/legacy/sentences"] {
+        super::files(&super::root().join(dir), ".txt", &mut lists);
+    }
+    text.extend(lists.iter().map(|path| fs::read_to_string(path).expect("a list is readable")));
+    text.replace("\\\n", "")
+}
+
+/// The fixed parts of a quote. A colon ends a part, because the product joins messages there.
+fn fixed_parts(quote: &str) -> Vec<String> {
+    let is_value =
+        |word: &&str| PLACEHOLDERS.contains(word) || word.contains(|c: char| c.is_ascii_digit());
+    let mut parts = Vec::new();
+    for clause in quote.split(": ") {
+        let words: Vec<_> = clause.split(' ').collect();
+        parts.extend(words.split(is_value).map(|words| words.join(" ")));
+    }
+    parts
+}
+
+#[test]
+fn every_message_that_the_runbooks_quote_exists() {
+    let page = fs::read_to_string(super::root().join("docs/runbooks.md")).expect("the runbooks");
+    let cells = page.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next());
+    let quotes: Vec<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    assert!(!quotes.is_empty(), "the tables of the runbooks have no quotes");
+    let product = product_text();
+    let found: Vec<_> = quotes
+        .into_iter()
+        .filter(|quote| !NOT_MESSAGES.contains(quote))
+        .filter(|quote| fixed_parts(quote).iter().any(|part| !product.contains(part)))
+        .map(str::to_owned)
+        .collect();
+    super::report("quotes of docs/runbooks.md that the product never prints", &found);
+}
