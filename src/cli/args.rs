@@ -81,7 +81,7 @@ pub enum Command {
     PgbouncerSync(command::pgbouncer_sync::Args),
     /// Show the approvals that Regent asks for
     #[command(subcommand)]
-    Approvals(command::approvals::Verb),
+    Approvals(command::approvals::VerbOrVote),
     /// Grant an approval
     Approve(command::approvals::Approve),
     /// Deny an approval
@@ -101,8 +101,8 @@ pub enum Command {
     /// Rehearse a disaster, and show the reports
     #[command(subcommand)]
     Drill(command::drill::Verb),
-    /// Set the recovery targets of tiers, and show outages against them
-    #[command(subcommand)]
+    /// Set the RTO, RPO and availability targets of tiers, and show outages against them
+    #[command(subcommand, name = "slo", alias = "recovery")]
     Recovery(command::recovery::Verb),
     /// Check a schema for writes in two sites; list, add and move its partitions
     #[command(subcommand)]
@@ -113,11 +113,14 @@ pub enum Command {
     /// Change which nodes make up the cluster
     #[command(subcommand)]
     Members(command::members::Verb),
-    /// Save the replicated state to a file
+    /// Save the coordinators' state to a file. For a database, see `agent backup`
+    #[command(name = "backup-state", alias = "backup")]
     Backup(command::backup::Args),
-    /// Begin a new cluster from a backup
+    /// Start new coordinators from a saved state. For a database, see `database restore`
+    #[command(name = "restore-state", alias = "restore")]
     Restore(command::restore::Args),
-    /// Bring back a cluster that lost its majority for good
+    /// Bring back coordinators that have lost their quorum for good
+    #[command(name = "recover-quorum", alias = "recover")]
     Recover(command::recover::Args),
     /// Limit identities to services and elections
     #[command(subcommand)]
@@ -216,5 +219,41 @@ mod tests {
         let cli = Cli::try_parse_from(["regent", "server", "--config", "node.toml"]);
         assert!(matches!(cli.expect("it parses").command, Command::Server(_)));
         assert!(Cli::try_parse_from(["regent", "server"]).is_err(), "it is needed");
+    }
+
+    fn parsed(line: &str) -> Command {
+        Cli::try_parse_from(format!("regent {line}").split(' ')).expect(line).command
+    }
+
+    #[test]
+    fn an_old_name_means_the_same_as_its_new_name() {
+        let weekly = "freeze add --all @ sat --from 1:00 --until 2:00 --time-zone UTC --reason r";
+        for (line, old, new) in [
+            ("@ -o file", "backup", "backup-state"),
+            ("@ --config c --from file", "restore", "restore-state"),
+            ("@ --config c", "recover", "recover-quorum"),
+            ("@ report --days 7", "recovery", "slo"),
+            ("backup-state -f file @", "--force", "--overwrite"),
+            ("pki init --dir d @", "--force", "--overwrite"),
+            ("pki issue --dir d node 1 @", "--force", "--overwrite"),
+            ("evacuate --region eu --dry-run @ us", "--to", "--to-region"),
+            ("evacuate --region eu --dry-run @", "--forced", "--allow-failover"),
+            ("evacuate --region eu --dry-run --forced @", "--override", "--override-freeze"),
+            ("switchover orders --reason r @", "--override", "--override-freeze"),
+            ("failover orders --reason r @", "--override", "--override-freeze"),
+            (weekly, "--days", "--weekdays"),
+        ] {
+            let [old, new] = [old, new].map(|name| parsed(&line.replace('@', name)));
+            assert_eq!(format!("{old:?}"), format!("{new:?}"));
+        }
+    }
+
+    #[test]
+    fn votes_are_understood_under_approvals_too() {
+        use command::approvals::VerbOrVote::{Approve, Deny, Verb};
+        let vote = |verb: &str| parsed(&format!("approvals {verb} orders 7 --reason r"));
+        assert!(matches!(vote("approve"), Command::Approvals(Approve(_))));
+        assert!(matches!(vote("deny"), Command::Approvals(Deny(_))));
+        assert!(matches!(vote("withdraw"), Command::Approvals(Verb(_))));
     }
 }

@@ -4,6 +4,7 @@ use clap::Parser as _;
 use futures::future::BoxFuture;
 
 use crate::args::{Cli, Command};
+use crate::command::approvals::VerbOrVote;
 use crate::command::{
     access, agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill,
     election, evacuate, explain, haproxy_sync, instances, internal, lab, members, operations,
@@ -48,9 +49,13 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Routes(args) => routes::run(context, *args).await,
             Command::HaproxySync(args) => haproxy_sync::run(context, args).await,
             Command::PgbouncerSync(args) => pgbouncer_sync::run(context, args).await,
-            Command::Approvals(verb) => approvals::run(context, verb).await,
-            Command::Approve(args) => approvals::approve(context, args).await,
-            Command::Deny(args) => approvals::deny(context, args).await,
+            Command::Approvals(VerbOrVote::Verb(verb)) => approvals::run(context, verb).await,
+            Command::Approve(args) | Command::Approvals(VerbOrVote::Approve(args)) => {
+                approvals::approve(context, args).await
+            }
+            Command::Deny(args) | Command::Approvals(VerbOrVote::Deny(args)) => {
+                approvals::deny(context, args).await
+            }
             Command::Pause(args) => role_change::pause(context, args, true).await,
             Command::Resume(args) => role_change::pause(context, args, false).await,
             Command::Freeze(verb) => windows::run(context, "freeze", verb).await,

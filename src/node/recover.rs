@@ -1,4 +1,4 @@
-//! `regent recover`: one surviving node of a cluster whose majority is gone for good goes on alone.
+//! `regent recover-quorum`: one surviving node of a cluster whose majority is gone for good goes on alone.
 //!
 //! A recovery breaks what consensus promises: entries that only the lost majority held are lost. So
 //! it first shows what would be kept. It refuses while an old voter still answers, unless each

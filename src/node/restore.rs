@@ -1,4 +1,4 @@
-//! `regent restore`: a backup becomes the first node of a new cluster, in an empty directory.
+//! `regent restore-state`: a backup becomes the first node of a new cluster, in an empty directory.
 //!
 //! The new cluster is another life of the old one: its incarnation is higher and its random id new,
 //! so every epoch it grants is above every one before, every session and lease of before is void,
@@ -27,7 +27,7 @@ use crate::identity::{self, IdentityError, random};
 /// What to restore, and as what.
 #[derive(Clone, Debug)]
 pub struct RestoreOptions {
-    /// The file that `regent backup` wrote.
+    /// The file that `regent backup-state` wrote.
     pub backup: PathBuf,
     /// The first node of the new cluster; its data directory must be empty or not there.
     pub config: NodeConfig,

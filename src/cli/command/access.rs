@@ -29,7 +29,7 @@ const VERBS: [(Right, &str); 13] = [
     (Right::ElectionsLead, "campaign proclaim"),
     (Right::ElectionsWrite, "prefer"),
     (Right::AuditRead, "audit"),
-    (Right::Backup, "backup"),
+    (Right::Backup, "backup-state backup"),
 ];
 
 /// The verbs of `bindings`.
@@ -240,4 +240,16 @@ pub async fn can(context: &Context, args: Can) -> Outcome {
         CliError::refused(format!("{identity} may not {} {}", args.verb, args.resource).trim_end())
     };
     if allowed { Ok(()) } else { Err(refusal()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_renamed_verb_needs_the_same_right_under_both_names() {
+        for verb in ["backup-state", "backup"] {
+            assert_eq!(right_of(verb), Ok(Right::Backup));
+        }
+    }
 }

@@ -18,6 +18,18 @@ use crate::error::{CliError, Outcome};
 use crate::render::table::Table;
 use crate::render::{json, question, role};
 
+/// What may follow `approvals`. Operators look for `approve` and `deny` there too.
+#[derive(Debug, clap::Subcommand)]
+pub enum VerbOrVote {
+    /// A verb that only `approvals` has.
+    #[command(flatten)]
+    Verb(Verb),
+    /// The same as `regent approve`
+    Approve(Approve),
+    /// The same as `regent deny`
+    Deny(VoteArgs),
+}
+
 /// The verbs of `approvals`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {

@@ -1,4 +1,4 @@
-//! `regent backup`: the replicated state in a file, complete or not there at all.
+//! `regent backup-state`: the replicated state in a file, complete or not there at all.
 
 use std::path::PathBuf;
 
@@ -13,16 +13,16 @@ use crate::render::progress;
 use crate::render::{Destination, json};
 use crate::sealed;
 
-/// Options of `backup`.
+/// Options of `backup-state`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  regent backup -o regent.backup
-  regent backup --file regent.backup -o json
-  regent backup -o regent.backup --encrypt-to age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p
+  regent backup-state -f regent.backup
+  regent backup-state --file regent.backup -o json
+  regent backup-state -f state.age --encrypt-to age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p
 
 The file holds everything, the audit chain too: encrypt it, or keep it as you keep your secrets.
-`regent restore --config node.toml --from FILE` checks it without changing anything.
+`regent restore-state --config node.toml --from FILE` checks it without changing anything.
 ")]
 pub struct Args {
     /// Where to; an existing file is not overwritten
@@ -33,7 +33,7 @@ pub struct Args {
           value_name = "FILE or FORMAT", value_parser = Destination::parse)]
     pub output: Destination,
     /// Overwrite an existing file
-    #[arg(long)]
+    #[arg(long = "overwrite", alias = "force")]
     pub force: bool,
     /// Encrypt it for this public key of age. Repeat it for more keys
     #[arg(long, value_name = "KEY")]
@@ -54,7 +54,8 @@ impl Args {
                     .hint("give either --file or -o"))
             }
             (None, Destination::Format(_)) => {
-                Err(CliError::usage("no file is named").hint("name it: regent backup -o FILE"))
+                Err(CliError::usage("no file is named")
+                    .hint("name it: regent backup-state -f FILE"))
             }
         }
     }
@@ -65,7 +66,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let path = &args.path()?;
     if path.exists() && !args.force {
         return Err(CliError::usage(format!("{} exists already", path.display()))
-            .hint("give another name, or --force"));
+            .hint("give another name, or --overwrite"));
     }
     let encrypter = sealed::encrypter(&args.encrypt_to)?;
     let cluster = Cluster::open(&context.globals)?;

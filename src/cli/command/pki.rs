@@ -40,7 +40,7 @@ A process needs its pair of files and bundle.crt; ca.key must never leave the di
         #[arg(long, default_value_t = pki::CA_DAYS)]
         days: u32,
         /// Replace the authority; every certificate it signed becomes worthless
-        #[arg(long)]
+        #[arg(long = "overwrite", alias = "force")]
         force: bool,
     },
     /// Issue a certificate
@@ -51,7 +51,7 @@ A node's name is its id; an agent's is <service>/<instance>.
 Examples:
   regent pki issue --dir pki node 4
   regent pki issue --dir pki client billing --name-also billing.example.org
-  regent pki issue --dir pki node 4 --force             the same again, with a new key
+  regent pki issue --dir pki node 4 --overwrite         the same again, with a new key
 ")]
     Issue {
         /// What the certificate may do
@@ -69,7 +69,7 @@ Examples:
         #[arg(long, default_value_t = pki::LEAF_DAYS)]
         days: u32,
         /// Replace an existing pair
-        #[arg(long)]
+        #[arg(long = "overwrite", alias = "force")]
         force: bool,
     },
     /// Replace the authority without a refused connection, in three steps

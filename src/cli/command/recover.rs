@@ -1,4 +1,4 @@
-//! `regent recover`: one survivor of a cluster whose majority is gone for good goes on alone. Says
+//! `regent recover-quorum`: one survivor of a cluster whose majority is gone for good goes on alone. Says
 //! first what would be kept and lost; only `--yes` acts.
 
 use std::path::PathBuf;
@@ -14,12 +14,12 @@ use crate::duration;
 use crate::error::{CliError, Outcome};
 use crate::render::table::Table;
 
-/// Options of `recover`.
+/// Options of `recover-quorum`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  regent recover --config node.toml
-  regent recover --config node.toml --reason nodes-2-and-3-burnt --yes
+  regent recover-quorum --config node.toml
+  regent recover-quorum --config node.toml --reason nodes-2-and-3-burnt --yes
 
 For the loss of a majority only: a cluster that still has one heals by itself. Run it on the
 survivor that holds most (compare the dry runs), with its node stopped. What only the lost nodes

@@ -1,4 +1,4 @@
-//! `regent recovery`: the targets of tiers, and how each service has met them.
+//! `regent slo`: the targets of tiers, and how each service has met them.
 
 use regent_core::state::recovery::ALWAYS_PPM;
 use regent_rpc::pb::v1;
@@ -13,7 +13,7 @@ use crate::level::with_drills;
 use crate::render::table::Table;
 use crate::render::text;
 
-/// The verbs of `recovery`.
+/// The verbs of `slo`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Verb {
     /// Show availability, error budget and the last drill; for one service, each outage too
@@ -55,7 +55,7 @@ fn percent(ppm: u32) -> f64 {
     f64::from(ppm) / f64::from(ALWAYS_PPM / 100)
 }
 
-/// Runs a verb of `recovery`.
+/// Runs a verb of `slo`.
 pub async fn run(context: &Context, verb: Verb) -> Outcome {
     let cluster = with_drills(context, "recovery").await?;
     match verb {

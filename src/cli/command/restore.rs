@@ -1,4 +1,4 @@
-//! `regent restore`: a backup becomes the first node of a new cluster. Says first what would be;
+//! `regent restore-state`: a backup becomes the first node of a new cluster. Says first what would be;
 //! only `--yes` writes.
 
 use std::path::PathBuf;
@@ -16,12 +16,12 @@ use crate::error::{CliError, Outcome};
 use crate::render::progress;
 use crate::render::table::Table;
 
-/// Options of `restore`.
+/// Options of `restore-state`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  regent restore --config node.toml --from regent.backup
-  regent restore --config node.toml --from regent.backup --yes
+  regent restore-state --config node.toml --from regent.backup
+  regent restore-state --config node.toml --from regent.backup --yes
 
 Without --yes it checks the backup and says what would happen. With --yes it writes the data
 directory of the node; start the node then, and add others with `regent members add`.
@@ -114,7 +114,7 @@ fn from_restore(error: RestoreError) -> CliError {
     let what = "cannot restore";
     let base = match &error {
         RestoreError::Read { .. } | RestoreError::Damaged { .. } => CliError::usage(what)
-            .hint("`regent backup` makes backups; one that is damaged is of no use"),
+            .hint("`regent backup-state` makes backups; one that is damaged is of no use"),
         RestoreError::OtherCluster { .. } | RestoreError::UsedId { .. } => CliError::refused(what),
         RestoreError::NotEmpty(_) => {
             CliError::refused(what).hint("move the old data directory away; do not delete it yet")

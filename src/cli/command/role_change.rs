@@ -58,7 +58,7 @@ pub struct Switchover {
     #[arg(long, value_name = "NAME", requires = "at")]
     pub time_zone: Option<String>,
     /// Begin during a freeze too
-    #[arg(long = "override")]
+    #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
     follow: Follow,
@@ -98,7 +98,7 @@ pub struct Failover {
     #[arg(long)]
     pub yes: bool,
     /// Begin during a freeze too
-    #[arg(long = "override")]
+    #[arg(long, alias = "override")]
     pub override_freeze: bool,
     #[command(flatten)]
     follow: Follow,

@@ -38,7 +38,7 @@ pub enum Verb {
 #[command(after_help = "\
 Examples:
   regent freeze add --tier 0 --until +3d --reason sale
-  regent freeze add --tag shop --days sat,sun --from 18:00 --until 23:00 --time-zone Asia/Tokyo --reason peak
+  regent freeze add --tag shop --weekdays sat --from 18:00 --until 23:00 --time-zone Asia/Tokyo --reason peak
   regent maintenance add --service orders --from 2027-03-06T02:00Z --until +1h --reason disks
 
 A service is covered if it matches each of the options that select services.
@@ -63,14 +63,15 @@ pub struct Add {
     /// Cover all services
     #[arg(long, group = "selector", conflicts_with_all = ["service", "tier", "tag", "region", "zone"])]
     all: bool,
-    /// Start: +2h, 2027-03-06T03:00Z, a date and time in --time-zone; with --days 03:00. Default: now
+    /// Start: +2h, 2027-03-06T03:00Z, a date and time in --time-zone; with --weekdays 03:00. Default: now
     #[arg(long, value_name = "TIME")]
     from: Option<String>,
     /// End, written as --from; +2h counts from the start
     #[arg(long, value_name = "TIME")]
     until: String,
     /// Open each week on these days: mon,tue,wed,thu,fri,sat,sun
-    #[arg(long, value_delimiter = ',', requires_all = ["from", "time_zone"])]
+    #[arg(long = "weekdays", alias = "days")]
+    #[arg(value_delimiter = ',', requires_all = ["from", "time_zone"])]
     days: Vec<String>,
     /// Time zone, such as Europe/Berlin or UTC
     #[arg(long, value_name = "NAME")]
@@ -95,7 +96,7 @@ impl Add {
             )
         } else if self.until.starts_with('+') || self.time_zone.as_deref() == Some("") {
             return Err(CliError::usage(
-                "--days needs a time of day in --until, and no empty --time-zone",
+                "--weekdays needs a time of day in --until, and no empty --time-zone",
             )
             .hint("write --from 02:00 --until 04:00 --time-zone Europe/Berlin"));
         } else {

@@ -56,7 +56,7 @@ pub(super) fn past_freeze(
         Some(freeze) => Err(status::refused(
             "frozen",
             format!("{freeze} holds"),
-            "add --override, or see `regent freeze list`",
+            "add --override-freeze, or see `regent freeze list`",
         )),
     }
 }

@@ -47,7 +47,7 @@ pub enum PkiError {
         source: std::io::Error,
     },
     /// The file exists, and the caller did not ask to replace it.
-    #[error("{} exists already; it is replaced only when asked to (--force)", path.display())]
+    #[error("{} exists already; it is replaced only when asked to (--overwrite)", path.display())]
     Exists {
         /// Which file.
         path: PathBuf,

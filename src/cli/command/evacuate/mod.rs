@@ -31,7 +31,7 @@ Examples:
   regent evacuate --region eu --dry-run
   regent evacuate --region eu --reason storm
   regent evacuate --region eu --zone a --reason 'new power supply'
-  regent evacuate --region eu --forced --reason fire
+  regent evacuate --region eu --allow-failover --reason fire
 
 Each primary there moves by a switchover that loses nothing: one of the last tier first, then tier 0 and
 the others. If one fails, no other is begun. Run it again to go on. The end says whether the area may be
@@ -41,13 +41,14 @@ pub struct Evacuate {
     #[command(flatten)]
     area: AreaArgs,
     /// Region to move to; default: the nearest instance outside
-    #[arg(long, value_name = "REGION", default_value = "", hide_default_value = true)]
+    #[arg(long = "to-region", alias = "to", value_name = "REGION")]
+    #[arg(default_value = "", hide_default_value = true)]
     to: String,
     /// Fail over where the primary is silent. Approvers are asked before anything is lost
-    #[arg(long)]
+    #[arg(long = "allow-failover", alias = "forced")]
     forced: bool,
     /// Begin during a freeze too
-    #[arg(long = "override", requires = "forced")]
+    #[arg(long, alias = "override", requires = "forced")]
     override_freeze: bool,
     #[command(flatten)]
     how: How,
@@ -134,7 +135,7 @@ pub async fn failback(context: &Context, args: Failback) -> Outcome {
 async fn go(context: &Context, wish: &Wish, dry_run: bool, override_freeze: bool) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     if wish.kind == MoveKind::Forced {
-        crate::level::needs_level(&cluster, "--forced", REGIONS_LEVEL).await?;
+        crate::level::needs_level(&cluster, "--allow-failover", REGIONS_LEVEL).await?;
     } else if crate::level::feature_level(&cluster).await? < REGIONS_LEVEL {
         return by_client::go(context, &cluster, wish, dry_run).await;
     }
