@@ -50,9 +50,9 @@ pub enum Command {
     Restart(command::work::Restart),
     /// Have PostgreSQL read its configuration files
     Reload(command::work::Reload),
-    /// Replace the data of a standby by a new copy of the primary
+    /// Replace the data of a standby with a new clone of the primary
     Reinit(command::work::Reinit),
-    /// Restore a service to a moment, or upgrade its PostgreSQL to a later major version
+    /// Run a point-in-time recovery of a service, or a major upgrade of its PostgreSQL
     #[command(subcommand)]
     Database(command::database::Verb),
     /// Compare the data of a primary with its standbys, or the two sites of a pair
@@ -65,7 +65,7 @@ pub enum Command {
     Evacuate(command::evacuate::Evacuate),
     /// Move home what an evacuation took away
     Failback(command::evacuate::Failback),
-    /// Show evacuations and failbacks, approve one, or give one up
+    /// Show evacuations and failbacks, approve one, or abort one
     #[command(subcommand)]
     Moves(command::evacuate::moves::Verb),
     /// Show what is going on: operations of all kinds. Or abort one
@@ -79,12 +79,12 @@ pub enum Command {
     HaproxySync(command::haproxy_sync::Args),
     /// Pause a PgBouncer while no instance takes writes, and resume it at the new primary
     PgbouncerSync(command::pgbouncer_sync::Args),
-    /// Show the approvals that Regent asks for
+    /// List and show approval requests
     #[command(subcommand)]
     Approvals(command::approvals::VerbOrVote),
-    /// Grant an approval
+    /// Approve a request, such as a failover that may lose commits
     Approve(command::approvals::Approve),
-    /// Deny an approval
+    /// Deny an approval request
     Deny(command::approvals::VoteArgs),
     /// Stop Regent from acting on a service, for maintenance
     Pause(command::role_change::Pause),

@@ -41,7 +41,7 @@ A small configuration:
   port = 5432
   passfile = \"/var/lib/regent-agent/pgpass\"
 
-Ending the agent leaves PostgreSQL running until its lease ends; a new start takes it over.
+Stopping the agent leaves PostgreSQL running until its lease ends; a new start takes it over.
 SIGUSR1 is for a shutdown of the host: the agent hands its role over, stops PostgreSQL, and ends.
 "
 )]
@@ -168,7 +168,7 @@ pub struct InitArgs {
     /// File with the password of --app-user in its first line
     #[arg(long, value_name = "FILE")]
     app_password_file: Option<PathBuf>,
-    /// Also make a superuser for people, with a password
+    /// Also make a superuser for operators, with a password
     #[arg(long, value_name = "USER", requires = "admin_password_file")]
     admin_user: Option<String>,
     /// File with the password of --admin-user in its first line

@@ -44,12 +44,12 @@ pub enum Verb {
         #[command(flatten)]
         read: Read,
     },
-    /// Show what is asked about a service: what happened, what is missing, and what each answer does
+    /// Show a service's approval request: what happened, what is missing, and what each answer does
     Show {
         /// The service
         service: String,
     },
-    /// Take your own yes back, as long as Regent has not acted on it
+    /// Withdraw your own approval, as long as Regent has not acted on it
     Withdraw(VoteArgs),
     /// Allow a guarded change of a declaration; an operator then applies the same file
     Allow {
@@ -67,7 +67,7 @@ pub enum Verb {
 pub struct Approve {
     #[command(flatten)]
     answer: VoteArgs,
-    /// Wait for no proof that the old primary has ended. What it still acknowledges is lost
+    /// Do not wait for proof that the old primary has stopped. What it still acknowledges is lost
     #[arg(long)]
     unproven_fence: bool,
 }
@@ -83,7 +83,7 @@ Examples:
 pub struct VoteArgs {
     /// The service
     pub service: String,
-    /// The approval's number, as `regent approvals list` shows it
+    /// Number of the approval request, as `regent approvals list` shows it
     pub approval: u64,
     /// Reason, for the audit chain
     #[arg(long)]

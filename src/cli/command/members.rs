@@ -127,7 +127,7 @@ pub struct Add {
     /// Host it is on
     #[arg(long, default_value = "", hide_default_value = true)]
     pub host: String,
-    /// A name for people
+    /// A name for operators
     #[arg(long, default_value = "", hide_default_value = true)]
     pub label: String,
 }

@@ -35,7 +35,8 @@ A small configuration:
   address = \"10.0.0.1:7400\"
   # ... and the others, the same list on each node
 
-SIGTERM hands the leadership over, finishes what is under way, and ends. A second one ends at once.
+SIGTERM hands the leadership over, finishes what is under way, and stops the node.
+A second one stops it at once.
 ")]
 pub struct Args {
     /// Configuration of the node

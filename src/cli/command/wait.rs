@@ -36,7 +36,7 @@ pub struct Args {
     /// Services to wait for, beside the nodes
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Give up after this time, with exit code 1
+    /// Stop waiting after this time, with exit code 1
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse)]
     within: Duration,
 }

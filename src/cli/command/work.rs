@@ -65,9 +65,9 @@ one first, but only while the primary and another standby have the data. --disca
 pub struct Reinit {
     /// The service
     pub service: String,
-    /// The standby to copy anew
+    /// The standby to clone again
     pub instance: String,
-    /// Allow the removal of the old copy first, although no other standby has the data
+    /// Allow the removal of the old data first, although no other standby has the data
     #[arg(long)]
     pub discard: bool,
     /// Confirm that the data of this standby may be replaced
@@ -117,8 +117,8 @@ pub async fn reload(context: &Context, args: Reload) -> Outcome {
 /// Runs `reinit`.
 pub async fn reinit(context: &Context, args: Reinit) -> Outcome {
     if !args.yes {
-        return Err(CliError::usage(format!("{} was not copied anew", args.instance))
-            .because("its data is replaced by a copy of the primary")
+        return Err(CliError::usage(format!("{} was not cloned again", args.instance))
+            .because("its data is replaced with a clone of the primary")
             .hint("add --yes if you mean it"));
     }
     let request = v1::BeginWorkRequest {
@@ -195,14 +195,14 @@ pub async fn give_up(
     };
     let what = format!("{} {} of {service}", name(work.kind), work.id);
     let answer = cluster
-        .ask(&format!("give up {what}"), |channel| {
+        .ask(&format!("abort {what}"), |channel| {
             let request = request.clone();
             async move { OperationServiceClient::new(channel).end_work(request).await }
         })
         .await?;
     context.out.value(
         || json!({ "service": service, "work": work.id, "stamp": json::stamp(&answer.stamp) }),
-        || format!("{what} is given up; what is done stays done"),
+        || format!("{what} is aborted; what is done stays done"),
     );
     Ok(true)
 }

@@ -61,7 +61,7 @@ Examples:
     Slow(slow::Args),
     /// Mend what is cut, start what died, thaw what is frozen, wait until all is well
     Heal(Dir),
-    /// End the lab's processes and remove its directory
+    /// Stop the lab's processes and remove its directory
     Down(Dir),
 }
 
@@ -383,8 +383,9 @@ async fn heal(context: &Context, args: Dir) -> Outcome {
 }
 
 async fn down(context: &Context, args: Dir) -> Outcome {
-    let ended =
-        regent_lab::down(&args.dir).await.map_err(|error| from_lab("cannot end the lab", error))?;
+    let ended = regent_lab::down(&args.dir)
+        .await
+        .map_err(|error| from_lab("cannot stop the lab", error))?;
     let dir = args.dir.display();
     context.out.value(
         || json!({ "dir": args.dir, "ended": ended }),
@@ -414,7 +415,7 @@ pub fn from_lab(what: &str, error: LabError) -> CliError {
     use regent_lab::layout::OpenError;
     let (base, hint) = match &error {
         LabError::Exists { .. } => {
-            (CliError::refused(what), "end it first: `regent lab down --dir D`")
+            (CliError::refused(what), "stop it first: `regent lab down --dir D`")
         }
         LabError::NotEmpty { .. } => (CliError::refused(what), "name a new directory"),
         LabError::Open(OpenError::None { .. }) => {

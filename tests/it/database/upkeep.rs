@@ -207,8 +207,8 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     well(&rig.cluster.verb(&restart));
     let second = rig.cluster.verb(&restart);
     assert!(!second.status.success() && said(&second).contains("is under way"));
-    let given_up = ["operations", "abort", SERVICE, "--reason", "later"];
-    assert!(well(&rig.cluster.verb(&given_up)).contains("is given up"));
+    let abort = ["operations", "abort", SERVICE, "--reason", "later"];
+    assert!(well(&rig.cluster.verb(&abort)).contains("is aborted"));
     start_agent(&mut rig.cluster.lab, standby).unwrap();
     assert_eq!(rig.redundant().await, primary);
     let copied = format!("a clone of the whole database from={source}");

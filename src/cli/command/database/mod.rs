@@ -45,7 +45,7 @@ Examples:
   regent database upgrade orders --to 17 --yes --reason 'version 15 ends'
 ")]
     Upgrade(Upgrade),
-    /// Return to the data that the last restore or upgrade has kept. Later commits are given up
+    /// Return to the data that the last restore or upgrade has kept. Later commits are discarded
     Back(Common),
     /// Remove the data that restores and upgrades have kept
     Discard(Common),
@@ -129,7 +129,7 @@ pub struct Upgrade {
     /// The major version
     #[arg(long, value_name = "VERSION")]
     to: u32,
-    /// logical: writes pause for seconds; physical: they pause until the standbys have new copies
+    /// logical: writes pause for seconds; physical: they pause until the standbys are cloned again
     #[arg(long, default_value = "logical", value_parser = ["logical", "physical"])]
     way: String,
     /// Upgrade a copy beside the data, and remove it

@@ -31,7 +31,7 @@ pub enum Verb {
         /// Number of the drill
         id: u64,
     },
-    /// End a drill early. The primary goes home
+    /// Abort a drill. The primary goes home
     Abort {
         /// Number of the drill
         id: u64,
@@ -77,7 +77,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             let cluster = with_drills(context, "drill").await?;
             let request =
                 v1::AbortDrillRequest { request: cluster.request(), id, stays: stay, reason };
-            let answer = cluster.ask("end the drill", |channel| {
+            let answer = cluster.ask("abort the drill", |channel| {
                 let request = request.clone();
                 async move { DrillServiceClient::new(channel).abort_drill(request).await }
             });

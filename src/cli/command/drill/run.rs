@@ -116,7 +116,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         tokio::select! {
             ended = follow(context, &cluster, drill, None, Some(&figures)) => ended?,
             _ = work => unreachable!("one of its parts never ends"),
-            () = stop.told() => return Err(CliError::refused("the restore was ended, and its copy removed")),
+            () = stop.told() => return Err(CliError::refused("the restore was aborted and cleaned up")),
         }
     } else if is_mine && drill.outcome.is_empty() {
         let figures = || (probe.run.into(), probe.measured());

@@ -57,13 +57,13 @@ pub struct Args {
     /// Zone this client is in
     #[arg(long, default_value = "", hide_default_value = true)]
     pub zone: String,
-    /// For people: which program this is
+    /// For operators: which program this is
     #[arg(long, default_value = "regent cli", hide_default_value = true)]
     pub label: String,
     /// Wait for the lead and keep it
     #[arg(long)]
     pub hold: bool,
-    /// With --hold or --exec: give up after this
+    /// With --hold or --exec: stop waiting after this time
     #[arg(long, value_parser = crate::duration::parse, value_name = "DURATION")]
     pub wait: Option<Duration>,
     /// Run this command while it leads; everything that follows belongs to it

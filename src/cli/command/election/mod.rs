@@ -23,7 +23,7 @@ pub enum Verb {
     Campaign(campaign::Args),
     /// Show every change of an election, or of all
     Observe(observe::Args),
-    /// Give up the lead, or the place in the queue, of a session
+    /// Make a session resign as leader, or leave the queue
     #[command(after_help = "\
 Session, nonce and epoch are what `regent election campaign -o json` printed. With --epoch a lead
 that the session has won since is left alone. A holder that runs in another terminal resigns by
@@ -38,7 +38,7 @@ itself on SIGTERM or Ctrl-C.
         /// The session's nonce, in hexadecimal
         #[arg(long, value_parser = parse_nonce)]
         nonce: u64,
-        /// Give up the lead under this epoch only, as INCARNATION.REVISION
+        /// Resign under this epoch only, as INCARNATION.REVISION
         #[arg(long, value_parser = parse_epoch)]
         epoch: Option<v1::Epoch>,
     },

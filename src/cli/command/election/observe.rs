@@ -59,7 +59,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         |step| {
             match step {
                 Step::Begin { why } if !why.is_empty() => {
-                    let text = format!("the watch begins anew with a snapshot: {why}");
+                    let text = format!("the watch starts again with a snapshot: {why}");
                     context.out.value(|| json!({ "event": "restarted", "why": why }), || text);
                 }
                 Step::Message(message, snapshot) => {

@@ -61,8 +61,8 @@ Examples:
   regent failback --region eu --dry-run
   regent failback --region eu --reason 'storm is over'
 
-Name the same area as in the evacuation. Services that people or a failover have moved since stay where they
-are.
+Name the same area as in the evacuation. Services that an operator or a failover has moved since
+stay where they are.
 ")]
 pub struct Failback {
     #[command(flatten)]

@@ -39,7 +39,7 @@ pub enum Verb {
     },
     /// Move no further service, and open the area again. Nothing moves back
     Abort(Which),
-    /// Say yes to all questions of a forced evacuation whose loss is within a ceiling
+    /// Approve all failovers of an evacuation whose loss is within a ceiling
     Approve {
         #[command(flatten)]
         which: Which,
@@ -47,7 +47,7 @@ pub enum Verb {
         #[arg(long, value_name = "TIER=TIME,...", required = true)]
         #[arg(value_delimiter = ',', value_parser = ceiling)]
         max_loss: Vec<(u32, u64)>,
-        /// Wait for no proof that the old primaries have ended
+        /// Do not wait for proof that the old primaries have stopped
         #[arg(long)]
         unproven_fence: bool,
     },
@@ -94,7 +94,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
         Verb::Abort(Which { id, reason }) => {
             let request = v1::AbortMoveRequest { request: cluster.request(), id, reason };
-            let answer = cluster.ask("give the move up", |channel| {
+            let answer = cluster.ask("abort the move", |channel| {
                 let request = request.clone();
                 async move { MoveServiceClient::new(channel).abort_move(request).await }
             });
@@ -170,7 +170,7 @@ async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveR
     });
     let v1::ApproveMoveResponse { approved, refused, .. } = answer.await?;
     if approved.is_empty() && refused.is_empty() {
-        return Err(CliError::refused(format!("move {} has no open question", request.id))
+        return Err(CliError::refused(format!("move {} has no open approval request", request.id))
             .hint("`regent moves show` says how far each service is"));
     }
     context.out.value(

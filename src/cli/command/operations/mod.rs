@@ -228,7 +228,7 @@ async fn abort(
         reason,
     };
     let answer = cluster
-        .ask(&format!("give up {what}"), |channel| {
+        .ask(&format!("abort {what}"), |channel| {
             let request = request.clone();
             async move { OperationServiceClient::new(channel).abort_operation(request).await }
         })
@@ -248,7 +248,7 @@ async fn abort(
     };
     context.out.value(
         || json!({ "service": service, "operation": id, "stamp": json::stamp(&answer.stamp) }),
-        || format!("{what} is given up"),
+        || format!("{what} is aborted"),
     );
     Ok(())
 }

@@ -23,7 +23,7 @@ Examples:
   regent partitions move shop --to shop-us --reason evacuation
   regent partitions move shop --home --reason done
 
-A hand-over that cannot succeed is given up, and the owner stays.
+A hand-over that cannot succeed is aborted, and the owner stays.
 ")]
 pub struct Args {
     /// PAIR/PARTITION, or PAIR for all its partitions

@@ -95,12 +95,7 @@ async fn the_request_of_a_restore_is_listed_pages_expires_and_is_answered_like_a
     let second = site.request();
     assert_eq!(second["votes"], serde_json::json!([]));
     until("its page", async || read(&pages).contains(&format!("restore {}\n", second["id"]))).await;
-    says(
-        cluster,
-        (Role::Operator, "ann"),
-        "operations abort orders --reason enough",
-        "is given up",
-    );
+    says(cluster, (Role::Operator, "ann"), "operations abort orders --reason enough", "is aborted");
     says(
         cluster,
         (Role::Operator, "ann"),
