@@ -1,9 +1,8 @@
 //! From the command line to the verb.
 
-use clap::Parser as _;
 use futures::future::BoxFuture;
 
-use crate::args::{Cli, Command};
+use crate::args::Command;
 use crate::command::approvals::VerbOrVote;
 use crate::command::{
     access, agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill,
@@ -90,7 +89,7 @@ fn exec(context: &Context, args: lab::Exec) -> BoxFuture<'_, Outcome> {
         // A lab that is not there is the first thing to hear of.
         lab::open(&args.dir)?;
         let words = std::iter::once("regent".to_owned()).chain(args.verb.clone());
-        let cli = match Cli::try_parse_from(words) {
+        let cli = match crate::help::parse(words) {
             Ok(cli) => cli,
             // Help and version are answers; clap knows.
             Err(answer) if !answer.use_stderr() => {

@@ -19,6 +19,7 @@ pub mod command;
 pub mod declare;
 pub mod dispatch;
 pub mod follow;
+mod help;
 mod instant;
 mod level;
 pub mod reference;
@@ -27,7 +28,6 @@ pub mod sealed;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser;
 use regent_cli_base::{audit, private};
 pub use regent_cli_base::{config, connect, context, duration, error, render};
 pub use regent_rpc::release::set_commit;
@@ -42,7 +42,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = as_fencer() {
         return code;
     }
-    let cli = match Cli::try_parse() {
+    let cli = match help::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) => {
             // Help and version are answers, not errors; clap knows which stream each belongs to.

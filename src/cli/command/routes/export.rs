@@ -43,6 +43,7 @@ pub struct Args {
     /// How often an agent is asked (haproxy), in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 100,
           value_parser = clap::value_parser!(u64).range(10..=60_000))]
+    #[arg(hide_short_help = true)]
     pub check_interval_ms: u64,
     /// Ask agents by agent-check, which carries weights and reasons, in addition to HTTP. This is the
     /// default for agents that are more than 5 ms away (haproxy)
@@ -53,23 +54,29 @@ pub struct Args {
     pub socket: Option<String>,
     /// File of PgBouncer's databases, which `pgbouncer-sync` writes (pgbouncer)
     #[arg(long, value_name = "FILE", default_value = "/etc/pgbouncer/regent.ini")]
+    #[arg(hide_short_help = true)]
     pub databases_file: String,
     /// File of PgBouncer's users, as its `auth_file` (pgbouncer)
     #[arg(long, value_name = "FILE", default_value = "/etc/pgbouncer/userlist.txt")]
+    #[arg(hide_short_help = true)]
     pub users_file: String,
     /// Most sessions at once, over all ports (haproxy, pgbouncer)
     #[arg(long, value_name = "N", default_value_t = 2_000,
           value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(hide_short_help = true)]
     pub max_sessions: u32,
     /// PgBouncer's program, which is asked for its version (pgbouncer)
     #[arg(long, value_name = "PROGRAM", default_value = "pgbouncer")]
+    #[arg(hide_short_help = true)]
     pub pgbouncer: PathBuf,
     /// Prepared statements for each server connection; default: 200, or 0 where PgBouncer is older than 1.21
     /// or not installed here. 0 leaves the setting out (pgbouncer)
     #[arg(long, value_name = "N")]
+    #[arg(hide_short_help = true)]
     pub prepared_statements: Option<u32>,
     /// Port of an agent that has not reported its own (haproxy)
     #[arg(long, value_name = "PORT")]
+    #[arg(hide_short_help = true)]
     pub check_port: Option<u16>,
     /// Name of the client in `regent routes`; default: the name of the format (envoy, grpc)
     #[arg(long, value_name = "NAME")]
@@ -83,6 +90,7 @@ pub struct Args {
     /// One address for all nodes, instead of one for each (grpc). Without it, a client that lacks
     /// nothing stays with a node that is gone
     #[arg(long, value_name = "HOST:PORT")]
+    #[arg(hide_short_help = true)]
     pub nodes_at: Option<String>,
     /// Print a connection string for sessions that read (libpq, uri, jdbc, npgsql)
     #[arg(long)]
@@ -97,6 +105,7 @@ pub struct Args {
     /// Milliseconds from the load balancer to the farthest agent and back; default: measured from here
     /// (haproxy, envoy)
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u32).range(0..=1_000))]
+    #[arg(hide_short_help = true)]
     pub round_trip_ms: Option<u32>,
 }
 
