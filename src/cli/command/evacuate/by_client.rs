@@ -56,13 +56,18 @@ fn known(all: &[Answers]) -> Vec<Known<'_>> {
 }
 
 /// Shows the plan and, unless it is a dry run, carries it out.
-pub async fn go(context: &Context, cluster: &Cluster, wish: &Wish, dry_run: bool) -> Outcome {
+pub(super) async fn go(
+    context: &Context,
+    cluster: &Cluster,
+    wish: &Wish,
+    mode: super::Mode,
+) -> Outcome {
     let all = look(cluster).await?;
     let places = all.iter().flat_map(|one| &one.spec.instances).map(|one| &one.locality);
     wish.check(places).map_err(|why| CliError::usage(why.to_string()))?;
     let steps = plan::canary_first(wish, plan::steps(wish, &known(&all)));
-    super::show_plan(context, &steps.iter().map(step_out).collect::<Vec<_>>(), dry_run);
-    if dry_run {
+    super::show_plan(context, wish, &steps.iter().map(step_out).collect::<Vec<_>>(), mode)?;
+    if mode != super::Mode::Run {
         return Ok(());
     }
     let moved =

@@ -86,6 +86,9 @@ struct How {
     /// Show what would move and what cannot, and change nothing
     #[arg(long)]
     dry_run: bool,
+    /// With --dry-run: exit with 1 if a service cannot move
+    #[arg(long, requires = "dry_run")]
+    check: bool,
     /// Services that move at the same time, each to another host
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
     parallel: u8,
@@ -99,7 +102,25 @@ struct How {
     reason: String,
 }
 
+/// What follows the plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Run,
+    /// An obstacle is a warning, because scripts rely on exit code 0.
+    DryRun,
+    /// A dry run that fails at an obstacle.
+    Check,
+}
+
 impl How {
+    fn mode(&self) -> Mode {
+        match (self.check, self.dry_run) {
+            (true, _) => Mode::Check,
+            (false, true) => Mode::DryRun,
+            (false, false) => Mode::Run,
+        }
+    }
+
     fn wish(&self, kind: MoveKind, AreaArgs { region, zone }: AreaArgs, to_region: String) -> Wish {
         Wish {
             kind,
@@ -115,7 +136,7 @@ impl How {
 pub async fn evacuate(context: &Context, args: Evacuate) -> Outcome {
     context.out.note(crate::command::work::UNLOGGED);
     let kind = if args.forced { MoveKind::Forced } else { MoveKind::Planned };
-    go(context, &args.how.wish(kind, args.area, args.to), args.how.dry_run, args.override_freeze)
+    go(context, &args.how.wish(kind, args.area, args.to), args.how.mode(), args.override_freeze)
         .await
 }
 
@@ -125,22 +146,22 @@ pub async fn failback(context: &Context, args: Failback) -> Outcome {
     go(
         context,
         &args.how.wish(MoveKind::Failback, args.area, String::new()),
-        args.how.dry_run,
+        args.how.mode(),
         false,
     )
     .await
 }
 
 /// Shows the plan and, unless it is a dry run, has it carried out.
-async fn go(context: &Context, wish: &Wish, dry_run: bool, override_freeze: bool) -> Outcome {
+async fn go(context: &Context, wish: &Wish, mode: Mode, override_freeze: bool) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     if wish.kind == MoveKind::Forced {
         crate::level::needs_level(&cluster, "--allow-failover", REGIONS_LEVEL).await?;
     } else if crate::level::feature_level(&cluster).await? < REGIONS_LEVEL {
-        return by_client::go(context, &cluster, wish, dry_run).await;
+        return by_client::go(context, &cluster, wish, mode).await;
     }
-    show_plan(context, &moves::plan(&cluster, wish).await?.steps, dry_run);
-    if dry_run {
+    show_plan(context, wish, &moves::plan(&cluster, wish).await?.steps, mode)?;
+    if mode != Mode::Run {
         return Ok(());
     }
     let id = moves::begin(&cluster, wish, override_freeze).await?.id;
@@ -160,11 +181,39 @@ fn has_moved_all(seen: &v1::Move) -> bool {
     seen.steps.iter().all(|step| matches!(&*step.progress, "moved" | "skipped"))
 }
 
-fn show_plan(context: &Context, steps: &[v1::MoveStep], dry_run: bool) {
+fn show_plan(context: &Context, wish: &Wish, steps: &[v1::MoveStep], mode: Mode) -> Outcome {
     if steps.is_empty() {
-        context.out.note("no service is to move");
-    } else if dry_run || !context.out.is_json() {
+        context.out.note(&empty_plan(wish.kind, &wish.area));
+    } else if mode != Mode::Run || !context.out.is_json() {
         context.out.table(|| json!({ "steps": moves::steps_json(steps) }), || moves::table(steps));
+    }
+    if let Some(warning) = obstacles(steps, mode)? {
+        context.out.note(&warning);
+    }
+    Ok(())
+}
+
+/// A plan lacks the services that an interrupted run has moved, but the move still reports them.
+fn empty_plan(kind: MoveKind, area: &Area) -> String {
+    match kind {
+        MoveKind::Failback => format!(
+            "no further service has to return to {area}\n\
+             hint: name the same area as in the evacuation; `regent moves list` shows it"
+        ),
+        MoveKind::Planned | MoveKind::Forced => {
+            format!("no further service has to leave {area}; an earlier run may have moved some")
+        }
+    }
+}
+
+/// The warning of a dry run about services that cannot move, or the refusal of `--check`.
+fn obstacles(steps: &[v1::MoveStep], mode: Mode) -> Outcome<Option<String>> {
+    let blocked = steps.iter().filter(|step| !step.obstacle.is_empty()).count();
+    let what = format!("{blocked} of {} services cannot move", steps.len());
+    match (blocked, mode) {
+        (0, _) | (_, Mode::Run) => Ok(None),
+        (_, Mode::DryRun) => Ok(Some(format!("warning: {what}; with --check the exit code is 1"))),
+        (_, Mode::Check) => Err(CliError::refused(what).hint("the plan names each obstacle")),
     }
 }
 
@@ -227,5 +276,27 @@ async fn end(
         Ok(())
     } else {
         Err(CliError::refused(format!("{area} may not be switched off yet")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_obstacle_warns_in_a_dry_run_and_fails_a_check() {
+        let steps =
+            ["", "paused"].map(|it| v1::MoveStep { obstacle: it.to_owned(), ..Default::default() });
+        assert_eq!(obstacles(&steps[..1], Mode::Check), Ok(None));
+        assert_eq!(obstacles(&steps, Mode::Run), Ok(None));
+        assert!(matches!(obstacles(&steps, Mode::DryRun), Ok(Some(it)) if it.contains("1 of 2")));
+        assert_eq!(obstacles(&steps, Mode::Check).map_err(|it| it.kind.exit_code()), Err(1));
+    }
+
+    #[test]
+    fn an_empty_plan_names_its_likely_cause() {
+        let area = Area { region: "eu".to_owned(), zone: String::new() };
+        assert!(empty_plan(MoveKind::Failback, &area).contains("the same area"));
+        assert!(empty_plan(MoveKind::Planned, &area).contains("an earlier run"));
     }
 }

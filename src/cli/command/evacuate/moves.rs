@@ -81,7 +81,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Resume { id } => {
             let wish = wish_in(show(cluster, id).await?.wish)
                 .or_internal(|| "an answer cannot be read".to_owned())?;
-            return super::go(context, &wish, false, false).await;
+            return super::go(context, &wish, super::Mode::Run, false).await;
         }
         Verb::Skip { which: Which { id, reason }, service } => {
             let request =
