@@ -28,7 +28,23 @@ pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
     let urls = config.initial_members.iter().filter(|it| it.address.contains('/'));
     let urls = urls
         .map(|it| certain(format!("initial_members: {:?} is a URL; write host:port", it.address)));
-    urls.chain(tilde("data_dir", &config.data_dir)).chain(tls.flaws()).collect()
+    let members = config.initial_members.iter().map(|it| &it.locality);
+    let known: Vec<_> = members.chain([&config.locality]).map(|it| it.region.as_str()).collect();
+    // The file of a node that joins does not say where the other nodes are.
+    let regions = unknown_region(&config.leader_regions, &known)
+        .filter(|_| !config.initial_members.is_empty());
+    urls.chain(regions).chain(tilde("data_dir", &config.data_dir)).chain(tls.flaws()).collect()
+}
+
+/// A node may have joined in another region since. So only a list without any known region is refused.
+fn unknown_region(preferred: &[String], known: &[&str]) -> Option<Flaw> {
+    let unknown: Vec<_> = preferred.iter().filter(|it| !known.contains(&it.as_str())).collect();
+    let text = format!(
+        "leader_regions: no node of initial_members is in region {:?}; check the name. \
+         If a node has joined there since, list a region of initial_members after it",
+        unknown.first()?
+    );
+    Some(Flaw { is_certain: unknown.len() == preferred.len(), text })
 }
 
 pub(super) fn of_agent(config: &AgentConfig, tls: &Tls) -> Vec<Flaw> {
@@ -83,5 +99,17 @@ mod tests {
                 assert_eq!(reads(text), text.lines().all(reads));
             }
         });
+    }
+
+    #[test]
+    fn leader_regions_without_any_known_region_are_refused() {
+        let is_certain = |names: &str| {
+            let names: Vec<_> = names.split_whitespace().map(str::to_owned).collect();
+            super::unknown_region(&names, &["eu", "us"]).map(|flaw| flaw.is_certain)
+        };
+        assert_eq!(
+            ["", "us eu", "ap eu", "ue"].map(is_certain),
+            [None, None, Some(false), Some(true)]
+        );
     }
 }
