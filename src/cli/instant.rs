@@ -46,6 +46,13 @@ pub fn parse(text: &str, zone: Option<&str>, base_ms: u64) -> Outcome<u64> {
     Ok(at.map_err(wrong)?.as_millisecond().try_into().unwrap_or(0))
 }
 
+/// A warning for a `--time-zone` that does not exist. [`parse`] refuses one only where a time needs
+/// it, and scripts may rely on that.
+pub fn unknown_zone(zone: Option<&str>) -> Option<String> {
+    let problem = time_zone(zone?).err()?.problem;
+    Some(format!("warning: {problem}; --time-zone takes a name such as Europe/Berlin"))
+}
+
 /// People write `2027-03-06 3:00`.
 fn with_two_digit_hour(text: &str) -> String {
     match text.split_once([' ', 'T']) {
@@ -159,5 +166,13 @@ mod tests {
         ] {
             assert!(parse(text, zone, 0).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn an_unknown_zone_is_a_warning_where_no_time_needs_it() {
+        assert_eq!(parse("+2s", Some("CEST"), 0), Ok(2_000));
+        assert!(parse("2027-07-06 03:00", Some("CEST"), 0).is_err());
+        assert!(unknown_zone(Some("CEST")).is_some());
+        assert_eq!([None, Some("Europe/Berlin")].map(unknown_zone), [None, None]);
     }
 }

@@ -131,7 +131,12 @@ fn verb_of(window: &v1::Window) -> &'static str {
 /// Runs a verb of `kind`, which is `freeze` or `maintenance`.
 pub async fn run(context: &Context, kind: &str, verb: Verb) -> Outcome {
     let windows = match verb {
-        Verb::Add(args) => return add(context, args.spec(kind)?).await,
+        Verb::Add(args) => {
+            if let Some(warning) = instant::unknown_zone(args.time_zone.as_deref()) {
+                context.out.note(&warning);
+            }
+            return add(context, args.spec(kind)?).await;
+        }
         Verb::List { all } => {
             let mut windows = list(&with_drills(context, kind).await?, None).await?;
             windows.retain(|it| verb_of(it) == kind && (all || it.next.is_some()));
