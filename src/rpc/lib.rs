@@ -13,6 +13,7 @@
 //! - [`codec`]: how messages get onto the wire; [`limits`]: how large and how many they may be.
 //! - [`text`]: files that people write; [`hook`]: programs that people write; [`suggest`]: "did you mean".
 //! - [`release`]: the version of this program; [`notify`]: its readiness, for systemd.
+//! - [`metrics`]: renamed metrics on the pages of nodes and agents.
 //! - [`clock`]: the only place that reads a clock.
 //!
 //! Nothing here decides: what a request may do, and what becomes of it, is the core's business.
@@ -27,6 +28,7 @@ pub mod convert;
 pub mod files;
 pub mod hook;
 pub mod limits;
+pub mod metrics;
 pub mod mux;
 pub mod notify;
 pub mod path;

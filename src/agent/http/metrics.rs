@@ -7,6 +7,7 @@ use prometheus_client::registry::Registry;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::Restorable;
 use regent_core::time::WallMs;
+use regent_rpc::metrics::Successor;
 
 use crate::status::Published;
 
@@ -74,6 +75,17 @@ pub fn text(service: &str, now: &Published, restorable: Option<&Restorable>) -> 
     let mut text = String::new();
     encode_registry(&mut text, &registry).expect("a string takes any text");
     text
+}
+
+/// What replaces a metric of [`text`]. The label `service` needs a new name: under the old one it
+/// would change the series that alerts read.
+pub fn successor(service: &str, old: &str) -> Option<Successor> {
+    let stem = old.strip_prefix("regent_agent_").filter(|stem| !stem.ends_with("_info"))?;
+    Some(Successor {
+        name: format!("regent_instance_{}", stem.replace("_milliseconds", "_seconds")),
+        divisor: stem.ends_with("_milliseconds").then_some(1e3),
+        label: Some(format!("service=\"{service}\"")),
+    })
 }
 
 fn role(service: &str, now: &Published) -> Labelled {
@@ -147,5 +159,16 @@ mod tests {
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         let names: BTreeSet<_> = samples.filter_map(|line| line.split(['{', ' ']).next()).collect();
         assert_eq!(text.matches("# TYPE ").count(), names.len(), "{text}");
+    }
+
+    #[test]
+    fn the_current_metrics_name_the_service_and_count_in_seconds() {
+        let old = text("orders", &Published { slowest_fence_ms: 40, ..Published::default() }, None);
+        let page = regent_rpc::metrics::renamed(&old, false, |old| successor("orders", old));
+        assert!(page.contains("regent_instance_fence_slowest_seconds{service=\"orders\"} 0.04\n"));
+        assert!(!page.contains("milliseconds"), "{page}");
+        for line in page.lines().filter(|line| !line.starts_with('#')) {
+            assert!(line.contains("service=\"orders\"") || line.contains("build_info"), "{line}");
+        }
     }
 }

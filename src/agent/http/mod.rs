@@ -11,13 +11,14 @@ mod patroni;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::extract::{Query, State};
+use axum::extract::{Query, RawQuery, State};
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Json, Router};
 use parking_lot::Mutex;
+use regent_rpc::metrics::{TEXT_FORMAT, renamed, wants_deprecated};
 use serde::{Deserialize, Deserializer};
 use tokio::net::TcpListener;
 
@@ -146,15 +147,18 @@ fn page_of(text: fn(&Published, &Roster) -> serde_json::Value) -> MethodRouter<S
     axum::routing::get(answer)
 }
 
-async fn metrics_page(State(page): State<SharedPage>) -> impl IntoResponse {
+async fn metrics_page(
+    State(page): State<SharedPage>,
+    RawQuery(query): RawQuery,
+) -> impl IntoResponse {
     let (service, now, restorable) = {
         let page = page.lock();
         (page.roster.service.clone(), page.at(regent_fencer::clock::now()), page.restorable.clone())
     };
-    (
-        [(CONTENT_TYPE, "text/plain; version=0.0.4")],
-        metrics::text(&service, &now, restorable.as_ref()),
-    )
+    let text = metrics::text(&service, &now, restorable.as_ref());
+    let deprecated = wants_deprecated(query.as_deref());
+    let text = renamed(&text, deprecated, |old| metrics::successor(&service, old));
+    ([(CONTENT_TYPE, TEXT_FORMAT)], text)
 }
 
 #[cfg(test)]

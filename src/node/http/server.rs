@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
@@ -23,11 +23,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Sleep};
 
+use regent_rpc::metrics::{TEXT_FORMAT, renamed, wants_deprecated};
 use regent_rpc::room::{Room, Seat};
 use regent_rpc::tls::{Connection, Tls};
 
 use super::health::Health;
-use super::metrics::{Kind, Metrics};
+use super::metrics::{Kind, Metrics, successor};
 
 /// Connections open at once: a handful of scrapers and probes, and strangers.
 const MAX_CONNECTIONS: usize = 256;
@@ -133,9 +134,13 @@ pub fn router(metrics: Arc<Metrics>, health: Health) -> Router {
         .with_state(Shared { metrics, health })
 }
 
-async fn scrape(State(shared): State<Shared>) -> impl IntoResponse {
-    let content = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(header::CONTENT_TYPE, content)], shared.metrics.render())
+async fn scrape(State(shared): State<Shared>, RawQuery(query): RawQuery) -> impl IntoResponse {
+    let deprecated = wants_deprecated(query.as_deref());
+    let content = match deprecated {
+        true => "application/openmetrics-text; version=1.0.0; charset=utf-8",
+        false => TEXT_FORMAT,
+    };
+    ([(header::CONTENT_TYPE, content)], renamed(&shared.metrics.render(), deprecated, successor))
 }
 
 async fn livez(State(shared): State<Shared>) -> impl IntoResponse {
@@ -386,6 +391,10 @@ mod tests {
         assert_eq!(code, 200);
         assert!(body.contains("regent_process_build_info{version="));
         assert!(body.contains("regent_rpc_connections_count{kind=\"http\"} 1"));
+        assert!(body.contains("regent_rpc_connections{kind=\"http\"} 1"));
+        let (_, body) = get_page(addr, "/metrics?deprecated=false").await;
+        assert!(body.contains("# TYPE regent_raft_log_appends_total counter\n"), "{body}");
+        assert!(!body.contains("regent_wal_"), "{body}");
         assert_eq!(get_page(addr, "/secrets").await.0, 404);
     }
 

@@ -56,7 +56,7 @@ const MAY_STAY_ZERO: [(&str, &str); 18] = [
 /// One node's page, by family: whether any of its samples is other than zero.
 pub(super) async fn page(http: SocketAddr) -> BTreeMap<&'static str, bool> {
     let mut stream = TcpStream::connect(http).await.unwrap();
-    let ask = "GET /metrics HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n";
+    let ask = "GET /metrics?deprecated=false HTTP/1.1\r\nhost: node\r\nconnection: close\r\n\r\n";
     stream.write_all(ask.as_bytes()).await.unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
@@ -65,7 +65,8 @@ pub(super) async fn page(http: SocketAddr) -> BTreeMap<&'static str, bool> {
         let (sample, value) = line.rsplit_once(' ').expect("a sample has a value");
         let sample = sample.split('{').next().unwrap_or(sample);
         let of = |name: &str| {
-            let suffix = sample.strip_prefix(name);
+            let new = crate::http::metrics::successor(name);
+            let suffix = sample.strip_prefix(new.as_ref().map_or(name, |new| new.name.as_str()));
             suffix.is_some_and(|s| ["", "_total", "_sum", "_count", "_bucket"].contains(&s))
         };
         let (_, moved) = moved.iter_mut().find(|(name, _)| of(name)).expect("it is in the table");

@@ -3,6 +3,7 @@
 //! `table` declares every metric, `types` is what they are made of. Whatever is written on the
 //! way of a request costs an atomic addition: labels are looked up when the node starts.
 
+mod renamed;
 mod table;
 mod types;
 
@@ -12,4 +13,5 @@ pub use types::{
     Outcomes, Proposed, Refused, RenewalHistogram,
 };
 
+pub(crate) use renamed::successor;
 pub(crate) use types::show;

@@ -212,7 +212,7 @@ metrics! {
         "Messages on the port for DNS by what became of them: answered, no_data, no_name, not_here, \
         refused, malformed, not_implemented, bad_version, dropped";
     clock_skew: GaugeF = "clock_rate_difference", "ppm",
-        "Largest difference of clock rates to a peer measured lately; alarm above 2000, abstain above 10000";
+        "Largest difference of clock rates to a peer measured lately; alarm above 0.2 %, abstain above 1 %";
 }
 
 impl Default for Metrics {
@@ -264,7 +264,7 @@ impl Metrics {
         self.before_scrape.write().push(Box::new(fill));
     }
 
-    /// The OpenMetrics text.
+    /// The OpenMetrics text, with the declared names. A scrape adds those of `renamed.rs`.
     pub fn render(&self) -> String {
         for fill in self.before_scrape.read().iter() {
             fill(self);

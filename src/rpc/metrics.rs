@@ -1,0 +1,110 @@
+//! Renamed metrics: a page gets each of them a second time, under its new name.
+//!
+//! The samples of an old name never change, because dashboards and alerts read them.
+
+/// The content type of Prometheus' own text format.
+pub const TEXT_FORMAT: &str = "text/plain; version=0.0.4";
+
+const HELP: &str = "# HELP ";
+
+/// What replaces a deprecated metric.
+#[derive(Clone, Debug)]
+pub struct Successor {
+    /// The new name, without the `_total` of a counter.
+    pub name: String,
+    /// How many old units make the new unit, if they differ. Not for histograms.
+    pub divisor: Option<f64>,
+    /// A label to add, as `name="value"`.
+    pub label: Option<String>,
+}
+
+/// Whether a scrape with this query string wants the deprecated metrics.
+pub fn wants_deprecated(query: Option<&str>) -> bool {
+    !query.unwrap_or_default().split('&').any(|pair| pair == "deprecated=false")
+}
+
+/// Adds the successors to an OpenMetrics page in which each family begins with its help.
+///
+/// Without `deprecated` the result is in [`TEXT_FORMAT`], where the header of a counter has `_total`
+/// too. `promtool` reads only that format, and finds no help for a counter of OpenMetrics.
+pub fn renamed(
+    page: &str,
+    deprecated: bool,
+    successor: impl Fn(&str) -> Option<Successor>,
+) -> String {
+    let lines: Vec<_> = page.lines().filter(|line| *line != "# EOF").collect();
+    let mut out = Vec::new();
+    for family in lines.chunk_by(|_, next| !next.starts_with(HELP)) {
+        let (old, help) = family[0].trim_start_matches(HELP).split_once(' ').unwrap_or_default();
+        let kind = family.iter().find_map(|line| line.strip_prefix("# TYPE ")?.split(' ').nth(1));
+        let kind = kind.unwrap_or("gauge");
+        let total = if kind == "counter" { "_total" } else { "" };
+        let new = successor(old);
+        if deprecated {
+            let note = new.as_ref().map(|new| format!(" Deprecated: use {}{total}", new.name));
+            out.push(format!("{}{}", family[0], note.unwrap_or_default()));
+            out.extend(family[1..].iter().map(|line| (*line).to_owned()));
+            if new.is_none() {
+                continue;
+            }
+        }
+        let new =
+            new.unwrap_or_else(|| Successor { name: old.to_owned(), divisor: None, label: None });
+        let header = format!("{}{}", new.name, if deprecated { "" } else { total });
+        out.push(format!("{HELP}{header} {help}\n# TYPE {header} {kind}"));
+        out.extend(family.iter().filter_map(|line| new.sample(line.strip_prefix(old)?)));
+    }
+    if deprecated && page.ends_with("# EOF\n") {
+        out.push("# EOF".to_owned());
+    }
+    out.join("\n") + "\n"
+}
+
+impl Successor {
+    /// `rest` is what follows the old name in a sample: suffix, labels and value.
+    fn sample(&self, rest: &str) -> Option<String> {
+        let (series, value) = rest.rsplit_once(' ')?;
+        let series = match (&self.label, series.split_once('{')) {
+            (None, _) => series.to_owned(),
+            (Some(label), None) => format!("{series}{{{label}}}"),
+            (Some(label), Some((suffix, others))) => format!("{suffix}{{{label},{others}"),
+        };
+        let value = match self.divisor {
+            Some(divisor) => (value.parse::<f64>().ok()? / divisor).to_string(),
+            None => value.to_owned(),
+        };
+        Some(format!("{}{series} {value}", self.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEPT: &str = "# HELP up Up.\n# TYPE up gauge\nup 1\n";
+    const OLD: &str = "# TYPE a_ms counter\n# UNIT a_ms ms\na_ms_total{k=\"x y\"} 40\n";
+    const NEW: &str = "b_total{s=\"t\",k=\"x y\"} 0.04\n";
+
+    fn scrape(query: Option<&str>) -> String {
+        let page = format!("{KEPT}# HELP a_ms Time.\n{OLD}# EOF\n");
+        renamed(&page, wants_deprecated(query), |old| {
+            let label = Some("s=\"t\"".to_owned());
+            (old == "a_ms").then(|| Successor { name: "b".to_owned(), divisor: Some(1e3), label })
+        })
+    }
+
+    #[test]
+    fn an_old_series_stays_and_its_help_names_the_successor() {
+        let old = format!("# HELP a_ms Time. Deprecated: use b_total\n{OLD}");
+        assert_eq!(
+            scrape(None),
+            format!("{KEPT}{old}# HELP b Time.\n# TYPE b counter\n{NEW}# EOF\n")
+        );
+    }
+
+    #[test]
+    fn a_page_without_deprecated_series_is_in_the_text_format() {
+        let wanted = format!("{KEPT}# HELP b_total Time.\n# TYPE b_total counter\n{NEW}");
+        assert_eq!(scrape(Some("x=1&deprecated=false")), wanted);
+    }
+}
