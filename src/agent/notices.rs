@@ -58,7 +58,7 @@ pub(crate) fn log(notice: Notice) {
         }
         Notice::StepFailed { step, error, .. } => tracing::warn!(%step, %error, "step failed"),
         Notice::StepAborted(step) => {
-            tracing::info!(%step, "step aborted, because the instruction from the nodes changed")
+            tracing::info!(%step, "step aborted for a new instruction or a stop")
         }
         Notice::ServerEnded(ServerEnd {
             is_proven: proven,
