@@ -63,6 +63,9 @@ struct Activity {
     /// Between these two.
     has_stop: bool,
     has_hole: bool,
+    /// The server of `before` started and stopped in the segments around the moment. So it may be the staged
+    /// copy of a restore, which commits a few times while the service is still on its former history.
+    is_brief: bool,
 }
 
 impl From<WallMs> for Time {
@@ -139,16 +142,21 @@ impl Branch {
                 other => (low, found) = (probe + 1, other.map_or(found, |(at, _)| at)),
             }
         }
-        let (mut seen, mut last) = (Activity::default(), None);
+        let (mut seen, mut last, mut has_started) = (Activity::default(), None, false);
         for number in self.numbers.iter().skip(found) {
             seen.has_hole |= last.replace(*number).is_some_and(|last| last + 1 != *number);
-            for mark in reader.marks(self, *number).await? {
+            let mut marks = reader.marks(self, *number).await?.into_iter();
+            while let Some(mark) = marks.next() {
                 match mark {
                     Mark::Commit(time) if is_before(&time) => {
+                        has_started |= seen.has_stop;
                         seen = Activity { before: Some(time), ..Activity::default() };
                     }
-                    Mark::Commit(time) => return Ok(Activity { after: Some(time), ..seen }),
-                    Mark::Stop => seen.has_stop = true,
+                    Mark::Commit(time) => {
+                        seen.is_brief |= has_started && marks.any(|it| it == Mark::Stop);
+                        return Ok(Activity { after: Some(time), ..seen });
+                    }
+                    Mark::Stop => (seen.has_stop, seen.is_brief) = (true, has_started),
                     Mark::Hole => seen.has_hole = true,
                 }
             }
@@ -254,6 +262,10 @@ fn contest(winner: &Activity, rival: &Activity) -> Result<(), &'static str> {
     } else if winner.after.is_none() && rival.after.is_some() {
         Err(
             "the history of that moment ends before it. Name an earlier moment, or its end with --to end",
+        )
+    } else if winner.is_brief && rival.after.is_none() && !rival.has_stop {
+        Err(
+            "that moment may lie within an earlier restore, and the history before it lacks its last WAL",
         )
     } else {
         Ok(())

@@ -1,7 +1,7 @@
 //! What the primary does for its archive: it prepares it, finds and closes gaps, and takes backups.
 
 use std::fs::{File, TryLockError};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -13,6 +13,7 @@ use crate::capability::ArchiveSurvey;
 use crate::engine::Engine;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::facts::HistoryFile;
+use crate::postgres::basebackup::owned;
 use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::Archive;
@@ -45,7 +46,47 @@ impl Postgres {
     pub async fn prepare_archive(&self) -> Result<usize, DiskError> {
         self.prepare().await?;
         let Some((live, due, catalog)) = self.look().await? else { return Ok(0) };
-        self.add_missing(&live, due, &catalog).await
+        let count = self.add_missing(&live, due, &catalog).await?;
+        for dir in owned::recorded(&self.options, owned::BEFORE)?.iter().filter(|it| it.exists()) {
+            if let Err(error) = self.archive_kept(dir, &live).await {
+                tracing::warn!(
+                    %error, dir = %dir.display(),
+                    "cannot archive the last WAL of the replaced data; its last moments cannot be restored"
+                );
+            }
+        }
+        Ok(count)
+    }
+
+    /// The stop of a restore does not wait for a slow archive, so the last WAL may be only in the kept
+    /// data. A backup program takes no WAL of the version before an upgrade.
+    async fn archive_kept(&self, dir: &Path, live: &Live) -> Result<(), DiskError> {
+        let programs = self.programs();
+        if pg_control::data_version(dir)? == Some(programs.version)
+            && pg_control::read(dir, programs).await?.system_identifier == live.system
+        {
+            self.push_ready(dir, |name| segment_of(name, live.segment_bytes).is_some()).await?;
+        }
+        Ok(())
+    }
+
+    /// Archives the wanted files that the archiver of a stopped server has left, and returns their number.
+    async fn push_ready(
+        &self,
+        data_dir: &Path,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Result<usize, DiskError> {
+        let dir = data_dir.join("pg_wal/archive_status");
+        let states = durable::names(&dir)?;
+        let mut names: Vec<_> = states.iter().filter_map(|it| it.strip_suffix(".ready")).collect();
+        names.retain(|name| is_wanted(name));
+        names.sort_unstable();
+        for name in &names {
+            self.push(data_dir, name).await?;
+            let [ready, done] = ["ready", "done"].map(|state| dir.join(format!("{name}.{state}")));
+            let _ = tokio::fs::rename(ready, done).await;
+        }
+        Ok(names.len())
     }
 
     /// Runs the verb `prepare`, if the archive is the service's own.
@@ -102,15 +143,15 @@ impl Postgres {
             if number.is_some_and(|it| line.file_of(it, size) == *name)
                 && catalog.lacks(live.system, name)
             {
-                self.push(name).await?;
+                self.push(&self.options.data_dir, name).await?;
                 count += 1;
             }
         }
         Ok(count)
     }
 
-    async fn push(&self, name: &str) -> Result<(), DiskError> {
-        let path = self.options.data_dir.join("pg_wal").join(name);
+    async fn push(&self, data_dir: &Path, name: &str) -> Result<(), DiskError> {
+        let path = data_dir.join("pg_wal").join(name);
         let verb = ["archive".as_ref(), path.as_ref()];
         self.archive()?.run(&self.options, self.programs(), &verb, SHORT).await
     }
@@ -160,27 +201,14 @@ impl Postgres {
         if self.options.archive.is_none() {
             return Ok(0);
         }
-        let (dir, mut count) = (self.status_dir(), 0);
-        let mut states = durable::names(&dir)?;
-        states.retain(|name| name.ends_with(".ready"));
-        states.sort();
-        if states.is_empty() {
+        if !durable::names(&self.status_dir())?.iter().any(|name| name.ends_with(".ready")) {
             return Ok(0);
         }
         let size = pg_control::read(&self.options.data_dir, self.programs()).await?.segment_bytes;
         let line = Line::parse(present.timeline, &present.text);
-        for name in states.iter().map(|state| state.trim_end_matches(".ready")) {
-            if segment_of(name, size).is_some_and(|number| line.file_of(number, size) == name) {
-                self.push(name).await?;
-                let _ = tokio::fs::rename(
-                    dir.join(format!("{name}.ready")),
-                    dir.join(format!("{name}.done")),
-                )
-                .await;
-                count += 1;
-            }
-        }
-        Ok(count)
+        let is_on_line =
+            |name: &str| segment_of(name, size).is_some_and(|it| line.file_of(it, size) == name);
+        self.push_ready(&self.options.data_dir, is_on_line).await
     }
 
     /// Why the server's WAL does not reach the archive; `None`: it does.

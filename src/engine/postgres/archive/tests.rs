@@ -127,6 +127,17 @@ fn an_operator_chooses_where_two_histories_had_the_moment() {
 }
 
 #[test]
+fn the_commits_of_a_staged_copy_do_not_win_against_a_history_that_lacks_its_end() {
+    let both = format!("{FAILOVER}\n{}", RESTORED.replace("stop 600 640", "stop 600 602 stop 640"));
+    for to in [601, 620] {
+        assert!(timeline(&both, Some(to)).expect_err("staged").contains("lacks its last WAL"));
+    }
+    assert_eq!(timeline(&both, Some(660)), Ok("4".into()));
+    let whole = format!("{both}\nwal 7 000000030000000000000007 700 610 630");
+    assert_eq!(timeline(&whole, Some(620)), Ok("3".into()));
+}
+
+#[test]
 fn a_host_with_outdated_data_does_not_choose_the_end() {
     let live = Live { system: 7, timeline: 1, segment_bytes: 16 << 20, ..Live::default() };
     assert_eq!(route(FAILOVER, None, Some(&live)), Ok("one on 3 over (2, 6)".into()));

@@ -68,3 +68,34 @@ async fn each_moment_has_its_own_rows_after_a_restore_and_the_way_back() {
     well(&site.database("discard", "--yes --reason room"));
     assert_eq!((site.dirs("before"), copy.join("base").is_dir()), (1, true));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_wal_that_a_slow_archive_missed_at_the_stop_of_a_restore_is_archived_afterwards() {
+    // While the file `slow` is there, the server's own archiver hangs on the first history.
+    let slow = |text: String, host: &std::path::Path| {
+        let hangs =
+            "case $* in *\" archive pg_wal/00000001\"*) [ ! -e $0/slow ] || sleep 600;; esac";
+        let script = format!("{hangs}; exec \"$@\"");
+        text.replace("program = [", &format!("program = ['/bin/sh', '-c', '{script}', {host:?}, "))
+    };
+    let site = Site::up("slow-archive", Mode::Quorum, slow).await;
+    let at = site.rig.redundant().await;
+    site.sql(at, "CREATE TABLE t (n int)").await;
+    well(&site.backup(at, &[]));
+    site.sql(at, "SELECT pg_sleep(2); INSERT INTO t VALUES (1)").await;
+    let one = site.moment(at).await;
+    archived(&site, at).await;
+    fs::write(site.rig.instances()[at].dir.join("slow"), "").unwrap();
+    site.sql(at, "INSERT INTO t VALUES (2)").await;
+    let two = site.moment(at).await;
+    let last = site.sql(at, "SELECT pg_walfile_name(pg_current_wal_lsn())").await;
+
+    well(&site.database("restore", &format!("--to {one} --yes --reason test")));
+    assert!(site.rig.log(at).contains("archive_command holds up the stop"));
+    site.rig.redundant().await;
+    crate::cluster::until("the last segment", async || in_archive(&site, &last).is_some()).await;
+    archived(&site, at).await;
+    well(&site.database("restore", &format!("--to {two} --yes --reason test")));
+    site.rig.redundant().await;
+    assert_eq!(site.sql(at, ROWS).await, "12");
+}
