@@ -7,6 +7,7 @@ use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{Copied, Discovery, HistoryFile, RebuildError, Relation};
 
+use crate::clone_progress;
 use crate::local::found;
 use crate::report::Report;
 use crate::step_error::{StepError, failed};
@@ -20,23 +21,6 @@ fn other_cluster(doing: &'static str, of: &InstanceName, found: u64, wanted: u64
          started or changed; move it away to have {of} cloned"
     );
     StepError { doing, why }
-}
-
-/// How far a copy is, and how long it will take at the present speed.
-fn copying_text(from: &InstanceName, copied: Copied, elapsed: Duration) -> String {
-    let Copied { bytes, total } = copied;
-    let mib = bytes >> 20;
-    if total == 0 {
-        return format!("it copies {from}: {mib} MiB so far");
-    }
-    let percent = (bytes.saturating_mul(100) / total).min(99);
-    let left = elapsed.as_secs().saturating_mul(total.saturating_sub(bytes)) / bytes.max(1);
-    let left = match left {
-        _ if mib == 0 => String::new(),
-        left if left < 90 => format!(", {left} s left"),
-        left => format!(", {} min left", left / 60),
-    };
-    format!("it copies {from}: {mib} of {} MiB ({percent} %){left}", total >> 20)
 }
 
 /// A former primary archives its last segments for so long before it rejoins. Commits may wait for it.
@@ -173,8 +157,11 @@ impl Tools {
         let (source, primary) = (self.source(name)?, self.source(primary)?);
         let begun = Instant::now();
         let tell = |kind, detail| drop(self.reports.send(Report::Condition(kind, detail)));
+        let last = parking_lot::Mutex::new((Copied::default(), begun));
         let progress = |copied: Copied| {
-            let text = copying_text(name, copied, begun.elapsed());
+            let mut last = last.lock();
+            *last = (copied, if copied.bytes == last.0.bytes { last.1 } else { Instant::now() });
+            let text = clone_progress::text(name, copied, begun.elapsed(), last.1.elapsed());
             tell(ConditionKind::Copying, Some(text));
         };
         progress(Copied::default());
@@ -185,7 +172,16 @@ impl Tools {
             }
             self.engine.as_ref().clone_from(&source, self.discard, &progress).await
         };
-        let cloned = clone.await;
+        let mut clone = std::pin::pin!(clone);
+        let cloned = loop {
+            if let Ok(cloned) =
+                tokio::time::timeout(clone_progress::STALLED_AFTER / 2, &mut clone).await
+            {
+                break cloned;
+            }
+            let (copied, _) = *last.lock();
+            progress(copied);
+        };
         tell(ConditionKind::Copying, None);
         let is_refused = matches!(cloned, Err(RebuildError::NotOurs { .. }));
         let cloned = cloned.map_err(failed("cloning"));

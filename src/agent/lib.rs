@@ -14,6 +14,7 @@ mod backups;
 mod beat;
 mod certificates;
 mod children;
+mod clone_progress;
 mod config;
 mod copying;
 mod cutover;

@@ -25,6 +25,7 @@ mod equal;
 mod error;
 mod feed;
 mod logical;
+mod pace;
 mod place;
 mod recover;
 mod remains;
@@ -68,26 +69,18 @@ pub use self::trial::{Recipe, Trial};
 /// A server has read its access rules within this time.
 const RELOAD: Duration = Duration::from_secs(10);
 
-/// How far long work is, and how long the rest will take at its speed so far.
-fn estimate(bytes: u64, total: u64, begun: Instant) -> String {
-    let left = begun.elapsed().as_secs().saturating_mul(total.saturating_sub(bytes)) / bytes.max(1);
-    let left = match left {
-        _ if bytes >> 20 == 0 => String::new(),
-        0..90 => format!(", {left} s left"),
-        _ => format!(", {} min left", left / 60),
-    };
-    format!("{} of {} MiB{left}", bytes.min(total) >> 20, total >> 20)
-}
-
 impl Copy {
     async fn clone_from(&self, source: &Source, progress: Progress<'_>) -> Result<(), StageError> {
         let options = Options { bin_dir: Some(self.programs.bin.clone()), ..self.options.clone() };
-        let begun = Instant::now();
-        let tell = |Copied { bytes, total }| {
-            progress(format!("copies: {}", estimate(bytes, total, begun)))
-        };
-        Postgres::new(options)?.clone_from(source, false, &tell).await?;
-        Ok(())
+        let (pace, copy) = (pace::Pace::begin(), Postgres::new(options)?);
+        let tell = |Copied { bytes, total }| progress(format!("copies: {}", pace.at(bytes, total)));
+        let mut work = std::pin::pin!(copy.clone_from(source, false, &tell));
+        loop {
+            match tokio::time::timeout(pace::STALLED_AFTER, &mut work).await {
+                Ok(done) => return Ok(done.map(drop)?),
+                Err(_) => progress(format!("copies: {}", pace.text(Instant::now()))),
+            }
+        }
     }
 
     /// Starts it as a standby, under a name that no sync set has. Its slot ends with its stream.

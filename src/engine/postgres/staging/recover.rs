@@ -9,8 +9,8 @@ use regent_core::time::WallMs;
 use tokio::time::Instant;
 
 use super::error::refused;
-use super::estimate;
 use super::feed::Feed;
+use super::pace::Pace;
 use super::place::Copy;
 use super::sandbox::Reach;
 use super::server::{Server, Settings};
@@ -52,13 +52,13 @@ impl Copy {
         let (options, programs, backup) = (&self.options, &self.programs, &route.backup);
         let dir = &options.data_dir;
         durable::make_dir(dir, programs.owner)?;
-        let (begun, work) = (Instant::now(), archive.restore(options, programs, &backup.id));
+        let (pace, work) = (Pace::begin(), archive.restore(options, programs, &backup.id));
         tokio::pin!(work);
         loop {
             tokio::select! {
                 done = &mut work => break done?,
                 bytes = measure(dir) => {
-                    let so_far = estimate(bytes, backup.bytes, begun);
+                    let so_far = pace.at(bytes, backup.bytes);
                     progress(format!("restores backup {}: {so_far}", backup.id));
                 }
             }
@@ -91,10 +91,10 @@ impl Copy {
         reach: Reach,
         progress: Progress<'_>,
     ) -> Result<(Server, (Lsn, Lsn)), StageError> {
-        let (mut feed, begun) = (Feed::new(self, (archive, route), recent)?, Instant::now());
+        let (mut feed, pace) = (Feed::new(self, (archive, route), recent)?, Pace::begin());
         let (from, timeline) =
             ((feed.command(), route.line.timeline), least.max(route.newest_timeline + 1));
-        let tell = |server: &Server| progress(replayed(server, route, begun));
+        let tell = |server: &Server| progress(replayed(server, route, &pace));
         let done = tokio::select! {
             done = self.recover(from, (target, timeline), reach, tell) => done,
             error = feed.serve() => Err(error),
@@ -189,14 +189,11 @@ pub(super) fn from_dir(dir: &Path) -> String {
 }
 
 /// How far a server has replayed the segments of `route`.
-fn replayed(server: &Server, route: &Route, begun: Instant) -> String {
+fn replayed(server: &Server, route: &Route, pace: &Pace) -> String {
     let (tail, size, (first, last)) = (server.tail(), route.segment_bytes, route.segments);
     let names = tail.split("restored log file \"").skip(1);
     let at = names.filter_map(|rest| segment_of(rest.get(..24)?, size)).last().unwrap_or(first);
-    format!(
-        "replays WAL: {}",
-        estimate(at.saturating_sub(first) * size, (last + 1 - first) * size, begun)
-    )
+    format!("replays WAL: {}", pace.at(at.saturating_sub(first) * size, (last + 1 - first) * size))
 }
 
 async fn measure(dir: &Path) -> u64 {

@@ -197,6 +197,25 @@ pub(super) async fn analyze(psql: &Psql, is_quick: bool) -> Result<Vec<String>, 
     Ok(failed.map(|(database, it)| format!("in database {database}, {it}")).collect())
 }
 
+/// A note for each collation in use that the new programs have in another version.
+pub(super) async fn changed_collations(psql: &Psql) -> Result<Vec<String>, StageError> {
+    let mut sql = "SELECT collname::text FROM pg_collation WHERE CASE WHEN oid IN
+        (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)
+        THEN collversion <> pg_collation_actual_version(oid) END"
+        .to_owned();
+    if psql.programs.version >= 15 {
+        sql += " UNION SELECT 'default' FROM pg_database WHERE datname = current_database()
+            AND datcollversion <> pg_database_collation_actual_version(oid)";
+    }
+    let note = |(database, name)| {
+        format!(
+            "in database {database}, the collation {name} changes its version and may sort differently: \
+             after the upgrade, REINDEX the indexes that use it"
+        )
+    };
+    Ok(psql.in_each(&sql).await?.into_iter().take(MAX_LINES).map(note).collect())
+}
+
 /// The extensions of all databases.
 pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, StageError> {
     let all = psql.in_each("SELECT extname FROM pg_extension").await?;

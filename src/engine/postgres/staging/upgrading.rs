@@ -43,9 +43,11 @@ impl Staging {
             notes.push(format!(
                 "proof: pg_upgrade has kept the catalogs and {compared} of a trial copy"
             ));
+            notes.extend(upgrade::changed_collations(&self.server()?.psql).await?);
             return Ok(notes);
         }
         let mut notes = self.upgrade_and_follow(version, progress).await?;
+        notes.extend(upgrade::changed_collations(&self.server()?.psql).await?);
         if order.depth == Depth::Rehearsal {
             notes.push(self.rehearse_the_pause(progress).await?);
         }

@@ -36,6 +36,9 @@ async fn begin(site: &Site, primary: usize, to: &str) -> (std::path::PathBuf, u1
 async fn a_difference_gives_an_upgrade_up_and_an_ordinary_database_passes() {
     let Some((site, to)) = up("upgrade-equal", Mode::Quorum).await else { return };
     let (primary, old) = (site.rig.redundant().await, site.versions().await);
+    let outdated = "CREATE COLLATION aged (provider = icu, locale = 'und', version = '1'); \
+        CREATE DOMAIN word AS text COLLATE aged";
+    site.sql(primary, outdated).await;
     site.sql(primary, RICH).await;
 
     let (socket, port) = begin(&site, primary, &to).await;
@@ -58,6 +61,7 @@ async fn a_difference_gives_an_upgrade_up_and_an_ordinary_database_passes() {
             tried.contains("proof: ") && tried.contains("unlogged table shop.cache"),
             "{tried}"
         );
+        assert!(tried.contains("the collation aged changes its version"), "{tried}");
         is_tidy(&site).await;
     }
     churn.stop().await;
