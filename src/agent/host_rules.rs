@@ -68,6 +68,12 @@ impl HostRules {
         Self { secrets_dir: config.secrets_dir.clone(), forbidden }
     }
 
+    /// The entries that are neither a keyword nor a pattern.
+    pub fn named_parameters(mut self) -> Vec<String> {
+        self.forbidden.retain(|it| !it.ends_with('*') && it != ACCESS && it != PRIVILEGED);
+        self.forbidden
+    }
+
     fn forbids(&self, parameter: &str) -> bool {
         self.forbidden.iter().any(|entry| match entry.strip_suffix('*') {
             Some(beginning) => parameter.starts_with(beginning),

@@ -189,6 +189,13 @@ impl Cluster {
         self.first.fetch_add(1, Ordering::Relaxed);
     }
 
+    /// Later requests go to this endpoint first, if it is one of the list.
+    pub fn prefer(&self, endpoint: &str) {
+        if let Some(at) = self.nodes.iter().position(|(known, _)| known == endpoint) {
+            self.first.store(at, Ordering::Relaxed);
+        }
+    }
+
     /// Asks the nodes in turn until one answers, within the timeout of the settings. `what` says
     /// what is being done, as in "list services". Only for reads, and for writes with a request id.
     ///
@@ -365,12 +372,16 @@ pub fn from_status(what: &str, endpoint: &str, status: &Status) -> CliError {
     let what = format!("cannot {what}");
     let message = status.message();
     let error = match status.code() {
-        Code::Unavailable | Code::Cancelled => CliError::unreachable(what)
-            .because(format!("{endpoint}: {message}"))
-            .hint("see `regent status`; a cluster without a majority answers no request"),
+        Code::Unavailable | Code::Cancelled => {
+            CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
+                "see `regent status`. Nodes answer no request without a majority, and none with \
+                 an expired or denied certificate",
+            )
+        }
         Code::DeadlineExceeded => {
             CliError::unreachable(what).because(format!("{endpoint}: {message}")).hint(
-                "the outcome of a write is unknown: look before you repeat it, or raise --timeout",
+                "see whether `regent status` shows a leader, or raise --timeout. If you asked for a \
+                 change, it may have happened: look before you repeat it",
             )
         }
         Code::Unknown => {

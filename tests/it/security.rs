@@ -102,6 +102,17 @@ async fn a_line_that_denies_no_certificate_fails_the_check_and_no_start() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn can_says_no_for_an_identity_on_the_deny_list() {
+    let cluster = Cluster::up("can-denied", 1).await;
+    let tls = regent_node::config::NodeConfig::load(&cluster.lab.nodes[0].config).unwrap().tls;
+    let can =
+        || cluster.verb(&["can", "pause", "orders", "--identity", "operator/bob"]).status.code();
+    assert_eq!(can(), Some(0));
+    std::fs::write(tls.revoked.unwrap(), "spiffe://lab.regent/operator/bob\n").unwrap();
+    crate::cluster::until("the answer no", async || can() == Some(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_authority_is_rotated_under_load_without_a_failed_call_or_a_lost_lease() {
     let cluster = Cluster::up("rotate", 3).await;
     let endpoints = cluster.lab.endpoints();

@@ -2,15 +2,29 @@
 //! a start or a failover needs it.
 
 use regent_engine::postgres::Postgres;
-use regent_engine::{DiskError, Review};
+use regent_engine::{DeclaredSettings, DiskError, Review};
 
 use super::options::engine_options;
 use crate::config::AgentConfig;
+use crate::host_rules::HostRules;
 
 /// Looks at everything that PostgreSQL reads later, and changes nothing of the data.
 ///
 /// # Errors
 /// When its programs cannot be asked.
 pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
-    Postgres::new(engine_options(config))?.check_configuration().await
+    let postgres = Postgres::new(engine_options(config))?;
+    let mut review = postgres.check_configuration().await?;
+    // A misspelt entry would forbid nothing.
+    for name in HostRules::of(&config.postgres).named_parameters() {
+        let tried =
+            DeclaredSettings { parameters: [(name.clone(), String::new())].into(), access: None };
+        let refused = postgres.judge_settings(&tried).await?;
+        if refused.iter().any(|(_, why)| why.contains("unrecognized configuration parameter")) {
+            review.faults.push(format!(
+                "postgres.forbid_declared: {name:?} is neither access, privileged, nor a parameter"
+            ));
+        }
+    }
+    Ok(review)
 }

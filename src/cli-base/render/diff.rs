@@ -66,6 +66,10 @@ fn flatten(path: &str, value: &Value, found: &mut BTreeMap<String, String>) {
                 flatten(&format!("{path}.{key}"), value, found);
             }
         }
+        // No rule lets no client in, while a missing list leaves the rules to the hosts.
+        Value::Array(items) if items.is_empty() && path == "postgresql.access" => {
+            found.insert(path.to_owned(), "[]".to_owned());
+        }
         Value::Array(items) => {
             for (at, item) in items.iter().enumerate() {
                 // An instance is known by its name, wherever it stands.
@@ -101,5 +105,8 @@ mod tests {
         ];
         assert_eq!(lines, expected);
         assert_eq!(services(&to, &to), []);
+        let [from, to] =
+            [Value::Null, json!([])].map(|it| json!({ "postgresql": { "access": it } }));
+        assert_eq!(services(&from, &to)[0].line(), "+ postgresql.access = []");
     }
 }

@@ -193,6 +193,11 @@ async fn apply_service(
     for warning in spec.warnings() {
         context.out.note(&format!("warning: {warning}"));
     }
+    if settings.access.as_ref().is_some_and(Vec::is_empty) {
+        context.out.note(
+            "warning: `access = []` lets no client in; leave the key out to keep the rules of the hosts",
+        );
+    }
     if settings.has_markers() {
         crate::level::needs_level(cluster, "secrets in settings", RIGHTS_LEVEL).await?;
     }

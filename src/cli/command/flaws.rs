@@ -23,6 +23,21 @@ fn tilde(key: &str, path: &Path) -> Option<Flaw> {
     path.iter().any(|part| part == "~").then(|| certain(why()))
 }
 
+fn directory(key: &str, path: &Path) -> Option<Flaw> {
+    let file = path.ancestors().find(|it| it.is_file());
+    tilde(key, path)
+        .or_else(|| Some(certain(format!("{key}: {} is no directory", file?.display()))))
+}
+
+/// Whether two listeners would need the same port.
+fn clash(keys: &str, one: &str, other: &str) -> Option<Flaw> {
+    let ((host, port), (other_host, other_port)) = (one.rsplit_once(':')?, other.rsplit_once(':')?);
+    let overlap = host == other_host
+        || [host, other_host].iter().any(|it| ["0.0.0.0", "[::]", "*"].contains(it));
+    (overlap && port == other_port && port != "0")
+        .then(|| certain(format!("{keys} both use port {port}")))
+}
+
 pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
     // Members' addresses are stored, and programs of earlier releases dial them.
     let urls = config.initial_members.iter().filter(|it| it.address.contains('/'));
@@ -33,7 +48,12 @@ pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
     // The file of a node that joins does not say where the other nodes are.
     let regions = unknown_region(&config.leader_regions, &known)
         .filter(|_| !config.initial_members.is_empty());
-    urls.chain(regions).chain(tilde("data_dir", &config.data_dir)).chain(tls.flaws()).collect()
+    let ports = clash("listen.grpc and listen.http", &config.listen.grpc, &config.listen.http);
+    urls.chain(regions)
+        .chain(ports)
+        .chain(directory("data_dir", &config.data_dir))
+        .chain(tls.flaws())
+        .collect()
 }
 
 /// A node may have joined in another region since. So only a list without any known region is refused.
@@ -53,12 +73,20 @@ pub(super) fn of_agent(config: &AgentConfig, tls: &Tls) -> Vec<Flaw> {
     let paths = [
         ("state_dir", Some(&config.state_dir)),
         ("postgres.data_dir", Some(&postgres.data_dir)),
-        ("postgres.passfile", Some(&postgres.passfile)),
         ("postgres.wal_dir", postgres.wal_dir.as_ref()),
         ("postgres.socket_dir", postgres.socket_dir.as_ref()),
     ];
-    let paths = paths.into_iter().filter_map(|(key, path)| tilde(key, path?));
-    nodes.map(|error| certain(format!("nodes: {error}"))).chain(paths).chain(tls.flaws()).collect()
+    let paths = paths.into_iter().filter_map(|(key, path)| directory(key, path?));
+    let database = format!("{}:{}", postgres.listen_host, postgres.port);
+    let urls = config.nodes.iter().filter(|it| it.starts_with("https://")).map(|it| Flaw {
+        is_certain: false,
+        text: format!("nodes: {it:?} works, but an agent of release 0.1.0 needs host:port"),
+    });
+    (nodes.map(|error| certain(format!("nodes: {error}"))).chain(urls).chain(paths))
+        .chain(tilde("postgres.passfile", &postgres.passfile))
+        .chain(clash("http.address and postgres.port", &config.http.address, &database))
+        .chain(tls.flaws())
+        .collect()
 }
 
 /// For `--check`: fails for the certain ones, and warns of the others.
@@ -99,6 +127,16 @@ mod tests {
                 assert_eq!(reads(text), text.lines().all(reads));
             }
         });
+    }
+
+    #[test]
+    fn a_shared_port_and_a_file_in_the_place_of_a_directory_are_found() {
+        let clashes = |other| super::clash("", "10.0.0.1:7400", other).is_some();
+        let others = ["10.0.0.1:7400", "0.0.0.0:7400", "10.0.0.2:7400", "10.0.0.1:7401"];
+        assert_eq!(others.map(clashes), [true, true, false, false]);
+        let home = std::path::Path::new(env!("CARGO_MANIFEST_DIR"));
+        let is_refused = |name| super::directory("", &home.join(name)).is_some();
+        assert_eq!(["lib.rs", "lib.rs/data", "new/data"].map(is_refused), [true, true, false]);
     }
 
     #[test]

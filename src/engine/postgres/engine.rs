@@ -250,7 +250,12 @@ impl Postgres {
         &self,
         wanted: &DeclaredSettings,
     ) -> Result<Vec<(String, String)>, DiskError> {
-        declared::judge(&self.options, self.programs(), wanted).await
+        let problems = declared::judge(&self.options, self.programs(), wanted).await?;
+        if !problems.is_empty() {
+            return Ok(problems);
+        }
+        super::config::late_settings::judge(&self.options, self.programs(), &wanted.parameters)
+            .await
     }
 
     /// See [`crate::Settings::declare`].

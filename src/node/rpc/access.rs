@@ -111,7 +111,9 @@ impl AccessService for AccessHandler {
         let resource = text("resource", &resource)?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
-        let answer = if deletes {
+        let answer = if self.0.tls.denies_identity(&by) {
+            Err(format!("{by} is on the deny list of node {}", self.0.node).into())
+        } else if deletes {
             state.can_delete(&by, &resource)
         } else {
             state.can(&by, verb, &resource)

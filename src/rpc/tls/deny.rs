@@ -150,6 +150,10 @@ impl DenyList {
         )
     }
 
+    pub(super) fn denies_identity(&self, uri: String) -> bool {
+        self.entries.contains(&Entry::Identity(uri))
+    }
+
     /// Whether a line names this authority, and which one.
     pub(super) fn denies_authority(&self, facts: &Facts) -> Option<String> {
         let is_unique =

@@ -184,7 +184,21 @@ impl Material {
         let denied = self.rules.not_denied(&self.own, rest).err().map(|why| flaw(true, why));
         let idle =
             self.idle_denials().iter().map(|text| Flaw { is_certain: true, text: text.clone() });
-        chain.into_iter().chain(denied).chain(idle).collect()
+        // A list that is not written yet is usual. A missing directory is more likely a slip.
+        let is_missing = |dir: &&std::path::Path| !dir.as_os_str().is_empty() && !dir.is_dir();
+        let lost =
+            files.revoked.as_ref().and_then(|list| list.parent()).filter(is_missing).map(|dir| {
+                let text = format!(
+                    "tls.revoked: there is no directory {}, so no peer is denied",
+                    dir.display()
+                );
+                Flaw { is_certain: false, text }
+            });
+        chain.into_iter().chain(denied).chain(idle).chain(lost).collect()
+    }
+
+    pub fn denies_identity(&self, who: &Principal) -> bool {
+        self.rules.denied.denies_identity(format!("spiffe://{}/{who}", self.trust))
     }
 
     /// Whether an open connection's peer would still be let in.

@@ -201,6 +201,11 @@ impl Tls {
         self.material.load().flaws(&self.files)
     }
 
+    /// Whether the deny list names this identity itself, and not only one of its certificates.
+    pub fn denies_identity(&self, who: &Principal) -> bool {
+        self.material.load().denies_identity(who)
+    }
+
     /// `None`: the files say what is in force.
     fn take(&self, read: Result<Option<Material>, TlsError>) -> Result<bool, TlsError> {
         if let Ok(Some(new)) = read {

@@ -306,6 +306,11 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
 
     let config = rig.instances()[standby].config();
     let text = fs::read_to_string(&config).unwrap();
+    let misspelt = "[postgres]\nforbid_declared = ['work_mem', 'priviledged']\n";
+    fs::write(&config, text.replace("[postgres]\n", misspelt)).unwrap();
+    let check =
+        said(&rig.cluster.verb(&["agent", "--check", "--config", config.to_str().unwrap()]));
+    assert!(check.contains("\"priviledged\" is neither") && !check.contains("work_mem"), "{check}");
     fs::write(
         &config,
         text.replace("[postgres]\n", "[postgres]\nforbid_declared = ['privileged']\n"),

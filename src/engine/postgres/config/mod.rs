@@ -6,6 +6,7 @@ pub(super) mod conf_files;
 pub(super) mod declared;
 pub(super) mod declared_file;
 pub(super) mod host_files;
+pub(crate) mod late_settings;
 pub(super) mod libraries;
 pub(super) mod managed;
 pub(super) mod overridden;

@@ -147,3 +147,30 @@ async fn the_settings_of_the_site_outlast_a_role_change_and_each_override_has_it
     pg.declare(declared("8MB"), Some(&handle)).await.unwrap();
     shows("work_mem", "8MB").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_value_that_fails_only_with_tls_or_at_a_login_is_refused() {
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    let mut options = primary.options.clone();
+    let files = options.tls.insert(crate::secure::files(&rig.base, "good", "127.0.0.1"));
+    std::fs::write(options.data_dir.join("clients.ca"), std::fs::read(&files.ca).unwrap()).unwrap();
+    crate::rig::give(&options.data_dir.join("clients.ca"));
+    let pg = Postgres::new(options).unwrap();
+    for key in
+        ["ssl_crl_file", "ssl_ciphers", "session_preload_libraries", "local_preload_libraries"]
+    {
+        let found = pg.judge_settings(&declare(&[(key, "absent")], None)).await.unwrap();
+        assert!(found.len() == 1 && found[0].0.ends_with(key), "{key}: {found:?}");
+    }
+    let good = [
+        ("ssl_ca_file", "clients.ca"),
+        ("ssl_crl_file", ""),
+        ("session_preload_libraries", "auto_explain"),
+    ];
+    assert_eq!(pg.judge_settings(&declare(&good, None)).await.unwrap(), []);
+
+    let stored = declare(&[("local_preload_libraries", "absent")], None);
+    assert_eq!(primary.pg.declare(stored.clone(), None).await.unwrap(), []);
+    assert_eq!(primary.pg.judge_settings(&stored).await.unwrap(), []);
+}
