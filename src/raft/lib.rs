@@ -43,3 +43,7 @@ mod testing;
 
 pub use config::{ConsensusConfig, RunMode, StartError};
 pub use consensus::Consensus;
+
+/// The log targets that warn at each try to reach a dead node.
+pub const RETRY_LOG_TARGETS: [&str; 2] =
+    ["openraft::replication", "openraft::engine::handler::replication_handler"];

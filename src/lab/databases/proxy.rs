@@ -197,7 +197,7 @@ fn haproxy_text(databases: &Databases, proxy: &Proxy) -> Result<String, Database
             health: instance.http.clone(),
         })
     });
-    Ok(haproxy::render(&haproxy::Plan {
+    let text = haproxy::render(&haproxy::Plan {
         partition: None,
         service: ServiceName::parse(&databases.service).map_err(|error| bad(&error))?,
         write: proxy.write.to_string(),
@@ -208,7 +208,23 @@ fn haproxy_text(databases: &Databases, proxy: &Proxy) -> Result<String, Database
         max_sessions: SESSIONS,
         round_trip: RoundTrip::NEAR,
         servers: servers.collect::<Result<_, DatabaseError>>()?,
-    }))
+    });
+    Ok(with_read_weights(&text))
+}
+
+/// Only an agent-check carries `read_weights`. The read servers get one beside their HTTP check, so the write
+/// port stays that of a plain `regent routes export`, which the benchmarks measure.
+fn with_read_weights(text: &str) -> String {
+    let (write, read) = text.split_at(text.rfind("\nlisten ").unwrap_or(text.len()));
+    let weighted = |line: &str| match line.rsplit_once(" port ") {
+        Some((_, port)) => {
+            format!(
+                "{line} agent-check agent-port {port} agent-inter 200ms agent-send \"read\\n\"\n"
+            )
+        }
+        None => format!("{line}\n"),
+    };
+    write.to_owned() + &read.lines().map(weighted).collect::<String>()
 }
 
 /// Starts the lab's proxies, where it has some, and waits until their write ports lead to the
@@ -327,8 +343,10 @@ mod tests {
             assert_eq!(text.matches(line).count(), 1, "{text}");
         }
         for at in 1..=3 {
-            let line = format!("server pg{at} 127.0.0.1:2300{at} check port 2200{at}\n");
+            let line = format!("server pg{at} 127.0.0.1:2300{at} check port 2200{at}");
             assert_eq!(text.matches(&line).count(), 2, "{line}{text}");
+            let weighted = format!("{line} agent-check agent-port 2200{at} ");
+            assert_eq!(text.find(&weighted), text.rfind(&line), "only the read port: {text}");
         }
     }
 

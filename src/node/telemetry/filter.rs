@@ -35,6 +35,11 @@ pub fn parse(directives: &str) -> Result<Targets, FilterError> {
     for quiet in QUIET {
         targets = targets.with_target(quiet, LevelFilter::WARN);
     }
+    // Raft's heartbeat reports an unreachable node once.
+    if !directives.contains("openraft") {
+        targets = targets
+            .with_targets(regent_raft::RETRY_LOG_TARGETS.map(|noisy| (noisy, LevelFilter::ERROR)));
+    }
     for directive in directives.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         let wrong = || FilterError { directive: directive.to_owned() };
         match directive.split_once('=') {
