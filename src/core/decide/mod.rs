@@ -16,6 +16,7 @@ pub mod outages;
 pub mod pairs;
 pub mod roles;
 pub mod schedule;
+pub mod summary;
 pub mod verify;
 pub mod voters;
 

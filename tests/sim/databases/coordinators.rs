@@ -75,6 +75,7 @@ pub struct Coordinators {
     pub facts: Facts,
     roles: Roles,
     moves: Moves,
+    pub summary: super::summary::SummaryJudge,
     expiry: Expiry,
     /// The leader's proposal about the service that is under way, and since when.
     busy: Option<(u64, Time)>,
@@ -107,6 +108,7 @@ impl Coordinators {
             facts: Facts::default(),
             roles: Roles::with_hook(hook_ms),
             moves: Moves::default(),
+            summary: Default::default(),
             expiry: Expiry::new(),
             busy: None,
             rest: 0,
@@ -338,6 +340,7 @@ impl World {
             let (state, facts) = (&coord.state, &coord.facts);
             let view = View { state, facts, term, skew, now, wall: WallMs(self.now / MS) };
             let decision = coord.roles.decide(&view);
+            self.check.violations.extend(coord.summary.judge(&view, self.now));
             commands.extend(coord.moves.decide(&view).commands);
             for line in decision.report {
                 self.say(|| format!("leader: {line}"));

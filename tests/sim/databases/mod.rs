@@ -46,6 +46,7 @@ mod routes;
 mod senses;
 mod steps;
 mod streams;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod twins;

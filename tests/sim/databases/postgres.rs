@@ -485,6 +485,9 @@ impl World {
     }
 
     fn committed(&mut self, i: usize, end: usize, id: u64, who: Waiter, waited: bool) {
+        if self.hosts[i].server.as_ref().is_some_and(|server| server.open) {
+            self.coord.summary.committed_at = self.now;
+        }
         match who {
             Waiter::Writer(w, serial) => self.acknowledged(w, serial, i, end, id, waited),
             Waiter::Agent(life, number) => {

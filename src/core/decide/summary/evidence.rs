@@ -1,0 +1,58 @@
+//! The rows and the recent reports of one service. An old report is no evidence.
+
+use crate::decide::facts::Fact;
+use crate::decide::roles::View;
+use crate::id::InstanceName;
+use crate::role::observe::Observation;
+use crate::spec::{InstanceSpec, ServiceSpec};
+use crate::state::role::row::{Operation, ServiceRole};
+use crate::state::service::Service;
+use crate::time::WallMs;
+
+/// A report counts for this long. That is longer than for a verdict, so that a busy host raises no alarm.
+pub const RECENT_MS: u64 = 2_000;
+
+pub(super) struct Evidence<'a> {
+    pub view: &'a View<'a>,
+    pub service: &'a Service,
+    pub spec: &'a ServiceSpec,
+    pub role: Option<&'a ServiceRole>,
+    /// This node has led for long enough to read silence.
+    pub has_heard_all: bool,
+}
+
+impl<'a> Evidence<'a> {
+    pub fn new(view: &'a View<'a>, service: &'a Service, has_heard_all: bool) -> Self {
+        let role = view.state.roles().get(&service.spec.name).map(AsRef::as_ref);
+        Self { view, service, spec: &service.spec, role, has_heard_all }
+    }
+
+    pub fn holder(&self) -> Option<&'a InstanceSpec> {
+        self.spec.instance(self.role?.holder.as_ref()?)
+    }
+
+    pub fn fact(&self, instance: &InstanceName) -> Option<&'a Fact> {
+        let fact = self.view.facts.of(&self.spec.name, instance)?;
+        (fact.lost.is_none() && fact.age(self.view.now).as_ms() <= RECENT_MS).then_some(fact)
+    }
+
+    pub fn report(&self, instance: &InstanceName) -> Option<&'a Observation> {
+        self.fact(instance).map(|fact| &fact.observation)
+    }
+
+    pub fn primary_report(&self) -> Option<&'a Observation> {
+        self.report(&self.holder()?.name)
+    }
+
+    /// The role change whose new primary does not serve yet.
+    pub fn role_change(&self) -> Option<&'a Operation> {
+        let role = self.role?;
+        let row = self.view.state.operations().get(&(self.spec.name.clone(), role.operation?))?;
+        (!row.phase.is_over() && (row.to.is_none() || role.promoted.is_none())).then_some(row)
+    }
+
+    pub fn failover_began(&self) -> Option<WallMs> {
+        let row = self.role_change().filter(|row| !row.kind.is_planned())?;
+        row.history.first().map(|(.., at)| *at)
+    }
+}

@@ -1,0 +1,137 @@
+//! The health summary of a service: does it take writes, what would a failure lose, and what must an
+//! operator do (docs/status.md). `status`, `explain`, the API and the metrics show this one value.
+//!
+//! A summary rests on what agents have measured lately, and never on an old report. No decision reads it.
+
+mod evidence;
+mod lag;
+mod problems;
+mod replicas;
+mod value;
+mod writes;
+
+use std::collections::BTreeMap;
+
+use self::evidence::Evidence;
+pub use self::evidence::RECENT_MS;
+use self::lag::WalHistory;
+use self::problems::OpenWork;
+use self::replicas::Replay;
+pub use self::value::{
+    Exposure, InstanceState, InstanceSummary, Lag, Problem, ServiceSummary, Severity, Writes,
+};
+pub use self::writes::COMMIT_WITHIN_MS;
+use super::health::Tenure;
+use super::roles::View;
+use crate::id::ServiceName;
+use crate::spec::TopologyKind;
+use crate::state::service::Service;
+use crate::time::WallMs;
+
+/// The leader's memory for durations and lags. A new leader begins without it, and shows lower bounds.
+#[derive(Clone, Debug, Default)]
+pub struct Summaries {
+    term: Option<u64>,
+    tenure: Tenure,
+    has_heard_all: bool,
+    services: BTreeMap<ServiceName, Memory>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Memory {
+    period: Option<Period>,
+    /// The last test commit of a primary that took writes.
+    committed_at: Option<WallMs>,
+    wal: WalHistory,
+    replay: Replay,
+}
+
+/// A time in which a service has been known to take writes, or has not.
+#[derive(Clone, Copy, Debug)]
+struct Period {
+    is_ok: bool,
+    since: WallMs,
+    /// This leader saw the period begin.
+    is_exact: bool,
+}
+
+impl Memory {
+    fn period_with(&self, writes: Writes, evidence: &Evidence<'_>) -> Period {
+        let (is_ok, now) = (writes == Writes::Ok, evidence.view.wall);
+        match self.period {
+            Some(period) if period.is_ok == is_ok => period,
+            before if is_ok => Period { is_ok, since: now, is_exact: before.is_some() },
+            _ => {
+                let since = self.committed_at.or_else(|| evidence.failover_began()).unwrap_or(now);
+                Period { is_ok, since, is_exact: self.committed_at.is_some() }
+            }
+        }
+    }
+}
+
+impl Summaries {
+    /// Samples each service. Durations and lags are as exact as these calls are frequent.
+    pub fn sample(&mut self, view: &View<'_>) {
+        if self.term != view.term {
+            *self = Self { term: view.term, ..Self::default() };
+        }
+        self.has_heard_all = self.tenure.has_heard_all(view);
+        let roles = view.state.roles();
+        self.services.retain(|name, _| roles.contains_key(name));
+        for service in roles.keys().filter_map(|name| view.state.services().get(name)) {
+            let evidence = Evidence::new(view, service, self.has_heard_all);
+            let memory = self.services.entry(service.spec.name.clone()).or_default();
+            let (writes, _) = evidence.writes();
+            if writes == Writes::Ok || self.has_heard_all {
+                memory.period = Some(memory.period_with(writes, &evidence));
+            }
+            if let (Writes::Ok, Some(age_ms)) = (writes, evidence.commit_age_ms()) {
+                memory.committed_at = Some(WallMs(view.wall.0.saturating_sub(age_ms)));
+            }
+            evidence.sample_wal(&mut memory.wal);
+            evidence.sample_replay(&mut memory.replay);
+        }
+    }
+
+    /// The summaries of these services, except those without a primary by design.
+    pub fn of<'a>(
+        &'a self,
+        view: &'a View<'a>,
+        services: impl Iterator<Item = &'a Service> + 'a,
+    ) -> impl Iterator<Item = ServiceSummary> + 'a {
+        let open = OpenWork::of(view.state);
+        let services = services.filter(|it| it.spec.topology == TopologyKind::ActivePassive);
+        services.map(move |service| self.summarize(view, service, &open))
+    }
+
+    fn summarize(&self, view: &View<'_>, service: &Service, open: &OpenWork<'_>) -> ServiceSummary {
+        let (name, is_of_term) = (&service.spec.name, self.term == view.term);
+        let evidence = Evidence::new(view, service, is_of_term && self.has_heard_all);
+        let mut memory =
+            self.services.get(name).filter(|_| is_of_term).cloned().unwrap_or_default();
+        let (writes, cause) = evidence.writes();
+        evidence.sample_wal(&mut memory.wal);
+        // A primary whose agent alone is silent may have written much since its last report.
+        if writes == Writes::Unknown && evidence.primary_report().is_none() {
+            memory.wal = WalHistory::default();
+        }
+        let period = memory.period_with(writes, &evidence);
+        let instances = evidence.instances(&memory.wal);
+        let mut summary = ServiceSummary {
+            service: name.clone(),
+            writes,
+            since: period.since,
+            is_since_exact: period.is_exact,
+            primary: evidence.holder().map(|it| it.name.clone()),
+            regions: evidence.regions(&instances),
+            primary_loss: evidence.primary_loss(&instances),
+            region_loss: evidence.region_loss(&instances),
+            restorable: evidence.primary_report().and_then(|it| it.restorable.clone()),
+            instances,
+            problems: Vec::from_iter(cause),
+        };
+        evidence.add_problems(&mut summary, open);
+        summary.problems.extend(evidence.stuck_replay(&memory.replay));
+        summary
+    }
+}

@@ -1,0 +1,163 @@
+//! The state and the lag of each instance, and the commits that a failure would lose.
+
+use std::collections::BTreeMap;
+
+use super::evidence::{Evidence, RECENT_MS};
+use super::lag::WalHistory;
+use super::value::{Exposure, InstanceState, InstanceSummary, Lag, Problem, Severity};
+use crate::id::InstanceName;
+use crate::reason;
+use crate::role::observe::Run;
+use crate::role::{Lsn, SyncSet};
+use crate::spec::{InstanceSpec, Mode};
+use crate::time::Reading;
+
+/// Twice the time for which a query may hold up replay by PostgreSQL's default.
+const REPLAY_STUCK_MS: u64 = 60_000;
+
+/// How far each streaming standby has replayed, and when it last advanced or had nothing to replay.
+pub(super) type Replay = BTreeMap<InstanceName, (u64, Reading)>;
+
+impl Evidence<'_> {
+    pub fn sample_replay(&self, replay: &mut Replay) {
+        let streams = |name: &InstanceName| self.state_of(name) == InstanceState::Streaming;
+        replay.retain(|name, _| streams(name));
+        for name in self.spec.instances.iter().map(|it| &it.name).filter(|name| streams(name)) {
+            let Some(seen) = self.report(name) else { continue };
+            let replayed =
+                seen.position.map_or(0, |at| at.end.0.saturating_sub(seen.replay_lag_bytes));
+            if seen.replay_lag_bytes == 0 || replay.get(name).is_none_or(|(was, _)| replayed > *was)
+            {
+                replay.insert(name.clone(), (replayed, self.view.now));
+            }
+        }
+    }
+
+    pub fn stuck_replay(&self, replay: &Replay) -> Option<Problem> {
+        let stuck =
+            replay.iter().filter(|(_, (_, at))| self.view.now.since(*at).as_ms() > REPLAY_STUCK_MS);
+        let instances: Vec<_> = stuck.map(|(name, _)| name).collect();
+        (!instances.is_empty()).then(|| Problem {
+            severity: Severity::Warning,
+            what: reason!(health_replay_stuck, instances),
+            next: reason!(next_check_replay),
+        })
+    }
+
+    pub fn sample_wal(&self, history: &mut WalHistory) {
+        let (Some(role), Some(holder)) = (self.role, self.holder()) else { return };
+        history.keep_only(role.epoch);
+        let fact = self.fact(&holder.name).filter(|it| it.observation.run == Run::Primary);
+        let Some((fact, position)) = fact.and_then(|it| Some((it, it.observation.position?)))
+        else {
+            return;
+        };
+        // The standby's own report is the older one, and is all that is left when the primary dies.
+        let own = |it: &InstanceSpec| self.report(&it.name).and_then(|seen| seen.position);
+        let ends = self.spec.instances.iter().map(|it| own(it).map_or(Lsn(0), |at| at.end));
+        history.add(position.end, fact.heard, ends.min().unwrap_or_default());
+    }
+
+    pub fn instances(&self, history: &WalHistory) -> Vec<InstanceSummary> {
+        let set = self.role.and_then(|role| role.set.as_ref());
+        // A primary may have written after its last report.
+        let is_gone = self.primary_report().is_none_or(|seen| seen.run != Run::Primary);
+        let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
+        let one = |it: &InstanceSpec| {
+            let last = self.view.facts.of(&self.spec.name, &it.name);
+            let standby = self.report(&it.name).filter(|seen| seen.run == Run::Standby);
+            InstanceSummary {
+                name: it.name.clone(),
+                locality: it.locality.clone(),
+                is_sync: set.is_some_and(|set| set.members.contains(&it.name)),
+                state: self.state_of(&it.name),
+                report_age_ms: last.map(|fact| fact.age(self.view.now).as_ms()),
+                lag: self.received(&it.name).and_then(|at| history.lag_of(at)).map(or_more),
+                replay_bytes: standby.map(|seen| seen.replay_lag_bytes),
+            }
+        };
+        self.spec.instances.iter().map(one).collect()
+    }
+
+    pub fn regions(&self, instances: &[InstanceSummary]) -> BTreeMap<String, Option<Lag>> {
+        let Some(home) = self.holder().map(|it| &it.locality.region) else {
+            return BTreeMap::new();
+        };
+        let best = |region: &String| {
+            instances
+                .iter()
+                .filter(|it| it.locality.region == *region)
+                .filter_map(|it| it.lag)
+                .min()
+        };
+        let others = instances.iter().map(|it| &it.locality.region).filter(|it| *it != home);
+        others.map(|region| (region.clone(), best(region))).collect()
+    }
+
+    pub fn primary_loss(&self, instances: &[InstanceSummary]) -> Exposure {
+        self.exposure(instances, |it, primary| it.name != primary.name)
+    }
+
+    pub fn region_loss(&self, instances: &[InstanceSummary]) -> Exposure {
+        self.exposure(instances, |it, primary| it.locality.region != primary.locality.region)
+    }
+
+    fn exposure(
+        &self,
+        instances: &[InstanceSummary],
+        survives: fn(&InstanceSummary, &InstanceSpec) -> bool,
+    ) -> Exposure {
+        let (Some(role), Some(holder)) = (self.role, self.holder()) else {
+            return Exposure::Unknown;
+        };
+        let left: Vec<_> = instances.iter().filter(|it| survives(it, holder)).collect();
+        if left.is_empty() {
+            return Exposure::NoStandby;
+        }
+        // Each commit is on k members of its set. So it is safe while fewer than k are missing.
+        let is_there = |name: &InstanceName| {
+            left.iter().any(|it| it.name == *name) && self.received(name).is_some()
+        };
+        let is_safe =
+            |set: &SyncSet| set.members.iter().filter(|it| !is_there(it)).count() < set.k as usize;
+        let last = self.view.facts.of(&self.spec.name, &holder.name);
+        let waits = self.spec.policy.mode == Mode::Quorum
+            && role.set.is_some()
+            && last.is_none_or(|it| it.observation.tampered.is_empty());
+        if waits && role.set.iter().chain(&role.uncovered_sets).all(is_safe) {
+            return Exposure::Nothing;
+        }
+        left.iter().filter_map(|it| it.lag).min().map_or(Exposure::Unknown, Exposure::About)
+    }
+
+    fn state_of(&self, name: &InstanceName) -> InstanceState {
+        let Some(seen) = self.report(name) else { return InstanceState::Silent };
+        let row = self.role.and_then(|role| role.instances.get(name));
+        // A dead host sends no FIN, so a receiver says for long that it streams.
+        let streams = seen.receiver.as_ref().is_some_and(|it| {
+            let is_of_primary =
+                self.holder().is_some_and(|one| it.from.as_ref() == Some(&one.name));
+            is_of_primary && it.streams && it.silent_ms <= RECENT_MS
+        });
+        match seen.run {
+            Run::Rebuilding => InstanceState::Runs(Run::Rebuilding),
+            _ if row.is_some_and(|it| it.quarantined.is_some()) => InstanceState::Quarantined,
+            _ if seen.is_delayed() => InstanceState::Delayed,
+            Run::Standby if streams => InstanceState::Streaming,
+            run => InstanceState::Runs(run),
+        }
+    }
+
+    /// How much of the primary's WAL a standby has. A position in another history says nothing.
+    fn received(&self, name: &InstanceName) -> Option<Lsn> {
+        let own = self.report(name).filter(|seen| seen.run == Run::Standby)?.position?;
+        let senders = self.primary_report().into_iter().flat_map(|seen| &seen.senders);
+        match senders.filter(|it| it.to == *name && it.streams).map(|it| it.flushed).max() {
+            Some(flushed) => Some(flushed.max(own.end)),
+            None => {
+                let follows = self.state_of(name) == InstanceState::Streaming;
+                (follows || own.epoch == self.role?.epoch).then_some(own.end)
+            }
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! The parts of a health summary. The words of `as_str` are an interface: scripts and metrics compare them.
+
+use std::collections::BTreeMap;
+
+use crate::id::{InstanceName, Locality, ServiceName};
+use crate::reason::Reason;
+use crate::role::observe::{Restorable, Run};
+use crate::time::WallMs;
+
+/// The health of one service at one moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServiceSummary {
+    /// Its name.
+    pub service: ServiceName,
+    /// Whether clients can commit.
+    pub writes: Writes,
+    /// Since when writes are [`Writes::Ok`], or since when they are not.
+    pub since: WallMs,
+    /// `false`: that began at `since` or earlier, before this leader watched.
+    pub is_since_exact: bool,
+    /// The instance that has the role in the log. It may be dead.
+    pub primary: Option<InstanceName>,
+    /// Each declared instance.
+    pub instances: Vec<InstanceSummary>,
+    /// The lag of the best standby in each region but the primary's; `None`: unknown.
+    pub regions: BTreeMap<String, Option<Lag>>,
+    /// The acknowledged commits that would go with the primary.
+    pub primary_loss: Exposure,
+    /// The same for the primary's whole region.
+    pub region_loss: Exposure,
+    /// `None`: the primary is silent, or has no backup program.
+    pub restorable: Option<Restorable>,
+    /// Unless writes are ok, the first problem says why.
+    pub problems: Vec<Problem>,
+}
+
+impl ServiceSummary {
+    /// The severity of the worst problem.
+    pub fn severity(&self) -> Severity {
+        self.problems.iter().map(|it| it.severity).max().unwrap_or(Severity::Ok)
+    }
+}
+
+/// Whether clients can commit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Writes {
+    /// The primary is open, and a test commit has just returned.
+    Ok,
+    /// There is evidence that they cannot.
+    Down,
+    /// There is no evidence either way.
+    Unknown,
+}
+
+impl Writes {
+    /// One word.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// How urgent a problem is, the least first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Severity {
+    /// A remark, such as a drill that runs.
+    Ok,
+    /// Redundancy or protection is reduced.
+    Warning,
+    /// Regent cannot tell whether the service takes writes.
+    Unknown,
+    /// The service takes no writes, or shows no sign of life.
+    Critical,
+}
+
+impl Severity {
+    /// The word of Nagios.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Warning => "warning",
+            Self::Unknown => "unknown",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// One thing that an operator should know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Problem {
+    /// How urgent it is.
+    pub severity: Severity,
+    /// The fact.
+    pub what: Reason,
+    /// The operator's next step; empty: none, or the fact names it.
+    pub next: Reason,
+}
+
+/// How far the WAL that a standby has received is behind the primary's last report.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lag {
+    /// Bytes of WAL.
+    pub bytes: u64,
+    /// The time in which the primary wrote them.
+    pub ms: u64,
+    /// `ms` is a lower bound: the primary is gone, or the standby fell behind before this leader watched.
+    pub is_lower_bound: bool,
+}
+
+/// The acknowledged commits that a failure would lose now.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Exposure {
+    /// Each commit waits for a standby that would survive.
+    Nothing,
+    /// The lag of the best surviving standby. This is an estimate, and not the bound of a failover.
+    About(Lag),
+    /// No surviving standby reports its position.
+    Unknown,
+    /// No instance would survive.
+    NoStandby,
+}
+
+/// One instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InstanceSummary {
+    /// Its name.
+    pub name: InstanceName,
+    /// Where it runs.
+    pub locality: Locality,
+    /// Whether it is in the sync set.
+    pub is_sync: bool,
+    /// What it does.
+    pub state: InstanceState,
+    /// The age of its agent's last report; `None`: this leader has got none.
+    pub report_age_ms: Option<u64>,
+    /// `None`: unknown, or it is the primary.
+    pub lag: Option<Lag>,
+    /// WAL that a standby has received and not replayed.
+    pub replay_bytes: Option<u64>,
+}
+
+/// What an instance does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InstanceState {
+    /// Its agent does not report.
+    Silent,
+    /// It has no role until it is cloned again.
+    Quarantined,
+    /// It receives the primary's WAL.
+    Streaming,
+    /// It replays with its declared delay.
+    Delayed,
+    /// None of these.
+    Runs(Run),
+}
+
+impl InstanceState {
+    /// One word.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Silent => "unknown",
+            Self::Quarantined => "quarantined",
+            Self::Streaming => "streaming",
+            Self::Delayed => "delayed",
+            Self::Runs(Run::Primary) => "running",
+            Self::Runs(Run::Standby) => "disconnected",
+            Self::Runs(run) => run.as_str(),
+        }
+    }
+
+    /// Whether it is a standby that does its part.
+    pub const fn replicates(self) -> bool {
+        matches!(self, Self::Streaming | Self::Delayed)
+    }
+}

@@ -1,0 +1,161 @@
+//! Whether a service takes writes. Only a test commit that has just returned says yes.
+
+use super::evidence::Evidence;
+use super::value::{Problem, Severity, Writes};
+use crate::decide::roles::verdict::{self, Verdict};
+use crate::id::InstanceName;
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::condition::ConditionKind;
+use crate::role::observe::{Observation, Run};
+use crate::spec::InstanceSpec;
+use crate::state::role::row::ServiceRole;
+
+/// A test commit counts for this long after it has returned. The agent begins about ten in that time.
+pub const COMMIT_WITHIN_MS: u64 = 3_000;
+
+/// Conditions of a primary that keep clients from writing.
+const BLOCK: [ConditionKind; 4] = [
+    ConditionKind::CommitsWait,
+    ConditionKind::WritesRefused,
+    ConditionKind::ClientsShutOut,
+    ConditionKind::ApplicationRefused,
+];
+/// Conditions that keep the agent from testing, while the sessions of clients may work.
+const BLIND: [ConditionKind; 2] = [ConditionKind::LoginRefused, ConditionKind::ConnectionsFull];
+
+type Answer = (Writes, Option<Problem>);
+
+fn down(what: Reason, next: Reason) -> Answer {
+    (Writes::Down, Some(Problem { severity: Severity::Critical, what, next }))
+}
+
+fn unknown(what: Reason, next: Reason) -> Answer {
+    (Writes::Unknown, Some(Problem { severity: Severity::Unknown, what, next }))
+}
+
+impl Evidence<'_> {
+    /// The answer, with its cause unless it is yes.
+    pub fn writes(&self) -> Answer {
+        let service = &self.spec.name;
+        let Some(role) = self.role else {
+            return unknown(reason!(health_no_agent), reason!(next_start_agents));
+        };
+        if let Some(row) = self.view.state.cutovers().get(service).filter(|it| it.stops_writes()) {
+            let what = reason!(health_cutover, kind = row.goal.name());
+            return down(what, reason!(next_database_show, service));
+        }
+        let Some(holder) = self.holder() else {
+            // After a restore of the nodes, a primary may run that the log does not know.
+            let is_no_primary =
+                |it: &InstanceSpec| self.report(&it.name).is_some_and(|it| it.run != Run::Primary);
+            let answer = if self.spec.instances.iter().all(is_no_primary) { down } else { unknown };
+            return answer(reason!(health_no_primary), reason!(next_explain, service));
+        };
+        let primary = &holder.name;
+        let found = verdict::of(self.spec, service, primary, self.view.facts, self.view.now);
+        if found.verdict.is_silence() && self.has_heard_all {
+            return down(self.silence_of(holder), self.explain_unless_replaced());
+        }
+        if role.fence.is_some() {
+            return down(reason!(health_fenced, primary), Reason::NONE);
+        }
+        match self.report(primary) {
+            Some(_) if found.verdict == Verdict::PrimaryStalled => {
+                let what = reason!(health_stalled, primary, why = found.why);
+                down(what, self.explain_unless_replaced())
+            }
+            Some(seen) => self.of_reporting(role, primary, seen),
+            None if !self.has_heard_all => unknown(reason!(health_new_leader), Reason::NONE),
+            None if self.spec.instances.iter().all(|it| self.report(&it.name).is_none()) => {
+                let (what, next) = (reason!(health_all_silent), reason!(next_check_all_hosts));
+                (Writes::Unknown, Some(Problem { severity: Severity::Critical, what, next }))
+            }
+            None => {
+                let what = match found.verdict {
+                    Verdict::NotEnoughObservers => reason!(health_primary_unseen, primary),
+                    _ => reason!(health_agent_silent, primary),
+                };
+                unknown(what, reason!(next_check_agent, instance = primary))
+            }
+        }
+    }
+
+    /// The time since the primary's last test commit returned; `None`: it failed, or there was none.
+    pub fn commit_age_ms(&self) -> Option<u64> {
+        let fact = self.fact(&self.holder()?.name)?;
+        let commit = fact.observation.canary.as_ref().filter(|it| it.returned == Some(true))?;
+        Some(commit.age_ms.saturating_add(fact.age(self.view.now).as_ms()))
+    }
+
+    fn of_reporting(
+        &self,
+        role: &ServiceRole,
+        primary: &InstanceName,
+        seen: &Observation,
+    ) -> Answer {
+        if seen.run != Run::Primary {
+            let what = match role.promoted {
+                None => reason!(health_closed, primary),
+                Some(_) => reason!(health_not_running, primary, state = seen.run.as_str()),
+            };
+            return down(what, self.explain_unless_replaced());
+        }
+        let commits = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS);
+        let is_open = role.routes_open && seen.serving == role.epoch;
+        let first_of = |kinds: &[ConditionKind]| {
+            let found = kinds.iter().find_map(|kind| seen.condition(*kind))?;
+            Some(super::problems::condition(primary, found))
+        };
+        // A busy disk is called stalled after half a second, while commits may still return.
+        let is_quick = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS / 2);
+        let stalled = first_of(&[ConditionKind::DiskStalled]).filter(|_| !is_quick);
+        let blocked = stalled.or_else(|| first_of(&BLOCK));
+        if commits && is_open && blocked.is_none() {
+            return (Writes::Ok, None);
+        }
+        if let Some(why) = first_of(&BLIND).filter(|_| is_open && blocked.is_none()) {
+            return unknown(why, Reason::NONE);
+        }
+        if let Some(set) = &role.set {
+            let streams =
+                seen.senders.iter().filter(|it| it.streams && set.members.contains(&it.to));
+            let (have, need) = (streams.count(), set.k);
+            if have < need as usize {
+                let what = reason!(
+                    health_lacks_standbys,
+                    primary,
+                    have,
+                    need,
+                    members = Vec::from_iter(&set.members)
+                );
+                return down(what, reason!(next_start_standby));
+            }
+        }
+        let next = self.explain_unless_replaced();
+        match blocked {
+            Some(what) => down(what, next),
+            None if !is_open => down(reason!(health_closed, primary), next),
+            None => unknown(reason!(health_no_commit, primary), next),
+        }
+    }
+
+    /// One host is no region.
+    fn silence_of(&self, holder: &InstanceSpec) -> Reason {
+        let (primary, region) = (&holder.name, &holder.locality.region);
+        let there = self.spec.instances.iter().filter(|it| it.locality.region == *region);
+        let mut others = there.filter(|it| it.name != *primary).peekable();
+        match others.peek().is_some() && others.all(|it| self.report(&it.name).is_none()) {
+            true => reason!(health_region_silent, region, primary),
+            false => reason!(health_host_silent, primary),
+        }
+    }
+
+    /// An open role change is a problem of its own, and has the next step.
+    fn explain_unless_replaced(&self) -> Reason {
+        match self.role_change() {
+            Some(_) => Reason::NONE,
+            None => reason!(next_explain, service = self.spec.name),
+        }
+    }
+}

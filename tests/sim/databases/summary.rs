@@ -1,0 +1,43 @@
+//! Judges the leader's health summary: it must not say "takes writes" for long while no commit returns.
+
+use regent_core::decide::roles::View;
+use regent_core::decide::summary::{COMMIT_WITHIN_MS, Summaries, Writes};
+
+use crate::agents::machine::{MS, SECOND, Time};
+
+/// A report may be on its way for this long, and the leader counts its age from its arrival.
+const IN_TRANSIT: Time = 2 * SECOND;
+
+/// The leader's summaries, beside what has really happened.
+#[derive(Default)]
+pub struct SummaryJudge {
+    summaries: Summaries,
+    judged_at: Time,
+    /// When a server that is open to clients last released a commit.
+    pub committed_at: Time,
+    /// Since when the summary has said "takes writes" without a break.
+    claimed_at: Option<Time>,
+}
+
+impl SummaryJudge {
+    /// Samples as often as a node does, and returns the violation.
+    pub fn judge(&mut self, view: &View<'_>, now: Time) -> Option<String> {
+        if now < self.judged_at + 200 * MS {
+            return None;
+        }
+        // A leader that slept has said nothing meanwhile.
+        if now > std::mem::replace(&mut self.judged_at, now) + SECOND {
+            self.claimed_at = None;
+        }
+        self.summaries.sample(view);
+        let services = view.state.services().values().map(AsRef::as_ref);
+        if self.summaries.of(view, services).next()?.writes != Writes::Ok {
+            self.claimed_at = None;
+            return None;
+        }
+        let wrong = now - self.committed_at.max(*self.claimed_at.get_or_insert(now));
+        (wrong > COMMIT_WITHIN_MS * MS + IN_TRANSIT).then(|| {
+            format!("the summary has said \"takes writes\" for {} ms without a commit", wrong / MS)
+        })
+    }
+}
