@@ -15,6 +15,9 @@ use crate::report::Report;
 use crate::run::Agent;
 use crate::steps::Tools;
 
+/// The agent repeats the count of a rewind for so long, so that it outlasts a time without a leader.
+const REPORT_LOSS_FOR: std::time::Duration = std::time::Duration::from_secs(3_600);
+
 impl Agent {
     /// Returns the answer, for an effect that needs one at once.
     pub(crate) fn carry_out(&mut self, effect: Effect) -> Option<Event> {
@@ -83,6 +86,7 @@ impl Agent {
     fn observe(&mut self, mut seen: Observation, with_renewal: bool) {
         seen.sights = self.sights.now();
         seen.lacks_site_slot = self.tools.member.lacks_slot();
+        seen.discarded = self.tools.engine.discarded(REPORT_LOSS_FOR);
         seen.check.clone_from(&self.check);
         let mut page = self.status.page.lock();
         page.roster.saw(&seen.sights);

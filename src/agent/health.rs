@@ -84,6 +84,10 @@ impl Checker {
         tell(ConditionKind::ApplicationRefused, &refuses);
         tell(ConditionKind::HostDiffers, &self.health.differs);
         tell(ConditionKind::WraparoundNear, if is_primary { &self.health.wraparound } else { &[] });
+        tell(
+            ConditionKind::DatabaseReadOnly,
+            if is_primary { &self.health.read_only } else { &[] },
+        );
     }
 
     async fn run(&mut self, wanted: Option<Wanted>) {

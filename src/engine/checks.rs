@@ -104,4 +104,6 @@ pub struct Health {
     pub differs: Vec<String>,
     /// Databases that will refuse writes soon.
     pub wraparound: Vec<String>,
+    /// Databases whose new sessions are read-only by default.
+    pub read_only: Vec<String>,
 }

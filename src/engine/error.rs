@@ -290,7 +290,7 @@ pub enum RebuildError {
         dir: PathBuf,
     },
     /// No byte came for too long.
-    #[error("the copy stood still for {after:?} after {} MiB, and was given up", bytes >> 20)]
+    #[error("the copy stood still for {after:?} after {} MiB, and was aborted", bytes >> 20)]
     Stalled {
         /// What had come.
         bytes: u64,

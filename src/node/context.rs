@@ -96,6 +96,8 @@ pub struct NodeContext {
     pub routers: Arc<Routers>,
     /// What the decider of roles said last, while this node leads.
     pub reports: Reports,
+    /// The memory behind health summaries. Lock it after the state and the facts.
+    pub summaries: parking_lot::Mutex<regent_core::decide::summary::Summaries>,
     /// Audit records beyond the replicated window.
     pub history: History,
     /// Exports of them under way.

@@ -1,5 +1,5 @@
 //! The leader's duty for what runs by the clock: drills, scheduled switchovers, the record of outages, the
-//! deadlines and questions of pairs, and verifications.
+//! deadlines and approval requests of pairs, verifications, and the samples of health summaries.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +32,7 @@ impl NodeContext {
             let look = async {
                 loop {
                     let all = self.with_view(term, |view| {
+                        self.summaries.lock().sample(view);
                         [
                             drills.decide(view),
                             schedule.decide(view),

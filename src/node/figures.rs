@@ -4,6 +4,7 @@
 mod drills;
 mod pairs;
 mod roles;
+mod services;
 
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
@@ -40,6 +41,7 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     let Some(context) = context.upgrade() else { return };
     fill_raft(metrics, &context);
     fill_tls(metrics, &context);
+    services::fill(metrics, &context);
     metrics.clock_skew.set(context.comparison.worst_ppm() as f64);
     let state = context.state.read();
     metrics.sessions.set(gauge(state.sessions().len() as u64));

@@ -124,7 +124,7 @@ impl NodeContext {
         let mut by_service: BTreeMap<ServiceName, Vec<Command>> = BTreeMap::new();
         for command in commands {
             let Scope::Service(service) = command.scope() else {
-                tracing::error!(?command, "a decision about roles is about no service");
+                tracing::error!("bug: a role command names no service; skipping it");
                 continue;
             };
             by_service.entry(service).or_default().push(command);

@@ -512,6 +512,7 @@ async fn assemble(
         routes,
         routers: Arc::default(),
         reports: Reports::default(),
+        summaries: Default::default(),
         history,
         exports: Exports::default(),
         expiry,

@@ -592,6 +592,7 @@ impl Local {
             struck: Revision(0),
             lacks_site_slot: false,
             restorable: None,
+            discarded: None,
         }
     }
 }

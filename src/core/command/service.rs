@@ -7,9 +7,9 @@ use super::Expect;
 use crate::id::{Epoch, InstanceName, PartitionName};
 use crate::reason::Reason;
 use crate::spec::{ServiceSpec, Settings};
-use crate::state::recovery::Outage;
+use crate::state::recovery::{MeasuredLoss, Outage};
 use crate::state::version::{
-    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL, UPKEEP_LEVEL,
+    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, MEASURES_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL, UPKEEP_LEVEL,
 };
 
 /// The declaration of a service, which names the service itself.
@@ -101,6 +101,15 @@ pub enum ServiceCommand {
         #[n(0)]
         outage: Box<Outage>,
     },
+    /// The leader watches the service for outages from now on.
+    #[n(4)]
+    BeginRecord,
+    /// The leader records the transactions that a rewind has discarded.
+    #[n(5)]
+    RecordLoss {
+        #[n(0)]
+        loss: Box<MeasuredLoss>,
+    },
 }
 
 impl ServiceCommand {
@@ -110,6 +119,7 @@ impl ServiceCommand {
                 FIRST_FEATURE_LEVEL
             }
             Self::RecordOutage { .. } => DRILLS_LEVEL,
+            Self::BeginRecord | Self::RecordLoss { .. } => MEASURES_LEVEL,
         }
     }
 
@@ -118,7 +128,8 @@ impl ServiceCommand {
             Self::Delete { .. } => "service.delete",
             Self::ReleaseQuarantine { .. } => "service.release",
             Self::AssignPartition { .. } => "partition.assign",
-            Self::RecordOutage { .. } => "outage.record",
+            Self::RecordOutage { .. } | Self::BeginRecord => "outage.record",
+            Self::RecordLoss { .. } => "loss.record",
         }
     }
 }

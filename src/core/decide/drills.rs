@@ -67,7 +67,7 @@ impl Drills {
             }
             if let Some(command) = unfinished_switchover(view, row) {
                 decision
-                    .propose(command, format!("drill {id}: its announced switchover is given up"));
+                    .propose(command, format!("drill {id}: its announced switchover is aborted"));
             } else if let Some(turn) = (Look { view, row, memory }).turn() {
                 let text = format!("drill {id} of {}: {}", row.plan.service, describe(&turn));
                 decision.propose(

@@ -141,8 +141,7 @@ impl Expiry {
     ) -> bool {
         if let SkewVerdict::Differs { against, peers } = view.skew {
             if !self.abstaining {
-                let text =
-                    format!("no expiry: {against} of {peers} peers contradict this clock (C9)");
+                let text = format!("no expiry: {against} of {peers} peers contradict this clock");
                 decision.say(false, text);
             }
             self.abstaining = true;
@@ -151,7 +150,7 @@ impl Expiry {
         if std::mem::take(&mut self.abstaining) {
             // What was counted with the clock that differed proves nothing.
             clock.restart(view.now);
-            decision.say(false, "the peers agree with this clock again: timers start anew".into());
+            decision.say(false, "the peers agree with this clock again: timers start again".into());
         }
         false
     }
@@ -192,7 +191,7 @@ impl Expiry {
         });
         if !unused.is_empty() {
             let names = list(unused.iter().map(|one| format!("{} {}", one.election, one.epoch)));
-            decision.say(true, format!("grants not confirmed, taken back (C8): {names}"));
+            decision.say(true, format!("grants were not confirmed; revoking them: {names}"));
             decision.commands.push(Command::Session(SessionCommand::ExpireGrants { unused }));
         }
     }
@@ -234,7 +233,7 @@ fn lapsed_sessions(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decisi
     if !lapsed.is_empty() {
         let names =
             list(lapsed.iter().map(|one| format!("{} after renewal {}", one.session, one.seen)));
-        decision.say(true, format!("sessions lapsed, expiry proposed (C4): {names}"));
+        decision.say(true, format!("sessions were not renewed in time; expiring them: {names}"));
         decision.commands.push(Command::Session(SessionCommand::Expire { lapsed }));
     }
 }

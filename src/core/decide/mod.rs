@@ -11,6 +11,7 @@ pub mod expiry;
 pub mod facts;
 pub mod forecast;
 mod health;
+mod losses;
 pub mod moves;
 pub mod outages;
 pub mod pairs;

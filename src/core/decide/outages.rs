@@ -17,7 +17,7 @@ use crate::role::observe::Run;
 use crate::role::{FenceKind, Phase};
 use crate::state::recovery::Outage;
 use crate::state::role::row::Operation;
-use crate::state::version::DRILLS_LEVEL;
+use crate::state::version::{DRILLS_LEVEL, MEASURES_LEVEL};
 use crate::time::WallMs;
 
 /// What keeps a primary that runs from taking writes.
@@ -54,6 +54,15 @@ impl Outages {
         }
         for name in view.state.roles().keys() {
             let Ok(health) = Health::of(view, name) else { continue };
+            if view.state.level() >= MEASURES_LEVEL {
+                let is_new = view.state.records().get(name).is_none_or(|row| row.since.is_none());
+                if is_new && health.role.promoted.is_some() {
+                    let text = format!("{name}: the service has a primary; recording its outages");
+                    decision
+                        .propose(Command::Service(name.clone(), ServiceCommand::BeginRecord), text);
+                }
+                super::losses::record(&health, &mut decision);
+            }
             for outage in self.services.entry(name.clone()).or_default().look(&health) {
                 let text = format!(
                     "{name}: it took no writes for {} ms ({})",
@@ -129,7 +138,15 @@ impl Watched {
             };
             match &mut over[..] {
                 [] => over.push(plain),
-                [first, ..] => first.detected_at = first.detected_at.min(detected_at),
+                [first, ..] if detected_at < first.detected_at => {
+                    if !["drill", "switchover"].contains(&first.cause.as_str()) {
+                        first_verdict(health, detected_at)
+                            .unwrap_or(cause)
+                            .clone_into(&mut first.cause);
+                    }
+                    first.detected_at = detected_at;
+                }
+                _ => {}
             }
             // The new primary's commits may have waited for a standby.
             if let Some(last) =
@@ -178,6 +195,16 @@ impl Watched {
 
 /// The leader sees within this time that a primary has gone, or that a new one is well.
 const SEEN_WITHIN_MS: u64 = 1_000;
+
+/// The verdict of the first automatic failover of an outage. An operator or a second failure may have begun
+/// the operation that ended the outage.
+fn first_verdict<'a>(health: &Health<'a>, detected_at: WallMs) -> Option<&'a str> {
+    health.view.state.operations_of(&health.spec.name).find_map(|(_, row)| {
+        let FenceKind::Failover { verdict, .. } = &row.kind else { return None };
+        let is_of_outage = row.history.first()?.2.0 + SEEN_WITHIN_MS >= detected_at.0;
+        (is_of_outage && verdict != "operator").then_some(verdict.as_str())
+    })
+}
 
 fn of_operation(id: Revision, row: &Operation) -> Option<Outage> {
     let first = |phases: &[Phase]| {

@@ -76,7 +76,7 @@ fn next(view: &View<'_>, pair: &Pair, waited: Option<(Wait, u64)>) -> Option<(Pa
         let is_late = waited_ms >= STAGE_WITHIN_MS + pair.spec.drain_ms + pair.spec.routers_ms;
         let late = || is_late.then(|| reason!(site_late, waited_ms));
         let reason = state.why_hand_over_is_void(pair).or_else(late)?;
-        let text = format!("the hand-over of {} is given up: {reason}", open.partition);
+        let text = format!("the hand-over of {} is aborted: {reason}", open.partition);
         return Some((PairChange::GiveUp { hand_over: open.id, reason }, text));
     }
     if let Some(proof) = state.proof_of_takeover(pair) {
@@ -88,11 +88,14 @@ fn next(view: &View<'_>, pair: &Pair, waited: Option<(Wait, u64)>) -> Option<(Pa
     }
     if let Some(open) = pair.question() {
         let reason = state.why_question_is_outdated(pair, view.wall)?;
-        let text = format!("question {} is withdrawn: {reason}", open.asked.id);
+        let text = format!("approval request {} is withdrawn: {reason}", open.asked.id);
         return Some((PairChange::Withdraw { question: open.asked.id, reason }, text));
     }
     let Some((Wait::Site(side), SILENT_FOR_MS..)) = waited else { return None };
     let lost = pair.spec.sites[side].clone();
     let reason = reason!(site_silent, site = lost);
-    Some((PairChange::Ask { lost, reason: reason.clone() }, format!("people are asked: {reason}")))
+    Some((
+        PairChange::Ask { lost, reason: reason.clone() },
+        format!("requesting approval: {reason}"),
+    ))
 }

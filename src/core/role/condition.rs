@@ -82,13 +82,15 @@ pub enum ConditionKind {
     DataDiffers,
     /// The archive lacks WAL after its newest backup, so the present data cannot be restored.
     ArchiveGap,
+    /// New sessions of one database are read-only by default.
+    DatabaseReadOnly,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -122,6 +124,7 @@ impl ConditionKind {
         Self::HostStops,
         Self::DataDiffers,
         Self::ArchiveGap,
+        Self::DatabaseReadOnly,
         Self::Other,
     ];
 
@@ -161,6 +164,7 @@ impl ConditionKind {
             Self::HostStops => "host_stops",
             Self::DataDiffers => "data_differs",
             Self::ArchiveGap => "archive_gap",
+            Self::DatabaseReadOnly => "database_read_only",
             Self::Other => "other",
         }
     }

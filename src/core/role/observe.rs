@@ -1,6 +1,9 @@
 //! Hot facts: what an agent sees of its own instance and of its neighbours. They are not log
 //! entries; the leader keeps the newest of each in memory and decides by them.
 
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::role::condition::{Condition, ConditionKind};
 use crate::role::{DirectiveNumber, Lsn, Position};
@@ -97,6 +100,28 @@ pub struct Observation {
     pub lacks_site_slot: bool,
     /// Of a primary with a backup program: the times to which its archive can restore the service.
     pub restorable: Option<Restorable>,
+    /// What a recent rewind has discarded.
+    pub discarded: Option<Discarded>,
+}
+
+/// The transactions that a rewind discards. The WAL does not say whether their commits were acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct Discarded {
+    /// Where the WAL of the instance left the primary's history.
+    #[n(0)]
+    pub fork: Lsn,
+    /// The commits after that position.
+    #[n(1)]
+    pub count: u64,
+    /// A part of that WAL was not counted or not kept.
+    #[n(2)]
+    pub is_partial: bool,
+    /// The directory on the host that keeps that WAL.
+    #[n(3)]
+    pub kept_in: String,
+    /// The timeline that began at `fork`; 0: none did.
+    #[n(4)]
+    pub timeline: u32,
 }
 
 /// The most windows of one observation. Each gap in the archive ends one.

@@ -129,6 +129,8 @@ fn of_service(draft: &mut Draft<'_>, name: &ServiceName, command: ServiceCommand
             partition::assign(draft, name, &partition, to, seen)
         }
         ServiceCommand::RecordOutage { outage } => recovery::record(draft, name, *outage),
+        ServiceCommand::BeginRecord => recovery::begin(draft, name),
+        ServiceCommand::RecordLoss { loss } => recovery::record_loss(draft, name, *loss),
     }
 }
 

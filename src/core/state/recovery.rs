@@ -11,18 +11,23 @@ use super::State;
 use super::describe::{check_text, invalid, not_found};
 use super::journal::Draft;
 use super::role::by_cluster;
+use super::version::MEASURES_LEVEL;
 use super::windows::WindowKind;
 use crate::calendar::Span;
 use crate::drill::Targets;
 use crate::id::{InstanceName, Revision, ServiceName};
-use crate::limits::{MAX_NAME_BYTES, MAX_OUTAGES};
+use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_OUTAGES, MAX_TEXT_BYTES};
 use crate::reason;
+use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
+use crate::role::observe::Discarded;
 use crate::spec::{LAST_TIER, ServiceSpec};
 use crate::time::WallMs;
 
 /// 100 %.
 pub const ALWAYS_PPM: u32 = 1_000_000;
+/// The measured losses that a service keeps. One failover can rewind each instance.
+const MAX_LOSSES: usize = 2 * MAX_INSTANCES;
 
 /// What the services of a tier have to meet; `None`: anything.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -76,6 +81,46 @@ pub struct Record {
     /// When a drill passed last.
     #[n(2)]
     pub drilled_at: Option<WallMs>,
+    /// Since when leaders record its outages; `None` below feature level 18.
+    #[n(3)]
+    #[serde(skip)]
+    pub since: Option<WallMs>,
+    /// The newest measured losses, the oldest first.
+    #[n(4)]
+    #[serde(skip)]
+    pub losses: Option<Vec<MeasuredLoss>>,
+}
+
+/// The transactions that one instance had, and the next primary lacked.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct MeasuredLoss {
+    /// The instance that was rewound.
+    #[n(0)]
+    pub instance: InstanceName,
+    /// The role change that left them behind; `None`: unknown.
+    #[n(1)]
+    pub operation: Option<Revision>,
+    /// What its agent has counted.
+    #[n(2)]
+    pub discarded: Discarded,
+}
+
+impl MeasuredLoss {
+    /// Whether both are counts of the same WAL on the same instance.
+    pub fn is_same_rewind(&self, other: &Self) -> bool {
+        self.instance == other.instance && self.discarded.fork == other.discarded.fork
+    }
+
+    /// The loss for the audit chain and the log.
+    pub fn sentence(&self) -> Reason {
+        let (instance, Discarded { count, is_partial, kept_in, .. }) =
+            (&self.instance, &self.discarded);
+        match (count, is_partial) {
+            (0, false) => reason!(rewind_discarded_none, instance),
+            (_, false) => reason!(rewind_discarded, instance, count, kept_in),
+            (_, true) => reason!(rewind_discarded_at_least, instance, count, kept_in),
+        }
+    }
 }
 
 /// One service against its targets, over a period.
@@ -85,11 +130,15 @@ pub struct Summary<'s> {
     pub targets: TierTargets,
     /// The outages that reach into the period.
     pub outages: Vec<&'s Outage>,
+    /// The measured losses of the service.
+    pub losses: &'s [MeasuredLoss],
     /// Older outages of the period were dropped, so the figures are too good.
     pub is_partial: bool,
     /// Time without writes, outside of maintenance.
     pub down_ms: u64,
-    /// The share of the period beside that.
+    /// The part of the period in which outages were recorded.
+    pub observed_ms: u64,
+    /// The share of `observed_ms` beside `down_ms`.
     pub availability_ppm: u32,
     /// The most that `down_ms` may be.
     pub budget_ms: Option<u64>,
@@ -100,6 +149,11 @@ pub struct Summary<'s> {
 }
 
 impl State {
+    /// The newest measured losses of a service, the oldest first.
+    pub fn measured_losses(&self, service: &ServiceName) -> &[MeasuredLoss] {
+        self.records().get(service).and_then(|row| row.losses.as_deref()).unwrap_or_default()
+    }
+
     /// A service against its targets, over a period that ends now.
     pub fn recovery_of(&self, spec: &ServiceSpec, period: Span) -> Summary<'_> {
         let targets = self
@@ -114,7 +168,15 @@ impl State {
         };
         let (down_ms, whole_ms): (u64, _) =
             (outages.iter().map(counted).sum(), period.length_ms().max(1));
-        let down_ppm = down_ms.saturating_mul(ALWAYS_PPM.into()).div_ceil(whole_ms);
+        let observed_ms = match record.and_then(|it| it.since) {
+            Some(since) => {
+                let since = outages.first().map_or(since, |first| first.span.from.min(since));
+                period.until.0.saturating_sub(since.max(period.from).0)
+            }
+            None if outages.is_empty() && self.level() >= MEASURES_LEVEL => 0,
+            None => whole_ms,
+        };
+        let down_ppm = down_ms.saturating_mul(ALWAYS_PPM.into()).div_ceil(observed_ms.max(1));
         let drill_age_ms =
             record.and_then(|it| it.drilled_at).map(|at| period.until.0.saturating_sub(at.0));
         let budget =
@@ -123,6 +185,8 @@ impl State {
             targets,
             outages,
             down_ms,
+            observed_ms,
+            losses: self.measured_losses(&spec.name),
             drill_age_ms,
             is_partial: record.is_some_and(|it| it.forgotten_until > period.from),
             availability_ppm: ALWAYS_PPM.saturating_sub(down_ppm.try_into().unwrap_or(ALWAYS_PPM)),
@@ -190,6 +254,41 @@ pub(super) fn record(
     {
         record.forgotten_until = oldest.span.until;
     }
+    draft.set_record(name, Some(record));
+    Ok(Reply::Done { revision: draft.revision })
+}
+
+/// A service of an older release was watched at least since its oldest outage.
+pub(super) fn begin(draft: &mut Draft<'_>, name: &ServiceName) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    draft.rows().services().get(name).ok_or_else(|| not_found("service", name))?;
+    let mut record = record_of(draft, name);
+    if record.since.is_some() {
+        return Ok(Reply::Unchanged { revision: draft.revision });
+    }
+    record.since = Some(record.outages.front().map_or(draft.at, |oldest| oldest.span.from));
+    draft.set_record(name, Some(record));
+    Ok(Reply::Done { revision: draft.revision })
+}
+
+/// A rewind counts once, so a proposal may come twice.
+pub(super) fn record_loss(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    loss: MeasuredLoss,
+) -> Result<Reply, Rejection> {
+    by_cluster(draft)?;
+    check_text("kept_in", &loss.discarded.kept_in, MAX_TEXT_BYTES)?;
+    draft.rows().services().get(name).ok_or_else(|| not_found("service", name))?;
+    let mut record = record_of(draft, name);
+    let losses = record.losses.get_or_insert_default();
+    if losses.iter().any(|it| it.is_same_rewind(&loss)) {
+        return Ok(Reply::Unchanged { revision: draft.revision });
+    }
+    let why = loss.operation.map_or(Reason::NONE, |id| reason!(rewind_after, id));
+    draft.note("loss.measured", name.as_str(), why, loss.sentence());
+    losses.push(loss);
+    losses.drain(..losses.len().saturating_sub(MAX_LOSSES));
     draft.set_record(name, Some(record));
     Ok(Reply::Done { revision: draft.revision })
 }

@@ -109,6 +109,9 @@ pub const VERIFY_LEVEL: u32 = 18;
 /// names each changed key, and the log keeps bindings.
 pub const RIGHTS_LEVEL: u32 = 18;
 
+/// The level from which the log keeps measured losses, and the time since which it records outages.
+pub const MEASURES_LEVEL: u32 = 18;
+
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use regent_core::role::observe::Discarded;
 
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
@@ -69,6 +70,9 @@ pub trait Rebuilds: Send + Sync {
         timeline: u32,
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError>;
+
+    /// The transactions that a rewind has counted within this time, also one that has then failed.
+    fn discarded(&self, within: Duration) -> Option<Discarded>;
 
     /// Before a clone from a standby: lets `primary` begin a new WAL segment, if it still writes in the
     /// segment of its promotion (D16). A rewind and a clone from the primary do that by themselves.

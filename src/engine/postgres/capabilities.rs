@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use regent_core::role::observe::Discarded;
 use regent_core::spec::Check;
 
 use crate::capability::{ArchiveSurvey, Archiver, Probes, Rebuilds, Served, Settings, Slots};
@@ -207,6 +208,11 @@ impl Rebuilds for Postgres {
         history: &str,
     ) -> Result<(GenerationId, LostTransactions), RebuildError> {
         Postgres::rewind(self, source, timeline, history).await
+    }
+
+    fn discarded(&self, within: Duration) -> Option<Discarded> {
+        let last = self.discarded.lock();
+        last.as_ref().filter(|(_, at)| at.elapsed() < within).map(|(it, _)| it.clone())
     }
 
     async fn leave_fork(&self, primary: &Source) -> Result<(), RebuildError> {

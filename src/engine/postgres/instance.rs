@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use regent_core::role::Lsn;
+use regent_core::role::observe::Discarded;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
@@ -46,6 +47,8 @@ pub struct Postgres {
     pub(crate) room: parking_lot::Mutex<Option<(u64, Instant)>>,
     /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
     pub(crate) told_names: Mutex<Option<ReloadedFiles>>,
+    /// What the last rewind has counted, and when.
+    pub(crate) discarded: parking_lot::Mutex<Option<(Discarded, Instant)>>,
 }
 
 impl Postgres {
@@ -74,6 +77,7 @@ impl Postgres {
             reviewed: Mutex::default(),
             room: parking_lot::Mutex::default(),
             told_names: Mutex::default(),
+            discarded: parking_lot::Mutex::default(),
         })
     }
 

@@ -114,7 +114,8 @@ impl ClusterService for ClusterHandler {
         let leader = self.0.leadership.now().filter(|_| !is_alone);
         let age_ms = self.0.reads.age_ms().unwrap_or(u64::MAX);
         let node = Some(self.node_status(&status));
-        let members = self.members(&status);
+        let mut members = self.members(&status);
+        members.iter_mut().for_each(|it| it.leader &= !is_alone);
         let restorable = self.0.restorable();
         let state = self.0.state.read();
         let cluster = state.cluster();

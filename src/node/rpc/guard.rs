@@ -254,7 +254,7 @@ pub fn went_back(why: String) -> Status {
     status::refused(
         "disk_went_back",
         why,
-        "wait if the node is being added now; otherwise add it anew under a new id",
+        "wait if the node is being added now; otherwise add it again under a new id",
     )
 }
 

@@ -17,6 +17,7 @@ use regent_core::state::windows::Freeze;
 use regent_rpc::convert::common::{freshness, instance_name, service_name, text};
 use regent_rpc::convert::operation::{instance_view, operation_out, role_out, said_out};
 use regent_rpc::convert::records::request_out;
+use regent_rpc::convert::summary::summary_out;
 use regent_rpc::convert::topology::life_text;
 use regent_rpc::convert::upkeep::kind_in;
 use regent_rpc::convert::{Invalid, status};
@@ -86,6 +87,17 @@ impl OperationHandler {
             return Err(status::refused("not_adopted", why, "start its agents"));
         }
         Err(status::not_found("service", service.as_str()))
+    }
+
+    /// Only the leader has the reports of agents. The read proves that this node still leads.
+    async fn leading_term(&self, until: Instant) -> Result<u64, Status> {
+        if self.0.leadership.is_here() {
+            self.0.reads.linearizable(until).await?;
+        }
+        match self.0.leadership.is_here() {
+            true => Ok(self.0.leadership.status().term),
+            false => Err(status::not_leader(self.0.leadership.now(), RETRY_AFTER)),
+        }
     }
 
     fn view(&self, state: &State, service: &ServiceName, role: &ServiceRole) -> v1::Role {
@@ -319,17 +331,43 @@ impl OperationService for OperationHandler {
         Ok(Response::new(v1::ListRolesResponse { stamp, roles, more }))
     }
 
+    async fn list_health(
+        &self,
+        request: Request<v1::ListHealthRequest>,
+    ) -> Result<Response<v1::ListHealthResponse>, Status> {
+        let caller =
+            self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
+        let request = request.into_inner();
+        let service = one_or_all(&request.service)?;
+        self.0.with_view(self.leading_term(caller.until).await?, |view| {
+            let (all, reach) = (view.state.services(), view.state.reach(&caller.principal));
+            if let Some(name) = service.as_ref().filter(|name| !all.contains_key(*name)) {
+                return Err(status::not_found("service", name.as_str()));
+            }
+            let above = (Bound::Excluded(request.after.as_str()), Bound::Unbounded);
+            let rows = all.range::<str, _>(above).filter(|(name, _)| {
+                service.as_ref().is_none_or(|one| one == *name) && reach.sees(name)
+            });
+            let summaries = self.0.summaries.lock();
+            let found = summaries.of(view, rows.map(|(_, row)| row.as_ref()));
+            let (services, more) = page(found.map(|it| summary_out(&it, view.wall)));
+            let stamp = Some(self.0.stamp(view.state, 0));
+            Ok(Response::new(v1::ListHealthResponse { stamp, services, more }))
+        })
+    }
+
     async fn explain(
         &self,
         request: Request<v1::ExplainRequest>,
     ) -> Result<Response<v1::ExplainResponse>, Status> {
         let caller = self.0.admit(&request, Verb::OperationsRead, &request.get_ref().service)?;
         let service = service_name("service", &request.get_ref().service)?;
-        // Hot facts and the decider's words are the leader's alone.
-        if !self.0.leadership.is_here() {
-            return Err(status::not_leader(self.0.leadership.now(), RETRY_AFTER));
-        }
-        self.0.reads.linearizable(caller.until).await?;
+        let term = self.leading_term(caller.until).await?;
+        let health = self.0.with_view(term, |view| {
+            let row = view.state.services().get(&service).map(AsRef::as_ref);
+            let summary = self.0.summaries.lock().of(view, row.into_iter()).next();
+            summary.map(|it| summary_out(&it, view.wall))
+        });
         let state = self.0.state.read();
         let Some(row) = state.services().get(&service) else {
             return Err(status::not_found("service", service.as_str()));
@@ -358,6 +396,8 @@ impl OperationService for OperationHandler {
             operation,
             instances,
             report: report.collect(),
+            health,
+            fence_hook: !self.0.config.hooks.fence.is_empty(),
             life: life_text(row.life).to_owned(),
             said: state.holders().get(&service).and_then(|row| said_out(row)),
         }))

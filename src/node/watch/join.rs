@@ -243,7 +243,7 @@ fn unresumable(why: Unresumable) -> Status {
     match why {
         Unresumable::Incarnation => Ending::Incarnation.status(),
         Unresumable::Compacted { oldest } => status::compacted(format!(
-            "what came after this revision is no longer kept, the oldest is {oldest}: begin anew"
+            "what came after this revision is no longer kept, the oldest is {oldest}: begin again"
         )),
         Unresumable::Ahead { applied } => {
             let mut refused = status::Refused::of("node_behind");

@@ -49,10 +49,10 @@ impl Ending {
                 )
             }
             Self::Compacted => status::compacted(
-                "this node took over a snapshot and cannot tell what lies between: begin anew",
+                "this node took over a snapshot and cannot tell what lies between: begin again",
             ),
             Self::Incarnation => status::compacted(
-                "a new incarnation of the cluster began, every earlier watch is void: begin anew",
+                "a new incarnation of the cluster began, every earlier watch is void: begin again",
             ),
             Self::Closing => status::unavailable(
                 "closing",

@@ -282,6 +282,10 @@ pub fn recovery_out(spec: &ServiceSpec, summary: &Summary<'_>) -> v1::Recovery {
         operation: it.operation.map_or(0, |id| id.0),
         lost_ms: it.lost_ms,
         planned_ms: it.planned_ms,
+        discarded_count: (summary.losses.iter())
+            .filter(|loss| loss.operation.is_some() && loss.operation == it.operation)
+            .map(|loss| loss.discarded.count)
+            .max(),
         missed: sentences(
             &recovery.missed_by(it.span.length_ms().saturating_sub(it.planned_ms), it.lost_ms),
         ),
@@ -298,6 +302,7 @@ pub fn recovery_out(spec: &ServiceSpec, summary: &Summary<'_>) -> v1::Recovery {
         outages: summary.outages.iter().map(outage).collect(),
         partial: summary.is_partial,
         down_ms: summary.down_ms,
+        observed_ms: Some(summary.observed_ms),
         availability_ppm: summary.availability_ppm,
         budget_ms: summary.budget_ms,
         drill_age_ms: summary.drill_age_ms,

@@ -24,6 +24,7 @@ mod role_tests;
 pub mod routing;
 pub mod standard;
 pub mod status;
+pub mod summary;
 #[cfg(test)]
 mod tests;
 pub mod topology;

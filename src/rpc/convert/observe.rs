@@ -6,8 +6,8 @@ use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::role::Lsn;
 use regent_core::role::condition::{Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES};
 use regent_core::role::observe::{
-    Canary, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver, Restorable, Run, Sender,
-    Sight,
+    Canary, Discarded, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver, Restorable, Run,
+    Sender, Sight,
 };
 use regent_core::time::WallMs;
 
@@ -83,6 +83,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         struck: seen.struck.0,
         lacks_site_slot: seen.lacks_site_slot,
         restorable: seen.restorable.as_ref().map(restorable_out),
+        discarded: seen.discarded.as_ref().map(discarded_out),
     }
 }
 
@@ -94,6 +95,27 @@ pub fn restorable_out(it: &Restorable) -> v1::Restorable {
         windows: it.windows.iter().map(window).collect(),
         newest_backup_ms: it.newest_backup.map(|at| at.0),
     }
+}
+
+pub(super) fn discarded_out(it: &Discarded) -> v1::Discarded {
+    v1::Discarded {
+        fork: it.fork.0,
+        timeline: it.timeline,
+        count: it.count,
+        partial: it.is_partial,
+        kept_in: clipped(&it.kept_in),
+    }
+}
+
+fn discarded_in(it: v1::Discarded) -> Result<Discarded, Invalid> {
+    let kept_in = text("kept_in", &it.kept_in)?;
+    Ok(Discarded {
+        fork: Lsn(it.fork),
+        timeline: it.timeline,
+        count: it.count,
+        is_partial: it.partial,
+        kept_in,
+    })
 }
 
 fn restorable_in(it: v1::Restorable) -> Restorable {
@@ -197,6 +219,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         struck: Revision(seen.struck),
         lacks_site_slot: seen.lacks_site_slot,
         restorable: seen.restorable.map(restorable_in),
+        discarded: seen.discarded.map(discarded_in).transpose()?,
     })
 }
 

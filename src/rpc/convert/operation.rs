@@ -161,6 +161,8 @@ pub fn operation_out(service: &ServiceName, id: Revision, row: &Operation) -> v1
         complete_proof: row.complete.and_then(|proof| reason_out(&proof.reason())),
         goal: None,
         end: None,
+        outage_ms: None,
+        measured_losses: Vec::new(),
     }
 }
 

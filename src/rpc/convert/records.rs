@@ -10,6 +10,7 @@ use regent_core::state::operations::{
 use super::operation::{approval_out, operation_out};
 use super::pairs::takeover_out;
 use super::reason::reason_out;
+use super::summary::losses_out;
 use crate::pb::v1;
 
 /// What only the row of the family has: instances, proofs, the loss and the approval request.
@@ -21,7 +22,14 @@ fn details(
 ) -> Option<v1::Operation> {
     match family {
         Family::RoleChange => {
-            Some(operation_out(service, id, state.operations().get(&(service.clone(), id))?))
+            let mut outages = state.records().get(service).into_iter().flat_map(|row| &row.outages);
+            Some(v1::Operation {
+                outage_ms: outages
+                    .find(|it| it.operation == Some(id))
+                    .map(|it| it.span.length_ms()),
+                measured_losses: losses_out(state, service, id),
+                ..operation_out(service, id, state.operations().get(&(service.clone(), id))?)
+            })
         }
         Family::Takeover => {
             let pair = state.pairs().get(service)?;

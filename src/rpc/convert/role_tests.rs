@@ -195,6 +195,13 @@ fn observation() -> impl Strategy<Value = Observation> {
         worked: Revision(texts.3[1]),
         struck: Revision(texts.3[0]),
         lacks_site_slot: texts.3[0] % 2 == 0,
+        discarded: (texts.3[0] % 3 == 1).then(|| regent_core::role::observe::Discarded {
+            fork: regent_core::role::Lsn(7),
+            timeline: 2,
+            count: 3,
+            is_partial: true,
+            kept_in: "/orphaned/1".into(),
+        }),
         restorable: (texts.3[0] % 3 == 0).then(|| regent_core::role::observe::Restorable {
             windows: vec![(regent_core::time::WallMs(1), regent_core::time::WallMs(2))],
             newest_backup: Some(regent_core::time::WallMs(1)),

@@ -2683,6 +2683,9 @@ pub struct Observation {
     /// Set by a primary with a backup program.
     #[prost(message, optional, tag = "30")]
     pub restorable: ::core::option::Option<Restorable>,
+    /// Not set: the instance was not rewound lately.
+    #[prost(message, optional, tag = "31")]
+    pub discarded: ::core::option::Option<Discarded>,
 }
 /// Nested message and enum types in `Observation`.
 pub mod observation {
@@ -2734,6 +2737,24 @@ pub mod observation {
             }
         }
     }
+}
+/// The transactions that a rewind discards, whether or not their commits were acknowledged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Discarded {
+    /// Where the WAL of the instance left the primary's history.
+    #[prost(uint64, tag = "1")]
+    pub fork: u64,
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// True: a part of that WAL was not counted or not kept.
+    #[prost(bool, tag = "3")]
+    pub partial: bool,
+    /// The directory on the host that keeps that WAL.
+    #[prost(string, tag = "4")]
+    pub kept_in: ::prost::alloc::string::String,
+    /// The timeline that began at `fork`. 0: none did.
+    #[prost(uint32, tag = "5")]
+    pub timeline: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
@@ -6731,6 +6752,12 @@ pub struct ExplainResponse {
     /// The last committed renewal of the last holder that acted. Not set: that renewal has no report.
     #[prost(message, optional, tag = "7")]
     pub said: ::core::option::Option<LastRenewal>,
+    /// Not set: the leader is of an older release.
+    #[prost(message, optional, tag = "8")]
+    pub health: ::core::option::Option<ServiceHealth>,
+    /// True: the leader has a fence hook.
+    #[prost(bool, tag = "9")]
+    pub fence_hook: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LastRenewal {
@@ -7055,6 +7082,19 @@ pub struct Operation {
     pub out_proof: ::core::option::Option<Reason>,
     #[prost(message, optional, tag = "23")]
     pub complete_proof: ::core::option::Option<Reason>,
+    /// The length of the outage that this role change ended. Not set: none is recorded yet.
+    #[prost(uint64, optional, tag = "24")]
+    pub outage_ms: ::core::option::Option<u64>,
+    /// One entry for each instance that was rewound afterwards. Their transactions overlap.
+    #[prost(message, repeated, tag = "25")]
+    pub measured_losses: ::prost::alloc::vec::Vec<MeasuredLoss>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MeasuredLoss {
+    #[prost(string, tag = "1")]
+    pub instance: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub discarded: ::core::option::Option<Discarded>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Loss {
@@ -7190,6 +7230,128 @@ pub struct EndWorkRequest {
 pub struct EndWorkResponse {
     #[prost(message, optional, tag = "1")]
     pub stamp: ::core::option::Option<Stamp>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListHealthRequest {
+    /// Empty: all services.
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// The last service of the page before.
+    #[prost(string, tag = "2")]
+    pub after: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListHealthResponse {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
+    #[prost(message, repeated, tag = "2")]
+    pub services: ::prost::alloc::vec::Vec<ServiceHealth>,
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
+/// The health summary of a service (docs/status.md). A field that is not set is unknown.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ServiceHealth {
+    #[prost(string, tag = "1")]
+    pub service: ::prost::alloc::string::String,
+    /// The leader's wall clock.
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
+    /// "ok", "down" or "unknown".
+    #[prost(string, tag = "3")]
+    pub writes: ::prost::alloc::string::String,
+    /// Since when `writes` is "ok", or since when it is not.
+    #[prost(uint64, tag = "4")]
+    pub since_ms: u64,
+    /// False: that began at `since_ms` or earlier.
+    #[prost(bool, tag = "5")]
+    pub since_exact: bool,
+    /// Of the worst problem: "ok", "warning", "unknown" or "critical".
+    #[prost(string, tag = "6")]
+    pub severity: ::prost::alloc::string::String,
+    /// The instance that has the role. It may be dead.
+    #[prost(string, tag = "7")]
+    pub primary: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "8")]
+    pub instances: ::prost::alloc::vec::Vec<service_health::Instance>,
+    /// Each region but the primary's.
+    #[prost(message, repeated, tag = "9")]
+    pub regions: ::prost::alloc::vec::Vec<service_health::Region>,
+    #[prost(message, optional, tag = "10")]
+    pub primary_loss: ::core::option::Option<service_health::Exposure>,
+    #[prost(message, optional, tag = "11")]
+    pub region_loss: ::core::option::Option<service_health::Exposure>,
+    #[prost(message, optional, tag = "12")]
+    pub restorable: ::core::option::Option<Restorable>,
+    /// Unless `writes` is "ok", the first problem says why.
+    #[prost(message, repeated, tag = "13")]
+    pub problems: ::prost::alloc::vec::Vec<service_health::Problem>,
+}
+/// Nested message and enum types in `ServiceHealth`.
+pub mod service_health {
+    /// How far the WAL that a standby has received is behind the primary's last report.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Lag {
+        #[prost(uint64, tag = "1")]
+        pub ms: u64,
+        #[prost(uint64, tag = "2")]
+        pub bytes: u64,
+        /// True: the lag is `ms` or more.
+        #[prost(bool, tag = "3")]
+        pub lower_bound: bool,
+    }
+    /// The acknowledged commits that a failure would lose now.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Exposure {
+        /// "nothing", "about", "unknown" or "no-standby".
+        #[prost(string, tag = "1")]
+        pub kind: ::prost::alloc::string::String,
+        /// The estimate of "about".
+        #[prost(message, optional, tag = "2")]
+        pub lag: ::core::option::Option<Lag>,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Instance {
+        #[prost(string, tag = "1")]
+        pub name: ::prost::alloc::string::String,
+        #[prost(message, optional, tag = "2")]
+        pub locality: ::core::option::Option<super::Locality>,
+        /// True: it is in the sync set.
+        #[prost(bool, tag = "3")]
+        pub sync: bool,
+        /// "running", "streaming", "delayed", "disconnected", "starting", "stopping", "down", "rebuilding",
+        /// "quarantined" or "unknown".
+        #[prost(string, tag = "4")]
+        pub state: ::prost::alloc::string::String,
+        /// True: it is a standby that does its part.
+        #[prost(bool, tag = "5")]
+        pub replicates: bool,
+        #[prost(uint64, optional, tag = "6")]
+        pub report_age_ms: ::core::option::Option<u64>,
+        #[prost(message, optional, tag = "7")]
+        pub lag: ::core::option::Option<Lag>,
+        /// WAL that it has received and not replayed.
+        #[prost(uint64, optional, tag = "8")]
+        pub replay_bytes: ::core::option::Option<u64>,
+    }
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Region {
+        #[prost(string, tag = "1")]
+        pub name: ::prost::alloc::string::String,
+        /// The lag of its best standby.
+        #[prost(message, optional, tag = "2")]
+        pub lag: ::core::option::Option<Lag>,
+    }
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Problem {
+        #[prost(string, tag = "1")]
+        pub severity: ::prost::alloc::string::String,
+        #[prost(message, optional, tag = "2")]
+        pub what: ::core::option::Option<super::Reason>,
+        /// The operator's next step.
+        #[prost(message, optional, tag = "3")]
+        pub next: ::core::option::Option<super::Reason>,
+    }
 }
 /// Generated client implementations.
 pub mod operation_service_client {
@@ -7456,6 +7618,31 @@ pub mod operation_service_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("regent.v1.OperationService", "ListRoles"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Whether each service takes writes, and its problems. Only the leader answers.
+        pub async fn list_health(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListHealthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHealthResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.OperationService/ListHealth",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.v1.OperationService", "ListHealth"));
             self.inner.unary(req, path, codec).await
         }
         /// What the leader knows of a service, what it would do next, and what keeps it from doing so.
@@ -7752,6 +7939,14 @@ pub mod operation_service_server {
             request: tonic::Request<super::ListRolesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListRolesResponse>,
+            tonic::Status,
+        >;
+        /// Whether each service takes writes, and its problems. Only the leader answers.
+        async fn list_health(
+            &self,
+            request: tonic::Request<super::ListHealthRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHealthResponse>,
             tonic::Status,
         >;
         /// What the leader knows of a service, what it would do next, and what keeps it from doing so.
@@ -8196,6 +8391,51 @@ pub mod operation_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListRolesSvc(inner);
+                        let codec = crate::codec::SmallCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/regent.v1.OperationService/ListHealth" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListHealthSvc<T: OperationService>(pub Arc<T>);
+                    impl<
+                        T: OperationService,
+                    > tonic::server::UnaryService<super::ListHealthRequest>
+                    for ListHealthSvc<T> {
+                        type Response = super::ListHealthResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListHealthRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OperationService>::list_health(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListHealthSvc(inner);
                         let codec = crate::codec::SmallCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -10044,6 +10284,9 @@ pub struct Recovery {
     pub drill_age_ms: ::core::option::Option<u64>,
     #[prost(bool, tag = "9")]
     pub drill_due: bool,
+    /// The part of the period that `availability_ppm` is of. Not set: the whole period.
+    #[prost(uint64, optional, tag = "10")]
+    pub observed_ms: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Recovery`.
 pub mod recovery {
@@ -10066,6 +10309,9 @@ pub mod recovery {
         /// The targets that it missed.
         #[prost(string, repeated, tag = "7")]
         pub missed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The most transactions that the rewind of one instance has discarded. Not set: none was rewound.
+        #[prost(uint64, optional, tag = "8")]
+        pub discarded_count: ::core::option::Option<u64>,
     }
 }
 /// Generated client implementations.

@@ -62,7 +62,7 @@ impl<'l> Look<'l> {
                     || self.is_renewing() && self.lasted() > UNRENEWED_FOR;
             if is_heard || self.proofs_in_reach().is_ok() || !self.may_ask() {
                 return Some(
-                    self.open(row, format!("the failover of {} needs no question yet", row.by)),
+                    self.open(row, format!("the failover of {} needs no approval yet", row.by)),
                 );
             }
             if self.is_renewing() {

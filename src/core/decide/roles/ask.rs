@@ -101,7 +101,7 @@ impl Look<'_> {
         let likely = holds.and_then(|holds| case.likely_ms_of(&holds)).filter(|_| without_out);
         let likely = likely.map_or(Reason::NONE, |ms| reason!(likely_loss, ms));
         let text = reason!(ask_promotion, candidate, why, likely);
-        let said = format!("people are asked: {text}");
+        let said = format!("requesting approval: {text}");
         let (loss, candidate) = (case.loss(candidate), candidate.clone());
         if let Some(fence) = self.role.fence.as_ref().filter(|_| !self.asks_with_terms()) {
             let (fence, question) = (fence.fence, text);

@@ -44,7 +44,7 @@ impl Look<'_> {
         };
         let deaf = row.due.iter().find(is_deaf).map(|name| reason!(agent_too_old, instance = name));
         if let Some(reason) = row.broken_by(self.role).or(silent).or(deaf) {
-            let text = format!("cutover {} is given up: {reason}", row.id);
+            let text = format!("cutover {} is aborted: {reason}", row.id);
             return Some(self.change(CutoverChange::GiveUp { id: row.id, reason }, text));
         }
         if let Some(asked) = row.binding_approval()

@@ -74,7 +74,7 @@ impl Look<'_> {
         }
         if since >= RESIGN_WITHIN {
             let reason = reason!(resignation_late, waited_ms = since.as_ms());
-            let text = format!("given up: {reason}");
+            let text = format!("aborted: {reason}");
             return Action::Do(
                 Command::Role(service, RoleCommand::CloseFence { fence: fence.fence, reason }),
                 text,

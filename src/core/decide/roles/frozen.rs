@@ -120,7 +120,8 @@ impl<'l> Look<'l> {
         let why = match (&asked.answer, self.freeze()) {
             _ if is_back => reason!(primary_is_back),
             (Some(denied), _) => {
-                let way = format!("`regent failover {name} --override` goes on all the same");
+                let way =
+                    format!("`regent failover {name} --override-freeze` goes on all the same");
                 return Action::Wait(format!(
                     "{what}; {} has denied the failover; {way}",
                     denied.by

@@ -132,8 +132,8 @@ struct Memory {
     between: Option<Reading>,
     /// What the last look found of the primary.
     found: Option<verdict::Verdict>,
-    /// People were told what impairs it, and not yet that this is over.
-    impaired: bool,
+    /// The last line named an alarm or a wait. `explain` shows that line until another one replaces it.
+    is_waiting: bool,
     /// Since when no standby reaches it.
     isolated: Option<Reading>,
     /// Standbys that run and do not stream, and since when.
@@ -262,9 +262,16 @@ impl Look<'_> {
         }
         let verdict = self.verdict();
         self.memory.rest = self.rest(&verdict, seen);
+        let was_waiting = self.memory.is_waiting;
+        if !matches!(verdict, Action::Do(..)) {
+            self.memory.is_waiting = matches!(verdict, Action::Wait(_));
+        }
         let (command, text) = match verdict {
             Action::Do(command, text) => (Some(command), text),
             Action::Wait(text) => (None, text),
+            Action::Fine if was_waiting => {
+                (None, "the leader has nothing to do or to wait for".to_owned())
+            }
             Action::Fine => (None, String::new()),
         };
         if let Some(command) = command {
@@ -276,6 +283,7 @@ impl Look<'_> {
                 return;
             }
             self.memory.proposed = Some((self.role.changed, now));
+            self.memory.is_waiting = false;
             decision.say(true, format!("{}: {text}", self.name));
             decision.commands.push(command);
             self.memory.said = shape(&text);

@@ -56,7 +56,7 @@ impl Look<'_> {
             let to = row.kind.wanted()?;
             electable(self.spec, self.role, to).err()?
         };
-        let text = format!("the switchover is given up: {reason}");
+        let text = format!("the switchover is aborted: {reason}");
         let command =
             Command::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
         Some(Action::Do(command, text))
@@ -78,7 +78,7 @@ impl Look<'_> {
             _ => Vec::new(),
         };
         if let Some(reason) = self.waits_in_vain(&far) {
-            let text = format!("the switchover is given up: {reason}");
+            let text = format!("the switchover is aborted: {reason}");
             let command =
                 Command::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
             return Some(Action::Do(command, text));

@@ -58,11 +58,8 @@ impl Look<'_> {
     /// What is the matter with a primary that stays, or else with its standbys, for people.
     pub(super) fn standbys(&mut self) -> Action {
         if let Some((what, why)) = self.impaired() {
-            (self.memory.found, self.memory.impaired) = (Some(what), true);
+            self.memory.found = Some(what);
             return Action::Wait(format!("{what}: {why}"));
-        }
-        if std::mem::take(&mut self.memory.impaired) {
-            return Action::Wait("the primary is well again".to_owned());
         }
         let Some(holder) = self.role.holder.clone() else { return Action::Fine };
         let now = self.view.now;
@@ -92,7 +89,9 @@ impl Look<'_> {
         if !broken.is_empty() {
             let (what, who) = (Verdict::ReplicationBroken, broken.join(", "));
             self.memory.found = Some(what);
-            return Action::Wait(format!("{what}: {who} runs and does not stream from {holder}"));
+            return Action::Wait(format!(
+                "{what}: running standbys do not stream from {holder}: {who}"
+            ));
         }
         if !lagging.is_empty() {
             let (what, who) = (Verdict::StandbyLagging, lagging.join(", "));

@@ -26,6 +26,7 @@ mod rounds;
 mod routers;
 mod slow;
 mod streams;
+mod summaries;
 mod verdicts;
 mod verifications;
 mod watching;

@@ -34,6 +34,8 @@ const INPUTS: &str = "SELECT concat(pg_postmaster_start_time(),
      FROM pg_db_role_setting LEFT JOIN pg_roles r ON r.oid = setrole)) AS inputs";
 const DATABASES: &str =
     "SELECT datname::text AS name, datallowconn AND NOT datistemplate AS is_used,
+  EXISTS (SELECT FROM pg_db_role_setting, unnest(setconfig) it WHERE setdatabase = pg_database.oid
+    AND setrole = 0 AND it ~* '^default_transaction_read_only=(on|t|y|1)') AS is_read_only,
   greatest(age(datfrozenxid), mxid_age(datminmxid)) AS age FROM pg_database ORDER BY 1";
 const OF_ROLES: &str = "SELECT split_part(it, '=', 1) AS key, split_part(it, '=', 2) AS list,
     min(concat('role ' || r.rolname || ': ', 'database ' || d.datname || ': ')) AS whose
@@ -95,6 +97,10 @@ impl Postgres {
             }
             if get(row, "is_used")? {
                 let named = |what: String| format!("database {name}: {what}");
+                if get(row, "is_read_only")? {
+                    let what = "default_transaction_read_only is on, so its clients cannot write";
+                    health.read_only.push(named(what.to_owned()));
+                }
                 match self.differences(&link, name).await {
                     Ok(all) => health.differs.extend(all.into_iter().map(named)),
                     Err(why) => health.refuses.extend(why.map(named)),

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_core::role::Lsn;
+use regent_core::role::observe::Discarded;
 use tokio::time::Instant;
 
 use super::{durable, marker, pg_control, start};
@@ -174,6 +175,28 @@ async fn run(pg: &Postgres, source: &Source) -> Result<(), RebuildError> {
     if ended.ok { Ok(()) } else { Err(ended.failure("pg_rewind").into()) }
 }
 
+/// Reports the count before the rewind changes a file, because an interrupted rewind cannot count again.
+fn announce(pg: &Postgres, lost: &LostTransactions, source: &Line) {
+    let successors = source.ancestors.iter().skip(1).map(|it| it.timeline).chain([source.timeline]);
+    let forks = source.ancestors.iter().zip(successors).filter(|(it, _)| it.end == lost.from);
+    let timeline = forks.map(|(_, successor)| successor).max().unwrap_or(0);
+    let kept_in = lost.kept_in.as_ref().map(|dir| dir.display().to_string()).unwrap_or_default();
+    if lost.count > 0 {
+        tracing::warn!(
+            transactions = lost.count, %kept_in,
+            "this instance has transactions that the primary lacks; keeping their WAL and rewinding"
+        );
+    }
+    let discarded = Discarded {
+        fork: lost.from,
+        timeline,
+        count: lost.count,
+        is_partial: lost.cut_short,
+        kept_in,
+    };
+    *pg.discarded.lock() = Some((discarded, Instant::now()));
+}
+
 /// The whole of it.
 pub(crate) async fn rewind(
     pg: &Postgres,
@@ -216,6 +239,7 @@ pub(crate) async fn rewind(
         let (kept_in, cut_short) = pg.change(move |o, p| keep(o, p, &parting, from)).await?;
         lost.kept_in = Some(kept_in);
         lost.cut_short |= cut_short;
+        announce(pg, &lost, &Line::parse(timeline, history));
     }
     host_files::keep_valid(pg).await?;
     // A clone leaves such files where they are.

@@ -39,6 +39,11 @@ async fn each_database_is_checked_as_a_client_meets_it() {
         admin.batch_execute(&back).await.unwrap();
         assert_eq!(pg.health().await.unwrap(), Health::default(), "{back}");
     }
+    for (value, count) in [("TRUE", 1), ("off", 0)] {
+        let set = format!("ALTER DATABASE app SET default_transaction_read_only = {value}");
+        admin.batch_execute(&set).await.unwrap();
+        assert_eq!(pg.health().await.unwrap().read_only.len(), count);
+    }
     let retired = "CREATE ROLE old NOLOGIN; ALTER ROLE old SET session_preload_libraries = absent";
     admin.batch_execute(retired).await.unwrap();
     assert_eq!(pg.health().await.unwrap().refuses, [""; 0]);

@@ -155,6 +155,16 @@ metrics! {
         "On the leader: instances whose agents were started: heard, silent, armed, weak, quarantined";
     conditions: Family<Kind, Gauge> = "agent_conditions", "count",
         "On the leader: instances by what impairs them, as their agents say: commits_wait and the like";
+    service_writable: Family<OfService, GaugeF> = "service_writable", "flag",
+        "The primary is open, and a test commit has just returned; only on the leader";
+    service_unwritable: Family<OfService, GaugeF> = "service_unwritable", "seconds",
+        "For how long writes have been down or unknown";
+    service_status: Family<OfService, GaugeF> = "service_status", "number",
+        "The worst problem of the service: 0 none, 1 warning, 2 critical, 3 unknown";
+    service_primary_loss: Family<OfService, GaugeF> = "service_primary_loss", "seconds",
+        "Estimate of the acknowledged commits that would go with the primary; no series if unknown";
+    service_region_loss: Family<OfService, GaugeF> = "service_region_loss", "seconds",
+        "Estimate of the acknowledged commits that would go with the primary's region; no series if unknown";
     drill_age: Family<OfService, Gauge> = "drill_age", "seconds",
         "Time since a drill of the service passed; a service without such a drill has no series";
     drills: Family<Kind, Gauge> = "drill_services", "count",
@@ -323,6 +333,15 @@ mod tests {
         }
         for family in [&metrics.drills, &metrics.windows, &metrics.sites] {
             family.get_or_create(&Kind { kind: "any" }).set(0);
+        }
+        for family in [
+            &metrics.service_writable,
+            &metrics.service_unwritable,
+            &metrics.service_status,
+            &metrics.service_primary_loss,
+            &metrics.service_region_loss,
+        ] {
+            family.get_or_create(&OfService { service: "any".to_owned() }).set(0.0);
         }
         metrics.drill_age.get_or_create(&OfService { service: "any".to_owned() }).set(0);
         let text = metrics.render();

@@ -98,6 +98,12 @@ impl<L: Clone + Eq + std::hash::Hash> Declared for Family<L, Counter> {
         Self::default()
     }
 }
+impl<L: Clone + Eq + std::hash::Hash> Declared for Family<L, GaugeF> {
+    const KIND: &'static str = "gauge";
+    fn declared() -> Self {
+        Self::default()
+    }
+}
 impl<L: Clone + Eq + std::hash::Hash> Declared for Family<L, Gauge> {
     const KIND: &'static str = "gauge";
     fn declared() -> Self {

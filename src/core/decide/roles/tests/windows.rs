@@ -59,7 +59,7 @@ pub fn a_yes_in_a_freeze_opens_the_fence_and_allows_nothing_else() {
     let id = bench.asked().id;
     assert_eq!(bench.vote("bob", Say::YesUnproven), "");
     assert!(bench.role().fence.is_some() && bench.operation().approval.is_none());
-    assert!(bench.vote_on(id, "bob", Say::YesUnproven).contains("no open question"));
+    assert!(bench.vote_on(id, "bob", Say::YesUnproven).contains("no open approval request"));
     bench.run(1_000);
     assert_eq!((bench.holder(), bench.operation().out), ("b", Some(OutProof::QuorumRevoked)));
 }

@@ -271,6 +271,7 @@ impl Bench {
             others.clone().filter(|(other, _)| self.is_streaming(other) == Some(static_name(who)));
         let receiver = sim.world.upstream().cloned().flatten().filter(|_| sim.world.has_receiver);
         let streams = self.is_streaming(who).is_some();
+        let serves = sim.world.run == Run::Primary && sim.world.open;
         let observation = Observation {
             run: sim.world.run,
             position: (sim.world.run != Run::Down).then_some(sim.wal),
@@ -288,6 +289,9 @@ impl Bench {
                 })
                 .collect(),
             probe: Probe::Answered(1),
+            serving: if serves { sim.notebook.led } else { Epoch::NONE },
+            canary: serves
+                .then_some(crate::role::observe::Canary { age_ms: 0, returned: Some(true) }),
             set_in_force: sim.world.in_force,
             sights: others
                 .map(|(other, sim)| Sight {

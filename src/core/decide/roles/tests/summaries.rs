@@ -1,0 +1,201 @@
+//! Health summaries, and the record of outages and losses.
+
+use regent_formats::Format;
+
+use super::bench::*;
+use super::drills::Site;
+use super::regions::over_regions;
+use crate::calendar::Span;
+use crate::decide::roles::View;
+use crate::decide::summary::{
+    Exposure, InstanceState, ServiceSummary, Severity, Summaries, Writes,
+};
+use crate::lease::skew::SkewVerdict;
+use crate::role::Lsn;
+use crate::role::observe::Discarded;
+use crate::spec::{Mode, SyncScope};
+use crate::state::State;
+use crate::state::role::question::Say;
+use crate::state::windows::WindowKind;
+use crate::time::WallMs;
+
+struct Watched {
+    bench: Bench,
+    summaries: Summaries,
+    term: u64,
+}
+
+impl Watched {
+    fn new(bench: Bench) -> Self {
+        let mut watched = Self { bench, summaries: Summaries::default(), term: 1 };
+        let first = watched.after(3_000);
+        assert_eq!((first.writes, first.problems), (Writes::Ok, Vec::new()));
+        watched
+    }
+
+    fn now(&mut self) -> ServiceSummary {
+        let Bench { state, facts, now, .. } = &self.bench;
+        let (term, skew) = (Some(self.term), SkewVerdict::Agrees);
+        let view = View { state, facts, term, skew, now: at(*now), wall: WallMs(*now) };
+        self.summaries.sample(&view);
+        self.summaries.of(&view, state.services().values().map(AsRef::as_ref)).next().unwrap()
+    }
+
+    fn after(&mut self, ms: u64) -> ServiceSummary {
+        for _ in 0..ms / TICK {
+            self.bench.tick();
+            self.now();
+        }
+        self.now()
+    }
+}
+
+fn codes(summary: &ServiceSummary) -> Vec<&str> {
+    summary.problems.iter().map(|it| it.what.code().unwrap()).collect()
+}
+
+#[test]
+fn a_lost_region_is_down_since_its_last_commit_and_a_new_leader_knows_a_lower_bound() {
+    let mut it = Watched::new(Bench::in_two_regions(|_| {}));
+    let lost_at = it.bench.now;
+    it.bench.cut(&["a", "b"], true, 0);
+    let found = it.after(10_000);
+    assert_eq!((found.writes, found.since.0, found.is_since_exact), (Writes::Down, lost_at, true));
+    assert_eq!(codes(&found), ["health_region_silent", "health_failover_asks", "health_silent"]);
+    assert_eq!((found.instances[1].state, found.instances[1].lag), (InstanceState::Silent, None));
+    assert!(found.regions["us"].unwrap().is_lower_bound);
+    it.term += 1;
+    assert_eq!(it.now().writes, Writes::Unknown);
+    let found = it.after(3_000);
+    assert!(found.since.0 < lost_at + 3_000 && !found.is_since_exact, "{found:?}");
+    assert_eq!((found.writes, found.region_loss), (Writes::Down, Exposure::Unknown));
+    it.bench.cut(&["a", "b"], false, 0);
+    assert_eq!(it.after(3_000).severity(), Severity::Ok);
+}
+
+#[test]
+fn a_standby_that_receives_nothing_lags_by_the_primarys_clock() {
+    let mut it = Watched::new(Bench::in_two_regions(|policy| policy.placement.rpo_ms = 5_000));
+    it.bench.agents.get_mut("c").unwrap().starves = true;
+    let found = it.after(20_000);
+    let lag = found.regions["us"].unwrap();
+    assert_eq!((lag.ms, lag.bytes, lag.is_lower_bound), (20_000, 4_000, false));
+    assert_eq!((found.primary_loss, found.region_loss), (Exposure::Nothing, Exposure::About(lag)));
+    assert_eq!(codes(&found), ["health_region_behind", "health_not_replicating"]);
+    it.bench.agents.get_mut("c").unwrap().starves = false;
+    assert_eq!(it.after(1_000).severity(), Severity::Ok);
+    assert_eq!(it.bench.lines.last().unwrap(), "s: the leader has nothing to do or to wait for");
+}
+
+#[test]
+fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.says("b", |seen| seen.replay_lag_bytes = 10);
+    for (ms, wanted) in [(59_000, vec![]), (2_000, vec!["health_replay_stuck"])] {
+        it.bench.decide_for(&["a", "b", "c"], ms);
+        assert_eq!(codes(&it.now()), wanted);
+    }
+    assert_eq!(it.after(200).severity(), Severity::Ok);
+}
+
+#[test]
+fn only_a_recent_commit_of_an_open_primary_counts() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.says("a", |seen| seen.canary.as_mut().unwrap().age_ms = 3_001);
+    assert_eq!(codes(&it.now()), ["health_no_commit"]);
+    it.bench.says("a", |seen| seen.senders.clear());
+    assert_eq!((it.now().writes, codes(&it.now())), (Writes::Down, vec!["health_lacks_standbys"]));
+    assert_eq!(it.after(200).writes, Writes::Ok);
+    it.bench.says("a", |seen| seen.serving = Default::default());
+    assert_eq!((it.now().writes, codes(&it.now())), (Writes::Down, vec!["health_closed"]));
+}
+
+#[test]
+fn a_silent_agent_makes_writes_and_lags_unknown() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    it.bench.decide_for(&["b", "c"], 2_500);
+    let found = it.now();
+    assert_eq!((found.writes, found.instances[1].lag), (Writes::Unknown, None));
+    assert_eq!(codes(&found), ["health_agent_silent"]);
+    it.bench.decide_for(&[], 2_500);
+    assert_eq!((it.now().writes, it.now().severity()), (Writes::Unknown, Severity::Critical));
+}
+
+#[test]
+fn no_loss_is_promised_only_while_commits_wait_for_a_standby_that_reports() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    assert_eq!(
+        (it.now().primary_loss, it.now().region_loss),
+        (Exposure::Nothing, Exposure::NoStandby)
+    );
+    it.bench.says("a", |seen| seen.tampered = "synchronous_commit is off".into());
+    assert!(matches!(it.now().primary_loss, Exposure::About(_)));
+    it.bench.cut(&["b", "c"], true, 0);
+    assert_eq!(it.after(3_000).primary_loss, Exposure::Unknown);
+    let mut lease = Watched::new(Bench::established(spec(Mode::Lease)));
+    assert!(matches!(lease.now().primary_loss, Exposure::About(_)));
+}
+
+#[test]
+fn availability_is_of_the_time_in_which_the_service_was_watched() {
+    let mut site = Site::new(spec(Mode::Quorum));
+    site.bench.window(WindowKind::Freeze, 0, 10_000);
+    site.bench.cut(&["a"], true, 0);
+    site.run(19_000);
+    let period = Span { from: WallMs(0), until: WallMs(site.bench.now) };
+    let found = site.bench.state.recovery_of(&spec(Mode::Quorum), period);
+    assert!(
+        (19_000..=20_000).contains(&found.observed_ms) && found.availability_ppm < 500_000,
+        "{found:?}"
+    );
+}
+
+#[test]
+fn an_outage_keeps_its_first_cause_when_an_operator_ends_it() {
+    let mut site = Site::new(over_regions(SyncScope::Region));
+    site.bench.cut(&["a", "b"], true, 0);
+    site.run(3_000);
+    site.bench.fail_over_abroad();
+    assert_eq!(site.bench.vote("bob", Say::YesUnproven), "");
+    site.run(2_000);
+    site.bench.cut(&["a", "b"], false, 0);
+    site.run(20_000);
+    let outage = &site.bench.state.records()[&service()].outages[0];
+    assert_eq!((site.bench.holder(), outage.cause.as_str()), ("c", "RegionDown"));
+}
+
+/// After a failover, `c` reports a rewind from its fork. `b` and the old primary `a` report other forks.
+fn with_losses() -> Site {
+    let mut site = Site::new(spec(Mode::Quorum));
+    site.bench.cut(&["a"], true, 3_000);
+    site.bench.cut(&["a"], false, 3_000);
+    let present = site.bench.role().promoted.unwrap().timeline;
+    for (who, timeline) in [("a", 0), ("b", 0), ("c", present)] {
+        let discarded = Discarded {
+            fork: Lsn(100),
+            timeline,
+            count: 30,
+            is_partial: false,
+            kept_in: "/wal".into(),
+        };
+        site.bench.says(who, |seen| seen.discarded = Some(discarded));
+    }
+    site.run(1_000);
+    site
+}
+
+#[test]
+fn a_measured_loss_is_recorded_once_and_only_with_the_failover_that_caused_it() {
+    let Site { bench, .. } = with_losses();
+    let all = bench.state.measured_losses(&service());
+    let found: Vec<_> = all.iter().map(|it| (it.instance.as_str(), it.operation)).collect();
+    assert_eq!(found, [("a", bench.role().operation), ("b", None), ("c", bench.role().operation)]);
+}
+
+#[test]
+fn formats_of_measured_losses_are_read_and_written_as_each_release_did() {
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-losses", &State::encode_snapshot, &decode)
+        .without(&["index", "by_owner", "mixer"])
+        .check_cases(vec![("losses", with_losses().bench.state)]);
+}

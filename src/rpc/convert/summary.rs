@@ -1,0 +1,79 @@
+//! Health summaries and measured losses for the wire.
+
+use regent_core::decide::summary::{Exposure, InstanceSummary, Lag, Problem, ServiceSummary};
+use regent_core::id::{Revision, ServiceName};
+use regent_core::state::State;
+use regent_core::state::recovery::MeasuredLoss;
+use regent_core::time::WallMs;
+
+use super::common::locality_out;
+use super::observe::{discarded_out, restorable_out};
+use super::reason::reason_out;
+use crate::pb::v1;
+use crate::pb::v1::service_health as wire;
+
+/// A summary that was made at `now`.
+pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
+    let instance = |it: &InstanceSummary| wire::Instance {
+        name: it.name.to_string(),
+        locality: Some(locality_out(&it.locality)),
+        sync: it.is_sync,
+        state: it.state.as_str().to_owned(),
+        replicates: it.state.replicates(),
+        report_age_ms: it.report_age_ms,
+        lag: it.lag.map(lag_out),
+        replay_bytes: it.replay_bytes,
+    };
+    let problem = |it: &Problem| wire::Problem {
+        severity: it.severity.as_str().to_owned(),
+        what: reason_out(&it.what),
+        next: reason_out(&it.next),
+    };
+    let region = |(name, lag): (&String, &Option<Lag>)| wire::Region {
+        name: name.clone(),
+        lag: lag.map(lag_out),
+    };
+    v1::ServiceHealth {
+        service: summary.service.to_string(),
+        at_ms: now.0,
+        writes: summary.writes.as_str().to_owned(),
+        since_ms: summary.since.0,
+        since_exact: summary.is_since_exact,
+        severity: summary.severity().as_str().to_owned(),
+        primary: summary.primary.as_ref().map(ToString::to_string).unwrap_or_default(),
+        instances: summary.instances.iter().map(instance).collect(),
+        regions: summary.regions.iter().map(region).collect(),
+        primary_loss: Some(exposure_out(summary.primary_loss)),
+        region_loss: Some(exposure_out(summary.region_loss)),
+        restorable: summary.restorable.as_ref().map(restorable_out),
+        problems: summary.problems.iter().map(problem).collect(),
+    }
+}
+
+fn lag_out(lag: Lag) -> wire::Lag {
+    wire::Lag { ms: lag.ms, bytes: lag.bytes, lower_bound: lag.is_lower_bound }
+}
+
+fn exposure_out(exposure: Exposure) -> wire::Exposure {
+    let (kind, lag) = match exposure {
+        Exposure::Nothing => ("nothing", None),
+        Exposure::About(lag) => ("about", Some(lag_out(lag))),
+        Exposure::Unknown => ("unknown", None),
+        Exposure::NoStandby => ("no-standby", None),
+    };
+    wire::Exposure { kind: kind.to_owned(), lag }
+}
+
+/// The losses that rewinds have measured after one operation.
+pub fn losses_out(
+    state: &State,
+    service: &ServiceName,
+    operation: Revision,
+) -> Vec<v1::MeasuredLoss> {
+    let out = |it: &MeasuredLoss| v1::MeasuredLoss {
+        instance: it.instance.to_string(),
+        discarded: Some(discarded_out(&it.discarded)),
+    };
+    let all = state.measured_losses(service).iter();
+    all.filter(|it| it.operation == Some(operation)).map(out).collect()
+}
