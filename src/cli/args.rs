@@ -36,7 +36,7 @@ pub enum Command {
     Server(command::server::Args),
     /// Run the sidecar of a database instance
     Agent(command::agent::Args),
-    /// Show the cluster: its leader, its other nodes, and its problems
+    /// Show whether each service takes writes, why not, and what to do
     Status(command::status::Args),
     /// Wait until all nodes, and all instances of some services, do their part
     Wait(command::wait::Args),

@@ -56,6 +56,6 @@ async fn the_program_and_its_nodes_show_version_and_commit() {
     let version = concat!(env!("CARGO_PKG_VERSION"), "+", env!("REGENT_COMMIT"));
     assert_eq!(String::from_utf8_lossy(&out.stdout).trim(), format!("regent {version}"));
     let cluster = Cluster::up("version", 1).await;
-    let status = cluster.verb(&["status"]);
+    let status = cluster.verb(&["status", "--nodes"]);
     assert!(String::from_utf8_lossy(&status.stdout).contains(version), "{status:?}");
 }

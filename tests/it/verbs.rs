@@ -30,6 +30,19 @@ async fn a_service_is_applied_listed_changed_by_compare_and_set_and_deleted() {
     assert!(status.to_string().contains("leader"), "{status}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_check_is_critical_as_soon_as_the_majority_is_gone() {
+    let cluster = Cluster::up("check", 3).await;
+    let check = || cluster.verb(&["status", "absent", "--check"]);
+    crate::cluster::until("unknown", async || check().status.code() == Some(3)).await;
+    let leader = cluster.leader().await;
+    for id in (1..=3).filter(|id| *id != leader) {
+        cluster.kill(id).await;
+    }
+    let out = check();
+    assert!(out.status.code() == Some(2) && out.stdout.starts_with(b"REGENT CRITICAL"), "{out:?}");
+}
+
 #[test]
 fn a_cluster_that_is_not_there_is_unreachable_and_says_what_to_do() {
     let out = Command::new(REGENT)

@@ -2,12 +2,14 @@
 
 pub mod diff;
 pub mod drill;
+pub mod health;
 pub mod ids;
 pub mod json;
 pub mod progress;
 pub mod question;
 pub mod role;
 pub mod table;
+mod terminal;
 pub mod text;
 
 use std::io::{IsTerminal, Write};
@@ -77,6 +79,14 @@ impl Output {
             Format::Json => line(&json().to_string()),
             Format::Table | Format::Toml => line(&harmless(table().trim_end_matches('\n'))),
         }
+    }
+
+    /// As [`Self::value`], with colour and line breaks on a terminal.
+    pub fn screen(self, json: impl FnOnce() -> Value, text: impl FnOnce() -> String) {
+        if self.is_json() || !std::io::stdout().is_terminal() {
+            return self.value(json, text);
+        }
+        line(&terminal::styled(&harmless(&text()), terminal::has_colour()));
     }
 
     /// Prints a script or a file, in which each character counts.

@@ -9,13 +9,18 @@ use super::table::Table;
 use super::text;
 use crate::duration;
 
-/// The question of an operation, for the person that is to answer it.
+/// The approval request of a role change. It says first whether the service takes writes.
 pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
+    let headline = seen.health.as_ref().map(|it| format!("{}\n\n", super::health::headline(it)));
+    headline.unwrap_or_default() + &request(service, seen, asked)
+}
+
+fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
     let row = seen.operation.clone().unwrap_or_default();
     let candidate = &asked.candidate;
     let (missing, likely) = parts(&asked.question);
     let mut head = Table::pairs();
-    head.pair("question", format!("promote {candidate} in the place of {}?", row.from));
+    head.pair("request", format!("promote {candidate} in the place of {}?", row.from));
     let terms = asked.terms.clone().unwrap_or_default();
     let since = asked
         .terms
@@ -61,14 +66,14 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
     format!(
         "{head}\n{}\n{}",
         candidates(seen, &row.from, candidate),
-        answers(service, asked, is_fenced)
+        answers(service, asked, is_fenced, &row.from, expects_proof(seen, &row.from, &terms))
     )
 }
 
 /// The request of a cutover or of a guarded change. `notes` are the findings of the cutover.
 pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String]) -> String {
     let (terms, mut head) = (asked.terms.clone().unwrap_or_default(), Table::pairs());
-    head.pair("question", &asked.question);
+    head.pair("request", &asked.question);
     head.pair("asked by", format!("{}: {}", row.by, row.reason));
     head.pair("since", text::instant(terms.asked_at_ms));
     if terms.replaces > 0 {
@@ -111,7 +116,7 @@ pub fn goes_on(terms: &v1::ApprovalTerms) -> String {
         Some(ms) => {
             format!("it can acknowledge until {} after its last renewal", duration::human(ms))
         }
-        None => "no limit of time ends it".to_owned(),
+        None => "no time limit stops it".to_owned(),
     }
 }
 
@@ -184,51 +189,77 @@ fn answers_in_a_freeze(service: &str, asked: &v1::Approval) -> Table {
     table
 }
 
-/// What can be said now, and what follows.
-fn answers(service: &str, asked: &v1::Approval, is_fenced: bool) -> Table {
-    let (id, candidate, mut table) = (asked.id, &asked.candidate, Table::pairs());
-    let say = |verb: &str, flag: &str| format!("regent {verb} {service} {id} --reason ...{flag}");
-    let at_once = format!("{candidate} becomes primary at once, without that proof");
+/// Whether a proof that the old primary has stopped can come without an operator: from its agent, a time
+/// limit, the fence hook, or members of its sync set. A leader of an older release does not say whether
+/// it has a hook.
+fn expects_proof(seen: &v1::ExplainResponse, old: &str, terms: &v1::ApprovalTerms) -> bool {
+    let (Some(health), Some(role)) = (&seen.health, &seen.role) else { return true };
+    let is_silent =
+        |name: &str| health.instances.iter().any(|it| it.name == name && it.state == "unknown");
+    let could_commit = role.set.as_ref().is_some_and(|set| {
+        set.k > 0 && set.members.iter().filter(|it| is_silent(it)).count() >= set.k as usize
+    });
+    let has_receipt = role.fence.iter().flat_map(|it| &it.receipts).any(|it| it.instance == old);
+    seen.fence_hook
+        || terms.ends_after_ms.is_some()
+        || has_receipt
+        || !(is_silent(old) && could_commit)
+}
+
+/// The answers that can succeed now, each with its effect and its risk.
+fn answers(
+    service: &str,
+    asked: &v1::Approval,
+    is_fenced: bool,
+    old: &str,
+    expects_proof: bool,
+) -> String {
+    let (id, candidate, mut lines) = (asked.id, &asked.candidate, Vec::new());
+    let offer = |verb: &str, flag: &str, effect: &str| {
+        format!("regent {verb} {service} {id} --reason ...{flag}\n    {effect}\n")
+    };
+    let at_once = format!(
+        "promotes {candidate} now. Risks: the loss above, and split brain. Make sure first that {old} is off."
+    );
     match &asked.answer {
         Some(said) => {
             let what = if said.granted { "granted" } else { "denied" };
-            table.pair("answered", format!("{what} by {}: {}", said.by, said.reason));
+            lines.push(format!("The request was {what} by {}: {}\n", said.by, said.reason));
         }
-        None if asked.without_out => {
-            table.pair(
-                &say("approve", ""),
-                format!("{candidate} becomes primary, though the old one may run"),
+        None if asked.without_out => lines.push(offer("approve", "", &at_once)),
+        None if expects_proof => {
+            let effect = format!(
+                "promotes {candidate} after proof that {old} has stopped. Risk: the loss above."
             );
+            lines.push(offer("approve", "", &effect));
         }
-        None => {
-            table.pair(
-                &say("approve", ""),
-                format!("{candidate} becomes primary once the old one is proved out"),
-            );
-        }
+        None => lines.push(format!(
+            "Regent cannot prove that {old} has stopped: no fence hook or hold limit covers it.\n"
+        )),
     }
     if !asked.without_out && asked.answer.as_ref().is_none_or(|said| said.granted) {
-        table.pair(&say("approve", " --unproven-fence"), at_once);
+        lines.push(offer("approve", " --unproven-fence", &at_once));
     }
     if asked.answer.is_none() {
-        let waits = if is_fenced {
-            "the service waits for the proofs"
-        } else {
-            "the service waits for its old primary"
-        };
-        table.pair(&say("deny", ""), waits);
-        let expires = asked.terms.as_ref().map(|terms| terms.expires_at_ms).filter(|at| *at > 0);
-        let again =
-            expires.map(|at| format!("; asked anew at {}", text::instant(at))).unwrap_or_default();
-        table.pair(
-            "no answer",
-            match asked.terms.as_ref().is_some_and(|terms| terms.goes_on_alone) {
-                true => format!("{candidate} becomes primary when the hold ends"),
-                false => format!("the same{again}"),
-            },
-        );
+        let waits = if is_fenced { "the missing proofs" } else { old };
+        lines.push(offer(
+            "deny",
+            "",
+            &format!("waits for {waits}, and discards no commit. Risk: a longer outage."),
+        ));
+        let terms = asked.terms.clone().unwrap_or_default();
+        lines.push(match terms.expires_at_ms {
+            _ if terms.goes_on_alone => {
+                format!("Without an answer, Regent promotes {candidate} when the hold ends.\n")
+            }
+            0 => format!("Without an answer, Regent waits for {waits}.\n"),
+            at => format!(
+                "Without an answer, Regent waits for {waits}, and asks again at {}.\n",
+                text::second(at)
+            ),
+        });
     }
-    table
+    lines.concat()
 }
 
 /// The rules for answers, for programs.
@@ -284,6 +315,9 @@ fn parts(question: &str) -> (Vec<String>, String) {
 /// What could be lost, as one phrase.
 pub fn loss_text(loss: Option<&v1::Loss>) -> String {
     let loss = loss.copied().unwrap_or_default();
+    if loss.ms.is_none() && loss.bytes.is_none() {
+        return "no bound is known".to_owned();
+    }
     let part = |what: Option<u64>, unit: &str| {
         what.map_or_else(|| format!("unknown {unit}"), |what| format!("{what} {unit}"))
     };
@@ -293,6 +327,30 @@ pub fn loss_text(loss: Option<&v1::Loss>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_plain_approval_is_offered_only_if_a_proof_can_come() {
+        let silent = |name: &str| v1::service_health::Instance {
+            name: name.into(),
+            state: "unknown".into(),
+            ..Default::default()
+        };
+        let (service, writes, instances) =
+            ("orders".into(), "down".into(), ["pg1", "pg2"].map(silent).into());
+        let set = Some(v1::SyncSet { members: vec!["pg2".into()], k: 1, ..Default::default() });
+        let mut seen = v1::ExplainResponse {
+            operation: Some(v1::Operation { from: "pg1".into(), ..Default::default() }),
+            role: Some(v1::Role { set, ..Default::default() }),
+            health: Some(v1::ServiceHealth { service, writes, instances, ..Default::default() }),
+            ..Default::default()
+        };
+        for has_hook in [false, true] {
+            seen.fence_hook = has_hook;
+            let text = screen("orders", &seen, &v1::Approval::default());
+            assert!(text.starts_with("orders is DOWN") && text.contains("split brain"), "{text}");
+            assert_eq!(text.contains("approve orders 0 --reason ...\n"), has_hook, "{text}");
+        }
+    }
 
     #[test]
     fn it_fits_a_screen_and_names_both_answers() {

@@ -1,8 +1,10 @@
 //! Roles, operations and facts, for programs and for people.
 
+use regent_core::decide::summary::RECENT_MS;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
+use super::health::span;
 use super::ids::{epoch, locality};
 use super::question::loss_text;
 use super::table::Table;
@@ -136,6 +138,8 @@ pub fn operation(row: &v1::Operation) -> Value {
         "out": row.out,
         "complete": row.complete,
         "loss": loss(&row.loss),
+        "outage_ms": row.outage_ms,
+        "measured_losses": Value::from_iter(row.measured_losses.iter().map(measured_loss)),
         "phase": row.phase,
         "over": row.over,
         "missed": row.missed,
@@ -146,6 +150,18 @@ pub fn operation(row: &v1::Operation) -> Value {
         "complete_proof": row.complete_proof.as_ref().map(super::json::reason),
         "history": history.collect::<Vec<_>>(),
         "approval": approval,
+    })
+}
+
+fn measured_loss(loss: &v1::MeasuredLoss) -> Value {
+    let v1::Discarded { fork, count, partial, kept_in, .. } =
+        loss.discarded.clone().unwrap_or_default();
+    json!({
+        "instance": loss.instance,
+        "fork": lsn(fork),
+        "count": count,
+        "partial": partial,
+        "kept_in": kept_in,
     })
 }
 
@@ -198,11 +214,8 @@ pub fn note(role: &v1::Role) -> String {
         // protocol.md K: unfenced, and with standbys to acknowledge, it goes on by certificates.
         let standbys = role.set.as_ref().filter(|set| set.k > 0 && role.fence.is_none());
         notes.push(match standbys {
-            Some(set) => format!(
-                "HELD: no lease of it is known to live; it goes on while {} acknowledge",
-                set_text(Some(set))
-            ),
-            None => "its lease is not known to live".to_owned(),
+            Some(_) => "HELD: no lease; if it runs, each commit needs standbys".to_owned(),
+            None => "the primary has no live lease".to_owned(),
         });
     }
     if role.unprotected {
@@ -327,8 +340,29 @@ fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
     head.pair("primary", format!("{} -> {}", or_dash(&row.from), or_dash(&row.to)));
     head.pair("epoch", row.epoch.as_ref().map(text::epoch).unwrap_or_default());
     head.pair("old one is out", &row.out);
-    head.pair("new one is complete", &row.complete);
+    head.pair(
+        "new one is complete",
+        row.complete_proof.as_ref().map_or(&row.complete, |it| &it.text),
+    );
     head.pair("loss at most", loss_text(row.loss.as_ref()));
+    if let Some(ms) = row.outage_ms {
+        head.pair("time without writes", span(ms));
+    }
+    let is_lossless = row.loss.is_some_and(|it| it.ms == Some(0));
+    for loss in &row.measured_losses {
+        let v1::Discarded { count, partial, kept_in, .. } =
+            loss.discarded.clone().unwrap_or_default();
+        let least = if partial { "at least " } else { "" };
+        let which =
+            if is_lossless && count > 0 { " that the sync set had not confirmed" } else { "" };
+        head.pair(
+            &format!("discarded on {}", loss.instance),
+            format!("{least}{count} transactions{which}"),
+        );
+        if count > 0 {
+            head.pair(" ", format!("their WAL is in {kept_in}"));
+        }
+    }
 }
 
 fn or_dash(name: &str) -> &str {
@@ -376,36 +410,42 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
     head.to_string()
 }
 
-/// Instances with what is known of them, for people.
+/// An old report is not shown as the present.
+fn recent(view: &v1::InstanceView) -> Option<&v1::Observation> {
+    let fact = view.fact.as_ref()?;
+    fact.observation.as_ref().filter(|_| fact.lost_ms.is_none() && fact.age_ms <= RECENT_MS)
+}
+
+/// Instances with their last reports and their orders.
 pub fn instances(views: &[v1::InstanceView]) -> Table {
-    let mut table = Table::new([
-        "instance", "where", "runs", "heard", "position", "lag", "told", "armed", "note",
-    ]);
+    let mut table = Table::new(["instance", "runs", "report", "last position", "order", "armed"]);
     for view in views {
-        let seen = view.fact.as_ref().and_then(|fact| fact.observation.clone());
         let (row, fact) = (view.row.clone().unwrap_or_default(), view.fact.as_ref());
-        let heard = fact.map(|fact| match fact.lost_ms {
-            Some(lost) => format!("agent lost {}", duration::human(lost)),
-            None => duration::human(fact.age_ms),
-        });
-        let at = seen.as_ref().and_then(|seen| seen.position);
-        let problems = seen.as_ref().map(|seen| [&seen.problem, &seen.tampered, &seen.doing]);
-        let slow = seen.as_ref().map(slow_fence).unwrap_or_default();
-        let notes = problems.into_iter().flatten().chain([&row.quarantined, &slow]);
-        let notes: Vec<&str> = notes.map(String::as_str).filter(|n| !n.is_empty()).collect();
+        let last = fact.and_then(|fact| fact.observation.as_ref());
+        let at = last.and_then(|seen| seen.position);
         table.row([
             view.instance.clone(),
-            text::locality(&view.locality),
-            seen.as_ref().map(|seen| text::word(seen.run().as_str_name())).unwrap_or_default(),
-            heard.unwrap_or_else(|| "never".to_owned()),
+            recent(view).map_or("unknown".to_owned(), |seen| text::word(seen.run().as_str_name())),
+            fact.map_or("never".to_owned(), |fact| format!("{} ago", span(fact.age_ms))),
             at.map(|at| format!("{} tl {}", lsn(at.end), at.timeline)).unwrap_or_default(),
-            seen.as_ref().map(|seen| seen.replay_lag_bytes.to_string()).unwrap_or_default(),
             order(row.directive.as_ref()),
-            if view.row.is_none() { String::new() } else { armed(&row, seen.as_ref()) },
-            notes.join("; "),
+            if view.row.is_none() { String::new() } else { armed(&row, last) },
         ]);
     }
     table
+}
+
+/// One line for each instance that is at a step or has a problem.
+pub fn notes(views: &[v1::InstanceView]) -> String {
+    let line = |view: &v1::InstanceView| {
+        let slow = recent(view).map(slow_fence).unwrap_or_default();
+        let own = recent(view).into_iter().flat_map(|it| [&it.problem, &it.tampered, &it.doing]);
+        let notes = own.chain(view.row.as_ref().map(|row| &row.quarantined)).chain([&slow]);
+        let notes: Vec<_> = notes.map(String::as_str).filter(|it| !it.is_empty()).collect();
+        (!notes.is_empty())
+            .then(|| format!("{}: {}\n", view.instance, notes.join("; ").replace('\n', " ")))
+    };
+    views.iter().filter_map(line).collect()
 }
 
 /// What impairs instances, for people; empty: nothing does.
@@ -413,8 +453,7 @@ pub fn conditions(views: &[v1::InstanceView]) -> Option<Table> {
     let mut table = Table::new(["instance", "impaired by", "for", "cause and way out"]);
     let mut found = false;
     for view in views {
-        let seen = view.fact.as_ref().and_then(|fact| fact.observation.as_ref());
-        for held in seen.into_iter().flat_map(|seen| &seen.conditions) {
+        for held in recent(view).into_iter().flat_map(|seen| &seen.conditions) {
             found = true;
             let lasts = duration::human(held.since_ms);
             table.row([view.instance.clone(), held.kind.clone(), lasts, held.detail.clone()]);

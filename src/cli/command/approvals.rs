@@ -162,7 +162,7 @@ async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
         value
     };
     let first = asked.map(|asked| question::screen(service, &seen, asked));
-    context.out.value(value, || first.into_iter().chain(screens).collect::<Vec<_>>().join("\n"));
+    context.out.screen(value, || first.into_iter().chain(screens).collect::<Vec<_>>().join("\n"));
     Ok(())
 }
 
@@ -194,7 +194,7 @@ fn table(rows: &[v1::Operation]) -> Table {
         "kind",
         "candidate",
         "loss",
-        "question",
+        "request",
         "answer",
     ]);
     for row in rows {

@@ -7,8 +7,7 @@ use super::explanation::ask;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::Outcome;
-use crate::render::table::Table;
-use crate::render::{json, role, text};
+use crate::render::{health, json, role, text};
 
 /// Options of `explain`.
 #[derive(Debug, clap::Args)]
@@ -26,7 +25,7 @@ pub struct Args {
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let answer = ask(&cluster, &args.service).await?;
-    context.out.value(|| as_json(&answer), || as_text(&args.service, &answer));
+    context.out.screen(|| as_json(&answer), || as_text(&args.service, &answer));
     let cutover = super::database::newest(&cluster, &args.service).await;
     if let Some(open) = cutover.ok().filter(|it| !it.due.is_empty() || it.state == "open") {
         context.out.note(&super::database::headline(&args.service, &open));
@@ -43,6 +42,7 @@ pub fn as_json(answer: &v1::ExplainResponse) -> Value {
     json!({
         "stamp": json::stamp(&answer.stamp),
         "life": answer.life,
+        "health": answer.health.as_ref().map(health::as_json),
         "role": answer.role.as_ref().map(role::role),
         "operation": answer.operation.as_ref().map(role::operation),
         "said": answer.said.as_ref().map(role::said),
@@ -52,7 +52,7 @@ pub fn as_json(answer: &v1::ExplainResponse) -> Value {
 }
 
 fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
-    let mut parts = Vec::new();
+    let mut parts = Vec::from_iter(answer.health.as_ref().map(health::service));
     match &answer.role {
         None => parts.push(format!("{service}: no agent of it was ever started\n")),
         Some(found) => {
@@ -63,7 +63,10 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
         }
     }
     parts.push(role::instances(&answer.instances).to_string());
-    parts.extend(role::conditions(&answer.instances).map(|table| table.to_string()));
+    parts.extend(Some(role::notes(&answer.instances)).filter(|lines| !lines.is_empty()));
+    if answer.health.is_none() {
+        parts.extend(role::conditions(&answer.instances).map(|table| table.to_string()));
+    }
     if let Some(said) = &answer.said {
         parts.push(role::said_text(said));
     }
@@ -73,12 +76,11 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
     if answer.report.is_empty() {
         parts.push("the leader has nothing to say about it\n".to_owned());
     } else {
-        let mut report = Table::new(["since", "did", "the leader says"]);
-        for line in &answer.report {
-            let did = if line.acted { "acted" } else { "" };
-            report.row([text::instant(line.at_ms), did.to_owned(), line.text.clone()]);
-        }
-        parts.push(report.to_string());
+        let line = |it: &v1::ReportLine| {
+            let did = if it.acted { "acted at" } else { "says since" };
+            format!("The leader {did} {}: {}\n", text::second(it.at_ms), it.text)
+        };
+        parts.push(answer.report.iter().map(line).collect());
     }
     parts.join("\n")
 }

@@ -78,7 +78,7 @@ Examples:
   switch   sign with the new one, reissue all pairs   then give every process its new pair
   finish   trust the new one only                     then give bundle.crt to every process
 
-Processes read their files again by themselves within seconds; `regent status` shows expiries.
+Processes read their files again within seconds; `regent status --nodes` shows expiries.
 A step that was interrupted can be run again.
 ")]
     Rotate {

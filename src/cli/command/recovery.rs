@@ -159,6 +159,7 @@ fn as_json(it: &v1::Recovery) -> Value {
             "cause": it.cause,
             "operation": (it.operation > 0).then_some(it.operation),
             "lost_ms": it.lost_ms,
+            "discarded_count": it.discarded_count,
             "planned_ms": it.planned_ms,
             "missed": it.missed,
         })
@@ -168,6 +169,7 @@ fn as_json(it: &v1::Recovery) -> Value {
         "targets": it.targets.map(targets_json),
         "availability_percent": percent(it.availability_ppm),
         "down_ms": it.down_ms,
+        "observed_ms": it.observed_ms,
         "budget_ms": it.budget_ms,
         "partial": it.partial,
         "drill_age_ms": it.drill_age_ms,
@@ -184,6 +186,7 @@ fn table(all: &[v1::Recovery]) -> Table {
         "missed",
         "down",
         "availability",
+        "over",
         "budget left",
         "last drill",
     ]);
@@ -197,7 +200,11 @@ fn table(all: &[v1::Recovery]) -> Table {
             it.outages.len().to_string(),
             it.outages.iter().filter(|it| !it.missed.is_empty()).count().to_string(),
             human(it.down_ms),
-            format!("{} %", percent(it.availability_ppm)),
+            match it.observed_ms {
+                Some(0) => "unknown".to_owned(),
+                _ => format!("{} %", percent(it.availability_ppm)),
+            },
+            time(it.observed_ms),
             left.unwrap_or_default(),
             drill + if it.drill_due { ": due" } else { "" },
         ]);
@@ -212,6 +219,7 @@ fn outages(of: &v1::Recovery) -> Table {
         "detected",
         "recovered",
         "lost at most",
+        "discarded",
         "maintenance",
         "missed",
     ]);
@@ -222,6 +230,7 @@ fn outages(of: &v1::Recovery) -> Table {
             human(it.detect_ms),
             human(length_ms(it)),
             it.lost_ms.map_or("unknown".to_owned(), human),
+            it.discarded_count.map(|count| format!("{count} commits")).unwrap_or_default(),
             time(Some(it.planned_ms).filter(|ms| *ms > 0)),
             it.missed.join("; "),
         ]);

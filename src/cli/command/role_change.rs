@@ -241,7 +241,7 @@ pub async fn pause(context: &Context, args: Pause, paused: bool) -> Outcome {
     context.out.value(
         || json!({ "service": service, "paused": paused, "stamp": json::stamp(&stamp) }),
         || match paused {
-            true => format!("{service} is paused: nothing is done about it until `regent resume`"),
+            true => format!("{service} is paused: no automatic failover until `regent resume`"),
             false => format!("{service} is watched over again"),
         },
     );

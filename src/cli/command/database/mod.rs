@@ -294,9 +294,8 @@ async fn follow(
     }
     show::print(context, service, &now);
     if now.state != "done" {
-        let error = CliError::refused(format!(
-            "cutover {id} was given up, and {service} has kept its data"
-        ));
+        let error =
+            CliError::refused(format!("cutover {id} was aborted, and {service} has kept its data"));
         // The text above has the reasons already. A program that reads only the error needs them there.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
         return Err(reasons.fold(error, CliError::because));

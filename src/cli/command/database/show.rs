@@ -64,7 +64,7 @@ pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
         lines.push(format!("stages: {}", stages.iter().map(took).collect::<Vec<_>>().join(", ")));
         lines.extend(it.notes.iter().map(|note| format!("  {note}")));
         lines.extend(it.approvers.iter().map(|name| format!("approved by {name}")));
-        lines.extend(it.given_up.iter().map(|why| format!("given up: {why}")));
+        lines.extend(it.given_up.iter().map(|why| format!("aborted: {why}")));
         lines.extend((it.state == "open" || !it.due.is_empty()).then(|| headline(service, it)));
         lines.join("\n")
     };

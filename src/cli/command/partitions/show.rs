@@ -130,7 +130,7 @@ fn screen(pair: &v1::Pair, open: &v1::Operation, asked: &v1::Approval) -> String
     let moves = pair.partitions.iter().filter(|it| it.owner != *wanted).map(|it| it.name.as_str());
     let human = |ms: Option<u64>| ms.map_or("not known".to_owned(), duration::human);
     let mut table = Table::pairs();
-    table.pair("question", &asked.question);
+    table.pair("request", &asked.question);
     table.pair("why", format!("{} (asked by {})", open.reason, open.by));
     table.pair("partitions", moves.collect::<Vec<_>>().join(", "));
     table.pair("loss at most", human(asked.loss.and_then(|it| it.ms)));

@@ -155,8 +155,8 @@ async fn bad_archives_and_small_disks_are_refused_before_anything_stops() {
 
     let file = in_archive(&site, &needed).unwrap();
     fs::write(&file, "damaged").unwrap();
-    refused(&site.database("restore", &format!("--to {moment} --yes --reason x")), "was given up");
-    refused(&site.database("restore", "--to end --yes --reason x"), "was given up");
+    refused(&site.database("restore", &format!("--to {moment} --yes --reason x")), "was aborted");
+    refused(&site.database("restore", "--to end --yes --reason x"), "was aborted");
     fs::remove_file(&file).unwrap();
     let lacks = format!("lacks the WAL segment {needed}");
     refused(&site.database("restore", &format!("--to {moment} --yes --reason x")), &lacks);

@@ -1,0 +1,230 @@
+//! Health summaries as screens and as JSON. The leader has judged; this module only words and sorts.
+
+use regent_rpc::pb::v1::ServiceHealth;
+use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, Problem};
+use serde_json::{Value, json};
+
+use super::table::Table;
+use super::{ids, json, text};
+
+/// Severities, the most urgent first, with the exit codes of Nagios.
+pub const SEVERITIES: [(&str, u8); 4] =
+    [("critical", 2), ("unknown", 3), ("warning", 1), ("ok", 0)];
+/// The overview describes so many services. The loss of a zone must not scroll the table away.
+const MAX_DESCRIBED: usize = 10;
+/// Sentences begin in this column.
+const INDENT: &str = "  ";
+
+/// The place of a severity in [`SEVERITIES`]. A word of a later release counts as unknown.
+pub fn rank(severity: &str) -> usize {
+    SEVERITIES.iter().position(|(word, _)| *word == severity).unwrap_or(1)
+}
+
+/// One row for each service, the troubled ones first, and then their problems.
+pub fn overview(all: &[ServiceHealth]) -> String {
+    let mut all: Vec<_> = all.iter().collect();
+    all.sort_by_key(|it| rank(&it.severity));
+    let mut table =
+        Table::new(["service", "writes", "primary", "replicating", "other region", "backup"]);
+    for it in &all {
+        let writes = match it.writes.as_str() {
+            "ok" if it.severity != "ok" => "ok, warning".to_owned(),
+            "ok" => "ok".to_owned(),
+            word => format!("{} {}", word.to_uppercase(), lasts(it)),
+        };
+        let standbys: Vec<_> = it.instances.iter().filter(|one| one.name != it.primary).collect();
+        let count = standbys.iter().filter(|one| one.replicates).count();
+        let standbys = format!("{count} of {}", standbys.len());
+        table.row([
+            it.service.clone(),
+            writes,
+            primary(it),
+            standbys,
+            worst_region(it),
+            backup(it),
+        ]);
+    }
+    all.retain(|it| !it.problems.is_empty());
+    let mut parts = vec![table.to_string()];
+    parts.extend(all.iter().take(MAX_DESCRIBED).map(|it| describe(it)));
+    if let more @ 1.. = all.len().saturating_sub(MAX_DESCRIBED) {
+        parts.push(format!("{more} more services have notes: regent status SERVICE\n"));
+    }
+    parts.join("\n")
+}
+
+/// One service with its instances.
+pub fn service(it: &ServiceHealth) -> String {
+    let mut table =
+        Table::new(["instance", "zone", "role", "state", "lag", "lag bytes", "to replay"]);
+    for one in &it.instances {
+        let is_primary = one.name == it.primary;
+        let known = |cell: Option<String>| match is_primary {
+            true => String::new(),
+            false => cell.unwrap_or_else(|| "unknown".to_owned()),
+        };
+        let place = one.locality.clone().unwrap_or_default();
+        let role = if one.sync { "sync standby" } else { "standby" };
+        table.row([
+            one.name.clone(),
+            format!("{}/{}", place.region, place.zone),
+            if is_primary { "primary" } else { role }.to_owned(),
+            state(one),
+            known(one.lag.map(lag)),
+            known(one.lag.map(|lag| bytes(lag.bytes))),
+            known(one.replay_bytes.map(bytes)),
+        ]);
+    }
+    let mut losses = Table::pairs();
+    losses.pair("Data loss if the primary is lost:", exposure(it.primary_loss.as_ref()));
+    losses.pair("Data loss if its region is lost:", exposure(it.region_loss.as_ref()));
+    format!("{}\n{table}\n{losses}", describe(it))
+}
+
+/// Whether the service takes writes, in one sentence.
+pub fn headline(it: &ServiceHealth) -> String {
+    let since = match it.since_exact {
+        true => format!("{} (since {})", lasts(it), text::second(it.since_ms)),
+        false => format!("at least {}", span(it.at_ms.saturating_sub(it.since_ms))),
+    };
+    match it.writes.as_str() {
+        "ok" => format!("{} takes writes.", it.service),
+        "down" => format!("{} is DOWN: no confirmed write for {since}.", it.service),
+        _ => format!("{}: writes are UNKNOWN for {since}.", it.service),
+    }
+}
+
+/// The headline, and each problem with its next step.
+pub fn describe(it: &ServiceHealth) -> String {
+    let (mut lines, mut steps) = (format!("{}\n", headline(it)), Vec::new());
+    for problem in &it.problems {
+        lines += &format!("{INDENT}- {}\n", fact(problem));
+        if let Some(next) = problem.next.as_ref().filter(|next| !steps.contains(next)) {
+            lines += &format!("{INDENT}  Next: {}\n", next.text);
+            steps.push(next);
+        }
+    }
+    lines
+}
+
+/// The fact of a problem on one line. It may quote a server or an operator.
+pub fn fact(problem: &Problem) -> String {
+    problem.what.as_ref().map(|it| it.text.replace('\n', " ")).unwrap_or_default()
+}
+
+/// A length of time, in at most two units.
+pub fn span(ms: u64) -> String {
+    match ms / 1_000 {
+        _ if ms == 0 => "0s".to_owned(),
+        ..10 => format!("{:.1}s", ms.div_ceil(100) as f64 / 10.0),
+        s @ 10..60 => format!("{s}s"),
+        s @ 60..3_600 => format!("{}m {}s", s / 60, s % 60),
+        s @ 3_600..86_400 => format!("{}h {}m", s / 3_600, s / 60 % 60),
+        s => format!("{}d {}h", s / 86_400, s / 3_600 % 24),
+    }
+}
+
+fn at_least(is_lower_bound: bool, ms: u64) -> String {
+    format!("{}{}", if is_lower_bound { ">" } else { "" }, span(ms))
+}
+
+fn lasts(it: &ServiceHealth) -> String {
+    at_least(!it.since_exact, it.at_ms.saturating_sub(it.since_ms))
+}
+
+fn lag(lag: Lag) -> String {
+    at_least(lag.lower_bound, lag.ms)
+}
+
+fn bytes(count: u64) -> String {
+    indicatif::HumanBytes(count).to_string()
+}
+
+/// A primary that does not report or run is not named as one.
+fn primary(it: &ServiceHealth) -> String {
+    let Some(one) = it.instances.iter().find(|one| one.name == it.primary) else {
+        return String::new();
+    };
+    match (one.state.as_str(), it.writes.as_str()) {
+        ("running", _) => {
+            format!("{} ({})", one.name, one.locality.clone().unwrap_or_default().region)
+        }
+        (_, "down") => "none".to_owned(),
+        _ => format!("{} (silent)", one.name),
+    }
+}
+
+fn worst_region(it: &ServiceHealth) -> String {
+    let worst = it.regions.iter().max_by_key(|region| region.lag.map_or(u64::MAX, |lag| lag.ms));
+    worst.map_or_else(String::new, |region| match region.lag {
+        Some(behind) => format!("{}: {} behind", region.name, lag(behind)),
+        None => format!("{}: lag unknown", region.name),
+    })
+}
+
+fn backup(it: &ServiceHealth) -> String {
+    match it.restorable.as_ref().map(|known| known.newest_backup_ms) {
+        Some(Some(at)) => format!("{} ago", span(it.at_ms.saturating_sub(at))),
+        Some(None) => "none".to_owned(),
+        None => "unknown".to_owned(),
+    }
+}
+
+fn state(one: &Instance) -> String {
+    match (one.state.as_str(), one.report_age_ms) {
+        ("unknown", Some(ms)) => format!("no report for {}", span(ms)),
+        ("unknown", None) => "no report".to_owned(),
+        (state, _) => state.to_owned(),
+    }
+}
+
+fn exposure(it: Option<&Exposure>) -> String {
+    match it.map(|it| (it.kind.as_str(), it.lag)) {
+        Some(("nothing", _)) => "none; a standby has each acknowledged commit".to_owned(),
+        Some(("about", Some(behind))) => {
+            let how = if behind.lower_bound { "more than" } else { "about" };
+            format!("{how} {} of commits (asynchronous replication)", span(behind.ms))
+        }
+        Some(("no-standby", _)) => {
+            "all data that is in no backup; no standby would be left".to_owned()
+        }
+        _ => "unknown".to_owned(),
+    }
+}
+
+/// A summary for programs.
+pub fn as_json(it: &ServiceHealth) -> Value {
+    let lag = |it: Lag| json!({ "ms": it.ms, "bytes": it.bytes, "lower_bound": it.lower_bound });
+    let exposure = |it: &Exposure| json!({ "kind": it.kind, "lag": it.lag.map(lag) });
+    let instance = |it: &Instance| {
+        json!({
+            "name": it.name,
+            "locality": ids::locality(&it.locality),
+            "sync": it.sync,
+            "state": it.state,
+            "replicates": it.replicates,
+            "report_age_ms": it.report_age_ms,
+            "lag": it.lag.map(lag),
+            "replay_bytes": it.replay_bytes,
+        })
+    };
+    let problem = |it: &Problem| {
+        let [what, next] = [&it.what, &it.next].map(|reason| reason.as_ref().map(json::reason));
+        json!({ "severity": it.severity, "what": what, "next": next })
+    };
+    let regions = it.regions.iter().map(|it| json!({ "name": it.name, "lag": it.lag.map(lag) }));
+    json!({
+        "service": it.service,
+        "at_ms": it.at_ms,
+        "writes": it.writes,
+        "since_ms": it.since_ms,
+        "since_exact": it.since_exact,
+        "severity": it.severity,
+        "primary": it.primary,
+        "instances": Value::from_iter(it.instances.iter().map(instance)),
+        "regions": Value::from_iter(regions),
+        "primary_loss": it.primary_loss.as_ref().map(exposure),
+        "region_loss": it.region_loss.as_ref().map(exposure),
+        "problems": Value::from_iter(it.problems.iter().map(problem)),
+    })
+}

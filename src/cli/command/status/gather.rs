@@ -1,0 +1,196 @@
+//! Asks each node for its own view, and the leader for the health of the services.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use regent_core::state::version::DRILLS_LEVEL;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use tokio::time::{Instant, timeout_at};
+
+use crate::command::election::Read;
+use crate::command::{role_change, windows};
+use crate::connect::{Cluster, from_status};
+use crate::error::{CliError, Outcome};
+
+/// After the first answer, the other nodes have this long, and three times as long as that answer took. A
+/// dead region must not hold the screen for the whole timeout.
+const STRAGGLERS: Duration = Duration::from_secs(1);
+
+/// One node's answer, or why there is none.
+pub struct View {
+    pub endpoint: String,
+    pub answer: Outcome<v1::StatusResponse>,
+}
+
+/// What one call has learnt.
+pub struct Status {
+    /// The service that the caller has named.
+    pub service: Option<String>,
+    /// The newest view.
+    pub best: v1::StatusResponse,
+    pub views: Vec<View>,
+    pub health: Outcome<Vec<v1::ServiceHealth>>,
+    pub roles: Vec<v1::Role>,
+    pub windows: Vec<v1::Window>,
+}
+
+impl Status {
+    /// With `waits_for_all`, the views are those of the endpoints, and each has the whole timeout.
+    pub async fn gather(
+        cluster: &Cluster,
+        service: Option<&str>,
+        waits_for_all: bool,
+    ) -> Outcome<Self> {
+        let mut status = Self::of_nodes(cluster, service, waits_for_all).await?;
+        if status.best.leader == 0 {
+            return Ok(status);
+        }
+        let silent_count = status.views.iter().filter(|view| view.answer.is_err()).count();
+        let lacks_majority =
+            2 * silent_count >= status.best.members.iter().filter(|it| it.voter).count();
+        let asked = status.ask_leader(cluster, waits_for_all);
+        if !lacks_majority {
+            asked.await?;
+        } else if let Ok(outcome) = tokio::time::timeout(3 * STRAGGLERS, asked).await {
+            outcome?;
+        } else if status.health.is_err() {
+            // A node that has just lost its majority still names itself for some seconds, and answers no
+            // read.
+            status.best.leader = 0;
+            status.best.leader_address.clear();
+            status.best.members.iter_mut().for_each(|it| it.leader = false);
+        }
+        Ok(status)
+    }
+
+    async fn of_nodes(
+        cluster: &Cluster,
+        service: Option<&str>,
+        waits_for_all: bool,
+    ) -> Outcome<Self> {
+        let endpoints = cluster.nodes().iter().map(|(endpoint, _)| endpoint.clone()).collect();
+        let mut views =
+            ask_all(cluster, endpoints, cluster.settings().timeout, waits_for_all).await;
+        if !waits_for_all {
+            let mut members = newest(&views)?.members.clone();
+            members.retain(|it| {
+                !views.iter().any(|view| view.endpoint == it.address || view.is_of(it.id))
+            });
+            let others = members.into_iter().map(|it| it.address).collect();
+            views.extend(ask_all(cluster, others, 2 * STRAGGLERS, false).await);
+        }
+        let best = newest(&views)?.clone();
+        let health = Err(CliError::unreachable("the coordinators have no leader"));
+        let service = service.map(str::to_owned);
+        Ok(Self { service, best, views, health, roles: Vec::new(), windows: Vec::new() })
+    }
+
+    async fn ask_leader(&mut self, cluster: &Cluster, wants_roles: bool) -> Outcome {
+        let leader = self.views.iter().find(|view| view.is_of(self.best.leader));
+        if let Some(view) = leader.or(self.views.iter().find(|view| view.answer.is_ok())) {
+            cluster.prefer(&view.endpoint);
+        }
+        let service = self.service.as_deref().unwrap_or_default();
+        if self.best.services == 0 && service.is_empty() {
+            self.health = Ok(Vec::new());
+        } else {
+            self.health = health(cluster, service).await;
+        }
+        if let Err(error) = &self.health
+            && matches!(error.kind, crate::error::Kind::Refused | crate::error::Kind::Usage)
+            && !service.is_empty()
+        {
+            return Err(error.clone());
+        }
+        // Any age will do, so that this verb does not wait for a cluster that is not well.
+        let read = Read { max_age: Some(Duration::from_secs(86_400)) };
+        if self.best.services > 0 && (wants_roles || self.health.is_err()) {
+            self.roles = role_change::roles(cluster, service, &read).await.unwrap_or_default();
+        }
+        if self.best.feature_level >= DRILLS_LEVEL && service.is_empty() {
+            self.windows = windows::list(cluster, read.to_wire()).await.unwrap_or_default();
+            self.windows.retain(|window| window.next.is_some());
+        }
+        Ok(())
+    }
+}
+
+impl View {
+    /// Whether this node has answered here.
+    pub fn is_of(&self, id: u64) -> bool {
+        self.answer.as_ref().is_ok_and(|it| it.node.as_ref().is_some_and(|node| node.id == id))
+    }
+}
+
+/// The view of the highest term wins, because an isolated old leader still believes in itself.
+fn newest(views: &[View]) -> Outcome<&v1::StatusResponse> {
+    let answers = views.iter().filter_map(|view| view.answer.as_ref().ok());
+    let best = answers
+        .max_by_key(|it| (it.term, it.leader != 0, it.node.as_ref().map(|node| node.applied)));
+    best.ok_or_else(|| {
+        let causes =
+            views.iter().filter_map(|view| view.answer.as_ref().err()).flat_map(|it| &it.causes);
+        causes
+            .fold(CliError::unreachable("cannot reach any node"), CliError::because)
+            .hint("check that the nodes run, --endpoints, and your certificate")
+    })
+}
+
+async fn ask_all(
+    cluster: &Cluster,
+    endpoints: Vec<String>,
+    within: Duration,
+    waits_for_all: bool,
+) -> Vec<View> {
+    let began = Instant::now();
+    let (mut until, mut answers) = (began + within, vec![None; endpoints.len()]);
+    let mut calls = FuturesUnordered::new();
+    for (at, endpoint) in endpoints.iter().cloned().enumerate() {
+        calls.push(async move { (at, ask_one(cluster, &endpoint).await) });
+    }
+    while let Ok(Some((at, answer))) = timeout_at(until, calls.next()).await {
+        // A node without a leader may be the isolated one, and the slower ones know better.
+        if !waits_for_all && answer.as_ref().is_ok_and(|it| it.leader != 0) {
+            until = until.min(Instant::now() + STRAGGLERS + 3 * began.elapsed());
+        }
+        answers[at] = Some(answer);
+    }
+    let view = |(endpoint, answer): (String, Option<_>)| {
+        let late = format!("{endpoint}: no answer in {:.0?}", until - began);
+        let answer = answer.unwrap_or_else(|| {
+            Err(CliError::unreachable("cannot ask for the status").because(late))
+        });
+        View { endpoint, answer }
+    };
+    endpoints.into_iter().zip(answers).map(view).collect()
+}
+
+async fn ask_one(cluster: &Cluster, endpoint: &str) -> Outcome<v1::StatusResponse> {
+    let mut client = ClusterServiceClient::new(cluster.node_at(endpoint)?.1);
+    let answer = client.status(v1::StatusRequest {}).await;
+    answer
+        .map(tonic::Response::into_inner)
+        .map_err(|it| from_status("ask for the status", endpoint, &it))
+}
+
+async fn health(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::ServiceHealth>> {
+    let mut all = Vec::<v1::ServiceHealth>::new();
+    loop {
+        let page = cluster.ask("read the health of services", |channel| {
+            let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
+            let request = v1::ListHealthRequest { service: service.to_owned(), after };
+            // A page ends only after it has passed tonic's default limit.
+            let mut client =
+                OperationServiceClient::new(channel).max_decoding_message_size(16 << 20);
+            async move { client.list_health(request).await }
+        });
+        let page = page.await?;
+        all.extend(page.services);
+        if !page.more {
+            return Ok(all);
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The own view of each coordinator, side by side. A node that does not answer has a row too.
+
+use regent_core::role::condition::ConditionKind;
+use regent_rpc::pb::v1;
+use serde_json::{Value, json};
+
+use super::gather::View;
+use crate::duration;
+use crate::render::table::Table;
+use crate::render::{json, text};
+
+/// A certificate that runs out sooner than this is worth a warning, of a node that gives none itself.
+const CERTIFICATE_WARNING_MS: u64 = 14 * 86_400_000;
+
+pub fn as_json(best: &v1::StatusResponse, views: &[View]) -> Value {
+    let nodes: Vec<Value> = views
+        .iter()
+        .map(|view| match &view.answer {
+            Ok(status) => {
+                let mut value = json::status(status)["node"].clone();
+                value["endpoint"] = json!(view.endpoint);
+                value["leader"] = json!(status.leader);
+                value["term"] = json!(status.term);
+                value["state_hash"] = json!(status.state_hash);
+                value
+            }
+            Err(error) => json!({ "endpoint": view.endpoint, "unreachable": error.causes }),
+        })
+        .collect();
+    let mut whole = json::status(best);
+    whole["nodes"] = json!(nodes);
+    whole["warnings"] = json!(warnings(best, views));
+    whole
+}
+
+pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
+    let stamp = best.stamp.unwrap_or_default();
+    let mut head = Table::pairs();
+    head.pair("cluster", &best.cluster);
+    head.pair("incarnation", format!("{}-{:016x}", stamp.incarnation, stamp.incarnation_id));
+    head.pair(
+        "leader",
+        match best.leader {
+            0 => "none".to_owned(),
+            leader => format!("node {leader} at {} (term {})", best.leader_address, best.term),
+        },
+    );
+    head.pair("feature level", best.feature_level);
+    head.pair("revision", format!("{} (hash {})", stamp.revision, best.state_hash));
+    head.pair(
+        "holds",
+        format!(
+            "{} services, {} sessions, {} elections, {} audit records",
+            best.services, best.sessions, best.elections, best.audit_records
+        ),
+    );
+    head.pair("smallest ttl", duration::human(best.least_ttl_ms));
+    let mut table = Table::new([
+        "node",
+        "endpoint",
+        "role",
+        "zone",
+        "applied",
+        "log",
+        "up",
+        "certificate",
+        "version",
+    ]);
+    for view in views {
+        match &view.answer {
+            Ok(status) => {
+                let node = status.node.clone().unwrap_or_default();
+                let member = best.members.iter().find(|member| member.id == node.id);
+                table.row([
+                    node.id.to_string(),
+                    view.endpoint.clone(),
+                    node.role,
+                    member.map(|member| text::locality(&member.locality)).unwrap_or_default(),
+                    node.applied.to_string(),
+                    node.last_log.to_string(),
+                    duration::human(node.uptime_ms),
+                    duration::human(node.certificate_expires_in_ms),
+                    node.version,
+                ]);
+            }
+            Err(_) => table.row([
+                "?".into(),
+                view.endpoint.clone(),
+                "unreachable".into(),
+                String::new(),
+                String::new(),
+                String::new(),
+                String::new(),
+                String::new(),
+                String::new(),
+            ]),
+        }
+    }
+    let warnings = warnings(best, views);
+    let warned: String = warnings.iter().map(|text| format!("warning: {text}\n")).collect();
+    format!("{head}\n{table}{}{warned}", if warnings.is_empty() { "" } else { "\n" })
+}
+
+/// What a person should look at, most urgent first.
+pub fn warnings(best: &v1::StatusResponse, views: &[View]) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for view in views {
+        match &view.answer {
+            Ok(status) => {
+                let node = status.node.clone().unwrap_or_default();
+                let id = node.id;
+                if !node.storage_problem.is_empty() {
+                    warnings.push(format!("node {id}: storage: {}", node.storage_problem));
+                }
+                for warning in &node.warnings {
+                    warnings.push(format!("node {id}: {warning}"));
+                }
+                if node.role == "removed" {
+                    warnings.push(format!("node {id} is no member any more: stop it"));
+                }
+                if node.role == "quarantined" {
+                    warnings.push(format!(
+                        "node {id} is quarantined (its disk went back in time): remove it and add \
+                         it again under a new id"
+                    ));
+                }
+                for (what, left) in [
+                    ("certificate", node.certificate_expires_in_ms),
+                    ("certificate authority", node.ca_expires_in_ms),
+                ] {
+                    if left < CERTIFICATE_WARNING_MS && !node.warns_of_expiry {
+                        let left = duration::human(left);
+                        warnings.push(format!("node {id}: its {what} expires in {left}"));
+                    }
+                }
+                if node.clock_skew_ppm > regent_core::limits::RHO_ALARM_PPM {
+                    warnings.push(format!(
+                        "node {id}: its clock's rate differs by {} ppm from a peer's",
+                        node.clock_skew_ppm
+                    ));
+                }
+            }
+            Err(error) => {
+                let why = error.causes.first().cloned().unwrap_or_default();
+                warnings.push(format!("no answer from {why}"));
+            }
+        }
+    }
+    if best.grants_held_ms > 0 {
+        let ttl = duration::human(best.grants_held_ms);
+        warnings.push(format!(
+            "a new life of the cluster has begun: no lease is granted until those of before, with \
+             ttls up to {ttl}, have run out"
+        ));
+    }
+    if best.quarantined > 0 {
+        warnings
+            .push(format!("{} services are quarantined: `regent services list`", best.quarantined));
+    }
+    for member in &best.members {
+        if !member.voter {
+            let id = member.id;
+            warnings.push(format!("node {id} does not vote yet: `regent members promote {id}`"));
+        }
+    }
+    warnings
+}
+
+/// Whether a line of [`warnings`] is about an instance: `node 1: SERVICE: INSTANCE: CONDITION: DETAIL`.
+pub fn is_condition(line: &str) -> bool {
+    line.contains(" more conditions of instances: ")
+        || line
+            .split(": ")
+            .nth(3)
+            .is_some_and(|it| ConditionKind::parse(it) != ConditionKind::Other)
+}

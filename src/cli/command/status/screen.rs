@@ -1,0 +1,120 @@
+//! The status as a screen, as JSON, and as the one line of `--check`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regent_rpc::pb::v1;
+use serde_json::Value;
+
+use super::gather::Status;
+use super::{archives, nodes};
+use crate::command::windows;
+use crate::error::CliError;
+use crate::render::{health, role};
+
+const NO_LEADER: &str = "\
+Writes are UNKNOWN for each service: the coordinators have no leader, and no failover can run.
+  - a primary in quorum mode goes on while its standbys confirm, unless its policy limits that
+  - a primary in lease mode stops when its lease ends
+    Next: start the missing coordinators. To test an instance: curl -f http://HOST:8008/primary
+";
+/// The line of `--check` has room for so many findings.
+const MAX_FINDINGS: usize = 3;
+
+pub fn as_json(status: &Status) -> Value {
+    let mut whole = nodes::as_json(&status.best, &status.views);
+    whole["roles"] = status.roles.iter().map(role::role).collect();
+    whole["windows"] = windows::as_json(&status.windows);
+    whole["restorable"] = archives::as_json(&restorable(status));
+    whole["health"] =
+        status.health.as_ref().map_or(Value::Null, |all| all.iter().map(health::as_json).collect());
+    whole
+}
+
+pub fn as_text(status: &Status) -> String {
+    let services = match status.health.as_deref() {
+        Ok([]) => "No database service to show.\n".to_owned(),
+        Ok([one]) if status.service.is_some() => health::service(one),
+        Ok(all) => health::overview(all),
+        Err(_) if status.best.leader == 0 => NO_LEADER.to_owned(),
+        Err(error) => format!("Writes are UNKNOWN: {}\n", one_line(error)),
+    };
+    let restorable = restorable(status);
+    let warnings: String = warnings(status).iter().map(|it| format!("warning: {it}\n")).collect();
+    let parts = [
+        Some(services),
+        (!status.roles.is_empty()).then(|| role::roles(&status.roles).to_string()),
+        (!restorable.is_empty()).then(|| archives::table(&restorable).to_string()),
+        (!status.windows.is_empty()).then(|| windows::table(&status.windows).to_string()),
+        Some(format!("{}\n{warnings}", coordinators(status))),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join("\n")
+}
+
+/// The worst severity, and its causes. With a named service, only a missing leader counts of the
+/// coordinators.
+pub fn verdict(status: &Status) -> (&str, String) {
+    let all = match &status.health {
+        Ok(all) => all,
+        Err(error) if status.best.leader == 0 => return ("critical", one_line(error)),
+        Err(error) => return ("unknown", one_line(error)),
+    };
+    let mut findings = Vec::new();
+    for it in all.iter().filter(|it| it.severity != "ok") {
+        let worst = it.problems.iter().find(|problem| problem.severity == it.severity);
+        let fact = worst.map(health::fact).unwrap_or_default();
+        findings
+            .push((it.severity.as_str(), format!("{} (writes {}): {fact}", it.service, it.writes)));
+    }
+    if status.service.is_none() {
+        findings.extend(
+            warnings(status).into_iter().map(|it| ("warning", format!("coordinators: {it}"))),
+        );
+    }
+    findings.sort_by_key(|(severity, _)| health::rank(severity));
+    let Some(&(worst, _)) = findings.first() else {
+        return match &all[..] {
+            [one] => ("ok", health::headline(one)),
+            _ => ("ok", format!("{} services take writes.", all.len())),
+        };
+    };
+    let more = findings.len().saturating_sub(MAX_FINDINGS);
+    let shown = findings.into_iter().take(MAX_FINDINGS).map(|(_, line)| line);
+    (worst, shown.chain((more > 0).then(|| format!("{more} more"))).collect::<Vec<_>>().join("; "))
+}
+
+pub fn one_line(error: &CliError) -> String {
+    error.causes.first().map_or_else(|| error.what.clone(), |why| format!("{}: {why}", error.what))
+}
+
+fn restorable(status: &Status) -> BTreeMap<&String, &v1::Restorable> {
+    let answers = status.views.iter().filter_map(|view| view.answer.as_ref().ok());
+    let all = answers.flat_map(|it| &it.restorable);
+    all.filter(|(name, _)| status.service.as_ref().is_none_or(|one| one == *name)).collect()
+}
+
+/// The summaries have the conditions of instances, which the leader also sends as its own warnings.
+fn warnings(status: &Status) -> Vec<String> {
+    let mut all = nodes::warnings(&status.best, &status.views);
+    all.retain(|line| status.health.is_err() || !nodes::is_condition(line));
+    all
+}
+
+fn coordinators(status: &Status) -> String {
+    let voters: Vec<_> = status.best.members.iter().filter(|it| it.voter).collect();
+    let (up, down): (Vec<&v1::Member>, Vec<_>) =
+        voters.iter().partition(|it| status.views.iter().any(|view| view.is_of(it.id)));
+    let regions = |of: &[&v1::Member]| -> BTreeSet<String> {
+        of.iter().filter_map(|it| Some(it.locality.as_ref()?.region.clone())).collect()
+    };
+    let dark = match Vec::from_iter(&regions(&down) - &regions(&up)).join(" or ") {
+        names if names.is_empty() => names,
+        names => format!(" (none in {names})"),
+    };
+    let majority = voters.len() / 2 + 1;
+    let outlook = match status.best.leader {
+        0 => format!("A leader needs {majority} that reach each other."),
+        _ if up.len() == majority => "One more loss stops failovers.".to_owned(),
+        leader => format!("Their leader is node {leader}."),
+    };
+    format!("Coordinators: {} of {} answer{dark}. {outlook}", up.len(), voters.len())
+}

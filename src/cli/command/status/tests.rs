@@ -1,0 +1,256 @@
+//! Golden screens. `UPDATE=1` rewrites them. The core's tests show which situation gives which summary.
+#![allow(clippy::unwrap_used)]
+
+use regent_core::decide::summary::{
+    Exposure, InstanceState, InstanceSummary, Lag, Problem, ServiceSummary, Severity, Writes,
+};
+use regent_core::id::Locality;
+use regent_core::reason;
+use regent_core::reason::Reason;
+use regent_core::role::observe::{Restorable, Run};
+use regent_core::time::WallMs;
+use regent_rpc::convert::summary::summary_out;
+use regent_rpc::pb::v1;
+
+use super::gather::{Status, View};
+use super::screen;
+use crate::error::CliError;
+
+const NOW: u64 = 1_800_000_000_000;
+
+/// `orders` has pg1 and pg2 in `eu`, and pg3 in `us`. `billing` is always well.
+struct Scene {
+    orders: ServiceSummary,
+    dead_nodes: u64,
+}
+
+fn well(service: &str) -> ServiceSummary {
+    let instance = |(name, region, zone): (&str, &str, &str)| InstanceSummary {
+        name: name.parse().unwrap(),
+        locality: Locality { region: region.into(), zone: zone.into(), host: String::new() },
+        is_sync: name == "pg2",
+        state: if name == "pg1" {
+            InstanceState::Runs(Run::Primary)
+        } else {
+            InstanceState::Streaming
+        },
+        report_age_ms: Some(100),
+        lag: Some(Lag::default()),
+        replay_bytes: Some(0),
+    };
+    let mut summary = ServiceSummary {
+        service: service.parse().unwrap(),
+        writes: Writes::Ok,
+        since: WallMs(NOW - 134_000),
+        is_since_exact: true,
+        primary: Some("pg1".parse().unwrap()),
+        instances: [("pg1", "eu", "a"), ("pg2", "eu", "b"), ("pg3", "us", "a")]
+            .map(instance)
+            .into(),
+        regions: Default::default(),
+        primary_loss: Exposure::Nothing,
+        region_loss: Exposure::Unknown,
+        restorable: Some(Restorable {
+            windows: Vec::new(),
+            newest_backup: Some(WallMs(NOW - 15_000_000)),
+        }),
+        problems: Vec::new(),
+    };
+    set_lag(&mut summary, 300);
+    summary
+}
+
+fn set_lag(summary: &mut ServiceSummary, ms: u64) {
+    let lag = Lag { ms, bytes: ms * 90, is_lower_bound: false };
+    (summary.instances[2].lag, summary.region_loss) = (Some(lag), Exposure::About(lag));
+    summary.regions.insert("us".into(), Some(lag));
+}
+
+impl Scene {
+    fn new() -> Self {
+        Self { orders: well("orders"), dead_nodes: 0 }
+    }
+
+    fn with(mut self, severity: Severity, what: Reason, next: Reason) -> Self {
+        self.orders.problems.push(Problem { severity, what, next });
+        self
+    }
+
+    fn down(mut self, what: Reason, next: Reason) -> Self {
+        self.orders.writes = Writes::Down;
+        if self.orders.instances[0].state != InstanceState::Runs(Run::Primary) {
+            let lag = Lag { is_lower_bound: true, ..self.orders.instances[2].lag.unwrap() };
+            (self.orders.instances[2].lag, self.orders.region_loss) =
+                (Some(lag), Exposure::About(lag));
+            self.orders.regions.insert("us".into(), Some(lag));
+            if self.orders.primary_loss != Exposure::Nothing {
+                self.orders.primary_loss = Exposure::About(lag);
+            }
+        }
+        self.with(Severity::Critical, what, next)
+    }
+
+    fn runs(mut self, which: &[usize], run: Run) -> Self {
+        which.iter().for_each(|at| self.orders.instances[*at].state = InstanceState::Runs(run));
+        self
+    }
+
+    fn silent(mut self, which: &[usize]) -> Self {
+        for at in which {
+            let it = &mut self.orders.instances[*at];
+            (it.state, it.report_age_ms) = (InstanceState::Silent, Some(NOW - self.orders.since.0));
+            (it.lag, it.replay_bytes) = (None, None);
+            match at {
+                0 => self.orders.restorable = None,
+                _ => self.orders.primary_loss = self.orders.region_loss,
+            }
+        }
+        self
+    }
+
+    fn status(&self, service: Option<&str>) -> Status {
+        let member = |(id, region): (u64, &str)| v1::Member {
+            id,
+            voter: true,
+            locality: Some(v1::Locality { region: region.into(), ..Default::default() }),
+            ..Default::default()
+        };
+        let members = [(1, "eu"), (2, "us"), (3, "ap")].map(member).into();
+        let leader = if self.dead_nodes < 2 { 3 } else { 0 };
+        let best = v1::StatusResponse { leader, members, ..Default::default() };
+        let view = |id| {
+            let endpoint = format!("node{id}:7400");
+            let node = Some(v1::NodeStatus { id, warns_of_expiry: true, ..Default::default() });
+            let answer = match id > self.dead_nodes {
+                true => Ok(v1::StatusResponse { node, ..best.clone() }),
+                false => {
+                    Err(CliError::unreachable("").because(format!("{endpoint}: tcp connect error")))
+                }
+            };
+            View { endpoint, answer }
+        };
+        let mut billing = well("billing");
+        for (it, name) in billing.instances.iter_mut().zip(["db1", "db2", "db3"]) {
+            (it.name, it.locality.region) = (name.parse().unwrap(), "us".into());
+        }
+        (billing.primary, billing.regions) = ("db1".parse().ok(), Default::default());
+        let all = [billing, self.orders.clone()].map(|it| summary_out(&it, WallMs(NOW)));
+        let health = match leader {
+            0 => Err(CliError::unreachable("the coordinators have no leader")),
+            _ => Ok(all[usize::from(service.is_some())..].to_vec()),
+        };
+        let (service, views) = (service.map(str::to_owned), (1..=3).map(view).collect());
+        Status { service, views, best, health, roles: Vec::new(), windows: Vec::new() }
+    }
+
+    fn shows(&self, name: &str, severity: &str) {
+        let (all, one) = (self.status(None), self.status(Some("orders")));
+        assert_eq!(screen::verdict(&all).0, severity, "{name}");
+        let [all, one] = [&all, &one].map(screen::as_text);
+        let text = format!("$ regent status\n{all}\n$ regent status orders\n{one}");
+        let mut rows = text.lines().filter(|line| line.trim_start().contains("  "));
+        assert!(rows.all(|row| row.len() <= 100), "{text}");
+        let path = format!("{}/testdata/screens/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+        if std::env::var_os("UPDATE").is_some() {
+            std::fs::write(&path, &text).unwrap();
+        }
+        assert_eq!(text, std::fs::read_to_string(path).unwrap(), "run `make fix`");
+    }
+}
+
+#[test]
+fn screens_of_services_that_take_writes() {
+    Scene::new().shows("well", "ok");
+    let (id, region, instances) = (1570_u64, "us", "pg2");
+    Scene::new()
+        .with(Severity::Ok, reason!(health_drill, id), reason!(next_drill_show, id))
+        .shows("drill", "ok");
+    let behind = reason!(health_region_behind, region, lag_ms = 21_000_u64, rpo_ms = 5_000_u64);
+    let mut scene = Scene::new().with(Severity::Warning, behind, reason!(next_check_link, region));
+    set_lag(&mut scene.orders, 21_000);
+    scene.shows("region-behind", "warning");
+    Scene::new()
+        .silent(&[1])
+        .with(Severity::Warning, reason!(health_unprotected), reason!(next_start_standby))
+        .with(
+            Severity::Warning,
+            reason!(health_silent, instances),
+            reason!(next_check_hosts, instances),
+        )
+        .shows("unprotected", "warning");
+}
+
+#[test]
+fn screens_of_outages() {
+    let (service, primary, instances, have, need) = ("orders", "pg1", "pg2", 0_u64, 1_u64);
+    let mut scene = Scene::new();
+    scene.orders.since = WallMs(NOW - 900);
+    (scene.silent(&[0]).runs(&[1, 2], Run::Standby))
+        .down(reason!(health_host_silent, primary), Reason::NONE)
+        .with(
+            Severity::Ok,
+            reason!(health_role_change, kind = "failover"),
+            reason!(next_wait_or_explain, service),
+        )
+        .shows("failover", "critical");
+    let paused = reason!(health_paused, by = "operator/ann", why = "disk swap");
+    (Scene::new().runs(&[0], Run::Down).runs(&[1, 2], Run::Standby))
+        .down(reason!(health_not_running, primary, state = "down"), reason!(next_explain, service))
+        .with(Severity::Warning, paused, reason!(next_resume, service))
+        .shows("paused", "critical");
+    (Scene::new().silent(&[1]))
+        .down(
+            reason!(health_lacks_standbys, primary, have, need, members = instances),
+            reason!(next_start_standby),
+        )
+        .with(
+            Severity::Warning,
+            reason!(health_silent, instances),
+            reason!(next_check_hosts, instances),
+        )
+        .shows("no-standby", "critical");
+    let (kind, detail) = ("writes_refused", "cannot execute UPDATE in a read-only transaction");
+    Scene::new()
+        .down(
+            reason!(health_condition, instance = primary, kind, detail),
+            reason!(next_explain, service),
+        )
+        .shows("read-only", "critical");
+    let asks = reason!(health_failover_asks, to = "pg3", region = "us", have, need = 2_u64);
+    (Scene { dead_nodes: 1, ..Scene::new() }.silent(&[0, 1]).runs(&[2], Run::Standby))
+        .down(reason!(health_region_silent, region = "eu", primary), Reason::NONE)
+        .with(Severity::Warning, asks, reason!(next_approvals_show, service))
+        .with(
+            Severity::Warning,
+            reason!(health_silent, instances),
+            reason!(next_check_hosts, instances),
+        )
+        .shows("approval", "critical");
+    (Scene::new().runs(&[0], Run::Stopping))
+        .down(reason!(health_cutover, kind = "upgrade"), reason!(next_database_show, service))
+        .shows("upgrade", "critical");
+}
+
+#[test]
+fn screens_without_evidence() {
+    let (what, next) = (
+        reason!(health_agent_silent, primary = "pg1"),
+        reason!(next_check_agent, instance = "pg1"),
+    );
+    let mut scene = Scene::new().silent(&[0]).with(Severity::Unknown, what, next);
+    (scene.orders.writes, scene.orders.region_loss) = (Writes::Unknown, Exposure::Unknown);
+    scene.orders.regions.insert("us".into(), None);
+    scene.orders.instances.iter_mut().for_each(|it| it.lag = None);
+    scene.shows("agent-silent", "unknown");
+    Scene { dead_nodes: 2, ..Scene::new() }.shows("no-leader", "critical");
+}
+
+#[test]
+fn a_lost_coordinator_is_a_warning_of_the_cluster_and_not_of_a_service() {
+    let scene = Scene { dead_nodes: 1, ..Scene::new() };
+    assert_eq!(screen::verdict(&scene.status(None)).0, "warning");
+    assert_eq!(
+        screen::verdict(&scene.status(Some("orders"))),
+        ("ok", "orders takes writes.".into())
+    );
+}
