@@ -1,9 +1,9 @@
 //! `regent status`: whether each service takes writes, and then the coordinators (docs/status.md).
 
 mod archives;
-mod gather;
+pub(crate) mod gather;
 mod nodes;
-mod screen;
+pub(crate) mod screen;
 #[cfg(test)]
 mod tests;
 
