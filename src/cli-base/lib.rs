@@ -3,7 +3,7 @@
 //! - [`context`]: the global options, and the output.
 //! - [`config`], [`connect`]: from flags, environment and `client.toml` to channels.
 //! - [`error`]: what failed, why, one hint, and the exit code.
-//! - [`render`]: tables and JSON.
+//! - [`render`]: tables and JSON. [`page`]: reports as HTML, Markdown and JSON.
 
 pub mod audit;
 pub mod config;
@@ -11,5 +11,6 @@ pub mod connect;
 pub mod context;
 pub mod duration;
 pub mod error;
+pub mod page;
 pub mod private;
 pub mod render;

@@ -1,0 +1,24 @@
+//! A page as HTML. The formatter escapes each value, so the template cannot forget one.
+
+use minijinja::value::Serde;
+use minijinja::{Environment, Value, context, escape_formatter};
+
+use super::{Page, clock, length, visible};
+
+/// The whole text of the page's only `<style>` element. A content security policy can name its hash.
+pub const STYLE: &str = include_str!("page.css");
+
+pub(super) fn render(page: &Page) -> String {
+    let mut templates = Environment::new();
+    templates.add_filter("duration", length);
+    templates.add_filter("clock", clock);
+    templates.set_formatter(|out, state, value| match value.as_str() {
+        Some(text) if !value.is_safe() => escape_formatter(out, state, &Value::from(visible(text))),
+        _ => escape_formatter(out, state, value),
+    });
+    let values =
+        context!(page => Value::from(Serde(page)), byline => page.byline(), style => STYLE);
+    // The ending of the name switches auto-escaping on.
+    let html = templates.render_named_str("page.html", include_str!("page.html"), values);
+    html.expect("the template is fixed, and a test renders each kind of block") + "\n"
+}

@@ -1,0 +1,262 @@
+//! The page of a report, as HTML, Markdown or JSON. Operations, drills and selftests share it.
+//!
+//! Names and reasons come from other people. So a page holds plain text, and each format escapes it.
+
+mod html;
+mod markdown;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+pub use self::html::STYLE;
+use crate::connect::Cluster;
+use crate::render::{steers_terminal, text};
+
+/// One report.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Page {
+    /// Its subject: `Failover 77 of orders`.
+    pub title: String,
+    /// The outcome, in a few words.
+    pub status: String,
+    /// The colour of the outcome.
+    pub tone: Tone,
+    /// The cluster that it is about.
+    pub origin: Origin,
+    /// When its subject began; 0: unknown.
+    pub began_at_ms: u64,
+    /// What happened, in whole sentences.
+    pub summary: Vec<String>,
+    /// The few numbers that readers look for.
+    pub figures: Vec<Figure>,
+    /// The details.
+    pub sections: Vec<Section>,
+    /// An object with the fields for programs.
+    #[serde(skip)]
+    pub data: Value,
+}
+
+/// A colour. The text beside it always says the same.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Tone {
+    /// No judgement.
+    #[default]
+    Plain,
+    /// As it should be.
+    Good,
+    /// Open or unknown.
+    Warn,
+    /// Failed or missed.
+    Bad,
+}
+
+/// The cluster of a report. `None`: no node has said it.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Origin {
+    /// Its name.
+    pub cluster: Option<String>,
+    /// The version that the answering node runs now.
+    pub version: Option<String>,
+}
+
+impl Origin {
+    /// Asks a node. A report is of use without the answer, so a failure is no error.
+    pub async fn of(cluster: &Cluster) -> Self {
+        let status = cluster.ask("ask for the status", |channel| async move {
+            ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
+        });
+        let Ok(status) = status.await else { return Self::default() };
+        Self { cluster: Some(status.cluster), version: status.node.map(|node| node.version) }
+    }
+}
+
+/// One headline number.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Figure {
+    /// What is measured.
+    pub name: String,
+    /// The number with its unit, or why there is none.
+    pub value: String,
+    /// Its target, or its meaning.
+    pub note: String,
+    /// The colour of the note.
+    pub tone: Tone,
+}
+
+impl Figure {
+    /// A figure without a judgement.
+    pub fn new(name: &str, value: impl Into<String>, note: impl Into<String>) -> Self {
+        Self { name: name.to_owned(), value: value.into(), note: note.into(), tone: Tone::Plain }
+    }
+
+    /// Makes the note say whether the target `label` is met. `is_met` is `None` without a measurement.
+    #[must_use]
+    pub fn against(self, label: &str, target_ms: Option<u64>, is_met: Option<bool>) -> Self {
+        let (note, tone) = match (target_ms.map(length), is_met) {
+            (None, _) => (format!("no {label} target is set"), Tone::Plain),
+            (Some(target), None) => (format!("{label} target {target}"), Tone::Plain),
+            (Some(target), Some(true)) => (format!("{label} target {target}: met"), Tone::Good),
+            (Some(target), Some(false)) => (format!("{label} target {target}: missed"), Tone::Bad),
+        };
+        Self { note, tone, ..self }
+    }
+}
+
+/// A heading and its content.
+#[derive(Clone, Debug, Serialize)]
+pub struct Section {
+    /// The heading. In lower case and with hyphens, it is the anchor too.
+    pub title: String,
+    /// The content.
+    pub blocks: Vec<Block>,
+}
+
+impl Section {
+    /// A section of these blocks.
+    pub fn new(title: &str, blocks: impl IntoIterator<Item = Block>) -> Self {
+        Self { title: title.to_owned(), blocks: blocks.into_iter().collect() }
+    }
+}
+
+/// A part of a section.
+#[derive(Clone, Debug, Serialize)]
+#[serde(tag = "kind", content = "of", rename_all = "lowercase")]
+pub enum Block {
+    /// A paragraph.
+    Text(String),
+    /// A paragraph that stands out: a risk, or something that the report lacks.
+    Notice(String),
+    /// Names with their values.
+    Facts(Vec<(String, String)>),
+    /// Rows of equal length. The first one is the head.
+    Table(Vec<Vec<String>>),
+    /// Events, the oldest first.
+    Timeline(Vec<Event>),
+    /// An SVG element, only for HTML. It is not escaped, so its maker must escape each text in it.
+    Picture(String),
+}
+
+impl Block {
+    /// A paragraph.
+    pub fn text(text: impl Into<String>) -> Self {
+        Self::Text(text.into())
+    }
+
+    /// The facts that have a value.
+    pub fn facts<'a>(facts: impl IntoIterator<Item = (&'a str, String)>) -> Self {
+        let known = facts.into_iter().filter(|(_, value)| !value.is_empty());
+        Self::Facts(known.map(|(name, value)| (name.to_owned(), value)).collect())
+    }
+
+    /// A table.
+    pub fn table<const N: usize>(
+        head: [&str; N],
+        rows: impl IntoIterator<Item = [String; N]>,
+    ) -> Self {
+        Self::Table([head.map(str::to_owned)].into_iter().chain(rows).map(Vec::from).collect())
+    }
+}
+
+/// One line of a timeline.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Event {
+    /// When it began; 0: unknown.
+    pub at_ms: u64,
+    /// The length of a stage that is over.
+    pub took_ms: Option<u64>,
+    /// Its name.
+    pub name: String,
+    /// What happened.
+    pub text: String,
+    /// The colour of its mark.
+    pub tone: Tone,
+}
+
+impl Page {
+    /// One file that loads nothing. It has no script, and no style but [`STYLE`].
+    pub fn html(&self) -> String {
+        html::render(self)
+    }
+
+    /// CommonMark with GitHub's tables. It reads well in a terminal too.
+    pub fn markdown(&self) -> String {
+        markdown::render(self)
+    }
+
+    /// The fields of `data`, and those that all pages have.
+    pub fn json(&self) -> Value {
+        let mut all = Value::Object(self.data.as_object().cloned().unwrap_or_default());
+        all["title"] = json!(self.title);
+        all["summary"] = json!(self.summary.join(" "));
+        all["cluster"] = json!(self.origin.cluster);
+        all["regent_version"] = json!(self.origin.version);
+        all["began_at_ms"] = json!((self.began_at_ms > 0).then_some(self.began_at_ms));
+        all
+    }
+
+    /// HTML for a name that ends in `.html` or `.htm`, and Markdown for any other.
+    pub fn for_file(&self, file: &Path) -> String {
+        let ending = file.extension().unwrap_or_default().to_ascii_lowercase();
+        if ending == "html" || ending == "htm" { self.html() } else { self.markdown() }
+    }
+
+    fn byline(&self) -> String {
+        let Origin { cluster, version } = &self.origin;
+        let [cluster, version] = [cluster, version].map(|it| it.as_deref().unwrap_or("unknown"));
+        format!("Cluster {cluster} · Regent {version} · {}", date(self.began_at_ms))
+    }
+}
+
+/// A length of time. It keeps its milliseconds below a minute, where they can decide about a target.
+pub fn length(ms: u64) -> String {
+    match ms / 1_000 {
+        0 => format!("{ms} ms"),
+        1..60 => format!("{} s", ms as f64 / 1_000.0),
+        s @ 60..3_600 => format!("{} min {} s", s / 60, s % 60),
+        s => format!("{} h {} min", s / 3_600, s / 60 % 60),
+    }
+}
+
+/// A number with its noun: `1 row`, `2 rows`.
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Day and second in UTC. 0 is unknown.
+pub fn date(at_ms: u64) -> String {
+    formatted(at_ms, "%F %T UTC")
+}
+
+/// The millisecond in UTC, with its day unless that is the day of `began_at_ms`. 0 is unknown.
+pub fn clock(at_ms: u64, began_at_ms: u64) -> String {
+    const DAY_MS: u64 = 86_400_000;
+    formatted(at_ms, if at_ms / DAY_MS == began_at_ms / DAY_MS { "%T%.3f" } else { "%F %T%.3f" })
+}
+
+fn formatted(at_ms: u64, format: &str) -> String {
+    match i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()) {
+        _ if at_ms == 0 => "time unknown".to_owned(),
+        Some(at) => at.strftime(format).to_string(),
+        None => text::instant(at_ms),
+    }
+}
+
+/// Writes out the characters that break a line, steer a terminal or reorder text: `\n`, `\u{202e}`.
+fn visible(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        if steers_terminal(c) || "\u{61c}\u{200e}\u{200f}\u{2028}\u{2029}".contains(c) {
+            shown.extend(c.escape_default());
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
