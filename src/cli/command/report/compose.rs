@@ -1,0 +1,197 @@
+//! Makes the page of a post-mortem: its summary, the order of its sections, and its fields for programs.
+
+use std::collections::BTreeSet;
+
+use regent_cli_base::page::{Block, Event, Page, Section, Tone, count, date};
+use regent_core::role::OutProof;
+use regent_rpc::pb::v1;
+use serde_json::{Map, Value, json};
+
+use super::impact::{Impact, Outage};
+use super::sources::Sources;
+use super::{sections, timeline, words};
+use crate::render::{drill, json, question, role};
+
+pub fn page(sources: &Sources) -> Page {
+    let (row, impact) = (&sources.operation, Impact::of(sources));
+    let events = timeline::events(sources, &impact);
+    let mut page = match &sources.drill {
+        Some(measured) => drill::report(measured, sources.origin.clone()),
+        None => head(sources, &impact),
+    };
+    page.data = data(sources, &impact, &events);
+    let sections = [
+        Some(Section::new("Timeline", [Block::Timeline(events)])),
+        sections::services(sources),
+        sections::outages(sources, &impact),
+        sections::proofs(row, &impact),
+        sections::rewinds(row),
+        Some(sections::approvals(sources)),
+        sections::open_questions(row),
+        Some(sections::record(sources)),
+        Some(sections::audit(sources)),
+    ];
+    page.sections.extend(sections.into_iter().flatten());
+    page
+}
+
+fn outcome(row: &v1::Operation) -> &'static str {
+    match row.phase.as_str() {
+        _ if !row.over => "running",
+        "given-up" => "aborted",
+        "done" => "done",
+        _ => "missed",
+    }
+}
+
+fn head(sources: &Sources, impact: &Impact<'_>) -> Page {
+    let row = &sources.operation;
+    let of = if row.service.is_empty() { "" } else { " of " };
+    let mut title = format!("{} {}{of}{}", words::kind(row), row.id, row.service);
+    if let Some(first) = title.get_mut(..1) {
+        first.make_ascii_uppercase();
+    }
+    let (status, tone) = match outcome(row) {
+        "done" if impact.has_missed_target() => ("done, missed a target", Tone::Bad),
+        "done" => ("done", Tone::Good),
+        "missed" => ("missed its goal", Tone::Bad),
+        other => (other, Tone::Warn),
+    };
+    Page {
+        title,
+        status: status.to_owned(),
+        tone,
+        origin: sources.origin.clone(),
+        began_at_ms: sources.began_at_ms(),
+        summary: summary(sources, impact),
+        figures: impact.figures(),
+        ..Page::default()
+    }
+}
+
+fn summary(sources: &Sources, impact: &Impact<'_>) -> Vec<String> {
+    let (row, mut all) = (&sources.operation, Vec::new());
+    let kind = words::kind(row);
+    if row.kind == "failover" {
+        // The outage knows the first cause, also where an operator began the failover.
+        all.extend(words::cause(impact.main.map_or(&row.verdict, |it| &it.row.cause)));
+    }
+    all.push(match row.reason.as_str() {
+        _ if row.kind == "failover" && row.verdict != "operator" => {
+            "Regent started a failover.".to_owned()
+        }
+        "" => format!("The {kind} was started by {}.", starter(row)),
+        reason => format!("The {kind} was started by {} ({reason}).", starter(row)),
+    });
+    all.extend(approvals(sources));
+    all.extend(result(row, impact));
+    all.extend(impact.time_sentences());
+    if impact.is_granted {
+        all.extend(impact.loss_sentences());
+    }
+    if row.out == OutProof::Approved.as_str() {
+        all.push(format!(
+            "Nothing proved that {} had stopped: any write that it took later is lost.",
+            row.from
+        ));
+    }
+    if let Some(health) = sources.health.as_ref().filter(|it| it.writes == "down") {
+        let earlier = if health.since_exact { "" } else { " or earlier" };
+        all.push(format!(
+            "As of this draft, writes are down, since {}{earlier}.",
+            date(health.since_ms)
+        ));
+    }
+    all
+}
+
+fn starter(row: &v1::Operation) -> &str {
+    if row.by.is_empty() { "an unrecorded caller" } else { &row.by }
+}
+
+fn approvals(sources: &Sources) -> Vec<String> {
+    let (mut yes, mut no, mut open_count) = (BTreeSet::new(), BTreeSet::new(), 0);
+    for (_, asked) in sources.approvals() {
+        match &asked.answer {
+            Some(it) if it.granted => {
+                yes.extend(sections::answers(asked).into_iter().map(|[by, ..]| by))
+            }
+            Some(it) => no.extend([it.by.clone()]),
+            None => open_count += 1,
+        }
+    }
+    let decided = [("given", yes), ("denied", no)].into_iter().filter(|(_, who)| !who.is_empty());
+    let open = format!("Approvers have not decided {}.", count(open_count, "request"));
+    decided
+        .map(|(said, who)| format!("Approval was {said} by {}.", Vec::from_iter(who).join(" and ")))
+        .chain((open_count > 0).then_some(open))
+        .collect()
+}
+
+fn result(row: &v1::Operation, impact: &Impact<'_>) -> Vec<String> {
+    let (kind, old, new) = (words::kind(row), &row.from, &row.to);
+    let mut all = Vec::new();
+    if impact.is_granted {
+        all.push(match row.history.iter().any(|stage| stage.phase == "repair") {
+            false => {
+                format!("The role was granted to {new}, which has not confirmed its promotion.")
+            }
+            true if old == new => format!("The old primary {old} became primary again."),
+            true => format!("The primary moved from {old} to {new}."),
+        });
+    } else if let Some(goal) = row.goal.as_ref().filter(|_| !role::is_role_change(row)) {
+        all.push(format!("Its goal: {}.", goal.text));
+    }
+    let end = row.end.as_ref().map_or(&row.missed, |end| &end.text);
+    let end = if end.is_empty() { String::new() } else { format!(": {end}") };
+    all.extend(match outcome(row) {
+        "running" if row.phase == "repair" && end.is_empty() => {
+            Some("Not all standbys have returned yet.".to_owned())
+        }
+        "running" => Some(format!("The {kind} is still running, in the stage {}{end}.", row.phase)),
+        "aborted" => Some(format!("The {kind} was aborted{end}.")),
+        "missed" => Some(format!("The {kind} missed its goal{end}.")),
+        _ => (!impact.is_granted).then(|| format!("The {kind} is done{end}.")),
+    });
+    all
+}
+
+fn data(sources: &Sources, impact: &Impact<'_>, events: &[Event]) -> Value {
+    let (row, trail) = (&sources.operation, &sources.trail);
+    let known = |at_ms: u64| (at_ms > 0).then_some(at_ms);
+    let events = events.iter().map(|it| {
+        json!({ "at_ms": known(it.at_ms), "event": it.name, "took_ms": it.took_ms, "text": it.text })
+    });
+    let approvals = sources.approvals().map(|(service, asked)| {
+        let mut value = question::as_json(asked);
+        value["service"] = json!(service);
+        value
+    });
+    let steps = sources.steps.iter().map(|it| {
+        json!({ "service": it.service, "from": it.from, "to": it.to, "progress": it.progress })
+    });
+    let unread = sources.unread.iter().map(|(source, error)| {
+        let is_denied = error.code == Some(tonic::Code::PermissionDenied);
+        ((*source).to_owned(), json!({ "denied": is_denied, "text": sources.lack(source) }))
+    });
+    let if_read =
+        |source: &str, value: Value| (!sources.unread.contains_key(source)).then_some(value);
+    let records = Value::from_iter(trail.records.iter().map(json::audit));
+    let proofs = json!({ "out": words::out(row), "complete": words::complete(row) });
+    json!({
+        "version": 1,
+        "drafted_at_ms": sources.drafted_at_ms,
+        "ended_at_ms": sources.end().and_then(|stage| known(stage.at_ms)),
+        "outcome": outcome(row),
+        "operation": role::operation(row),
+        "impact": impact.as_json(),
+        "timeline": Value::from_iter(events),
+        "proofs": impact.is_granted.then_some(proofs),
+        "approvals": Value::from_iter(approvals),
+        "services": if_read("services", steps.collect()),
+        "outages": if_read("outages", impact.outages.iter().map(Outage::as_json).collect()),
+        "drill": sources.drill.as_ref().map(drill::as_json),
+        "audit": if_read("audit", json!({ "complete": trail.is_complete, "records": records })),
+        "unread": Map::from_iter(unread),
+    })
+}

@@ -1,0 +1,253 @@
+//! What an operation cost: time without writes and lost commits, against the targets.
+//!
+//! A figure that nothing has measured is `None`, and never 0.
+
+use regent_cli_base::page::{Figure, Tone, count, length};
+use regent_core::role::CompleteProof;
+use regent_rpc::pb::v1;
+use serde_json::{Value, json};
+
+use super::sources::Sources;
+use crate::render::role::is_role_change;
+
+/// One recorded outage, with the targets of its service.
+#[derive(Clone, Copy)]
+pub struct Outage<'a> {
+    pub service: &'a str,
+    pub row: &'a v1::recovery::Outage,
+    pub time: v1::TimeSpan,
+    targets: v1::RecoveryTargets,
+}
+
+impl Outage<'_> {
+    pub fn length_ms(&self) -> u64 {
+        self.time.until_ms.saturating_sub(self.time.from_ms)
+    }
+
+    /// An outage that people began has nothing to detect.
+    pub fn detect_ms(&self) -> Option<u64> {
+        let is_asked = matches!(self.row.cause.as_str(), "switchover" | "operator")
+            || self.row.cause == "drill" && self.row.detect_ms == 0;
+        (!is_asked).then_some(self.row.detect_ms)
+    }
+
+    /// As in `regent slo report`, time in a maintenance window does not count.
+    fn is_rto_met(&self) -> Option<bool> {
+        Some(self.length_ms().saturating_sub(self.row.planned_ms) <= self.targets.rto_ms?)
+    }
+
+    pub fn as_json(&self) -> Value {
+        json!({
+            "service": self.service,
+            "from_ms": self.time.from_ms,
+            "until_ms": self.time.until_ms,
+            "planned_ms": self.row.planned_ms,
+            "cause": self.row.cause,
+            "operation": (self.row.operation > 0).then_some(self.row.operation),
+            "missed": self.row.missed,
+        })
+    }
+}
+
+/// The figures of one operation.
+pub struct Impact<'a> {
+    sources: &'a Sources,
+    /// The outages that touch the operation, or the outage that it ended.
+    pub outages: Vec<Outage<'a>>,
+    /// The outage that the operation ended, or else the longest one.
+    pub main: Option<Outage<'a>>,
+    pub down_ms: Option<u64>,
+    /// The log has granted the role, so both proofs and the bound are final.
+    pub is_granted: bool,
+    bound: v1::Loss,
+    targets: v1::RecoveryTargets,
+}
+
+fn targets_of(recovery: &v1::Recovery) -> v1::RecoveryTargets {
+    recovery.targets.and_then(|tier| tier.recovery).unwrap_or_default()
+}
+
+impl<'a> Impact<'a> {
+    pub fn of(sources: &'a Sources) -> Self {
+        let row = &sources.operation;
+        let mut outages = Vec::new();
+        for recovery in &sources.recoveries {
+            let (service, targets) = (recovery.service.as_str(), targets_of(recovery));
+            let all = recovery.outages.iter();
+            outages.extend(all.map(|row| Outage {
+                service,
+                row,
+                time: row.time.unwrap_or_default(),
+                targets,
+            }));
+        }
+        let own = outages.iter().copied().find(|it| it.row.operation == row.id);
+        // An outage during the repair is another incident.
+        let end = row.history.iter().find(|stage| stage.phase == "repair").or(sources.end());
+        let (from_ms, until_ms) = match own {
+            Some(own) => (own.time.from_ms, own.time.until_ms),
+            None => (sources.began_at_ms(), end.map_or(u64::MAX, |stage| stage.at_ms)),
+        };
+        outages
+            .retain(|it| from_ms > 0 && it.time.until_ms >= from_ms && it.time.from_ms <= until_ms);
+        let main = own.or(outages.iter().copied().max_by_key(Outage::length_ms));
+        let targets = match &sources.recoveries[..] {
+            [only] => targets_of(only),
+            _ => main.map(|it| it.targets).unwrap_or_default(),
+        };
+        let is_granted = is_role_change(row) && !row.complete.is_empty();
+        let bound = row.loss.filter(|_| is_granted).unwrap_or_default();
+        let down_ms = main.map(|it| it.length_ms()).or(row.outage_ms);
+        Self { sources, outages, main, down_ms, is_granted, bound, targets }
+    }
+
+    fn is_rto_met(&self) -> Option<bool> {
+        self.main?.is_rto_met()
+    }
+
+    /// The target is a time and a rewind counts transactions, so the bound is what is compared.
+    fn is_rpo_met(&self) -> Option<bool> {
+        let target = self.targets.rpo_ms.filter(|_| self.is_granted)?;
+        Some(self.bound.ms.is_some_and(|ms| ms <= target))
+    }
+
+    pub fn has_missed_target(&self) -> bool {
+        [self.is_rto_met(), self.is_rpo_met()].contains(&Some(false))
+            || self.outages.iter().any(|it| !it.row.missed.is_empty())
+    }
+
+    /// The counts of instances overlap, so the largest one counts. It is exact (`true`) only with a whole
+    /// count of the old primary, which may have had more than any standby.
+    fn discarded(&self) -> Option<(u64, bool)> {
+        let row = &self.sources.operation;
+        let all = row.measured_losses.iter();
+        let mut all = all.filter_map(|it| Some((&it.instance, it.discarded.as_ref()?)));
+        let most = all.clone().map(|(_, it)| it.count).max()?;
+        let is_exact = all.any(|(instance, it)| *instance == row.from && !it.partial);
+        (is_exact || most > 0).then_some((most, is_exact))
+    }
+
+    fn discarded_text(&self) -> Option<String> {
+        let (most, is_exact) = self.discarded()?;
+        Some(format!("{}{}", if is_exact { "" } else { "at least " }, count(most, "transaction")))
+    }
+
+    /// The new primary has the whole WAL of the old one, so no rewind will count anything.
+    fn has_all_wal(&self) -> bool {
+        let proofs = [CompleteProof::HoldsResign, CompleteProof::LastHolder];
+        proofs.iter().any(|proof| proof.as_str() == self.sources.operation.complete)
+    }
+
+    /// Why there is no time without writes: in a few words, and as a sentence.
+    fn without_time(&self) -> (&'static str, &'static str) {
+        let Sources { operation, recoveries, health, .. } = self.sources;
+        if recoveries.is_empty() {
+            ("unknown", "The time without writes is unknown.")
+        } else if !operation.over || health.as_ref().is_some_and(|it| it.writes != "ok") {
+            (
+                "not yet measured",
+                "The time without writes is not yet measured: Regent records an outage when it is over.",
+            )
+        } else if self.is_granted {
+            ("not recorded", "Regent has no record of the time without writes.")
+        } else {
+            ("none recorded", "Regent has no record of an outage during it.")
+        }
+    }
+
+    pub fn figures(&self) -> Vec<Figure> {
+        let row = &self.sources.operation;
+        let time = |ms: Option<u64>| ms.map_or(self.without_time().0.to_owned(), length);
+        let judged = |name, value: String, label, target, is_met| {
+            let figure = Figure::new(name, value, "the target is unknown");
+            let is_known = self.sources.recoveries.len() == 1 || self.main.is_some();
+            if is_known { figure.against(label, target, is_met) } else { figure }
+        };
+        let mut all = Vec::new();
+        let detect_ms = self.main.and_then(|it| it.detect_ms());
+        if row.kind == "failover" && (detect_ms.is_some() || self.main.is_none()) {
+            let note = "from the primary's last good report";
+            all.push(Figure::new("Time to detect", time(detect_ms), note));
+        }
+        let name =
+            if is_role_change(row) { "Time without writes" } else { "Longest time without writes" };
+        all.push(judged(name, time(self.down_ms), "RTO", self.targets.rto_ms, self.is_rto_met()));
+        if !self.is_granted {
+            return all;
+        }
+        let bound = self.bound.ms.map_or("no bound".to_owned(), length);
+        all.push(judged("Loss bound", bound, "RPO", self.targets.rpo_ms, self.is_rpo_met()));
+        let is_lossless = self.bound.ms == Some(0);
+        let is_zero = self.discarded() == Some((0, true));
+        let (value, note) = match self.discarded_text() {
+            Some(text) if is_lossless && !is_zero => (text, "none confirmed by the sync set"),
+            Some(text) => (text, "counted by the rewind"),
+            None if self.has_all_wal() => ("no rewind".to_owned(), "the primary has the whole WAL"),
+            None => ("not yet measured".to_owned(), "counted if the old primary is rewound"),
+        };
+        let tone = if is_lossless || is_zero { Tone::Plain } else { Tone::Warn };
+        all.push(Figure { tone, ..Figure::new("Measured loss", value, note) });
+        all
+    }
+
+    /// The time without writes, for the summary.
+    pub fn time_sentences(&self) -> Vec<String> {
+        let Some(down) = self.down_ms.map(length) else {
+            return vec![self.without_time().1.to_owned()];
+        };
+        let target = match self.is_rto_met().zip(self.targets.rto_ms.map(length)) {
+            Some((true, target)) => format!(", which meets the RTO target of {target}"),
+            Some((false, target)) => format!(", which misses the RTO target of {target}"),
+            None => String::new(),
+        };
+        let mut all = vec![match self.main {
+            Some(it) if it.row.operation != self.sources.operation.id => {
+                format!(
+                    "In the longest outage at that time, {} took no writes for {down}{target}.",
+                    it.service
+                )
+            }
+            _ => format!("The service took no writes for {down}{target}."),
+        }];
+        if let Some(planned_ms @ 1..) = self.main.map(|it| it.row.planned_ms) {
+            all.push(format!("Of that, {} was planned maintenance.", length(planned_ms)));
+        }
+        if self.outages.len() > 1 && self.sources.recoveries.len() == 1 {
+            let sum = length(self.outages.iter().map(Outage::length_ms).sum());
+            all.push(format!("The {} outages listed below add up to {sum}.", self.outages.len()));
+        }
+        all
+    }
+
+    /// The loss of a granted role change, for the summary.
+    pub fn loss_sentences(&self) -> Vec<String> {
+        let bound = match self.bound.ms {
+            Some(0) => return vec!["No acknowledged write was lost.".to_owned()],
+            Some(ms) => format!("Up to {} of acknowledged writes were at risk", length(ms)),
+            None => "The loss of acknowledged writes had no bound".to_owned(),
+        };
+        let missed = self.targets.rpo_ms.filter(|_| self.is_rpo_met() == Some(false));
+        let missed = missed.map(|ms| format!(", which misses the RPO target of {}", length(ms)));
+        let measured = self.discarded_text().unwrap_or("not yet measured".to_owned());
+        vec![
+            format!("{bound}{}.", missed.unwrap_or_default()),
+            format!("The actual loss is {measured}."),
+        ]
+    }
+
+    pub fn as_json(&self) -> Value {
+        let (discarded_count, is_exact) = self.discarded().unzip();
+        json!({
+            "time_to_detect_ms": self.main.and_then(|it| it.detect_ms()),
+            "time_without_writes_ms": self.down_ms,
+            "loss_bound_ms": self.bound.ms,
+            "loss_estimate_bytes": self.bound.bytes,
+            "discarded_transactions": discarded_count,
+            "discarded_exact": is_exact,
+            "rto_target_ms": self.targets.rto_ms,
+            "rto_met": self.is_rto_met(),
+            "rpo_target_ms": self.targets.rpo_ms,
+            "rpo_met": self.is_rpo_met(),
+        })
+    }
+}

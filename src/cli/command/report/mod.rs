@@ -1,0 +1,74 @@
+//! `regent report`: drafts the post-mortem of an operation (docs/reports.md).
+//!
+//! `sources` and `trail` read from the nodes. The other files are pure, and turn that into a page.
+
+mod compose;
+mod impact;
+mod sections;
+mod sources;
+#[cfg(test)]
+mod tests;
+mod timeline;
+mod trail;
+mod words;
+
+use regent_cli_base::page::Page;
+
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+use crate::render::{self, Output};
+
+/// Options of `report`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  regent report orders
+  regent report 1672 --format html > failover.html
+
+Only an auditor's or an admin's report lists the audit records.
+")]
+pub struct Args {
+    /// Number of an operation, as in `regent operations list`; or a service, for its newest one
+    operation: String,
+    /// After a service: the number of one of its operations
+    number: Option<u64>,
+    /// Format of the report [default: md, or json with `-o json`]
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Format {
+    #[value(alias = "markdown")]
+    Md,
+    Html,
+    Json,
+}
+
+/// Prints the report.
+pub async fn run(context: &Context, args: Args) -> Outcome {
+    let out = match args.format {
+        Some(Format::Json) => Output { format: render::Format::Json },
+        Some(_) if context.out.is_json() => {
+            return Err(CliError::usage("--format contradicts -o json").hint("leave one out"));
+        }
+        _ => context.out,
+    };
+    let cluster = Cluster::open(&context.globals)?;
+    let page = match (args.operation.parse(), args.number) {
+        (Ok(id), None) => draft(&cluster, None, id).await?,
+        (_, id) => draft(&cluster, Some(&args.operation), id.unwrap_or(0)).await?,
+    };
+    let is_html = args.format == Some(Format::Html);
+    out.verbatim(|| page.json(), || if is_html { page.html() } else { page.markdown() });
+    Ok(())
+}
+
+/// The report of operation `id`. With a service, 0 names its newest operation.
+///
+/// # Errors
+/// The operation cannot be read. If any other source cannot, the page says so.
+pub async fn draft(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<Page> {
+    Ok(compose::page(&sources::read(cluster, service, id).await?))
+}

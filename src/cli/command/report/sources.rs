@@ -1,0 +1,164 @@
+//! Reads all that a report is made of. Only the operation itself is essential.
+
+use std::collections::BTreeMap;
+
+use regent_cli_base::page::Origin;
+use regent_rpc::clock::{Clock as _, SystemClock};
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
+use regent_rpc::pb::v1::move_service_client::MoveServiceClient;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use tonic::Code;
+
+use super::trail::{self, Trail};
+use crate::command::operations;
+use crate::connect::Cluster;
+use crate::error::{CliError, Outcome};
+
+/// A period that has every outage that the nodes keep.
+const ALL_DAYS: u32 = 36_500;
+
+/// What the nodes know of one operation.
+#[derive(Debug, Default)]
+pub struct Sources {
+    pub operation: v1::Operation,
+    pub origin: Origin,
+    pub drafted_at_ms: u64,
+    /// Targets and outages of its services. A pair of sites has none.
+    pub recoveries: Vec<v1::Recovery>,
+    /// Its service at present.
+    pub health: Option<v1::ServiceHealth>,
+    /// The services of an evacuation or a failback.
+    pub steps: Vec<v1::MoveStep>,
+    pub drill: Option<v1::Drill>,
+    pub trail: Trail,
+    /// The sources that could not be read, by their names in JSON.
+    pub unread: BTreeMap<&'static str, CliError>,
+}
+
+impl Sources {
+    /// When the operation began; 0: unknown.
+    pub fn began_at_ms(&self) -> u64 {
+        self.operation.history.first().map_or(0, |stage| stage.at_ms)
+    }
+
+    /// The last stage of an operation that is over.
+    pub fn end(&self) -> Option<&v1::PhaseBegan> {
+        self.operation.history.last().filter(|_| self.operation.over)
+    }
+
+    /// Whether the operation works on this service or pair.
+    pub fn concerns(&self, name: &str) -> bool {
+        !name.is_empty() && self.operation.service == name
+            || self.steps.iter().any(|step| step.service == name)
+    }
+
+    /// The newest approval request of each service.
+    pub fn approvals(&self) -> impl Iterator<Item = (&str, &v1::Approval)> {
+        let own = (&self.operation.service, &self.operation.approval);
+        let all = self.steps.iter().map(|step| (&step.service, &step.approval)).chain([own]);
+        all.filter_map(|(service, asked)| Some((service.as_str(), asked.as_ref()?)))
+    }
+
+    /// Why the report lacks a source, as a sentence.
+    pub fn lack(&self, source: &str) -> Option<String> {
+        let error = self.unread.get(source)?;
+        let why = match error.code {
+            Some(Code::PermissionDenied) => "the certificate in use lacks that right".to_owned(),
+            _ => error.causes.join("; "),
+        };
+        Some(format!("The report {}: {why}.", error.what))
+    }
+
+    fn or_unread<T: Default>(&mut self, source: &'static str, answer: Outcome<T>) -> T {
+        answer.unwrap_or_else(|error| {
+            self.unread.insert(source, error);
+            T::default()
+        })
+    }
+}
+
+pub async fn read(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<Sources> {
+    let operation = match service {
+        Some(service) => show(cluster, service, id).await?,
+        None => find(cluster, id).await?,
+    };
+    let (id, service) = (operation.id, operation.service.clone());
+    let (origin, drafted_at_ms) = (Origin::of(cluster).await, SystemClock.wall().0);
+    let mut all = Sources { operation, origin, drafted_at_ms, ..Sources::default() };
+    if service.is_empty() {
+        let answer = cluster.ask("read the services of the move", |channel| async move {
+            MoveServiceClient::new(channel).show_move(v1::ShowMoveRequest { id }).await
+        });
+        all.steps = all.or_unread("services", answer.await).state.unwrap_or_default().steps;
+    } else {
+        let answer = cluster.ask("read the present health", |channel| {
+            let request = v1::ListHealthRequest { service: service.clone(), ..Default::default() };
+            async move { OperationServiceClient::new(channel).list_health(request).await }
+        });
+        all.health = all.or_unread("health", or_empty(answer.await)).services.pop();
+    }
+    if all.operation.kind == "drill" {
+        let answer = cluster.ask("read the drill's measurements", |channel| async move {
+            DrillServiceClient::new(channel).show_drill(v1::ShowDrillRequest { id }).await
+        });
+        all.drill = all.or_unread("drill", answer.await).drill;
+    }
+    let mut recoveries = all.or_unread("outages", or_empty(recoveries(cluster, &service).await));
+    recoveries.retain(|it| all.concerns(&it.service));
+    all.recoveries = recoveries;
+    let trail = trail::read(cluster, &all).await;
+    all.trail = all.or_unread("audit", trail);
+    Ok(all)
+}
+
+/// Takes "not found" as an empty answer. A pair of sites, for one, has operations and is no service.
+fn or_empty<T: Default>(answer: Outcome<T>) -> Outcome<T> {
+    match answer {
+        Err(error) if error.code == Some(Code::NotFound) => Ok(T::default()),
+        other => other,
+    }
+}
+
+async fn show(cluster: &Cluster, service: &str, operation: u64) -> Outcome<v1::Operation> {
+    let answer = cluster.ask("read the operation", |channel| {
+        let service = service.to_owned();
+        let request = v1::ShowOperationRequest { service, operation, read: None, all_kinds: true };
+        async move { OperationServiceClient::new(channel).show_operation(request).await }
+    });
+    or_empty(answer.await)?.operation.ok_or_else(|| match operation {
+        0 => not_found(format!("no operation of {service:?} is found")),
+        id => not_found(format!("operation {id} of {service:?} is not found")),
+    })
+}
+
+fn not_found(what: String) -> CliError {
+    let hint = "`regent operations list` shows those that the cluster keeps";
+    CliError { code: Some(Code::NotFound), ..CliError::refused(what).hint(hint) }
+}
+
+/// The operation with this id, or else the newest one of a service that has the number as its name.
+async fn find(cluster: &Cluster, id: u64) -> Outcome<v1::Operation> {
+    let (all, name) =
+        (operations::fetch(cluster, "", None, None).await?.operations, id.to_string());
+    let found = all.iter().find(|row| row.id == id).or(all.iter().rfind(|row| row.service == name));
+    found.cloned().ok_or_else(|| not_found(format!("operation {id} is not found")))
+}
+
+async fn recoveries(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Recovery>> {
+    let mut all: Vec<v1::Recovery> = Vec::new();
+    loop {
+        let answer = cluster.ask("read the outages and targets", |channel| {
+            let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
+            let request =
+                v1::ShowRecoveryRequest { service: service.to_owned(), days: ALL_DAYS, after };
+            async move { DrillServiceClient::new(channel).show_recovery(request).await }
+        });
+        let page = answer.await?;
+        let is_last = !page.more || page.services.is_empty();
+        all.extend(page.services);
+        if is_last {
+            return Ok(all);
+        }
+    }
+}
