@@ -10,7 +10,7 @@ mod floors;
 pub mod page;
 pub mod records;
 pub mod series;
-mod timeline;
+pub mod timeline;
 pub mod verdict;
 
 pub use records::{FileError, Floors, Hit, Run, Sighting};

@@ -9,14 +9,14 @@ use regent_checkers::Workload;
 
 use crate::records::{Files, LOGS, Seen};
 use crate::timeline;
-use crate::verdict::{Verdict, counted, seconds};
+use crate::verdict::{Verdict, counted, counts_of, seconds};
 
 /// Lines of logs that are this near to a violation are shown with it.
 const NEAR_MS: u64 = 200;
 const MOST_LINES: usize = 200;
 const DAY_MS: u64 = 86_400_000;
-const STYLE: &str = "body{font:14px sans-serif;margin:1.5em;color:#222} svg{font:11px sans-serif}
-.in{fill:#fff;pointer-events:none} .wide,pre{overflow-x:auto} pre{background:#f6f6f6;padding:.5em}
+const STYLE: &str = "body{font:14px sans-serif;margin:1.5em;color:#222}
+.wide,pre{overflow-x:auto} pre{background:#f6f6f6;padding:.5em}
 td,th{text-align:left;vertical-align:top;padding:2px 14px 2px 0} .pass{color:#283}
 .violation{color:#e00} .void,.broken{color:#b60}";
 
@@ -41,8 +41,11 @@ pub fn html(dir: &Path, files: &Files, verdict: &Verdict) -> String {
          <style>{STYLE}</style><h1><span class={outcome}>{outcome}</span>: {plan}</h1>\n"
     );
     html += &summary(files, verdict);
-    let _ =
-        write!(html, "<h2>Timeline</h2><div class=wide>{}</div>", timeline::svg(files, verdict));
+    let _ = write!(
+        html,
+        "<h2>Timeline</h2><div class=wide>{}</div>",
+        timeline::svg(files, verdict, &BTreeMap::new())
+    );
     let logs = if verdict.findings().next().is_some() { logs(dir) } else { BTreeMap::new() };
     for (number, (workload, finding)) in verdict.findings().enumerate() {
         let name = workload.map_or("cluster", Workload::name);
@@ -63,8 +66,7 @@ pub fn html(dir: &Path, files: &Files, verdict: &Verdict) -> String {
             escaped(&near.join("\n"))
         );
     }
-    let checks =
-        verdict.checks.iter().map(|it| [it.workload.name().to_owned(), counted(&it.counts)]);
+    let checks = verdict.checks.iter().map(|it| [it.workload.name().to_owned(), counts_of(it)]);
     html += &format!("<h2>Checkers</h2>{}", table(["workload", "counts"], checks));
     let hits = files.hits.iter().map(|hit| {
         let evidence = if hit.evidence.is_empty() {
@@ -92,10 +94,13 @@ fn summary(files: &Files, verdict: &Verdict) -> String {
     let hits: u64 = verdict.hits.values().sum();
     let build = if subject.test_build { " (test build)" } else { "" };
     let mut rows = vec![
-        ("role changes", format!("{} (floor {})", verdict.role_changes, floors.role_changes)),
+        (
+            "role changes",
+            format!("{} (a pass needs {})", verdict.role_changes, floors.role_changes),
+        ),
         (
             "faults that hit",
-            format!("{hits} (floor {}): {}", floors.hits.max(1), counted(&verdict.hits)),
+            format!("{hits} (a pass needs {}): {}", floors.hits.max(1), counted(&verdict.hits)),
         ),
         ("mode", subject.mode.clone()),
         (

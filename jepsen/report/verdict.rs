@@ -14,6 +14,10 @@ use crate::{floors, page};
 pub const VERDICT: &str = "verdict.json";
 /// The file of the page.
 pub const PAGE: &str = "report.html";
+/// Explains the word that gaps use.
+pub const FLOOR: &str = "A floor is the least that a run must do to count as a pass.";
+/// The count that is 1 if a checker has found all errors that were planted in a copy of its history.
+const PLANTED: &str = "planted_found";
 
 /// How a run ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,8 +108,14 @@ impl Verdict {
             let _ = writeln!(text, "{head:<10} {rest}");
         };
         for check in &self.checks {
-            line(check.workload.name(), &counted(&check.counts));
+            line(check.workload.name(), &counts_of(check));
         }
+        let tried: Vec<_> = self.checks.iter().filter_map(finds_planted).collect();
+        let (found, all) = (tried.iter().filter(|found| **found).count(), tried.len());
+        line(
+            "checkers",
+            &format!("{found} of {all} found the errors planted in a copy of their history"),
+        );
         line("faults", &counted(&self.hits));
         for (workload, finding) in self.findings() {
             let name = workload.map_or("cluster", Workload::name);
@@ -113,12 +123,27 @@ impl Verdict {
             line("VIOLATION", &format!("{name}/{} at {at} s: {}", finding.rule, finding.text));
         }
         self.gaps.iter().for_each(|gap| line("too little", gap));
+        if self.gaps.iter().any(|gap| gap.contains("floor")) {
+            line("", FLOOR);
+        }
         if !self.run.broken.is_empty() {
             line("broken", &self.run.broken);
         }
         line("verdict", &self.outcome.to_string());
         text
     }
+}
+
+/// What a checker has counted in the recorded history, in words.
+pub fn counts_of(check: &Check) -> String {
+    let mut counts = check.counts.clone();
+    counts.remove(PLANTED);
+    counted(&counts)
+}
+
+/// Whether a checker has found all planted errors. A checker that found a real one is not tried.
+pub fn finds_planted(check: &Check) -> Option<bool> {
+    check.counts.get(PLANTED).filter(|_| check.findings.is_empty()).map(|found| *found > 0)
 }
 
 /// Counts in words: `3 lost, 17 role changes`.
@@ -137,12 +162,23 @@ pub(crate) fn seconds(ns: u64) -> String {
 /// # Errors
 /// A file cannot be read or written.
 pub fn judge(dir: &Path) -> Result<Verdict, FileError> {
+    judge_with(dir, |files, verdict| page::html(dir, files, verdict))
+}
+
+/// As [`judge`], with the caller's own page.
+///
+/// # Errors
+/// A file cannot be read or written.
+pub fn judge_with(
+    dir: &Path,
+    html: impl FnOnce(&Files, &Verdict) -> String,
+) -> Result<Verdict, FileError> {
     let checks = regent_checkers::check_dir(dir)?;
     let files = Files::read(dir)?;
     let verdict = Verdict::of(&files, checks);
     records::write(&dir.join(VERDICT), &verdict)?;
     let path = dir.join(PAGE);
-    std::fs::write(&path, page::html(dir, &files, &verdict)).map_err(records::of(&path))?;
+    std::fs::write(&path, html(&files, &verdict)).map_err(records::of(&path))?;
     Ok(verdict)
 }
 

@@ -1,4 +1,4 @@
-//! The report of a drill: JSON for programs, and one page of Markdown that reads well in a terminal too.
+//! The report of a drill: JSON for programs, and a page for people.
 
 use regent_rpc::convert::drills::{guards_in, step_in};
 use regent_rpc::pb::v1;
@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::table::Table;
 use super::text;
+use crate::page::{Block, Event, Figure, Origin, Page, Section, Tone, count, date, length};
 
 fn steps(plan: &v1::DrillPlan) -> Vec<String> {
     plan.steps
@@ -117,101 +118,142 @@ fn state(drill: &v1::Drill) -> &str {
     if drill.ended_revision > 0 { &drill.outcome } else { &drill.stage }
 }
 
-/// A text in which Markdown sees no HTML, link or cell. The page is read in terminals too, so marks that only
-/// change the font stay as they are.
-fn literal(text: &str) -> String {
-    let escaped = |c: char| "\\<[|&".contains(c).then_some('\\').into_iter().chain([c]);
-    text.chars().flat_map(escaped).collect()
-}
-
-fn markdown<const N: usize>(
-    head: [&str; N],
-    rows: impl IntoIterator<Item = [String; N]>,
-) -> String {
-    let rows = rows.into_iter().map(|row| row.map(|cell| literal(&cell)));
-    let mut rows: Vec<_> = [head.map(str::to_owned)].into_iter().chain(rows).collect();
-    let widths: [usize; N] =
-        std::array::from_fn(|at| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0));
-    rows.insert(1, widths.map(|width| "-".repeat(width)));
-    let line = |row: &[String; N]| {
-        row.iter().zip(widths).map(|(cell, width)| format!("| {cell:width$} ")).collect::<String>()
-            + "|\n"
-    };
-    rows.iter().map(line).collect()
+/// The report as Markdown, for a caller that does not know the cluster.
+pub fn page(drill: &v1::Drill) -> String {
+    report(drill, Origin::default()).markdown()
 }
 
 /// For people, and for their files.
-pub fn page(drill: &v1::Drill) -> String {
-    let (plan, time) = (drill.plan.clone().unwrap_or_default(), drill.time.unwrap_or_default());
+pub fn report(drill: &v1::Drill, origin: Origin) -> Page {
+    let plan = drill.plan.clone().unwrap_or_default();
+    let is_restore = plan.steps.iter().any(|step| step.action == "restore");
+    let mut page = Page {
+        title: format!("Drill {}, {}", drill.id, plan.name),
+        status: state(drill).to_owned(),
+        tone: match state(drill) {
+            "passed" => Tone::Good,
+            "missed-target" | "aborted" | "interrupted" => Tone::Bad,
+            _ => Tone::Warn,
+        },
+        origin,
+        began_at_ms: drill.time.unwrap_or_default().from_ms,
+        summary: summary(drill, &plan, is_restore),
+        data: as_json(drill),
+        ..Page::default()
+    };
+    if !drill.taken.is_empty() {
+        page.figures = headline(drill, plan.targets.unwrap_or_default(), is_restore);
+        let events = drill.taken.iter().map(event).collect();
+        page.sections.push(Section::new("Steps", [Block::Timeline(events)]));
+        page.sections.extend((!is_restore).then(|| probe(drill)));
+    }
+    page.sections.push(details(drill, &plan));
+    page
+}
+
+fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<String> {
+    let outcome = match state(drill) {
+        "passed" => "passed",
+        "missed-target" => "ran all its steps, and missed a target",
+        "aborted" => "was aborted",
+        "interrupted" => "was interrupted",
+        "not-started" => "did not start, and changed nothing",
+        _ => "is still running",
+    };
+    let colon = if drill.reason.is_empty() { "" } else { ": " };
+    let mut all = vec![format!("The drill of {} {outcome}{colon}{}.", plan.service, drill.reason)];
+    if let Some(ms) = figures(drill).0.filter(|_| !is_restore) {
+        all.push(format!("The longest time without a write was {}.", length(ms)));
+        all.push(match drill.measured.as_ref().and_then(|it| it.lost_rows) {
+            None => "Lost rows have not been counted.".to_owned(),
+            Some(0) => "No acknowledged row was lost.".to_owned(),
+            Some(rows) => format!("The service lost {}.", count(rows, "acknowledged row")),
+        });
+    }
+    if !drill.stranded.is_empty() {
+        all.push(format!("The primary is not at home on {}: {}.", drill.home, drill.stranded));
+    }
+    all
+}
+
+fn headline(drill: &v1::Drill, targets: v1::RecoveryTargets, is_restore: bool) -> Vec<Figure> {
+    let (seen, (rto, rpo)) = (drill.measured.clone().unwrap_or_default(), figures(drill));
+    let is_whole = matches!(state(drill), "passed" | "missed-target");
+    let figure = |label, meaning, value: Option<u64>, target: Option<u64>| {
+        // A part of a drill can miss a target, and cannot meet it.
+        let is_met = value.zip(target).map(|(ms, most)| ms <= most).filter(|met| is_whole || !met);
+        let value = value.map_or("not measured".to_owned(), length);
+        Figure::new(&format!("{label}: {meaning}"), value, "").against(label, target, is_met)
+    };
+    if is_restore {
+        return vec![
+            figure("RTO", "time of the restore and its checks", rto, targets.rto_ms),
+            figure("RPO", "age of the newest commit", rpo, targets.rpo_ms),
+            Figure::new("Checks that passed", seen.acked.to_string(), ""),
+        ];
+    }
+    let lost = seen.lost_rows.map_or("not counted".to_owned(), |rows| rows.to_string());
+    vec![
+        figure("RTO", "longest time without a write", rto, targets.rto_ms),
+        figure("RPO", "longest time of lost writes", rpo, targets.rpo_ms),
+        Figure::new("Lost rows", lost, format!("of {} acknowledged", seen.acked)),
+    ]
+}
+
+fn event(taken: &v1::drill::Taken) -> Event {
+    let time = taken.time.unwrap_or_default();
+    let parts = [
+        ("Expected", &taken.forecast),
+        ("Primary afterwards", &taken.primary_after),
+        ("Revision", &taken.revision.to_string()),
+    ];
+    let parts = parts.iter().filter(|(_, it)| !it.is_empty());
+    Event {
+        at_ms: time.from_ms,
+        took_ms: time.until_ms.checked_sub(time.from_ms),
+        name: taken.step.clone(),
+        text: parts.map(|(name, it)| format!("{name}: {it}.")).collect::<Vec<_>>().join(" "),
+        tone: Tone::Plain,
+    }
+}
+
+fn probe(drill: &v1::Drill) -> Section {
+    let seen = drill.measured.clone().unwrap_or_default();
+    let attempts = format!(
+        "The probe is a client that writes one row after another: {} acknowledged, {} failed. It \
+         retries quickly during an outage, so the guard below counts time, and not attempts.",
+        count(seen.acked, "write"),
+        count(seen.failed, "attempt"),
+    );
+    let rows = guards(drill).map(|(name, limit, worst)| {
+        let (meaning, unit): (_, fn(u64) -> String) = match name {
+            "probe_errors_percent" => {
+                ("share of a minute in which writes failed", |it| format!("{it} %"))
+            }
+            "lag_ms" => ("replay lag of a standby", length),
+            _ => ("time between two acknowledged writes", length),
+        };
+        [name.to_owned(), meaning.to_owned(), unit(limit), unit(worst)]
+    });
+    let guards = Block::table(["Guard", "Meaning", "Aborts above", "Worst"], rows);
+    Section::new("Probe and guards", [Block::Text(attempts), guards])
+}
+
+fn details(drill: &v1::Drill, plan: &v1::DrillPlan) -> Section {
+    let time = drill.time.unwrap_or_default();
     let over = |text: String| if drill.ended_revision > 0 { text } else { String::new() };
-    let facts = [
+    let facts = Block::facts([
         ("Reason", drill.reason.clone()),
-        ("**The primary is not at home**", drill.stranded.clone()),
         ("Service", plan.service.clone()),
-        ("Plan", steps(&plan).join("; ")),
+        ("Plan", steps(plan).join("; ")),
         ("Window", plan.window.as_ref().map(text::weekly).unwrap_or_default()),
-        ("Asked", format!("{} by {}", text::second(time.from_ms), drill.by)),
-        ("Ended", over(text::second(time.until_ms))),
+        ("Asked", format!("{} by {}", date(time.from_ms), drill.by)),
+        ("Ended", over(date(time.until_ms))),
         ("Home", drill.home.clone()),
         ("Audit chain", over(format!("revisions {} to {}", drill.id, drill.ended_revision))),
         ("Hash", drill.hash.clone()),
-    ];
-    let facts: String = facts
-        .iter()
-        .filter(|(_, it)| !it.is_empty())
-        .map(|(name, it)| format!("- {name}: {}\n", literal(it)))
-        .collect();
-    let head =
-        format!("# Drill {}, {}: {}\n\n{facts}", drill.id, literal(&plan.name), state(drill));
-    if drill.taken.is_empty() {
-        return head;
-    }
-    let (targets, seen, (rto, rpo)) = (
-        plan.targets.unwrap_or_default(),
-        drill.measured.clone().unwrap_or_default(),
-        figures(drill),
-    );
-    let is_restore = plan.steps.iter().any(|step| step.action == "restore");
-    let names = match is_restore {
-        true => ["RTO: time of the restore and its checks", "RPO: age of the newest commit"],
-        false => ["RTO: longest time without a write", "RPO: longest time of lost writes"],
-    };
-    let figures = [(names[0], targets.rto_ms, rto), (names[1], targets.rpo_ms, rpo)];
-    let figures = markdown(
-        ["figure", "target", "measured"],
-        figures.map(|(name, target, value)| [name.to_owned(), ms(target), ms(value)]),
-    );
-    if is_restore {
-        return format!("{head}\n{figures}\nChecks that passed: {}.\n", seen.acked);
-    }
-    let lost = seen.lost_rows.map_or("not counted".to_owned(), |rows| rows.to_string());
-    let probe = format!(
-        "Writes of the probe: {} acknowledged, {} failed. Lost rows: {lost}.\n",
-        seen.acked, seen.failed
-    );
-    let guards = markdown(
-        ["guard", "limit", "worst"],
-        guards(drill)
-            .map(|(name, limit, worst)| [name.to_owned(), limit.to_string(), worst.to_string()]),
-    );
-    let taken = drill.taken.iter().map(|it| {
-        let took = it.time.and_then(|time| time.until_ms.checked_sub(time.from_ms));
-        [
-            it.step.clone(),
-            it.revision.to_string(),
-            ms(took),
-            it.primary_after.clone(),
-            it.forecast.clone(),
-        ]
-    });
-    [
-        head,
-        figures,
-        probe,
-        guards,
-        markdown(["step", "revision", "took", "primary", "expected"], taken),
-    ]
-    .join("\n")
+    ]);
+    Section::new("Drill record", [facts])
 }
 
 #[cfg(test)]
@@ -222,5 +264,23 @@ mod tests {
     fn a_reason_is_no_html_and_no_link() {
         let drill = v1::Drill { reason: r"<img src=x> \[a](b)".to_owned(), ..v1::Drill::default() };
         assert!(page(&drill).contains(r"- Reason: \<img src=x> \\\[a](b)"), "{}", page(&drill));
+    }
+
+    #[test]
+    fn a_step_has_its_time_and_only_a_whole_drill_meets_a_target() {
+        let targets = Some(v1::RecoveryTargets { rto_ms: Some(1_000), rpo_ms: None });
+        let time = Some(v1::TimeSpan { from_ms: 5_000, until_ms: 6_500 });
+        let mut drill = v1::Drill {
+            plan: Some(v1::DrillPlan { targets, ..Default::default() }),
+            taken: vec![v1::drill::Taken { step: "switchover".into(), time, ..Default::default() }],
+            worst: Some(v1::DrillGuards { probe_gap_ms: Some(400), ..Default::default() }),
+            outcome: "passed".into(),
+            ended_revision: 9,
+            ..Default::default()
+        };
+        assert!(page(&drill).contains("| 00:00:05.000 | switchover | 1.5 s |"), "{}", page(&drill));
+        assert!(page(&drill).contains("RTO target 1 s: met"));
+        drill.outcome = "aborted".into();
+        assert!(!page(&drill).contains(": met"));
     }
 }

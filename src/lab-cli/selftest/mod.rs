@@ -4,14 +4,16 @@
 //! only if that has the tag `selftest`. It ends no process and cuts no link.
 
 mod nodes;
+mod page;
 mod scratch;
 mod session;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_report::verdict::PAGE;
-use regent_report::{Outcome as Verdict, judge};
+use regent_cli_base::page::Origin;
+use regent_report::Outcome as Verdict;
+use regent_report::verdict::{PAGE, judge_with};
 use serde_json::json;
 
 use crate::connect::Cluster;
@@ -59,8 +61,11 @@ pub struct Args {
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
-    let dir = session::run(context, &cluster, &args).await?;
-    let verdict = judge(&dir).or_internal(|| "cannot check the histories".to_owned())?;
+    let (dir, epochs) = session::run(context, &cluster, &args).await?;
+    let origin = Origin::of(&cluster).await;
+    let verdict =
+        judge_with(&dir, |files, verdict| page::page(files, verdict, &epochs, origin).html())
+            .or_internal(|| "cannot check the histories".to_owned())?;
     let page = dir.join(PAGE);
     context.out.value(
         || json!({ "verdict": verdict, "report": page }),

@@ -21,6 +21,7 @@ use super::Args;
 use super::session::Clients;
 use crate::connect::{Cluster, from_call};
 use crate::error::{CliError, Context as _, Outcome};
+use crate::render::text;
 
 const TAG: &str = "selftest";
 const TABLES: &str = "regent_selftest_";
@@ -186,15 +187,15 @@ impl Scratch {
         all.ok()?.operations.pop()
     }
 
-    /// The grant in force, with its timeline in place of its epoch.
-    pub async fn grant(&self) -> Option<Grant> {
+    /// The grant in force, with its timeline in place of its epoch, and the epoch as the verbs show it.
+    pub async fn grant(&self) -> Option<(Grant, String)> {
         let role = self.role().await.ok()?;
         let timeline = role
             .promotion
             .filter(|it| role.epoch.is_some_and(|epoch| it.revision > epoch.revision))?
             .timeline;
         let operation = self.newest_operation().await.filter(|it| it.epoch == role.epoch);
-        Some(Grant {
+        let grant = Grant {
             scope: self.scope.name.clone(),
             epoch: Epoch(0, timeline.into()),
             instances: vec![role.holder],
@@ -204,7 +205,8 @@ impl Scratch {
                 .and_then(|it| it.loss)
                 .map(|loss| loss.ms.unwrap_or(u64::MAX))
                 .filter(|ms| *ms > 0),
-        })
+        };
+        Some((grant, text::epoch(&role.epoch?)))
     }
 
     /// Reads all lists from the primary.

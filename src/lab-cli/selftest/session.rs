@@ -9,6 +9,7 @@ use regent_checkers::promises::Grant;
 use regent_checkers::{Epoch, Promises, Workload};
 use regent_clients::{Clock, Crew, Journal, bank, journal};
 use regent_report::records::{self, FAULTS, FORMAT, PRODUCT, PROMISES, RUN, Seen, Subject};
+use regent_report::timeline::EpochNames;
 use regent_report::{Floors, Hit, Run, Sighting};
 use regent_rpc::clock::{Clock as _, SystemClock};
 
@@ -57,12 +58,17 @@ struct Test<'a> {
 struct Shown {
     sightings: Vec<Sighting>,
     grants: BTreeMap<Epoch, Grant>,
+    epochs: EpochNames,
     /// When it was asked last. A grant that it lacked is younger.
     asked_ns: u64,
 }
 
-/// Runs the test, and returns the directory with its files.
-pub async fn run(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<PathBuf> {
+/// Runs the test, and returns the directory with its files and the epoch of each timeline.
+pub async fn run(
+    context: &Context,
+    cluster: &Cluster,
+    args: &Args,
+) -> Outcome<(PathBuf, EpochNames)> {
     let began_unix_ms = SystemClock.wall().0;
     let (clock, mut stop) = (Clock::begin(), Stop::listen()?);
     let dir =
@@ -104,8 +110,9 @@ pub async fn run(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<P
     ends.extend(test.clean().await);
     run.gaps.extend(ends.into_iter().filter_map(Result::err).map(|error| error.what));
     let ttl_ms = test.scratch.as_ref().map_or(0, |scratch| scratch.spec.policy.ttl_ms);
+    let epochs = std::mem::take(&mut shown.epochs);
     save(&dir, &run, ttl_ms, &hits, shown)?;
-    Ok(dir)
+    Ok((dir, epochs))
 }
 
 fn save(dir: &Path, run: &Run, ttl_ms: u64, hits: &[Hit], shown: Shown) -> Outcome {
@@ -204,16 +211,20 @@ impl<'a> Test<'a> {
         };
         note(Seen::Leader, "", self.nodes.leader().await.to_string());
         let Some(scratch) = &self.scratch else { return };
-        let Some(grant) = scratch.grant().await else { return };
+        let Some((grant, epoch)) = scratch.grant().await else { return };
         note(
             Seen::Operation,
             &grant.scope,
-            format!("{} is primary on timeline {}", grant.instances[0], grant.epoch.1),
+            format!(
+                "{} is primary in epoch {epoch}, on timeline {}",
+                grant.instances[0], grant.epoch.1
+            ),
         );
         for one in &scratch.spec.instances {
             let role = if grant.instances[0] == one.name.as_str() { "primary" } else { "standby" };
             note(Seen::Instance, one.name.as_str(), role.to_owned());
         }
+        shown.epochs.insert(grant.epoch, epoch);
         shown.grants.entry(grant.epoch).or_insert(Grant { not_before_ns: shown.asked_ns, ..grant });
         shown.asked_ns = time;
     }

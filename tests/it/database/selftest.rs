@@ -37,7 +37,13 @@ async fn a_selftest_refuses_a_service_without_its_tag_and_leaves_nothing_in_a_sc
     assert_eq!((&verdict["outcome"], &verdict["role_changes"]), (&"pass".into(), &1.into()));
     assert_eq!(verdict["hits"], serde_json::json!({ "client": 1, "membership": 1, "people": 1 }));
     assert_eq!(verdict["checks"].as_array().unwrap().len(), 7);
-    assert!(std::fs::read_to_string(shown["report"].as_str().unwrap()).unwrap().contains("<svg"));
+    let page = std::fs::read_to_string(shown["report"].as_str().unwrap()).unwrap();
+    let epoch = rig.role().await.epoch.unwrap();
+    let epoch = format!("under epoch {}.{}<", epoch.incarnation, epoch.revision);
+    let version = concat!("Regent ", env!("CARGO_PKG_VERSION"));
+    for words in [&epoch, version, ">switchover</text>", "Planted errors test the checker"] {
+        assert!(page.contains(words), "{words:?} is not in\n{page}");
+    }
 
     let second = rig.redundant().await;
     assert_ne!(first, second);

@@ -5,13 +5,17 @@ mod probe;
 mod restore;
 mod run;
 
+use std::path::{Path, PathBuf};
+
+use regent_cli_base::page::Origin;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
 use serde_json::json;
 
+use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::drill::TEMPLATE;
-use crate::error::Outcome;
+use crate::error::{Context as _, Outcome};
 use crate::level::with_drills;
 use crate::render::drill as render;
 
@@ -30,6 +34,9 @@ pub enum Verb {
     Show {
         /// Number of the drill
         id: u64,
+        /// Write the report to this file too: HTML for a name with .html, else Markdown
+        #[arg(long, value_name = "FILE")]
+        page: Option<PathBuf>,
     },
     /// Abort a drill. The primary goes home
     Abort {
@@ -65,13 +72,14 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 || render::table(&drills),
             );
         }
-        Verb::Show { id } => {
+        Verb::Show { id, page } => {
             let cluster = with_drills(context, "drill").await?;
             let answer = cluster.ask("show the drill", |channel| async move {
                 DrillServiceClient::new(channel).show_drill(v1::ShowDrillRequest { id }).await
             });
             let drill = answer.await?.drill.unwrap_or_default();
-            context.out.value(|| render::as_json(&drill), || render::page(&drill));
+            page.as_deref().map(check_writable).transpose()?;
+            publish(context, &cluster, &drill, page.as_deref()).await?;
         }
         Verb::Abort { id, stay, reason } => {
             let cluster = with_drills(context, "drill").await?;
@@ -88,4 +96,25 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
     }
     Ok(())
+}
+
+fn check_writable(file: &Path) -> Outcome {
+    let opened = std::fs::File::options().create(true).append(true).open(file);
+    opened.map(drop).or_usage(|| format!("cannot write {}", file.display()))
+}
+
+/// Writes the report to `file`, and prints it. The file is first, since a closed pipe ends the program.
+async fn publish(
+    context: &Context,
+    cluster: &Cluster,
+    drill: &v1::Drill,
+    file: Option<&Path>,
+) -> Outcome {
+    let page = render::report(drill, Origin::of(cluster).await);
+    let written = file.map_or(Ok(()), |file| {
+        std::fs::write(file, page.for_file(file))
+            .or_internal(|| format!("cannot write {}", file.display()))
+    });
+    context.out.value(|| page.json(), || page.markdown());
+    written
 }

@@ -14,13 +14,12 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
 
 use super::probe::Probe;
-use super::restore;
+use super::{check_writable, publish, restore};
 use crate::connect::Cluster;
 use crate::context::{Context, Stop};
 use crate::declare;
 use crate::error::{CliError, Context as _, Kind, Outcome};
 use crate::level::{needs_level, with_drills};
-use crate::render::drill as render;
 
 /// Between two reports of the probe.
 const REPORT_EACH: Duration = Duration::from_millis(500);
@@ -34,7 +33,7 @@ const NODES_AWAY: Duration = Duration::from_secs(60);
 #[command(after_help = "\
 Examples:
   PGUSER=drill PGPASSWORD=... PGDATABASE=shop regent drill run orders.toml --wait -o json
-  regent drill run orders.toml --dsn 'host=haproxy port=5000 user=drill dbname=shop' --page report.md
+  regent drill run orders.toml --dsn 'host=haproxy port=5000 user=drill dbname=shop' --page drill.html
 
 The command is the drill's probe, and runs until the end. If it dies, the nodes take the primary home.
 Exit codes: 0 passed, 1 any other outcome, 2 a bad plan, 3 no node reachable.
@@ -57,7 +56,7 @@ pub struct Args {
     /// Authority that signed the database servers; the probe then uses TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// Write the report to this file too, as Markdown
+    /// Write the report to this file too: HTML for a name with .html, else Markdown
     #[arg(long, value_name = "FILE")]
     page: Option<PathBuf>,
     /// This host's recipes, for a plan that restores a backup
@@ -78,14 +77,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let probe = Probe::new(login.map_err(|error| {
         error.hint("write --dsn 'user=... dbname=...'; for TLS add --dsn-ca FILE")
     })?);
-    let unwritable = |file: &PathBuf| format!("cannot write {}", file.display());
-    if let Some(file) = &args.page {
-        std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(file)
-            .or_usage(|| unwritable(file))?;
-    }
+    args.page.as_deref().map(check_writable).transpose()?;
     if plan.steps.iter().any(|step| step.action != "restore") {
         context.out.note(crate::command::work::UNLOGGED);
     }
@@ -141,10 +133,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         context.out.note(&format!("{} has asked for this drill already, as drill {id}", drill.by));
         follow(context, &cluster, drill, None, None).await?
     };
-    context.out.value(|| render::as_json(&drill), || render::page(&drill));
-    if let Some(file) = &args.page {
-        std::fs::write(file, render::page(&drill)).or_internal(|| unwritable(file))?;
-    }
+    publish(context, &cluster, &drill, args.page.as_deref()).await?;
     if drill.outcome == "passed" {
         return Ok(());
     }

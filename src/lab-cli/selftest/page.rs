@@ -1,0 +1,151 @@
+//! The report of a selftest, for readers who do not know the fault suite.
+
+use regent_checkers::Workload;
+use regent_cli_base::page::{Block, Event, Figure, Origin, Page, Section, Tone, count, length};
+use regent_report::records::{Files, Seen};
+use regent_report::timeline::{self, EpochNames};
+use regent_report::verdict::{FLOOR, counts_of, finds_planted};
+use regent_report::{Outcome, Verdict};
+use serde_json::json;
+
+const NS_PER_MS: u64 = 1_000_000;
+
+pub fn page(files: &Files, verdict: &Verdict, epochs: &EpochNames, origin: Origin) -> Page {
+    let run = &verdict.run;
+    let (status, tone, result) = match verdict.outcome {
+        Outcome::Pass => {
+            ("passed", Tone::Good, "The cluster kept every promise that the test checks.")
+        }
+        Outcome::Violation => ("violation", Tone::Bad, "The cluster broke a promise."),
+        Outcome::Void | Outcome::Broken => {
+            ("inconclusive", Tone::Warn, "The test found no violation, but did too little to pass.")
+        }
+    };
+    let (hits, acknowledged): (u64, u64) =
+        (verdict.hits.values().sum(), verdict.acknowledged.values().sum());
+    let course = format!(
+        "Its clients ran for {}, through {}.",
+        length(run.ended_ns / NS_PER_MS),
+        count(hits, "deliberate fault")
+    );
+    let scope = match run.subject.mode.as_str() {
+        "" => "It tested the coordinators, and no database.".to_owned(),
+        mode => format!("It tested the coordinators, and a database in {mode} mode."),
+    };
+    let needs = |least: u64| format!("a pass needs at least {least}");
+    let mut figures = vec![
+        Figure::new("Violations", verdict.findings().count().to_string(), "a pass allows none"),
+        Figure::new("Acknowledged requests", acknowledged.to_string(), "of all clients"),
+        Figure::new("Faults that took effect", hits.to_string(), needs(run.floors.hits.max(1))),
+    ];
+    if let least @ 1.. = run.floors.role_changes {
+        figures.push(Figure::new(
+            "Changes of the primary",
+            verdict.role_changes.to_string(),
+            needs(least),
+        ));
+    }
+    let mut sections = problems(files, verdict);
+    sections.extend([
+        Section::new("Timeline", [Block::Picture(timeline::svg(files, verdict, epochs))]),
+        checks(verdict),
+        Section::new("Faults and decisions", [Block::Timeline(events(files))]),
+    ]);
+    Page {
+        title: "Selftest".to_owned(),
+        status: status.to_owned(),
+        tone,
+        origin,
+        began_at_ms: run.began_unix_ms,
+        summary: vec![result.to_owned(), scope, course],
+        figures,
+        sections,
+        data: json!({ "verdict": verdict }),
+    }
+}
+
+fn problems(files: &Files, verdict: &Verdict) -> Vec<Section> {
+    let mut all = Vec::new();
+    for (number, (workload, finding)) in verdict.findings().enumerate() {
+        let history = workload.and_then(|it| files.histories.get(&it));
+        let lines = finding.lines.iter().filter_map(|index| {
+            let op = history?.get(usize::try_from(*index).ok()?)?;
+            Some([index.to_string(), json!(op).to_string()])
+        });
+        let rule = format!("{}/{}", workload.map_or("cluster", Workload::name), finding.rule);
+        // The picture links to this title.
+        all.push(Section::new(
+            &format!("Violation {number}"),
+            [
+                Block::Notice(finding.text.clone()),
+                Block::facts([("Rule", rule), ("After", length(finding.time / NS_PER_MS))]),
+                Block::table(["Line", "Recorded history"], lines),
+                Block::text("In a history, the epoch 0.N stands for PostgreSQL's timeline N."),
+            ],
+        ));
+    }
+    if !verdict.gaps.is_empty() {
+        let gaps = verdict.gaps.iter().cloned().map(Block::Notice);
+        all.push(Section::new("What the test lacks", gaps.chain([Block::text(FLOOR)])));
+    }
+    all
+}
+
+const fn promise(workload: Workload) -> &'static str {
+    match workload {
+        Workload::Append => {
+            "One primary at a time, and no acknowledged write lost beyond the bound"
+        }
+        Workload::Bank => "Each read sees whole transactions",
+        Workload::Lease => "A lease has one holder at a time",
+        Workload::Resource => "A deposed holder cannot write",
+        Workload::Election => "Elections are linearizable",
+        Workload::Watch => "A watcher sees each change once, and in order",
+        Workload::Routes => "A route never goes back to an older epoch",
+        Workload::Audit => "The audit chain verifies, and has each change once",
+    }
+}
+
+fn checks(verdict: &Verdict) -> Section {
+    let rows = verdict.checks.iter().map(|check| {
+        let result = match (check.findings.is_empty(), check.gaps.is_empty()) {
+            (false, _) => "broken",
+            (true, false) => "inconclusive",
+            (true, true) => "kept",
+        };
+        let planted =
+            finds_planted(check).map_or("not tried", |all| if all { "found" } else { "not found" });
+        [check.workload.name(), promise(check.workload), result, planted, &counts_of(check)]
+            .map(str::to_owned)
+    });
+    let planted = Block::text(
+        "Planted errors test the checker, and not the cluster. Each checker also gets a copy of the \
+         recorded history with deliberate errors, and must find them.",
+    );
+    let head = ["Checker", "Promise", "Result", "Planted errors", "Counts"];
+    Section::new("Checks", [Block::table(head, rows), planted])
+}
+
+fn events(files: &Files) -> Vec<Event> {
+    let at = |ns: u64| files.run.began_unix_ms + ns / NS_PER_MS;
+    let faults = files.hits.iter().map(|hit| Event {
+        at_ms: at(hit.begun_ns),
+        took_ms: Some(hit.ended_ns.saturating_sub(hit.begun_ns) / NS_PER_MS),
+        name: hit.what.clone(),
+        text: match hit.evidence.as_str() {
+            "" => format!("No effect: {}.", hit.missed),
+            evidence => format!("Effect: {evidence}."),
+        },
+        tone: Tone::Warn,
+    });
+    let decisions =
+        files.sightings.iter().filter(|it| it.what == Seen::Operation).map(|it| Event {
+            at_ms: at(it.time),
+            name: format!("primary of {}", it.subject),
+            text: format!("{}.", it.state),
+            ..Event::default()
+        });
+    let mut all: Vec<_> = faults.chain(decisions).collect();
+    all.sort_by_key(|event| event.at_ms);
+    all
+}
