@@ -94,11 +94,14 @@ impl<'v> Health<'v> {
     /// The longest replay lag among the standbys that are heard.
     pub fn lag_ms(&self) -> u64 {
         let seen = self.spec.instances.iter().filter_map(|one| self.seen(&one.name));
-        let replayed = |seen: &Observation| {
-            let at = seen.position.filter(|_| seen.run == Run::Standby && !seen.is_delayed())?;
-            Some(Position { end: Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes)), ..at })
-        };
-        seen.filter_map(replayed).map(|at| self.behind_ms(at)).max().unwrap_or(0)
+        seen.filter_map(|seen| self.replay_lag_ms(seen)).max().unwrap_or(0)
+    }
+
+    /// The replay lag of one standby; `None`: it is none, or it is delayed on purpose.
+    pub fn replay_lag_ms(&self, seen: &Observation) -> Option<u64> {
+        let at = seen.position.filter(|_| seen.run == Run::Standby && !seen.is_delayed())?;
+        let end = Lsn(at.end.0.saturating_sub(seen.replay_lag_bytes));
+        Some(self.behind_ms(Position { end, ..at }))
     }
 
     /// Whether an instance does its part.

@@ -102,6 +102,17 @@ pub struct Observation {
     pub restorable: Option<Restorable>,
     /// What a recent rewind has discarded.
     pub discarded: Option<Discarded>,
+    /// Measurements for `regent doctor`.
+    pub gauges: Gauges,
+}
+
+/// Measurements that no decision reads. `None`: unknown, or the agent is of an older release.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Gauges {
+    /// How long the newest test commit took, if it returned.
+    pub commit_us: Option<u64>,
+    /// The room on the fuller one of the disks of data and WAL.
+    pub least_free_bytes: Option<u64>,
 }
 
 /// The transactions that a rewind discards. The WAL does not say whether their commits were acknowledged.

@@ -129,10 +129,10 @@ impl fmt::Display for Forecast {
             }
             Fate::Asks => write!(
                 f,
-                "approvers are asked: {}",
+                "a failover needs approval: {}",
                 self.question.as_ref().map_or(&Reason::NONE, |it| &it.question)
             ),
-            Fate::Stuck => write!(f, "it does not go on: {last}"),
+            Fate::Stuck => write!(f, "no instance becomes primary: {last}"),
         }
     }
 }
@@ -156,6 +156,14 @@ impl<'f> Forecaster<'f> {
         voters: &[Voter],
         hook_ms: Option<u64>,
     ) -> Self {
+        let copy = live.state.clone();
+        let mut this = Self { live, events, has_majority: true, hook_ms, copy, request: None };
+        this.suppose(events, voters);
+        this
+    }
+
+    /// Replaces the events for the services that were not asked for yet. That saves a copy of the state.
+    pub(super) fn suppose(&mut self, events: &'f [Event], voters: &[Voter]) {
         let is_hit = |voter: &Voter| {
             events.iter().any(|it| matches!(it, Event::Down(area) if area.holds(&voter.place)))
         };
@@ -163,8 +171,8 @@ impl<'f> Forecaster<'f> {
             .iter()
             .filter(|voter| (voter.is_current || voter.leads) && !is_hit(voter))
             .count();
-        let has_majority = !voters.iter().any(is_hit) || left * 2 > voters.len();
-        Self { live, events, has_majority, hook_ms, copy: live.state.clone(), request: None }
+        self.has_majority = !voters.iter().any(is_hit) || left * 2 > voters.len();
+        self.events = events;
     }
 
     /// The forecast for a role change that `by` asks for now.
@@ -198,7 +206,7 @@ impl<'f> Forecaster<'f> {
         } else {
             forecast.plan.push((
                 0,
-                "the nodes have no majority: they decide nothing, and renew no lease".to_owned(),
+                "the nodes have no majority, so they cannot fail over or renew leases".to_owned(),
             ));
             if played.is_up(health.primary) && played.outlasts(u64::MAX) {
                 (forecast.fate, forecast.candidate, forecast.loss) =

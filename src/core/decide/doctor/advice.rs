@@ -1,0 +1,307 @@
+//! The sentences of each finding: the fact, and the fix. None is stored, so they may change.
+
+use std::fmt::Display;
+
+use super::instances::LEAST_FREE_BYTES;
+use super::{ClusterRisk, Consequence, Domain, Finding, Flaw, Readiness, Shortfall};
+use crate::decide::summary::Problem;
+use crate::id::InstanceName;
+
+/// A finding in words.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advice {
+    /// The fact.
+    pub what: String,
+    /// What an operator does about it.
+    pub fix: String,
+}
+
+const RENEW: &str = "replace its files (`regent pki issue`, or your own CA); no restart is needed";
+const BACK_UP: &str = "run `regent agent backup` on the primary's host, and check its daily timer";
+const MAKE_ROOM: &str =
+    "grow the disk, or remove old logs and unused slots; never delete from pg_wal";
+
+fn say(what: impl Display, fix: impl Display) -> Advice {
+    Advice { what: what.to_string(), fix: fix.to_string() }
+}
+
+fn list(names: &[InstanceName], between: &str) -> String {
+    Vec::from_iter(names.iter().map(InstanceName::as_str)).join(between)
+}
+
+fn span(ms: u64) -> String {
+    match ms {
+        ..10_000 => format!("{ms} ms"),
+        10_000..120_000 => format!("{} s", ms / 1_000),
+        120_000..7_200_000 => format!("{} minutes", ms / 60_000),
+        7_200_000..172_800_000 => format!("{} hours", ms / 3_600_000),
+        _ => format!("{} days", ms / 86_400_000),
+    }
+}
+
+impl Finding {
+    /// Its sentences. Commands in them name `service`.
+    pub fn advice(&self, service: &str) -> Advice {
+        match self {
+            Self::Cluster(risk) => cluster(risk),
+            Self::WritesDown(it) => problem("writes are down: ", it, service),
+            Self::WritesUnknown(it) => problem("writes may be down: ", it, service),
+            Self::Unprotected(it) | Self::RpoExceeded(it) | Self::Degraded(it) => {
+                problem("", it, service)
+            }
+            Self::Paused { by, why } => say(
+                format!("automatic failover is off: {by} has paused the service ({why})"),
+                format!("regent resume {service} --reason ..."),
+            ),
+            Self::Frozen(id, freeze) => say(
+                format!("a failover would wait for approval during {freeze}"),
+                format!(
+                    "keep an approver on call, or run `regent freeze remove {id} --reason ...`"
+                ),
+            ),
+            Self::SinglePoint { domain, lost, then, .. } => {
+                single_point(domain, lost, then, service)
+            }
+            Self::PolicyCannotHold(it) => shortfall(*it, service),
+            Self::PolicyRisky(it) => say(format!("{}: {}", it.field, it.problem), &it.fix),
+            Self::FailoverUnchecked(why) => say(
+                format!("no failure was simulated: {why}"),
+                "run `regent doctor` again when that is resolved",
+            ),
+            Self::ZonesUnchecked(names) => say(
+                format!("the declaration names no zone for {}", list(names, ", ")),
+                "declare region, zone and host in the locality of each instance",
+            ),
+            Self::BaselineUnchecked(names) => say(
+                format!("too few samples of commit latency or lag from {}", list(names, ", ")),
+                "wait 20 s after a change of leader or primary; upgrade agents of an older release",
+            ),
+            Self::Instance(name, flaw) => instance(name, flaw, service),
+            Self::Recovery(it) => recovery(it, service),
+        }
+    }
+}
+
+fn cluster(risk: &ClusterRisk) -> Advice {
+    match risk {
+        ClusterRisk::NoLeader { up_count, voter_count } => say(
+            format!(
+                "no failover is possible without a leader; voters up: {up_count} of {voter_count}"
+            ),
+            "start or reconnect the nodes; if most are gone for good, see `regent recover-quorum`",
+        ),
+        ClusterRisk::NoSpareNode { up_count, voter_count } => say(
+            format!(
+                "if one more node fails, all failovers stop; voters up: {up_count} of {voter_count}"
+            ),
+            if up_count < voter_count {
+                "bring the missing nodes back"
+            } else {
+                "run three or five nodes: `regent members add`"
+            },
+        ),
+        ClusterRisk::NodesTogether(domain, _) => say(
+            format!("if {domain} fails, the nodes lose their majority, and all failovers stop"),
+            format!("keep most of the voters outside {domain}: `regent members add`"),
+        ),
+        ClusterRisk::NodeDown(id) => say(
+            format!("node {id} is down or cut off"),
+            "start it, repair its network, or replace it (docs/runbooks.md)",
+        ),
+        ClusterRisk::NodeImpaired(id, why) => say(
+            format!("node {id}: {why}"),
+            "read that node's log, and repair its host or replace the node (docs/runbooks.md)",
+        ),
+        ClusterRisk::NodeUnchecked(id) => say(
+            format!(
+                "node {id} does not answer this client, so its disk and certificate are unknown"
+            ),
+            "run `regent doctor` on a host that reaches all nodes",
+        ),
+        ClusterRisk::CertificateExpires(what) => say(what, RENEW),
+        ClusterRisk::AuthorityExpires(what) => {
+            say(what, "replace the authority: `regent pki rotate`")
+        }
+        ClusterRisk::ServicesUnchecked { why, is_old_release } => say(
+            format!("failovers, disks, backups and drills of services were not examined: {why}"),
+            if *is_old_release {
+                "upgrade the nodes; until then use `regent simulate` and `regent explain`"
+            } else {
+                "run `regent doctor` again when `regent status` shows a leader"
+            },
+        ),
+    }
+}
+
+fn problem(lead: &str, it: &Problem, service: &str) -> Advice {
+    let what = format!("{lead}{}", it.what);
+    match it.next.is_empty() {
+        true => say(what, format!("run `regent explain {service}`, and follow docs/runbooks.md")),
+        false => say(what, &it.next),
+    }
+}
+
+fn single_point(
+    domain: &Domain,
+    lost: &[InstanceName],
+    then: &Consequence,
+    service: &str,
+) -> Advice {
+    let fault = match domain {
+        Domain::Instance(_) | Domain::Host(_) => format!("--kill {}", list(lost, ",")),
+        Domain::Zone(it) if it.region.is_empty() => format!("--zone-down {}", it.zone),
+        Domain::Zone(it) => format!("--zone-down {}/{}", it.region, it.zone),
+        Domain::Region(it) => format!("--region-down {}", it.region),
+    };
+    let simulate = format!("`regent simulate {service} {fault}`");
+    let standby = match domain {
+        Domain::Instance(_) => "a standby".to_owned(),
+        _ => format!("a standby outside {domain}"),
+    };
+    let Advice { what, fix } = match then {
+        Consequence::NoInstance => say("no instance is left", format!("add {standby}")),
+        Consequence::NoMajority => say(
+            "writes stop, because the nodes lose their majority",
+            format!("keep most of the voters outside {domain}: `regent members add`"),
+        ),
+        Consequence::NoFailover(why) => say(
+            format!("no standby takes over: {why}"),
+            format!("remove that cause, or add {standby}; test with {simulate}"),
+        ),
+        Consequence::NeedsApproval => say(
+            "writes stop until a failover is approved",
+            format!("keep an approver on call, or remove the cause that {simulate} shows"),
+        ),
+        Consequence::CommitsHang => say(
+            "commits hang, because too few synchronous standbys are left",
+            format!("bring back or add {standby}"),
+        ),
+    };
+    say(format!("if {domain} fails, {what}"), fix)
+}
+
+fn shortfall(it: Shortfall, service: &str) -> Advice {
+    const TIGHTEN: &str = "use quorum mode, lower policy.ttl_ms, or relax `regent slo set-targets`";
+    match it {
+        Shortfall::Rto { wait_ms, target_ms } => {
+            let (wait, target) = (span(wait_ms), span(target_ms));
+            say(format!("a failover would take about {wait}; the tier's RTO is {target}"), TIGHTEN)
+        }
+        Shortfall::Rpo { loss_ms, target_ms } => {
+            let (loss, target) = (loss_ms.map_or("any amount".to_owned(), span), span(target_ms));
+            say(
+                format!("a failover may lose {loss} of commits; the tier's RPO is {target}"),
+                TIGHTEN,
+            )
+        }
+        Shortfall::LossBound { max_ms, usual_ms } => say(
+            format!(
+                "a failover in lease mode may lose {usual_ms} ms; the policy allows {max_ms} ms"
+            ),
+            format!("set policy.loss_bound.max_ms to {usual_ms}, or use quorum mode"),
+        ),
+        Shortfall::HoldLimit => say(
+            "policy.hold_limit_ms proves nothing: an earlier fencer of this primary had no limit",
+            format!("regent switchover {service} --reason ..."),
+        ),
+    }
+}
+
+fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
+    match flaw {
+        Flaw::Silent => say(
+            format!(
+                "{name} does not report, so its fencer, disk, lag and certificates are unknown"
+            ),
+            "start its agent, or repair its network to the nodes",
+        ),
+        Flaw::FencerWeak => say(
+            format!(
+                "the fencer of {name} is weak: an expired lease is no proof that PostgreSQL stopped"
+            ),
+            "give the agent CAP_SYS_ADMIN; fencer.log in its state_dir/fencer names the cause",
+        ),
+        Flaw::FencerSlow { took_ms, budget_ms } => say(
+            format!("a fence of {name} took {took_ms} ms; its budget is {budget_ms} ms"),
+            format!("set fence_budget_ms to {} in the agent's file", took_ms.saturating_mul(2)),
+        ),
+        Flaw::NoDeadline => say(
+            format!("{name} has no kernel deadline, so PostgreSQL would outlive a frozen fencer"),
+            "while it is a standby: stop the agent, then PostgreSQL, and start the agent again",
+        ),
+        Flaw::DiskFull => say(format!("the disk of {name} is full"), MAKE_ROOM),
+        Flaw::DiskLow { free_bytes } => {
+            let (free, least) = (free_bytes >> 20, LEAST_FREE_BYTES >> 20);
+            say(format!("{name} has {free} MiB of free disk; keep at least {least} MiB"), MAKE_ROOM)
+        }
+        Flaw::DiskUnchecked => say(
+            format!("{name} reports no figure for its free disk"),
+            format!("see in `regent explain {service}` whether PostgreSQL runs there"),
+        ),
+        Flaw::ArchiveFails(why) => say(
+            format!("archiving fails on {name}: {why}"),
+            "repair the repository or the archive command before WAL fills the primary's disk",
+        ),
+        Flaw::ArchiveGap(why) => {
+            say(why, format!("if no backup follows, read the log of the agent of {name}"))
+        }
+        Flaw::CertificateExpires(what) => {
+            say(format!("the agent of {name} reports: {what}"), RENEW)
+        }
+        Flaw::CommitsSlow { now_us, usual_us } => {
+            let [now, usual] =
+                [now_us, usual_us].map(|us| format!("{}.{}", us / 1_000, us / 100 % 10));
+            say(
+                format!("test commits on {name} take {now} ms, and usually {usual} ms"),
+                "check disk and load of the primary and its synchronous standbys, and their network",
+            )
+        }
+        Flaw::LagUnusual { now_ms, usual_ms } => say(
+            format!(
+                "{name} replays {} or more behind, and usually {}",
+                span(*now_ms),
+                span(*usual_ms)
+            ),
+            "look for a long query on that standby, a slow disk or network, or a bulk write",
+        ),
+    }
+}
+
+fn recovery(it: &Readiness, service: &str) -> Advice {
+    match it {
+        Readiness::BackupsUnchecked => say(
+            "the primary reports no backup repository, so a restore may be impossible",
+            "set backup.program in each agent's file, unless it is set (docs/backups.md)",
+        ),
+        Readiness::BackupMissing => say("no backup can restore the present data", BACK_UP),
+        Readiness::BackupOld { age_ms } => {
+            say(format!("the newest backup is {} old", span(*age_ms)), BACK_UP)
+        }
+        Readiness::ArchiveBehind { age_ms } => say(
+            format!("the newest moment that can be restored is {} ago", span(*age_ms)),
+            "check pg_stat_archiver and archive_timeout on the primary, and the repository's speed",
+        ),
+        Readiness::PastGaps => say(
+            "the archive has a gap before its newest backup, so some past times cannot be restored",
+            format!(
+                "find out what removed WAL; `regent status {service}` shows the restorable times"
+            ),
+        ),
+        Readiness::DrillOld { age_ms, target_ms } => {
+            let last = age_ms.map_or("yet".to_owned(), |ms| format!("for {}", span(ms)));
+            let target = target_ms.map(|ms| format!("; the tier asks for one every {}", span(ms)));
+            say(
+                format!("no failover drill has passed {last}{}", target.unwrap_or_default()),
+                "write a plan with `regent drill template`, and run it with `regent drill run`",
+            )
+        }
+        Readiness::DrillFailed { id, why } => say(
+            format!("drill {id} did not pass: {why}"),
+            format!("read `regent drill show {id}`, remove the cause, and run the drill again"),
+        ),
+        Readiness::RestoreUntested { within_ms } => say(
+            format!("no restore drill is on record for the last {}", span(*within_ms)),
+            "run a drill with the step \"restore\" (docs/backups.md)",
+        ),
+    }
+}

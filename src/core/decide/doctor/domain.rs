@@ -1,0 +1,60 @@
+//! Failure domains: the machines that one failure takes together.
+
+use std::fmt;
+
+use crate::id::{InstanceName, Locality};
+use crate::state::moves::Area;
+
+/// What fails.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Domain {
+    /// One instance with its agent.
+    Instance(InstanceName),
+    /// A host.
+    Host(Locality),
+    /// A zone.
+    Zone(Area),
+    /// A region.
+    Region(Area),
+}
+
+impl Domain {
+    /// The shared hosts, then the zones, then the regions that these places name.
+    pub(super) fn around(places: &[&Locality]) -> Vec<Self> {
+        let area =
+            |at: &Locality, zone: &str| Area { region: at.region.clone(), zone: zone.into() };
+        let is_shared = |at: &Locality| places.iter().filter(|it| **it == at).count() > 1;
+        let hosts = places.iter().filter(|at| !at.host.is_empty() && is_shared(at));
+        let zones = places.iter().filter(|at| !at.zone.is_empty());
+        let regions = places.iter().filter(|at| !at.region.is_empty());
+        let named = (hosts.map(|at| Self::Host((*at).clone())))
+            .chain(zones.map(|at| Self::Zone(area(at, &at.zone))))
+            .chain(regions.map(|at| Self::Region(area(at, ""))));
+        let mut all = Vec::new();
+        for domain in named {
+            if !all.contains(&domain) {
+                all.push(domain);
+            }
+        }
+        all
+    }
+
+    /// Whether its failure takes everything at this place.
+    pub(super) fn holds(&self, at: &Locality) -> bool {
+        match self {
+            Self::Instance(_) => false,
+            Self::Host(host) => host == at,
+            Self::Zone(area) | Self::Region(area) => area.holds(at),
+        }
+    }
+}
+
+impl fmt::Display for Domain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Instance(name) => write!(f, "{name}"),
+            Self::Host(at) => write!(f, "host {}", at.host),
+            Self::Zone(area) | Self::Region(area) => write!(f, "{area}"),
+        }
+    }
+}

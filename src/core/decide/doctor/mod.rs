@@ -1,0 +1,59 @@
+//! What would stop a failover or a restore now: `regent doctor` (docs/doctor.md).
+//!
+//! The doctor has no rules of its own for failovers or for health. It asks forecasts and the health summary.
+//! It proposes nothing, and a check without evidence is a finding too.
+
+mod advice;
+mod baseline;
+mod coordinators;
+mod domain;
+mod failures;
+mod finding;
+mod instances;
+mod recovery;
+mod service;
+
+pub use self::advice::Advice;
+pub use self::baseline::Baselines;
+pub use self::coordinators::examine_voters;
+pub use self::domain::Domain;
+pub use self::finding::{ClusterRisk, Consequence, Finding, Flaw, Readiness, Severity, Shortfall};
+use super::roles::View;
+use super::summary::ServiceSummary;
+use super::voters::Voter;
+use crate::id::ServiceName;
+
+/// The evidence of one examination.
+pub struct Doctor<'d> {
+    /// The leader's state and facts.
+    pub view: &'d View<'d>,
+    /// The past of each instance.
+    pub baselines: &'d Baselines,
+    /// The coordinators.
+    pub voters: &'d [Voter],
+    /// The timeout of the fence hook, if there is one.
+    pub hook_ms: Option<u64>,
+}
+
+impl<'d> Doctor<'d> {
+    /// The findings of the services that these summaries describe.
+    pub fn examine(&self, summaries: &[ServiceSummary]) -> Vec<(&'d ServiceName, Finding)> {
+        let (view, mut found, mut specs) = (self.view, Vec::new(), Vec::new());
+        for summary in summaries {
+            let Some(row) = view.state.services().get(&summary.service) else { continue };
+            let spec = &row.spec;
+            let own = [
+                service::health(view, spec, summary),
+                service::policy(view, spec),
+                instances::examine(view, summary),
+                self.baselines.examine(summary),
+                recovery::backups(view, summary),
+                recovery::drills(view, spec, summary),
+            ];
+            found.extend(own.into_iter().flatten().map(|it| (&spec.name, it)));
+            specs.push(spec);
+        }
+        found.extend(self.single_failures(&specs));
+        found
+    }
+}

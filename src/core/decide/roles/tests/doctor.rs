@@ -1,0 +1,372 @@
+//! Each finding of `regent doctor` is planted in a sound service, and must be the only news.
+
+use super::bench::*;
+use super::drills::Site;
+use super::regions::over_regions;
+use crate::authz::{Principal, Role};
+use crate::calendar::DAY_MS;
+use crate::command::{ClusterCommand, Command, DrillCommand, RoleCommand, SessionCommand};
+use crate::decide::doctor::{Baselines, Doctor, Finding, Severity, examine_voters};
+use crate::decide::roles::View;
+use crate::decide::summary::Summaries;
+use crate::decide::voters::Voter;
+use crate::drill::{Destination, Guards, Plan, Step, Targets};
+use crate::id::{Locality, NodeId, Nonce};
+use crate::lease::skew::SkewVerdict;
+use crate::reply::Reply;
+use crate::role::condition::{Condition, ConditionKind};
+use crate::role::observe::{Gauges, Observation, Restorable};
+use crate::role::{AgentStart, Armed};
+use crate::spec::{Mode, OnViolation, ServiceSpec, Survive, SyncScope};
+use crate::state::recovery::TierTargets;
+use crate::state::windows::WindowKind;
+use crate::time::WallMs;
+
+const MANUAL: &str = include_str!("../../../../../docs/doctor.md");
+/// A service in one region that was never drilled has these.
+const USUAL: [&str; 3] = ["note drill_old", "note restore_untested", "note single_point_region"];
+
+type Plant = fn(&mut Observation);
+
+struct Clinic {
+    bench: Bench,
+    summaries: Summaries,
+    baselines: Baselines,
+    voters: Vec<Voter>,
+    term: u64,
+    /// How far the doctor's wall clock is ahead.
+    later_ms: u64,
+}
+
+/// Severity and code, which the manual must list together.
+fn label(finding: &Finding) -> String {
+    let (code, severity) = finding.class();
+    let row = MANUAL.lines().find(|line| line.starts_with(&format!("| `{code}` |")));
+    assert!(row.is_some_and(|row| row.contains(severity.as_str())), "{code} is not in the manual");
+    let advice = finding.advice("s");
+    assert!(!advice.what.is_empty() && !advice.fix.is_empty());
+    if severity > Severity::Note {
+        println!("{code}: {}; fix: {}", advice.what, advice.fix);
+    }
+    format!("{} {code}", severity.as_str())
+}
+
+/// Each word is the region, zone and host of a voter in three letters. The first one leads; `-` is down.
+fn voters(places: &str) -> Vec<Voter> {
+    let voter = |(id, word): (u64, &str)| {
+        let [region, zone, host] = [0, 1, 2].map(|at| word[at..=at].to_owned());
+        let (place, is_current) = (Locality { region, zone, host }, !word.ends_with('-'));
+        Voter { node: NodeId(id), place, leads: id == 1, is_current }
+    };
+    (1..).zip(places.split(' ')).map(voter).collect()
+}
+
+impl Clinic {
+    fn of(bench: Bench) -> Self {
+        let (summaries, baselines, voters) = Default::default();
+        let mut clinic = Self { bench, summaries, baselines, voters, term: 1, later_ms: 0 };
+        clinic.run(17_000);
+        clinic
+    }
+
+    fn with(mode: Mode, change: impl FnOnce(&mut ServiceSpec)) -> Self {
+        let mut spec = spec(mode);
+        change(&mut spec);
+        Self::of(Bench::established(spec))
+    }
+
+    fn sound() -> Self {
+        Self::with(Mode::Quorum, |_| {})
+    }
+
+    fn run(&mut self, ms: u64) -> &mut Self {
+        self.plant(ms, "a", |_| {})
+    }
+
+    /// Runs while the agent of `host` reports something else than a sound host does.
+    fn plant(&mut self, ms: u64, host: &str, plant: impl Fn(&mut Observation)) -> &mut Self {
+        for _ in 0..ms / 200 {
+            self.bench.run(200);
+            let wall = WallMs(self.bench.now);
+            for who in ["a", "b", "c"] {
+                if self.bench.agents[who].cut {
+                    continue;
+                }
+                self.bench.says(who, |seen| {
+                    seen.gauges =
+                        Gauges { commit_us: Some(2_000), least_free_bytes: Some(2 << 30) };
+                    let windows = vec![(WallMs(0), wall)];
+                    seen.restorable = Some(Restorable { windows, newest_backup: Some(wall) });
+                    if who == host {
+                        plant(seen);
+                    }
+                });
+            }
+            let view = view(&self.bench, self.term, 0);
+            self.summaries.sample(&view);
+            self.baselines.sample(&view);
+        }
+        self
+    }
+
+    fn labels(&self) -> Vec<String> {
+        let view = &view(&self.bench, self.term, self.later_ms);
+        let services = view.state.services().values().map(AsRef::as_ref);
+        let summaries: Vec<_> = self.summaries.of(view, services).collect();
+        let doctor =
+            Doctor { view, baselines: &self.baselines, voters: &self.voters, hook_ms: None };
+        let mut all: Vec<_> = doctor.examine(&summaries).iter().map(|(_, it)| label(it)).collect();
+        all.sort();
+        all
+    }
+
+    #[track_caller]
+    fn finds(&self, wanted: &[&str]) {
+        let mut found = self.labels();
+        found.retain(|it| !USUAL.contains(&it.as_str()));
+        assert_eq!(found, wanted);
+    }
+
+    fn target(&mut self, targets: TierTargets) -> &mut Self {
+        self.bench.apply(Command::Cluster(ClusterCommand::SetTargets { tier: 1, targets }));
+        self
+    }
+
+    /// The agent starts again, with a new fencer.
+    fn restart(&mut self, who: &str, fencer: Armed) {
+        let (by, nonce) = (Principal::new(Role::Agent, format!("s/{who}")), Nonce(99));
+        let open = Command::Session(SessionCommand::Open {
+            ttl_ms: 3_000,
+            renew_interval_ms: 300,
+            fence_budget_ms: 250,
+            nonce,
+            label: who.into(),
+        });
+        let Reply::SessionOpened { session, .. } = self.bench.apply_as(&by, open) else { panic!() };
+        let row = &self.bench.role().instances[&name(who)];
+        let (boot, disk, seen) = (row.boot, row.disk, row.directive.number());
+        let (wal, mut data) = (self.bench.agents[who].wal, row.data);
+        data.iter_mut().for_each(|it| (it.epoch, it.position) = (wal.epoch, Some(wal)));
+        let start =
+            Box::new(AgentStart { session, nonce, boot, disk, seen, data, fencer, run: nonce });
+        let accept = RoleCommand::AcceptStart { instance: name(who), start, level: None };
+        let reply = self.bench.apply_as(&by, Command::Role(service(), accept));
+        assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
+    }
+}
+
+fn view(bench: &Bench, term: u64, later_ms: u64) -> View<'_> {
+    let (Bench { state, facts, now, .. }, skew) = (bench, SkewVerdict::Agrees);
+    View { state, facts, term: Some(term), skew, now: at(*now), wall: WallMs(now + later_ms) }
+}
+
+#[test]
+fn a_sound_service_has_only_notes() {
+    for mode in [Mode::Quorum, Mode::Lease] {
+        assert_eq!(Clinic::with(mode, |_| {}).labels(), USUAL);
+    }
+}
+
+#[test]
+fn each_flaw_that_an_agent_reports_is_one_finding() {
+    let mut it = Clinic::sound();
+    let plants: [(&str, Plant); 9] = [
+        ("warning disk_low", |seen| seen.gauges.least_free_bytes = Some((2 << 30) - 1)),
+        ("warning disk_low", |seen| (seen.gauges, seen.disk_free_bytes) = (Gauges::default(), 9)),
+        ("unchecked disk_unchecked", |seen| seen.gauges.least_free_bytes = None),
+        ("warning fencer_slow", |seen| {
+            (seen.guard.slowest_fence_ms, seen.guard.fence_budget_ms) = (126, 250)
+        }),
+        ("warning fencer_no_deadline", |seen| seen.guard.kernel_deadline = Some(false)),
+        ("critical commits_unprotected", |seen| seen.tampered = "so".into()),
+        ("unchecked backups_unchecked", |seen| seen.restorable = None),
+        ("critical backup_missing", |seen| seen.restorable = Some(Restorable::default())),
+        ("note archive_past_gap", |seen| {
+            seen.restorable.as_mut().unwrap().windows.insert(0, (WallMs(0), WallMs(0)))
+        }),
+    ];
+    for (wanted, plant) in plants {
+        it.plant(200, "a", plant).finds(&[wanted]);
+    }
+    for (wanted, kind) in [
+        ("critical disk_full", ConditionKind::DiskFull),
+        ("critical archive_gap", ConditionKind::ArchiveGap),
+        ("critical archive_fails", ConditionKind::ArchiveFails),
+        ("warning certificate_expires", ConditionKind::CertificateExpires),
+        ("warning service_degraded", ConditionKind::ConfigInvalid),
+        ("critical writes_down", ConditionKind::WritesRefused),
+    ] {
+        let held = Condition { kind, since_ms: 0, detail: "the agent's words".into() };
+        it.plant(200, "a", |seen| seen.conditions = vec![held.clone()]).finds(&[wanted]);
+    }
+    it.plant(200, "a", |seen| seen.canary = None).finds(&["warning writes_unknown"]);
+    it.run(200).restart("b", Armed::Weak);
+    it.finds(&["warning fencer_weak"]);
+}
+
+#[test]
+fn a_lost_standby_makes_both_other_instances_single_points_and_not_their_zones() {
+    let mut it = Clinic::sound();
+    it.bench.cut(&["c"], true, 0);
+    it.run(20_000).finds(&[
+        "unchecked instance_unchecked",
+        "warning service_degraded",
+        "warning single_point_instance",
+        "warning single_point_instance",
+    ]);
+}
+
+#[test]
+fn a_primary_without_a_successor_is_critical() {
+    Clinic::with(Mode::Quorum, |spec| {
+        spec.instances[1..].iter_mut().for_each(|it| it.priority = 0)
+    })
+    .finds(&["critical single_point_instance"]);
+}
+
+#[test]
+fn a_shared_host_is_a_warning_and_a_shared_zone_beyond_the_goal_a_note() {
+    Clinic::with(Mode::Quorum, |spec| {
+        spec.instances[2].locality = spec.instances[1].locality.clone()
+    })
+    .finds(&["warning single_point_host"]);
+    Clinic::with(Mode::Quorum, |spec| spec.instances[2].locality.zone = "z1".into())
+        .finds(&["note single_point_zone"]);
+    Clinic::with(Mode::Quorum, |spec| spec.instances[2].locality.zone.clear())
+        .finds(&["unchecked zones_unchecked"]);
+}
+
+#[test]
+fn an_area_with_the_primary_and_most_voters_is_a_single_point() {
+    let mut it = Clinic::with(Mode::Quorum, |spec| spec.policy.survive = Survive::Zone);
+    it.voters = voters("ra1 rb2 rc3-");
+    it.voters[0].place.zone = "z0".into();
+    it.finds(&[]);
+    it.voters[1].place.zone = "z0".into();
+    it.finds(&["critical single_point_zone"]);
+
+    let mut it = Clinic::with(Mode::Lease, |spec| spec.instances[2].locality.region = "u".into());
+    it.voters = voters("ra1 ub2 xc3");
+    it.finds(&[]);
+    it.voters = voters("ra1 rb2 uc3");
+    it.finds(&["warning single_point_region"]);
+}
+
+#[test]
+fn the_voters_need_a_leader_a_spare_and_separate_places() {
+    for (places, wanted) in [
+        ("ea1 ub2 xc3", ""),
+        ("ea1 eb2 ec3", "note nodes_colocated"),
+        ("ea1 eb2 uc3", "warning nodes_colocated"),
+        ("ea1 ea2 ec3", "warning nodes_colocated"),
+        ("ea1 ea1 ea1", "warning nodes_colocated"),
+        ("ea1", "warning no_spare_node"),
+        ("ea1 ub2 xc3-", "warning node_down, warning no_spare_node"),
+        ("ea1 eb2 uc3 ud4 xe5-", "warning node_down, warning nodes_colocated"),
+        ("ea1 ub2-", "warning node_down, critical no_leader"),
+    ] {
+        let found = examine_voters(&voters(places)).into_iter().map(Finding::Cluster);
+        assert_eq!(Vec::from_iter(found.map(|it| label(&it))).join(", "), wanted, "{places}");
+    }
+}
+
+#[test]
+fn a_freeze_and_a_pause_are_named_once() {
+    let mut it = Clinic::sound();
+    it.bench.window(WindowKind::Freeze, 0, DAY_MS);
+    it.finds(&["warning frozen"]);
+    let pause = RoleCommand::SetPause { paused: true, reason: "so".into() };
+    it.bench.apply(Command::Role(service(), pause));
+    it.finds(&["critical paused", "unchecked failover_unchecked", "warning frozen"]);
+}
+
+#[test]
+fn lease_mode_misses_targets_that_quorum_mode_meets() {
+    for (rto_ms, rpo_ms) in [(Some(2_000), None), (None, Some(0))] {
+        let targets = TierTargets { recovery: Targets { rto_ms, rpo_ms }, ..Default::default() };
+        Clinic::sound().target(targets).finds(&[]);
+        Clinic::with(Mode::Lease, |_| {}).target(targets).finds(&["warning policy_cannot_hold"]);
+    }
+}
+
+#[test]
+fn a_loss_bound_can_be_too_strict_or_too_lax() {
+    Clinic::with(Mode::Lease, |spec| spec.policy.loss_bound.max_ms = 1_000)
+        .finds(&["warning policy_cannot_hold", "warning single_point_instance"]);
+    Clinic::with(Mode::Lease, |spec| spec.policy.loss_bound.on_violation = OnViolation::Accept)
+        .finds(&["note policy_risky"]);
+}
+
+#[test]
+fn a_hold_limit_cannot_hold_after_a_fencer_without_one() {
+    let (mut it, mut limited) = (Clinic::sound(), spec(Mode::Quorum));
+    limited.policy.placement.hold_limit_ms = 10_000;
+    it.restart("a", Armed::Armed);
+    it.bench.put(limited.clone());
+    it.finds(&["warning policy_cannot_hold"]);
+    Clinic::of(Bench::established(limited)).finds(&[]);
+}
+
+#[test]
+fn a_region_behind_its_rpo_is_found() {
+    let mut spec = over_regions(SyncScope::Region);
+    spec.policy.placement.rpo_ms = 2_000;
+    let mut it = Clinic::of(Bench::established(spec));
+    it.bench.agents.get_mut("c").unwrap().starves = true;
+    assert!(it.run(4_000).labels().contains(&"warning rpo_exceeded".to_owned()));
+}
+
+#[test]
+fn the_archive_and_the_backup_grow_old() {
+    let mut it = Clinic::sound();
+    it.later_ms = 3_600_000;
+    it.finds(&[]);
+    it.later_ms = 2 * DAY_MS;
+    it.finds(&["warning archive_behind"]);
+    it.later_ms += 1;
+    it.finds(&["warning archive_behind", "warning backup_old"]);
+}
+
+#[test]
+fn a_drill_counts_if_it_passed_and_is_younger_than_the_target() {
+    let drilled = |rto_ms| {
+        let mut site = Site::new(spec(Mode::Quorum));
+        let plan = Box::new(Plan {
+            name: "x".into(),
+            service: service(),
+            window: None,
+            targets: Targets { rto_ms: Some(rto_ms), rpo_ms: None },
+            guards: Guards::USUAL,
+            steps: vec![Step::Switchover { to: Destination::Near, unprotected: false }],
+        });
+        site.bench.apply(Command::Drill(DrillCommand::Begin {
+            plan,
+            probe: Nonce(1),
+            waits: false,
+        }));
+        site.run(40_000);
+        let mut it = Clinic::of(site.bench);
+        it.target(TierTargets { max_drill_age_ms: Some(600_000), ..Default::default() });
+        it
+    };
+    drilled(100).finds(&["warning drill_failed", "warning drill_old"]);
+    let mut it = drilled(1_000);
+    assert_eq!(it.labels(), USUAL[1..]);
+    it.later_ms = 600_000;
+    it.finds(&["warning drill_old"]);
+}
+
+#[test]
+fn latency_and_lag_are_compared_with_a_past_that_a_new_leader_lacks() {
+    let mut it = Clinic::sound();
+    it.plant(30_000, "a", |seen| seen.gauges.commit_us = Some(40_000))
+        .finds(&["warning commit_latency_unusual"]);
+    it.plant(8_000, "b", |seen| seen.replay_lag_bytes = 2_000).finds(&["warning lag_unusual"]);
+    it.plant(8_000, "a", |seen| seen.gauges.commit_us = None)
+        .finds(&["unchecked baseline_unchecked"]);
+    it.run(8_000).finds(&[]);
+    it.term += 1;
+    assert!(!it.run(1_000).baselines.has_heard_all(2));
+    assert!(it.run(2_000).baselines.has_heard_all(2));
+    it.finds(&["unchecked baseline_unchecked"]);
+}
