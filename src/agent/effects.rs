@@ -85,6 +85,7 @@ impl Agent {
 
     fn observe(&mut self, mut seen: Observation, with_renewal: bool) {
         seen.sights = self.sights.now();
+        seen.gauges = self.gauges;
         seen.lacks_site_slot = self.tools.member.lacks_slot();
         seen.discarded = self.tools.engine.discarded(REPORT_LOSS_FOR);
         seen.check.clone_from(&self.check);

@@ -97,6 +97,7 @@ impl Agent {
     }
 
     pub(crate) fn reported(&mut self, report: Report) -> Result<Event, StartError> {
+        crate::probes::measure(&mut self.gauges, &report);
         Ok(Event::Sensed(match report {
             Report::Done(id, result) => return Ok(Event::StepEnded(id, result)),
             Report::Inspected(discovery) => return Ok(Event::Inspected(found(&discovery))),

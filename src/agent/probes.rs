@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use regent_core::agent::{Cause, Feeling};
 use regent_core::id::Revision;
+use regent_core::role::observe::Gauges;
 use regent_core::time::Reading;
 use regent_engine::{CommitError, Database};
 use tokio::net::unix::pipe;
@@ -15,6 +16,20 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::beat::Beat;
 use crate::guard::Guard;
 use crate::report::Report;
+
+/// Keeps the measurements that a report carries.
+pub fn measure(gauges: &mut Gauges, report: &Report) {
+    match *report {
+        Report::Canary(begun, _, has_returned) => {
+            gauges.commit_us = has_returned.then(|| regent_fencer::clock::now().since(begun).0);
+        }
+        Report::Felt(Feeling::Idle) => gauges.commit_us = None,
+        Report::Felt(Feeling::Written(bytes)) => {
+            gauges.least_free_bytes = (bytes != u64::MAX).then_some(bytes);
+        }
+        _ => {}
+    }
+}
 
 /// The engine's facts: at each beat, and whenever a look is asked for. `pauses` says whether replay may be
 /// paused.

@@ -34,6 +34,7 @@ pub(crate) struct Agent {
     pub tools: Tools,
     pub guard: Guard,
     pub sights: Sights,
+    pub gauges: regent_core::role::observe::Gauges,
     pub status: Status,
     pub tasks: Tasks,
     pub link: Link,

@@ -33,6 +33,7 @@ impl NodeContext {
                 loop {
                     let all = self.with_view(term, |view| {
                         self.summaries.lock().sample(view);
+                        self.doctor.baselines.lock().sample(view);
                         [
                             drills.decide(view),
                             schedule.decide(view),

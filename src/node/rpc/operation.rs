@@ -63,7 +63,7 @@ pub(super) fn past_freeze(
 }
 
 /// The service named, or all.
-fn one_or_all(service: &str) -> Result<Option<ServiceName>, Status> {
+pub(super) fn one_or_all(service: &str) -> Result<Option<ServiceName>, Status> {
     match service {
         "" => Ok(None),
         one => Ok(Some(service_name("service", one)?)),
@@ -90,7 +90,7 @@ impl OperationHandler {
     }
 
     /// Only the leader has the reports of agents. The read proves that this node still leads.
-    async fn leading_term(&self, until: Instant) -> Result<u64, Status> {
+    pub(super) async fn leading_term(&self, until: Instant) -> Result<u64, Status> {
         if self.0.leadership.is_here() {
             self.0.reads.linearizable(until).await?;
         }
@@ -354,6 +354,13 @@ impl OperationService for OperationHandler {
             let stamp = Some(self.0.stamp(view.state, 0));
             Ok(Response::new(v1::ListHealthResponse { stamp, services, more }))
         })
+    }
+
+    async fn list_findings(
+        &self,
+        request: Request<v1::ListFindingsRequest>,
+    ) -> Result<Response<v1::ListFindingsResponse>, Status> {
+        self.findings(request).await.map(Response::new)
     }
 
     async fn explain(

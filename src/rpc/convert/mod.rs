@@ -9,6 +9,7 @@ pub mod audit;
 pub mod cluster;
 pub mod common;
 pub mod cutovers;
+pub mod doctor;
 pub mod drills;
 pub mod election;
 pub mod moves;

@@ -6,8 +6,8 @@ use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::role::Lsn;
 use regent_core::role::condition::{Condition, ConditionKind, MAX_CONDITIONS, MAX_DETAIL_BYTES};
 use regent_core::role::observe::{
-    Canary, Discarded, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver, Restorable, Run,
-    Sender, Sight,
+    Canary, Discarded, Gauges, Guarded, MAX_RESTORE_WINDOWS, Observation, Probe, Receiver,
+    Restorable, Run, Sender, Sight,
 };
 use regent_core::time::WallMs;
 
@@ -84,6 +84,8 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         lacks_site_slot: seen.lacks_site_slot,
         restorable: seen.restorable.as_ref().map(restorable_out),
         discarded: seen.discarded.as_ref().map(discarded_out),
+        commit_us: seen.gauges.commit_us,
+        least_free_bytes: seen.gauges.least_free_bytes,
     }
 }
 
@@ -220,6 +222,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         lacks_site_slot: seen.lacks_site_slot,
         restorable: seen.restorable.map(restorable_in),
         discarded: seen.discarded.map(discarded_in).transpose()?,
+        gauges: Gauges { commit_us: seen.commit_us, least_free_bytes: seen.least_free_bytes },
     })
 }
 

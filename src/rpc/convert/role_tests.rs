@@ -11,7 +11,7 @@ use regent_core::limits::{MAX_INSTANCES, MAX_TEXT_BYTES};
 use regent_core::reply::{Rejection, RoleRule};
 use regent_core::role::condition::{Condition, ConditionKind, MAX_CONDITIONS};
 use regent_core::role::observe::{
-    Canary, Guarded, Observation, Probe, Receiver, Run, Sender, Sight,
+    Canary, Gauges, Guarded, Observation, Probe, Receiver, Run, Sender, Sight,
 };
 use regent_core::role::{
     AgentStart, Armed, DataIdentity, Directive, DirectiveNumber, HolderInstant, Lsn, MachineBoot,
@@ -195,6 +195,7 @@ fn observation() -> impl Strategy<Value = Observation> {
         worked: Revision(texts.3[1]),
         struck: Revision(texts.3[0]),
         lacks_site_slot: texts.3[0] % 2 == 0,
+        gauges: Gauges { commit_us: Some(texts.3[2]), least_free_bytes: Some(texts.3[3]) },
         discarded: (texts.3[0] % 3 == 1).then(|| regent_core::role::observe::Discarded {
             fork: regent_core::role::Lsn(7),
             timeline: 2,
