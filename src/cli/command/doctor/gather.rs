@@ -1,0 +1,109 @@
+//! Collects the findings: those of services from the leader, and the others from each node's own status.
+
+use std::cmp::Reverse;
+
+use regent_core::decide::doctor::{ClusterRisk, Finding, Flaw, Severity};
+use regent_rpc::convert::doctor::finding_out;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use regent_rpc::tls::expiry_of_file;
+
+use super::nodes;
+use crate::command::status::gather::Status;
+use crate::connect::Cluster;
+use crate::error::{CliError, Kind, Outcome};
+
+/// The result of one run.
+#[derive(Default)]
+pub struct Checkup {
+    /// The worst first, and those of one code together.
+    pub findings: Vec<v1::Finding>,
+    /// The services that the leader has examined.
+    pub services: Vec<String>,
+    pub node_count: usize,
+    pub ignored_count: usize,
+    /// The leader has examined each service that was asked for.
+    pub is_complete: bool,
+}
+
+impl Checkup {
+    pub fn worst(&self) -> Option<Severity> {
+        self.findings.iter().map(|it| Severity::parse(&it.severity)).max()
+    }
+
+    pub fn ignore(&mut self, codes: &[String]) {
+        let before = self.findings.len();
+        self.findings.retain(|it| !codes.contains(&it.code));
+        self.ignored_count = before - self.findings.len();
+    }
+
+    /// Adds all pages, and returns the voters that follow the leader.
+    async fn ask_leader(&mut self, cluster: &Cluster, service: &str) -> Outcome<Vec<u64>> {
+        loop {
+            let after = self.services.last().cloned().unwrap_or_default();
+            let request = v1::ListFindingsRequest { service: service.to_owned(), after };
+            let page =
+                cluster.ask("examine the services", |channel| {
+                    let (request, client) = (request.clone(), OperationServiceClient::new(channel));
+                    async move {
+                        client.max_decoding_message_size(32 << 20).list_findings(request).await
+                    }
+                });
+            let page = page.await?;
+            self.services.extend(page.services);
+            self.findings.extend(page.findings);
+            if !page.more {
+                return Ok(page.current_voters);
+            }
+        }
+    }
+
+    /// Each node of each release knows pauses and weak fencers from its own copy of the log.
+    fn add_from_log(&mut self, status: Status) {
+        for role in status.roles.into_iter().chain(status.last_known.into_iter().map(|it| it.role))
+        {
+            let paused = role.paused.map(|it| Finding::Paused { by: it.by, why: it.reason });
+            let weak = role.instances.iter().filter(|it| !it.armed);
+            let weak = weak.filter_map(|it| it.instance.parse().ok());
+            let found = weak.map(|name| Finding::Instance(name, Flaw::FencerWeak)).chain(paused);
+            self.findings.extend(found.map(|it| finding_out(&role.service, &it)));
+        }
+    }
+}
+
+/// Examines the coordinators, and one service or all.
+pub async fn checkup(cluster: &Cluster, service: Option<&str>) -> Outcome<Checkup> {
+    let status = Status::gather(cluster, service, false).await?;
+    let node_count = status.views.iter().filter(|it| it.answer.is_ok()).count();
+    let mut checkup = Checkup { node_count, ..Checkup::default() };
+    let asked = match status.best.leader != 0 {
+        true => checkup.ask_leader(cluster, service.unwrap_or_default()).await,
+        false => Err(CliError::unreachable("only a leader has the reports of agents")),
+    };
+    let mut risks = nodes::risks(&status.best, &status.views, asked.as_deref().unwrap_or_default());
+    match asked {
+        Ok(_) => checkup.is_complete = true,
+        Err(error) => {
+            let is_old_release = error.code == Some(tonic::Code::Unimplemented);
+            let why = match error.kind {
+                _ if is_old_release => "the leader runs an older release".to_owned(),
+                Kind::Unreachable => error.causes.first().unwrap_or(&error.what).clone(),
+                _ => return Err(error),
+            };
+            risks.push(ClusterRisk::ServicesUnchecked { why, is_old_release });
+            checkup.add_from_log(status);
+        }
+    }
+    let (cert, ca) = (&cluster.settings().cert, &cluster.settings().ca);
+    risks.extend(expiry_of_file("your certificate", cert).map(ClusterRisk::CertificateExpires));
+    risks.extend(
+        expiry_of_file("the authority in your CA file", ca).map(ClusterRisk::AuthorityExpires),
+    );
+    checkup.findings.extend(risks.into_iter().map(|it| finding_out("", &Finding::Cluster(it))));
+    checkup.findings.sort_by_cached_key(|it| {
+        let v1::Finding { severity, code, service, what, .. } = it.clone();
+        (Reverse(Severity::parse(&severity)), code, service, what)
+    });
+    checkup.findings.dedup();
+    Ok(checkup)
+}

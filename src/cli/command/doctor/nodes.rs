@@ -1,0 +1,89 @@
+//! The findings in the own status of each node. Nodes of each release give it, with or without a leader.
+
+use regent_core::decide::doctor::{ClusterRisk, examine_voters};
+use regent_core::decide::voters::Voter;
+use regent_core::id::NodeId;
+use regent_core::limits::RHO_ALARM_PPM;
+use regent_rpc::convert::common::locality;
+use regent_rpc::pb::v1;
+
+use crate::command::status::gather::View;
+
+/// `current` are the voters that follow the leader by its own account, if it has given one.
+pub fn risks(newest: &v1::StatusResponse, views: &[View], current: &[u64]) -> Vec<ClusterRisk> {
+    let (leader, mut voters, mut found) = (newest.leader, Vec::new(), Vec::new());
+    for member in &newest.members {
+        let (node, view) = (NodeId(member.id), views.iter().find(|it| it.is_of(member.id)));
+        let answer = view.and_then(|it| it.answer.as_ref().ok());
+        let is_current = match current {
+            [] => answer.is_some_and(|it| leader == 0 || it.leader == leader),
+            _ => current.contains(&member.id),
+        };
+        match answer.and_then(|it| it.node.as_ref()) {
+            Some(status) => found.extend(own_risks(status)),
+            None if is_current || !member.voter => found.push(ClusterRisk::NodeUnchecked(node)),
+            None => {}
+        }
+        if member.voter {
+            let place = locality("locality", member.locality.clone()).unwrap_or_default();
+            voters.push(Voter { node, place, leads: member.id == leader, is_current });
+        }
+    }
+    found.extend(examine_voters(&voters));
+    found
+}
+
+fn own_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
+    let (id, ppm) = (NodeId(node.id), node.clock_skew_ppm);
+    let impaired = [
+        (!node.storage_problem.is_empty()).then(|| format!("storage: {}", node.storage_problem)),
+        (node.role == "quarantined").then(|| "its disk went back in time".to_owned()),
+        (ppm > RHO_ALARM_PPM).then(|| format!("its clock's rate is {ppm} ppm off a peer's")),
+    ];
+    // Only the node knows the lifetime of a certificate, so its warning decides. Other warnings may name
+    // services outside the caller's binding.
+    let expiring = node.warnings.iter().filter_map(|text| {
+        if let Some(when) = text.strip_prefix("its certificate authority ") {
+            Some(ClusterRisk::AuthorityExpires(format!("the authority of the nodes {when}")))
+        } else if let Some(when) = text.strip_prefix("its certificate ") {
+            Some(ClusterRisk::CertificateExpires(format!("the certificate of node {id} {when}")))
+        } else {
+            let is_of_client = text.starts_with("the certificate of ");
+            is_of_client.then(|| ClusterRisk::CertificateExpires(text.clone()))
+        }
+    });
+    let impaired = impaired.into_iter().flatten().map(|why| ClusterRisk::NodeImpaired(id, why));
+    impaired.chain(expiring).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_only_the_leader_reaches_is_unchecked_and_not_down() {
+        let members = (1..=3).map(|id| v1::Member { id, voter: true, ..Default::default() });
+        let (node, members) =
+            (Some(v1::NodeStatus { id: 1, ..Default::default() }), members.collect());
+        let newest = v1::StatusResponse { leader: 1, node, members, ..Default::default() };
+        let views = [View { endpoint: String::new(), answer: Ok(newest.clone()) }];
+        let found = risks(&newest, &views, &[1, 2, 3]);
+        assert_eq!(found, [2, 3].map(|id| ClusterRisk::NodeUnchecked(NodeId(id))));
+    }
+
+    #[test]
+    fn storage_clock_and_authority_are_findings_and_the_conditions_of_services_are_not() {
+        let warnings = [
+            "its certificate authority expires in 9 days",
+            "theirs: pg1: certificate_expires: its certificate expires in 3 days",
+        ];
+        let found = own_risks(&v1::NodeStatus {
+            storage_problem: "no room".into(),
+            clock_skew_ppm: RHO_ALARM_PPM + 1,
+            warnings: warnings.map(str::to_owned).into(),
+            ..Default::default()
+        });
+        use ClusterRisk::{AuthorityExpires, NodeImpaired};
+        assert!(matches!(found[..], [NodeImpaired(..), NodeImpaired(..), AuthorityExpires(_)]));
+    }
+}

@@ -1,0 +1,153 @@
+//! The findings for people and for programs. The screen stays short with 1,000 services.
+
+use regent_core::decide::doctor::Severity;
+use regent_rpc::pb::v1;
+use serde_json::{Value, json};
+
+use super::gather::Checkup;
+
+const WIDTH: usize = 100;
+/// The findings of one code that are shown without `--all`.
+const SHOWN_OF_CODE: usize = 5;
+
+pub fn as_json(checkup: &Checkup) -> Value {
+    let finding = |it: &v1::Finding| {
+        json!({
+            "code": it.code,
+            "severity": it.severity,
+            "service": (!it.service.is_empty()).then_some(&it.service),
+            "what": it.what,
+            "fix": it.fix,
+        })
+    };
+    json!({
+        "severity": checkup.worst().map_or("ok", Severity::as_str),
+        "complete": checkup.is_complete,
+        "services": checkup.services,
+        "ignored": checkup.ignored_count,
+        "findings": Value::from_iter(checkup.findings.iter().map(finding)),
+    })
+}
+
+pub fn as_text(checkup: &Checkup, shows_all: bool) -> String {
+    let (mut text, mut notes) = (wrapped("", &headline(checkup)), Vec::new());
+    for group in checkup.findings.chunk_by(|a, b| (&a.code, &a.severity) == (&b.code, &b.severity))
+    {
+        let label = match Severity::parse(&group[0].severity) {
+            Severity::Note if !shows_all => {
+                notes.push(group[0].code.as_str());
+                continue;
+            }
+            Severity::Unchecked => "NOT CHECKED".to_owned(),
+            severity => severity.as_str().to_uppercase(),
+        };
+        text += &format!("\n{label} [{}]\n", group[0].code);
+        let shown = if shows_all { group } else { &group[..group.len().min(SHOWN_OF_CODE)] };
+        for same_fix in shown.chunk_by(|a, b| a.fix == b.fix) {
+            for it in same_fix {
+                let colon = if it.service.is_empty() { "" } else { ": " };
+                text += &wrapped("  ", &format!("{}{colon}{}", it.service, it.what));
+            }
+            text += &wrapped("  Fix: ", &same_fix[0].fix);
+        }
+        if shown.len() < group.len() {
+            text += &format!("  and {} more (--all shows them)\n", group.len() - shown.len());
+        }
+    }
+    if !notes.is_empty() {
+        text += "\n";
+        text += &wrapped("", &format!("Notes (--all shows them): {}", notes.join(", ")));
+    }
+    text
+}
+
+fn counted(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+fn headline(checkup: &Checkup) -> String {
+    let [critical, warnings, unchecked, _] = Severity::ALL.map(|severity| {
+        checkup.findings.iter().filter(|it| Severity::parse(&it.severity) == severity).count()
+    });
+    let parts = [
+        (!checkup.is_complete, "INCOMPLETE".to_owned()),
+        (checkup.is_complete && critical + warnings == 0, "no problem found".to_owned()),
+        (critical > 0, format!("{critical} critical")),
+        (warnings > 0, counted(warnings, "warning")),
+        (unchecked > 0, format!("{} not possible", counted(unchecked, "check"))),
+        (checkup.ignored_count > 0, format!("{} ignored", checkup.ignored_count)),
+    ];
+    let parts = Vec::from_iter(parts.into_iter().filter_map(|(holds, part)| holds.then_some(part)));
+    let services = counted(checkup.services.len(), "service");
+    format!(
+        "Examined {services} and {}: {}.",
+        counted(checkup.node_count, "node"),
+        parts.join(", ")
+    )
+}
+
+/// Breaks between words, and keeps a command in backticks whole. A line break in a text from outside
+/// becomes a space, so it cannot pass for a finding.
+fn wrapped(lead: &str, sentence: &str) -> String {
+    let indent = lead.len().max(4);
+    let mut words = Vec::<String>::new();
+    for word in sentence.split_whitespace() {
+        let is_open = |it: &&mut String| {
+            it.matches('`').count() % 2 == 1 && indent + it.len() + word.len() < WIDTH
+        };
+        match words.last_mut().filter(is_open) {
+            Some(command) => *command += &format!(" {word}"),
+            None => words.push(word.to_owned()),
+        }
+    }
+    let (mut text, mut width) = (lead.to_owned(), lead.len());
+    for (at, word) in words.iter().enumerate() {
+        let length = word.chars().count();
+        if at > 0 && width + 1 + length > WIDTH {
+            text += &format!("\n{}", " ".repeat(indent));
+            width = indent;
+        } else if at > 0 {
+            text.push(' ');
+            width += 1;
+        }
+        text += word;
+        width += length;
+    }
+    text + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::decide::doctor::{Finding, Readiness};
+    use regent_rpc::convert::doctor::finding_out;
+
+    use super::*;
+
+    fn fleet(finding: &Finding) -> Checkup {
+        let services = Vec::from_iter((0..1_000).map(|at| format!("s{at}")));
+        let findings = services.iter().map(|name| finding_out(name, finding)).collect();
+        Checkup { findings, services, node_count: 3, ignored_count: 0, is_complete: true }
+    }
+
+    #[test]
+    fn a_sound_fleet_takes_three_lines_and_a_common_finding_ten() {
+        assert_eq!(
+            as_text(&fleet(&Finding::Recovery(Readiness::PastGaps)), false),
+            "Examined 1000 services and 3 nodes: no problem found.\n\n\
+             Notes (--all shows them): archive_past_gap\n"
+        );
+        let troubled = fleet(&Finding::Recovery(Readiness::BackupMissing));
+        assert_eq!([false, true].map(|all| as_text(&troubled, all).lines().count()), [10, 1_004]);
+    }
+
+    #[test]
+    fn a_long_text_fits_and_cannot_begin_a_line_of_its_own() {
+        let text = wrapped("  ", &format!("x\nCRITICAL {}`regent explain s`", "word ".repeat(15)));
+        assert!(
+            text.starts_with("  x CRITICAL") && text.ends_with("word\n    `regent explain s`\n")
+        );
+        assert!(
+            wrapped("", &format!("`{}", "word ".repeat(90))).lines().all(|it| it.len() <= WIDTH)
+        );
+    }
+}

@@ -1,0 +1,132 @@
+//! `regent doctor` finds what is planted in a real lab.
+
+use std::fs;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use regent_core::authz::Role;
+use regent_core::spec::Mode;
+use serde_json::Value;
+
+use super::cutover::site::{Site, refused, said, well};
+use crate::approvals::person;
+use crate::cluster::{Cluster, REGENT, within};
+use crate::declarations::file;
+
+/// A baseline takes 15 samples, and an agent looks at its archiver each 10 s.
+const LONG: Duration = Duration::from_secs(60);
+
+fn admin(cluster: &Cluster, line: &str) -> Output {
+    cluster.verb(&Vec::from_iter(line.split(' ')))
+}
+
+fn observer(cluster: &Cluster, line: &str) -> Output {
+    person(cluster, Role::Observer, "eve", line).output().unwrap()
+}
+
+/// Waits for an observer's screen with all of `wanted` and none of `gone`, and returns its exit code.
+async fn shows(cluster: &Cluster, wanted: &[&str], gone: &[&str]) -> Option<i32> {
+    let (mut last, mut code) = (String::new(), None);
+    within(LONG, &format!("{wanted:?} without {gone:?}"), async || {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        // The disk and the kernel of this machine are not the test's to choose.
+        let out = observer(
+            cluster,
+            "doctor --timeout 4s --ignore disk_low,fencer_weak,fencer_no_deadline",
+        );
+        if said(&out) != last {
+            (last, code) = (said(&out), out.status.code());
+            println!("{last}");
+        }
+        let is_one_word = |line: &str| !line.trim().contains(' ');
+        assert!(last.lines().all(|line| line.len() <= 100 || is_one_word(line)));
+        let text = Vec::from_iter(last.split_whitespace()).join(" ");
+        wanted.iter().all(|it| text.contains(it)) && !gone.iter().any(|it| text.contains(it))
+    })
+    .await;
+    code
+}
+
+fn expire_soon(cluster: &Cluster, role: &str, name: &str) {
+    let mut issue = Command::new(REGENT);
+    issue.args(["pki", "issue", role, name, "--days", "10", "--overwrite", "--dir"]);
+    well(&issue.arg(cluster.lab.pki_dir()).output().unwrap());
+}
+
+/// `commit_delay` ends at 100 ms, which is less than five times a commit on a busy machine.
+async fn slow_down_test_commits(site: &Site, primary: usize) {
+    let (one, mut config) = (&site.rig.instances()[primary], tokio_postgres::Config::new());
+    config.host_path(&one.dir).port(one.port).user("postgres").dbname("postgres");
+    let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    let sql = "CREATE FUNCTION public.slow() RETURNS trigger LANGUAGE plpgsql AS
+          $$ BEGIN PERFORM pg_sleep(0.4); RETURN NEW; END $$;
+        CREATE TRIGGER slow BEFORE UPDATE ON regent.canary
+          FOR EACH ROW WHEN (NEW.id = 1) EXECUTE FUNCTION public.slow()";
+    client.batch_execute(sql).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_risks_of_a_service_are_found_and_nothing_is_changed() {
+    let site = Site::up("doctor", Mode::Quorum, |text, _| text).await;
+    let (cluster, primary) = (&site.rig.cluster, site.rig.redundant().await);
+    let (standby, epoch) = ((primary + 1) % 3, site.rig.role().await.epoch);
+    assert_eq!(shows(cluster, &["CRITICAL [backup_missing]"], &[]).await, Some(1));
+    well(&site.backup(primary, &[]));
+    assert_eq!(shows(cluster, &["no problem found"], &["NOT CHECKED"]).await, Some(0));
+    refused(&observer(cluster, "doctor orders --all --fail-on note"), "NOTE [restore_untested]");
+
+    slow_down_test_commits(&site, primary).await;
+    site.sql(standby, "SELECT pg_wal_replay_pause()").await;
+    fs::rename(site.store().join("repo"), site.store().join("away")).unwrap();
+    site.sql(primary, "SELECT pg_switch_wal()").await;
+    expire_soon(cluster, "agent", "orders/pg3");
+    well(&admin(cluster, "slo set-targets 1 --rto 10ms --max-drill-age 30d"));
+    let wanted = [
+        "[commit_latency_unusual]",
+        "[lag_unusual]",
+        "[archive_fails]",
+        "the agent of pg3 reports: its certificate expires",
+        "[policy_cannot_hold]",
+        "WARNING [drill_old]",
+    ];
+    shows(cluster, &wanted, &[]).await;
+
+    site.rig.kill_host(standby);
+    shows(cluster, &["[single_point_instance]", "[instance_unchecked]"], &[]).await;
+    well(&admin(cluster, "freeze add --all --until +1h --reason sale"));
+    well(&admin(cluster, "pause orders --reason repair"));
+    shows(cluster, &["[paused]", "[frozen]", "[failover_unchecked]"], &[]).await;
+    assert_eq!(site.rig.role().await.epoch, epoch);
+
+    let leader = cluster.leader().await;
+    cluster.kill(leader % 3 + 1).await;
+    shows(cluster, &["[node_down]", "[no_spare_node]"], &[]).await;
+    cluster.kill(leader).await;
+    let wanted = ["INCOMPLETE", "[no_leader]", "[paused]", "[services_unchecked]"];
+    assert_eq!(shows(cluster, &wanted, &[]).await, Some(3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_caller_gets_all_pages_of_its_own_services_and_hears_of_certificates() {
+    let cluster = &Cluster::up("doctor-bound", 1).await;
+    file(cluster, "theirs", "");
+    for at in 0..51 {
+        file(cluster, &format!("own{at}"), "tags = ['blue']");
+    }
+    let repository = cluster.lab.dir.join("repository");
+    well(&cluster.verb(&["services", "apply", "-f", repository.to_str().unwrap()]));
+    well(&admin(cluster, "bindings set observer/eve --tag blue"));
+    let out = observer(cluster, "doctor --fail-on critical -o json");
+    assert!(!well(&out).contains("theirs"));
+    let json: Value = serde_json::from_slice(&out.stdout).unwrap();
+    assert_eq!(json["services"].as_array().unwrap().len(), 51);
+    assert_eq!(json["findings"][0]["code"], "no_spare_node");
+    refused(&observer(cluster, "doctor theirs"), "no right");
+    refused(&admin(cluster, "doctor absent"), "absent");
+
+    expire_soon(cluster, "node", "1");
+    shows(cluster, &["the certificate of node 1 expires in"], &[]).await;
+    expire_soon(cluster, "admin", "lab");
+    refused(&admin(cluster, "doctor"), "your certificate expires in");
+}
