@@ -4,6 +4,7 @@
 mod candidate;
 mod elections;
 mod failover;
+mod playground;
 mod report;
 mod timeline;
 
@@ -11,10 +12,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use regent_lab::Lab;
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::lab::from_lab;
 use crate::context::{Context, Stop};
-use crate::error::{CliError, Outcome};
+use crate::error::{CliError, Context as _, Outcome};
+pub use playground::Playground;
 use timeline::Timeline;
 
 /// Options of `demo`.
@@ -33,16 +36,14 @@ pub struct Args {
     /// Without a database: clients hold a lease, its holder and the leader are killed
     #[arg(long)]
     pub elections: bool,
+    /// Keep a lab of two regions running until Ctrl-C, and cause its faults in the web console
+    #[arg(long, conflicts_with = "elections")]
+    pub console: bool,
 }
 
 /// Runs it, and cleans up whatever happens.
 pub async fn run(context: &Context, args: Args) -> Outcome {
-    let name = format!("regent-demo-{}", std::process::id());
-    let dir = args.dir.unwrap_or_else(|| std::env::temp_dir().join(name));
-    if Lab::exists(&dir) {
-        // Not ours: it must not be cleaned up in the end.
-        return Err(from_lab("cannot show anything", regent_lab::LabError::Exists { dir }));
-    }
+    let dir = new_dir(args.dir)?;
     let mut stop = Stop::listen()?;
     let timeline = Arc::new(Timeline::new(context.out));
     let told = tokio::select! {
@@ -53,6 +54,35 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     timeline.finish();
     told.and(cleaned)?;
     timeline.verdict()
+}
+
+/// `--console`. `serve` runs the console, which this crate does not know.
+pub async fn keep<Serving: Future<Output = Outcome>>(
+    context: &Context,
+    args: Args,
+    serve: impl FnOnce(Playground) -> Serving,
+) -> Outcome {
+    let (dir, mut stop) = (new_dir(args.dir)?, Stop::listen()?);
+    // A closed terminal must not leave the lab behind.
+    let mut hangup =
+        signal(SignalKind::hangup()).or_internal(|| "cannot listen for signals".to_owned())?;
+    let timeline = Timeline::new(context.out);
+    let served = tokio::select! {
+        served = async { serve(Playground::up(&dir, &timeline).await?).await } => served,
+        () = stop.told() => Ok(()),
+        _ = hangup.recv() => Ok(()),
+    };
+    served.and(clean_up(&dir, &timeline).await)
+}
+
+fn new_dir(given: Option<PathBuf>) -> Outcome<PathBuf> {
+    let name = format!("regent-demo-{}", std::process::id());
+    let dir = given.unwrap_or_else(|| std::env::temp_dir().join(name));
+    if Lab::exists(&dir) {
+        // Not ours: it must not be cleaned up in the end.
+        return Err(from_lab("cannot show anything", regent_lab::LabError::Exists { dir }));
+    }
+    Ok(dir)
 }
 
 async fn show(dir: &Path, timeline: &Arc<Timeline>, elections: bool) -> Outcome {
