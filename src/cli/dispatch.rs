@@ -5,10 +5,10 @@ use futures::future::BoxFuture;
 use crate::args::Command;
 use crate::command::approvals::VerbOrVote;
 use crate::command::{
-    access, agent, approvals, audit, backup, bench, completions, database, demo, deploy, drill,
-    election, evacuate, explain, haproxy_sync, instances, internal, lab, members, operations,
-    partitions, pgbouncer_sync, pki, recover, recovery, restore, role_change, routes, server,
-    services, simulate, status, verify, wait, windows, work,
+    access, agent, approvals, audit, backup, bench, completions, console, database, demo, deploy,
+    doctor, drill, election, evacuate, explain, haproxy_sync, instances, internal, lab, members,
+    notify, operations, partitions, pgbouncer_sync, pki, recover, recovery, report, restore,
+    role_change, routes, server, services, simulate, status, verify, wait, windows, work,
 };
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
@@ -30,6 +30,10 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Server(args) => server::run(context, args).await,
             Command::Agent(args) => agent::run(context, args).await,
             Command::Status(args) => status::run(context, args).await,
+            Command::Console(args) => console::run(context, args).await,
+            Command::Doctor(args) => doctor::run(context, args).await,
+            Command::Report(args) => report::run(context, args).await,
+            Command::Notify(verb) => notify::run(context, verb).await,
             Command::Wait(args) => wait::run(context, args).await,
             Command::Services(verb) => services::run(context, verb).await,
             Command::Instances(verb) => instances::run(context, verb).await,
@@ -76,6 +80,7 @@ pub fn dispatch(context: &Context, command: Command) -> BoxFuture<'_, Outcome> {
             Command::Bench(verb) => bench::run(context, verb).await,
             Command::Selftest(args) => crate::command::selftest::run(context, args).await,
             Command::Lab(verb) => lab::run(context, verb, exec).await,
+            Command::Demo(args) if args.console => console::demo(context, args).await,
             Command::Demo(args) => demo::run(context, args).await,
             Command::Completions(args) => completions::run(context, &args),
             Command::Internal(verb) => internal::run(context, &verb),

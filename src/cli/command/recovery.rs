@@ -81,7 +81,12 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) -> Outcome {
+/// The outages of one service, or of all, in the last `days`.
+pub(super) async fn fetch(
+    cluster: &Cluster,
+    service: &str,
+    days: u32,
+) -> Outcome<Vec<v1::Recovery>> {
     let (mut all, mut more) = (Vec::<v1::Recovery>::new(), true);
     while more {
         let answer = cluster.ask("read the outages", |channel| {
@@ -93,6 +98,11 @@ async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) 
         all.extend(answer.services);
         more = answer.more;
     }
+    Ok(all)
+}
+
+async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) -> Outcome {
+    let all = fetch(cluster, service, days).await?;
     let mut tiers: Vec<_> = all.iter().filter_map(|it| it.targets).collect();
     tiers.sort_by_key(|it| it.tier);
     tiers.dedup();
@@ -133,7 +143,7 @@ fn targets_json(it: v1::TierTargets) -> Value {
 }
 
 fn targets_table(all: impl IntoIterator<Item = v1::TierTargets>) -> Table {
-    let mut table = Table::new(["tier", "rto", "rpo", "availability", "max drill age"]);
+    let mut table = Table::new(["tier", "rto", "rpo", "availability", "max drill age"]).fitted();
     for it in all {
         let (recovery, share) = (
             it.recovery.unwrap_or_default(),
@@ -150,7 +160,7 @@ fn targets_table(all: impl IntoIterator<Item = v1::TierTargets>) -> Table {
     table
 }
 
-fn as_json(it: &v1::Recovery) -> Value {
+pub(super) fn as_json(it: &v1::Recovery) -> Value {
     let outage = |it: &v1::recovery::Outage| {
         json!({
             "began_at_ms": it.time.map(|time| time.from_ms),
@@ -189,7 +199,8 @@ fn table(all: &[v1::Recovery]) -> Table {
         "over",
         "budget left",
         "last drill",
-    ]);
+    ])
+    .fitted();
     for it in all {
         let left =
             it.budget_ms.map(|ms| ms.checked_sub(it.down_ms).map_or("none".to_owned(), human));
@@ -222,7 +233,8 @@ fn outages(of: &v1::Recovery) -> Table {
         "discarded",
         "maintenance",
         "missed",
-    ]);
+    ])
+    .fitted();
     for it in &of.outages {
         table.row([
             text::second(it.time.unwrap_or_default().from_ms),

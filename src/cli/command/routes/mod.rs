@@ -72,12 +72,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         };
     }
     let answer = resolve(&cluster, &service, Some(client)).await?;
-    let routers = cluster
-        .ask(&format!("list the routers of {service:?}"), |channel| {
-            let request = v1::ListRoutersRequest { service: service.clone() };
-            async move { RoutingServiceClient::new(channel).list_routers(request).await }
-        })
-        .await?;
+    let routers = routers(&cluster, &service).await?;
     let routes = answer.routes.unwrap_or_default();
     context.out.value(
         || {
@@ -93,8 +88,18 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     Ok(())
 }
 
+/// The routers that follow a service.
+pub(super) async fn routers(cluster: &Cluster, service: &str) -> Outcome<v1::ListRoutersResponse> {
+    cluster
+        .ask(&format!("list the routers of {service:?}"), |channel| {
+            let request = v1::ListRoutersRequest { service: service.to_owned() };
+            async move { RoutingServiceClient::new(channel).list_routers(request).await }
+        })
+        .await
+}
+
 /// The routes of a service, now.
-async fn resolve(
+pub(super) async fn resolve(
     cluster: &Cluster,
     service: &str,
     client: Option<v1::Locality>,
@@ -126,7 +131,7 @@ async fn watch(
     }
 }
 
-fn as_json(routes: &v1::Routes) -> Value {
+pub(super) fn as_json(routes: &v1::Routes) -> Value {
     let tier = |tier: &v1::RouteTier| {
         json!({
             "distance": text::word(tier.distance().as_str_name()),
@@ -156,7 +161,7 @@ fn endpoint(one: &v1::RouteEndpoint) -> Value {
     })
 }
 
-fn router(one: &v1::Router) -> Value {
+pub(super) fn router(one: &v1::Router) -> Value {
     json!({
         "principal": one.principal,
         "name": one.name,
@@ -190,7 +195,7 @@ fn as_text(
     routers: &v1::ListRoutersResponse,
 ) -> String {
     let mut table =
-        Table::new(["route", "to", "address", "distance", "lag", "weight", "checked at"]);
+        Table::new(["route", "to", "address", "distance", "lag", "weight", "checked at"]).fitted();
     let mut row = |route: &str, distance: String, one: &v1::RouteEndpoint| {
         table.row([
             route.to_owned(),
@@ -241,22 +246,25 @@ fn as_text(
     parts.join("\n")
 }
 
+pub(super) fn router_state(one: &v1::Router, wanted: Option<v1::Epoch>) -> String {
+    match (one.epoch, wanted) {
+        _ if !one.refused.is_empty() => format!("refused: {}", one.refused),
+        (None, _) => "has acknowledged nothing".to_owned(),
+        (has, wanted) if has == wanted => format!("applied {} ms ago", one.applied_ms),
+        _ => "lags".to_owned(),
+    }
+}
+
 fn routers_table(routers: &v1::ListRoutersResponse) -> Table {
-    let mut table = Table::new(["router", "name", "node", "by", "epoch", "state"]);
+    let mut table = Table::new(["router", "name", "node", "by", "epoch", "state"]).fitted();
     for one in &routers.routers {
-        let state = match (&one.epoch, &routers.epoch) {
-            _ if !one.refused.is_empty() => format!("refused: {}", one.refused),
-            (None, _) => "has acknowledged nothing".to_owned(),
-            (has, wanted) if has == wanted => format!("applied {} ms ago", one.applied_ms),
-            _ => "lags".to_owned(),
-        };
         table.row([
             one.principal.clone(),
             one.name.clone(),
             one.node.to_string(),
             one.protocol.clone(),
             epoch_text(&one.epoch),
-            state,
+            router_state(one, routers.epoch),
         ]);
     }
     table

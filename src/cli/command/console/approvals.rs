@@ -1,0 +1,144 @@
+//! Approval requests, each with the answers that can succeed now, their effects and their risks.
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::nodes::Source;
+use super::{fleet, screens};
+use crate::command::{database, explanation};
+use crate::connect::Cluster;
+use crate::error::{CliError, Outcome};
+use crate::render::{question, role};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Say {
+    Approve,
+    /// As `regent approve --unproven-fence`.
+    ApproveUnproven,
+    Deny,
+}
+
+#[derive(Serialize)]
+pub struct Offer {
+    pub say: Say,
+    effect: String,
+    risk: String,
+    /// What the approver must make sure of, because Regent will not.
+    pub pledge: Option<String>,
+}
+
+/// The open requests, and the granted ones whose approvers can still waive a missing proof.
+pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operation>> {
+    let open = cluster.ask("list the approvals", |channel| {
+        let request =
+            v1::ListApprovalsRequest { service: service.to_owned(), ..Default::default() };
+        async move { OperationServiceClient::new(channel).list_approvals(request).await }
+    });
+    let mut rows = open.await?.operations;
+    for row in screens::operations(cluster, service, true).await? {
+        let Some(asked) = row.approval.as_ref().filter(|it| !it.without_out && !is_frozen(it))
+        else {
+            continue;
+        };
+        let is_granted = asked.answer.as_ref().is_some_and(|it| it.granted);
+        if is_granted && promotes(&row) && matches!(row.phase.as_str(), "approval" | "fence") {
+            rows.retain(|it| (&it.service, it.id) != (&row.service, row.id));
+            rows.push(row);
+        }
+    }
+    Ok(rows)
+}
+
+fn promotes(row: &v1::Operation) -> bool {
+    role::is_role_change(row) || row.kind == "takeover"
+}
+
+fn is_frozen(asked: &v1::Approval) -> bool {
+    asked.terms.iter().flat_map(|it| &it.overrides).any(|rule| rule == "freeze")
+}
+
+pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
+    let cluster = source.leader()?;
+    let rows = waiting(cluster, service).await?;
+    let found =
+        rows.iter().find_map(|row| Some((row, row.approval.as_ref().filter(|it| it.id == id)?)));
+    let (row, asked) =
+        found.ok_or_else(|| CliError::refused(format!("request {id} is no longer open")))?;
+    let (mut seen, mut notes) = (v1::ExplainResponse::default(), Vec::new());
+    if role::is_role_change(row) {
+        seen = explanation::ask(cluster, service).await?;
+        notes = question::parts(asked).0;
+    } else if !promotes(row) && row.kind != "policy" {
+        notes = database::newest(cluster, service).await?.notes;
+    }
+    let terms = asked.terms.clone().unwrap_or_default();
+    Ok(json!({
+        "operation": role::operation(row),
+        "health": seen.health.as_ref().map(fleet::summary),
+        "notes": notes,
+        "needs": question::needs_of(asked, &terms),
+        "old_primary": (promotes(row) && !is_frozen(asked)).then(|| question::goes_on(&terms)),
+        "offers": offers(row, asked, question::expects_proof(&seen, &row.from, &terms)),
+        "unanswered": match () {
+            () if asked.answer.is_some() => "The request is granted. Regent waits for the missing proof.",
+            () if is_frozen(asked) => "Without an answer, the failover runs when the freeze ends.",
+            () if terms.goes_on_alone => "Without an answer, the failover runs when the hold ends.",
+            () => "Without an answer, Regent keeps waiting.",
+        },
+    }))
+}
+
+fn offer(say: Say, effect: &str, risk: &str) -> Offer {
+    Offer { say, effect: effect.to_owned(), risk: risk.to_owned(), pledge: None }
+}
+
+pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) -> Vec<Offer> {
+    let [yes, yes_risk, no, no_risk] = match () {
+        () if row.kind == "policy" => [
+            "An operator may apply this change.",
+            "The change weakens or alters a setting that approvers guard.",
+            "The declaration stays as it is.",
+            "The change needs a new request.",
+        ],
+        () if !promotes(row) => [
+            "The operation continues.",
+            "It replaces or removes data of the service.",
+            "Regent aborts the operation, and the data stays.",
+            "A new attempt starts from the beginning.",
+        ],
+        () if is_frozen(asked) => [
+            "The failover runs as without the freeze.",
+            "It may lose as much as loss_bound allows.",
+            "The service waits for its old primary, after the freeze too.",
+            "A longer outage.",
+        ],
+        () => return promotions(row, asked, expects_proof),
+    };
+    vec![offer(Say::Approve, yes, yes_risk), offer(Say::Deny, no, no_risk)]
+}
+
+fn promotions(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) -> Vec<Offer> {
+    let (old, new) =
+        (&row.from, if row.kind == "takeover" { &row.wanted } else { &asked.candidate });
+    let loss = format!("Commits that {new} has not received are lost.");
+    let (is_open, mut all) = (asked.answer.is_none(), Vec::new());
+    if is_open && expects_proof && !asked.without_out {
+        let effect = format!("{new} takes over after proof that {old} has stopped.");
+        all.push(offer(Say::Approve, &effect, &loss));
+    }
+    all.push(Offer {
+        say: if asked.without_out { Say::Approve } else { Say::ApproveUnproven },
+        effect: format!("{new} takes over without proof that {old} has stopped."),
+        risk: format!("{loss} If {old} still runs, both take writes: split brain."),
+        pledge: Some(format!("I have made sure that {old} is off")),
+    });
+    if is_open {
+        let effect =
+            format!("Regent waits for {old} or the missing proofs, and discards no commit.");
+        all.push(offer(Say::Deny, &effect, "A longer outage."));
+    }
+    all
+}

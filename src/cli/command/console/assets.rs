@@ -1,0 +1,52 @@
+//! The files of the page, which are part of the binary. They hold no data, and need no token.
+
+use axum::Router;
+use axum::routing::get;
+
+macro_rules! files {
+    ($folder:literal: $($name:literal),+) => {
+        &[$((concat!("/", $name), include_bytes!(concat!($folder, $name)))),+]
+    };
+}
+
+type File = (&'static str, &'static [u8]);
+
+const OWN: &[File] = files!("web/":
+    "icon.svg", "frame.css", "parts.css", "screens.css",
+    "app.js", "api.js", "preact.js", "format.js", "parts.js", "icons.js", "dialog.js",
+    "fleet.js", "service.js", "topology.js", "switchover.js", "operations.js", "report.js",
+    "approvals.js", "recovery.js", "routes.js", "audit.js", "coordinators.js", "lab.js"
+);
+const VENDORED: &[File] = files!("../../../../vendor/web/":
+    "preact/preact.umd.js", "preact/hooks.umd.js", "preact/LICENSE", "htm/htm.umd.js", "htm/LICENSE",
+    "inter/inter-latin-wght-normal.woff2", "inter/LICENSE"
+);
+const RENAMED: &[File] = &[
+    ("/", include_bytes!("web/index.html")),
+    ("/report.css", regent_cli_base::page::STYLE.as_bytes()),
+];
+
+fn all() -> impl Iterator<Item = File> {
+    [OWN, VENDORED, RENAMED].into_iter().flatten().copied()
+}
+
+pub fn has(path: &str) -> bool {
+    all().any(|(known, _)| known == path)
+}
+
+pub fn router() -> Router {
+    all().fold(Router::new(), |router, (path, bytes)| {
+        router.route(path, get(([("content-type", media_type(path))], bytes)))
+    })
+}
+
+fn media_type(path: &str) -> &'static str {
+    match path.rsplit('.').next() {
+        Some("/") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("svg") => "image/svg+xml",
+        Some("woff2") => "font/woff2",
+        _ => "text/plain; charset=utf-8",
+    }
+}

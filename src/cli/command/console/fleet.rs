@@ -1,0 +1,155 @@
+//! All services at one moment. The browser gets one page of them, whatever the size of the fleet.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use regent_rpc::pb::v1;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::approvals;
+use super::nodes::Source;
+use crate::command::election::Read;
+use crate::command::status::gather;
+use crate::command::{partitions, role_change, services};
+use crate::error::{CliError, Outcome};
+use crate::render::{health, role};
+
+pub const PAGE_ROWS: usize = 50;
+/// A node answers such a read from its own copy of the log, without a leader.
+pub const ANY_AGE: Read = Read { max_age: Some(Duration::from_secs(30 * 86_400)) };
+
+/// The part of a list that a viewer wants.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct Page {
+    /// Each of its words must occur in a row.
+    pub filter: String,
+    pub page: usize,
+}
+
+impl Page {
+    pub fn of<'r, T: 'r>(
+        &self,
+        rows: impl IntoIterator<Item = &'r T>,
+        words: impl Fn(&T) -> String,
+        as_json: impl Fn(&T) -> Value,
+    ) -> Value {
+        let (filter, mut rows) = (self.filter.to_lowercase(), Vec::from_iter(rows));
+        rows.retain(|row| {
+            filter.split_whitespace().all(|it| words(row).to_lowercase().contains(it))
+        });
+        let page = self.page.min(rows.len().saturating_sub(1) / PAGE_ROWS);
+        let shown = rows.iter().copied().skip(page * PAGE_ROWS).take(PAGE_ROWS).map(as_json);
+        json!({ "rows": Value::from_iter(shown), "total": rows.len(), "page": page, "size": PAGE_ROWS })
+    }
+}
+
+pub struct Fleet {
+    /// The troubled ones first.
+    services: Vec<v1::ServiceHealth>,
+    /// Why the leader has not judged. The services are then those of one node's log.
+    pub unknown: Option<CliError>,
+    requests: Outcome<Vec<v1::Operation>>,
+    pairs: Vec<v1::Pair>,
+}
+
+impl Fleet {
+    pub async fn read(source: Source) -> Outcome<Self> {
+        let (judged, requests, pairs) = tokio::join!(
+            async { gather::health(source.leader()?, "").await },
+            async { approvals::waiting(source.leader()?, "").await },
+            partitions::find(&source.cluster, "", ANY_AGE.to_wire()),
+        );
+        let (mut services, unknown) = match judged {
+            Ok(services) => (services, None),
+            Err(why) => (from_log(&source).await.ok_or_else(|| why.clone())?, Some(why)),
+        };
+        services.sort_by_key(|it| health::rank(&it.severity));
+        Ok(Self { services, unknown, requests, pairs })
+    }
+
+    pub fn totals(&self) -> Value {
+        let with =
+            |writes: &'static str| self.services.iter().filter(move |it| it.writes == writes);
+        let (ok, down) = (with("ok").count(), with("down").count());
+        json!({
+            "services": self.services.len(),
+            "ok": ok,
+            "down": down,
+            "unknown": self.services.len() - ok - down,
+            "warnings": with("ok").filter(|it| it.severity != "ok").count(),
+            "approvals": self.requests.as_ref().ok().map(Vec::len),
+            "worst": self.services.iter().find(|it| it.writes != "ok").map(summary),
+        })
+    }
+
+    /// `recovery` is sorted by service.
+    pub fn page(&self, page: &Page, recovery: &[v1::Recovery]) -> Value {
+        let words = |it: &v1::ServiceHealth| {
+            let primary = it.instances.iter().find(|one| one.name == it.primary);
+            let place = primary.and_then(|one| one.locality.clone()).unwrap_or_default();
+            let v1::ServiceHealth { service, writes, severity, primary, .. } = it;
+            format!("{service} {writes} {severity} {primary} {} {}", place.region, place.zone)
+        };
+        let mut value = page.of(&self.services, words, |it| {
+            let (mut row, at) =
+                (summary(it), recovery.binary_search_by(|one| one.service.cmp(&it.service)));
+            if let Ok(found) = at.map(|at| &recovery[at]) {
+                row["drill"] = json!({ "age_ms": found.drill_age_ms, "due": found.drill_due });
+            }
+            row
+        });
+        value["pairs"] = self.pairs.iter().map(partitions::show::as_json).collect();
+        value
+    }
+
+    pub fn requests(&self, page: &Page) -> Outcome<Value> {
+        let rows = self.requests.as_ref().map_err(CliError::clone)?;
+        Ok(page.of(rows, |it| format!("{} {}", it.service, it.kind), role::operation))
+    }
+}
+
+async fn from_log(source: &Source) -> Option<Vec<v1::ServiceHealth>> {
+    let (declared, roles) = tokio::join!(
+        services::all(&source.cluster, &ANY_AGE),
+        role_change::roles(&source.cluster, "", &ANY_AGE),
+    );
+    let roles: BTreeMap<_, _> = roles?.into_iter().map(|it| (it.service.clone(), it)).collect();
+    let specs = declared.ok()?.services.into_iter().filter_map(|it| it.spec);
+    Some(specs.map(|spec| unjudged(&spec, roles.get(&spec.name))).collect())
+}
+
+/// What the log alone says of a service: its instances and their roles, and nothing of their health.
+pub fn unjudged(spec: &v1::ServiceSpec, role: Option<&v1::Role>) -> v1::ServiceHealth {
+    let set = role.and_then(|it| it.set.as_ref());
+    let instance = |it: &v1::InstanceSpec| v1::service_health::Instance {
+        name: it.name.clone(),
+        locality: it.locality.clone(),
+        sync: set.is_some_and(|set| set.members.contains(&it.name)),
+        state: "unknown".to_owned(),
+        ..Default::default()
+    };
+    v1::ServiceHealth {
+        service: spec.name.clone(),
+        writes: "unknown".to_owned(),
+        severity: "unknown".to_owned(),
+        primary: role.map(|it| it.holder.clone()).unwrap_or_default(),
+        instances: spec.instances.iter().map(instance).collect(),
+        ..Default::default()
+    }
+}
+
+/// The summary of `regent status -o json`, with the restore windows.
+pub fn summary(it: &v1::ServiceHealth) -> Value {
+    let mut value = health::as_json(it);
+    value["restorable"] = json!(it.restorable.as_ref().map(|known| {
+        let windows = known.windows.iter().map(|it| [it.from_ms, it.to_ms]);
+        json!({ "newest_backup_ms": known.newest_backup_ms, "windows": Vec::from_iter(windows) })
+    }));
+    value
+}
+
+pub fn failure(error: &CliError) -> Value {
+    error.to_json()["error"].take()
+}

@@ -1,0 +1,162 @@
+//! Admits the requests of the console's own page, and no others.
+//!
+//! Each site in the user's browser, and each user of the machine, can reach loopback. The check of `Host`
+//! stops DNS rebinding, that of `Origin` stops other sites, and the token stops other users. The token is no
+//! cookie, because browsers send cookies to each port of a host.
+
+use std::hint::black_box;
+use std::path::Path;
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+
+use super::assets;
+use crate::error::{CliError, Context as _, Outcome};
+use crate::render::text;
+
+/// 128 bits in hexadecimal.
+const MIN_TOKEN_CHARS: usize = 32;
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
+    font-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const HEADERS: [(&str, &str); 6] = [
+    ("content-security-policy", POLICY),
+    ("x-content-type-options", "nosniff"),
+    // With `no-referrer`, a browser may send `Origin: null` for the page's own actions.
+    ("referrer-policy", "same-origin"),
+    ("cross-origin-opener-policy", "same-origin"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Where a team's proxy publishes the console.
+#[derive(Clone, Debug)]
+pub struct PublicUrl {
+    /// As a browser writes it: in small letters, and without a default port.
+    origin: String,
+    host: String,
+    /// Empty, or a path without a slash at its end.
+    prefix: String,
+}
+
+impl PublicUrl {
+    pub fn parse(text: &str) -> Result<Self, &'static str> {
+        let shape = "write a URL such as https://ops.example.org/regent";
+        let uri: Uri = text.parse().map_err(|_| shape)?;
+        let (scheme, usual) = match uri.scheme_str() {
+            Some("https") => ("https", 443),
+            Some("http") => ("http", 80),
+            _ => return Err(shape),
+        };
+        let (host, prefix) =
+            (uri.host().ok_or(shape)?.to_lowercase(), uri.path().trim_end_matches('/'));
+        let is_own = prefix.split('/').nth(1) == Some("api") || assets::has(prefix);
+        if text.contains(['?', '#', '@']) || !is_plain(prefix, "/-_.") || is_own {
+            return Err(shape);
+        }
+        let port = uri.port_u16().filter(|port| *port != usual).map(|port| format!(":{port}"));
+        let origin = format!("{scheme}://{host}{}", port.unwrap_or_default());
+        Ok(Self { origin, host, prefix: prefix.to_owned() })
+    }
+
+    pub fn base(&self) -> String {
+        format!("{}{}", self.origin, self.prefix)
+    }
+}
+
+fn is_plain(text: &str, marks: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || marks.contains(c))
+}
+
+/// The token of this file, or a random one.
+pub fn token(file: Option<&Path>) -> Outcome<String> {
+    let Some(file) = file else { return Ok(text::hex(&rand::random::<[u8; 20]>())) };
+    let what = || format!("cannot use the token in {}", file.display());
+    let token = std::fs::read_to_string(file).or_usage(what)?.trim().to_owned();
+    if token.len() < MIN_TOKEN_CHARS || !is_plain(&token, "-_") {
+        return Err(CliError::usage(what())
+            .because(format!("it needs at least {MIN_TOKEN_CHARS} letters, digits, - or _"))
+            .hint("make one with `openssl rand -hex 20`"));
+    }
+    Ok(token)
+}
+
+pub struct Guard {
+    pub token: String,
+    /// With it, the console is read-only.
+    pub public: Option<PublicUrl>,
+}
+
+impl Guard {
+    /// Guards each route. They exist below the prefix too, because a proxy may or may not strip it.
+    pub fn around(self, mut router: Router) -> Router {
+        if !self.prefix().is_empty() {
+            let home = format!("{}/", self.prefix());
+            let redirect = Redirect::temporary(&home);
+            router = router.clone().nest(&home, router).route(self.prefix(), get(redirect));
+        }
+        router.layer(middleware::from_fn_with_state(Arc::new(self), admit))
+    }
+
+    fn prefix(&self) -> &str {
+        self.public.as_ref().map_or("", |it| &it.prefix)
+    }
+
+    fn refusal(
+        &self,
+        method: &Method,
+        path: &str,
+        headers: &HeaderMap,
+    ) -> Option<(StatusCode, &'static str)> {
+        let header = |name: &str| headers.get(name).map(|it| it.to_str().unwrap_or_default());
+        let (host, public) = (header("host").unwrap_or_default(), self.public.as_ref());
+        // Any port will do, because a tunnel may have another one.
+        let name = host.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
+        let name = name.map_or(host, |(name, _)| name);
+        let is_local = matches!(name, "127.0.0.1" | "localhost" | "[::1]");
+        if !is_local && public.is_none_or(|it| it.host != name) {
+            return Some((StatusCode::FORBIDDEN, "the console does not serve this host name"));
+        }
+        let only_reads = matches!(*method, Method::GET | Method::HEAD);
+        let is_own = |origin: &str| {
+            is_local && origin.strip_prefix("http://") == Some(host)
+                || public.is_some_and(|it| it.origin == origin)
+        };
+        if !header("origin").map_or(only_reads, is_own) {
+            return Some((StatusCode::FORBIDDEN, "the request comes from another origin"));
+        }
+        let is_file = |path: &str| path.is_empty() || assets::has(path);
+        if only_reads && (is_file(path) || path.strip_prefix(self.prefix()).is_some_and(is_file)) {
+            return None;
+        }
+        let given = header("authorization").and_then(|it| it.strip_prefix("Bearer "));
+        if !given.is_some_and(|it| is_same(it, &self.token)) {
+            return Some((StatusCode::UNAUTHORIZED, "the token is missing or wrong"));
+        }
+        (!only_reads && public.is_some())
+            .then_some((StatusCode::FORBIDDEN, "this console is read-only"))
+    }
+}
+
+/// The time of the comparison does not depend on where the texts differ.
+fn is_same(given: &str, token: &str) -> bool {
+    let differences =
+        given.bytes().zip(token.bytes()).fold(0, |all, (a, b)| black_box(all | (a ^ b)));
+    given.len() == token.len() && differences == 0
+}
+
+async fn admit(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
+    let refusal = guard.refusal(request.method(), request.uri().path(), request.headers());
+    let mut response = match refusal {
+        Some((code, why)) => (code, Json(CliError::refused(why).to_json())).into_response(),
+        None => next.run(request).await,
+    };
+    for (name, value) in HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
