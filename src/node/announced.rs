@@ -115,7 +115,7 @@ impl NodeContext {
         let (_, known, _) = status.members.iter().find(|(id, _, _)| *id == self.node)?;
         let found = contradiction(known, &of(&self.config))?;
         Some(format!(
-            "{found}; take the setting out of the configuration, or add the node anew with \
+            "{found}; take the setting out of the configuration, or add the node again with \
              `regent members add`"
         ))
     }

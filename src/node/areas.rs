@@ -56,7 +56,7 @@ impl NodeContext {
         match (self.misses_goal(None, None), self.misses_goal(comes, goes)) {
             (None, Some(why)) => Err(format!(
                 "coordinators_survive forbids it: then {why}; replace a voter in one change with \
-                 `regent members promote NEW --replaces OLD`"
+                 `regent members make-voter NEW --replaces OLD`"
             )),
             _ => Ok(()),
         }

@@ -31,6 +31,11 @@ fn a_template_takes_numbers_names_lists_and_other_reasons() {
 }
 
 #[test]
+fn an_unknown_number_has_words_of_its_own() {
+    assert_eq!(reason!(loss, ms = Some(7), bytes = None).to_string(), "7 ms and unknown size");
+}
+
+#[test]
 fn a_text_is_never_read_as_a_template() {
     assert_eq!(reason!(about, subject = "{why}", why = "{subject"), "{why}: {subject");
 }

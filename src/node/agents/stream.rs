@@ -434,8 +434,7 @@ impl Serving {
             return Err(Some(status::not_found("instance", &name)));
         };
         if !self.knows_sites && told.site.as_ref().is_some_and(|order| order.has_no_copy()) {
-            let why =
-                "this site was given up, and an agent of this release would not shut its gates";
+            let why = "this site was declared lost, and an agent of this release would not shut its gates";
             return Err(Some(status::refused("agent_too_old", why, "upgrade this agent")));
         }
         if self.told.as_ref().is_some_and(|before| same(before, &told)) {

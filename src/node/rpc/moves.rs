@@ -7,6 +7,7 @@ use regent_core::authz::Verb;
 use regent_core::command::{Command, MoveCommand, RoleCommand};
 use regent_core::decide::moves::plan::{self, Known};
 use regent_core::decide::moves::{Progress, begun, is_covered, is_fence_named};
+use regent_core::decide::summary::end_of_move;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::State;
 use regent_core::state::moves::{Move, MoveKind, Steer, Wish};
@@ -71,8 +72,11 @@ impl MoveHandler {
             MoveKind::Failback => Vec::new(),
             MoveKind::Planned | MoveKind::Forced => plan::left(&row.wish.area, &known, &voters),
         };
-        let shown =
-            v1::Move { steps: steps_out(&state, row, &known), left, ..move_out(Revision(id), row) };
+        let shown = v1::Move {
+            steps: steps_out(&state, row, &known),
+            left,
+            ..head_of(&state, Revision(id), row)
+        };
         Ok(Response::new(v1::MoveResponse {
             stamp: Some(self.0.stamp(&state, 0)),
             state: Some(shown),
@@ -159,7 +163,7 @@ impl MoveService for MoveHandler {
         let caller = self.0.admit_role(&request, Verb::OperationsRead, "moves")?;
         self.0.reads.linearizable(caller.until).await?;
         let state = self.0.state.read();
-        let moves = state.moves().iter().map(|(id, row)| move_out(*id, row)).collect();
+        let moves = state.moves().iter().map(|(id, row)| head_of(&state, *id, row)).collect();
         Ok(Response::new(v1::ListMovesResponse { stamp: Some(self.0.stamp(&state, 0)), moves }))
     }
 
@@ -226,4 +230,10 @@ impl MoveService for MoveHandler {
         }
         Ok(Response::new(v1::ApproveMoveResponse { stamp: Some(self.0.stamp_at(None)), ..answer }))
     }
+}
+
+/// A move without its steps, and with its own outcome.
+fn head_of(state: &State, id: Revision, row: &Move) -> v1::Move {
+    let end = end_of_move(state, id).map(ToString::to_string).unwrap_or_default();
+    v1::Move { end, ..move_out(id, row) }
 }

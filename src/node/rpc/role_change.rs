@@ -117,7 +117,7 @@ impl OperationHandler {
         }
         let row = role.instances.get(to);
         if row.is_some_and(|row| !self.0.clocks.believed_live(row.session)) {
-            let why = format!("the agent of {to} is not heard: it could not take over");
+            let why = format!("the agent of {to} does not report, so it cannot take over");
             let hint = "start its agent, or leave --to out: the best of the others is promoted";
             return Err(status::refused("not_free", why.to_string(), hint));
         }

@@ -5,6 +5,7 @@
 
 mod evidence;
 mod lag;
+mod moves;
 mod problems;
 mod replicas;
 mod value;
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 use self::evidence::Evidence;
 pub use self::evidence::RECENT_MS;
 use self::lag::WalHistory;
+pub use self::moves::end_of_move;
 use self::problems::OpenWork;
 use self::replicas::Replay;
 pub use self::value::{

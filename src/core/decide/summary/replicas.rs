@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use super::evidence::{Evidence, RECENT_MS};
 use super::lag::WalHistory;
 use super::value::{Exposure, InstanceState, InstanceSummary, Lag, Problem, Severity};
+use crate::decide::health::Health;
 use crate::id::InstanceName;
 use crate::reason;
 use crate::role::observe::Run;
-use crate::role::{Lsn, SyncSet};
+use crate::role::{Lsn, Position, SyncSet};
 use crate::spec::{InstanceSpec, Mode};
 use crate::time::Reading;
 
@@ -63,6 +64,7 @@ impl Evidence<'_> {
         // A primary may have written after its last report.
         let is_gone = self.primary_report().is_none_or(|seen| seen.run != Run::Primary);
         let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
+        let lag_of = |at| history.lag_of(at).or_else(|| self.lag_by_log(at));
         let one = |it: &InstanceSpec| {
             let last = self.view.facts.of(&self.spec.name, &it.name);
             let standby = self.report(&it.name).filter(|seen| seen.run == Run::Standby);
@@ -72,11 +74,21 @@ impl Evidence<'_> {
                 is_sync: set.is_some_and(|set| set.members.contains(&it.name)),
                 state: self.state_of(&it.name),
                 report_age_ms: last.map(|fact| fact.age(self.view.now).as_ms()),
-                lag: self.received(&it.name).and_then(|at| history.lag_of(at)).map(or_more),
+                lag: self.received(&it.name).and_then(lag_of).map(or_more),
                 replay_bytes: standby.map(|seen| seen.replay_lag_bytes),
             }
         };
         self.spec.instances.iter().map(one).collect()
+    }
+
+    /// A lower bound from the watermarks in the log, for a leader that has no report of the primary. They
+    /// are one renewal apart, so a shorter lag stays unknown.
+    fn lag_by_log(&self, received: Lsn) -> Option<Lag> {
+        let health = Health::of(self.view, &self.spec.name).ok()?;
+        let newest = health.marks().last().filter(|it| it.at.epoch == health.role.epoch)?.at;
+        let ms = health.behind_ms(Position { end: received, ..newest });
+        let bytes = newest.end.0.saturating_sub(received.0);
+        (ms > 0).then_some(Lag { bytes, ms, is_lower_bound: true })
     }
 
     pub fn regions(&self, instances: &[InstanceSummary]) -> BTreeMap<String, Option<Lag>> {

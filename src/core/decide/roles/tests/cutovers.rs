@@ -141,7 +141,7 @@ fn the_old_primary_serves_again_when_a_standby_is_lost_during_the_stop() {
     let mut bench = Bench::at_stage(UPGRADE, Stage::Seal);
     bench.agents.get_mut("c").unwrap().cut = true;
     bench.go(9_000, |_| false);
-    assert!(bench.given_up().contains("the agent of c is not heard"), "{}", bench.given_up());
+    assert!(bench.given_up().contains("the agent of c does not report"), "{}", bench.given_up());
     assert!(bench.serves() && bench.holder() == "a", "{:#?}", bench.lines);
 }
 
@@ -157,7 +157,7 @@ fn a_standby_leads_the_new_data_when_the_builder_is_lost_in_the_swap() {
 
 #[test]
 fn a_role_change_ends_an_upgrade_and_no_restore() {
-    for (goal, why) in [(UPGRADE, "a gives up its role"), (restore(), "")] {
+    for (goal, why) in [(UPGRADE, "a leaves its role"), (restore(), "")] {
         let mut bench = Bench::at_stage(goal, Stage::Copy);
         bench.switchover(Some("b"));
         bench.run(2_000);

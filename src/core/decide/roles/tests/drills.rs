@@ -25,7 +25,7 @@ use crate::state::drills::{Drill, Outcome, Stage};
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
-const KILL: Step = Step::Strike { fault: Fault::Kill, instance: None };
+pub const KILL: Step = Step::Strike { fault: Fault::Kill, instance: None };
 const AWAY: Step = Step::Switchover { to: Destination::Near, unprotected: false };
 const STAY: Step = Step::Stay { seconds: 30 };
 
@@ -40,7 +40,7 @@ pub struct Site {
     struck: Option<BTreeMap<&'static str, Revision>>,
 }
 
-fn plan(steps: &[Step]) -> Plan {
+pub fn plan(steps: &[Step]) -> Plan {
     let targets = Targets { rto_ms: Some(1_000), rpo_ms: None };
     Plan {
         name: "x".into(),
@@ -126,7 +126,7 @@ impl Site {
         });
     }
 
-    fn ask(&mut self, plan: Plan, waits: bool) -> Reply {
+    pub fn ask(&mut self, plan: Plan, waits: bool) -> Reply {
         self.bench.apply(Command::Drill(DrillCommand::Begin {
             plan: Box::new(plan),
             probe: Nonce(1),
@@ -147,7 +147,7 @@ impl Site {
         }));
     }
 
-    fn finish(&mut self) -> (Outcome, String) {
+    pub fn finish(&mut self) -> (Outcome, String) {
         for _ in 0..2_000 {
             if self.newest().stage == Stage::Over {
                 return self
@@ -227,7 +227,7 @@ fn whatever_ends_a_drill_the_primary_goes_home() {
 #[test]
 fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
     let cases: [(Happens, Outcome, &str); 2] = [
-        (|it| it.bench.cut(&["a"], true, 0), Outcome::Interrupted, "a is not heard"),
+        (|it| it.bench.cut(&["a"], true, 0), Outcome::Interrupted, "a does not report"),
         (|it| it.abort(true), Outcome::Aborted, "enough"),
     ];
     for (happens, outcome, said) in cases {
@@ -236,14 +236,14 @@ fn a_primary_stays_away_if_its_home_is_gone_or_people_say_so() {
         site.run(5_000);
         happens(&mut site);
         site.ends(outcome, said, "b");
-        assert!(site.newest().stranded.as_ref().unwrap().contains(said));
+        assert!(site.newest().stranded.as_ref().unwrap().to_string().contains(said));
     }
 }
 
 #[test]
 fn a_drill_that_is_not_safe_changes_nothing_and_says_why() {
     let cases: [(Happens, &str); 7] = [
-        (|it| it.bench.cut(&["c"], true, 1_000), "c is not heard"),
+        (|it| it.bench.cut(&["c"], true, 1_000), "c does not report"),
         (|it| _ = it.bench.window(WindowKind::Freeze, 0, 60_000), "(sale) holds"),
         (
             |it| _ = it.bench.window(WindowKind::Freeze, 60_000, 60_000),

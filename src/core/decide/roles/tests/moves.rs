@@ -39,6 +39,21 @@ pub fn a_failover_avoids_a_closed_zone_until_the_failback() {
 }
 
 #[test]
+fn a_finished_evacuation_keeps_its_outcome_after_the_failback() {
+    for (ms, wanted) in [(3_000, "move_complete"), (0, "ended_by_move")] {
+        let mut bench = Bench::established(spec(Mode::Quorum));
+        assert_eq!(begin(&mut bench, MoveKind::Planned, "", "z1"), "");
+        bench.run(ms);
+        assert_eq!(begin(&mut bench, MoveKind::Failback, "", "z1"), "");
+        let id = *bench.state.moves().keys().next().unwrap();
+        assert_eq!(
+            crate::decide::summary::end_of_move(&bench.state, id).unwrap().code(),
+            Some(wanted)
+        );
+    }
+}
+
+#[test]
 fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothing() {
     let mut bench = Bench::without_eu(|policy| policy.approvals.two_person = true);
     assert_eq!(begin(&mut bench, MoveKind::Planned, "eu", ""), "");

@@ -84,7 +84,18 @@ fn a_standby_that_receives_nothing_lags_by_the_primarys_clock() {
     assert_eq!(codes(&found), ["health_region_behind", "health_not_replicating"]);
     it.bench.agents.get_mut("c").unwrap().starves = false;
     assert_eq!(it.after(1_000).severity(), Severity::Ok);
-    assert_eq!(it.bench.lines.last().unwrap(), "s: the leader has nothing to do or to wait for");
+    assert_eq!(it.bench.lines.last().unwrap(), "s: the leader has no action pending");
+}
+
+#[test]
+fn a_leader_that_never_saw_the_primary_takes_the_lag_from_the_log() {
+    let mut it = Watched::new(Bench::in_two_regions(|_| {}));
+    it.bench.agents.get_mut("c").unwrap().starves = true;
+    it.after(20_000);
+    it.bench.cut(&["a", "b"], true, 3_000);
+    it.term += 1;
+    let lag = it.after(3_000).regions["us"].unwrap();
+    assert!(lag.is_lower_bound && (10_000..=20_000).contains(&lag.ms), "{lag:?}");
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn a_scheduled_switchover_begins_once_in_its_time_or_is_dropped_with_the_reason(
     type Case = (fn(&mut Bench), &'static str, &'static str);
     let cases: [Case; 4] = [
         (|_| {}, "c", "it began as operation"),
-        (|it| it.cut(&["c"], true, 0), "a", "its time has passed, and c is not heard"),
+        (|it| it.cut(&["c"], true, 0), "a", "its time has passed, and c does not report"),
         (|it| _ = it.window(WindowKind::Freeze, 0, 60_000), "a", "(sale) holds"),
         (|it| it.switchover(Some("b")), "b", "the primary is b now"),
     ];

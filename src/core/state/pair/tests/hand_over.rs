@@ -113,9 +113,9 @@ fn the_owner_opens_again_under_a_new_epoch_when_a_hand_over_is_refused() {
 fn no_hand_over_opens_until_each_site_hears_the_present_primary_of_the_other() {
     let mut bench = Bench::calm();
     bench.fail_over(EU);
-    refused(bench.ask_to_move("emea", US), "eu does not hear the primary of us");
+    refused(bench.ask_to_move("emea", US), "eu is not connected to the primary of us");
     bench.flows(EU);
-    refused(bench.ask_to_move("emea", US), "us does not hear the primary of eu");
+    refused(bench.ask_to_move("emea", US), "us is not connected to the primary of eu");
     done(bench.report(US, Fact::Stream(Stream::Stalled { beat: None, why: "a lock".into() })));
     refused(bench.ask_to_move("emea", US), "a lock");
     bench.flows(US);

@@ -149,7 +149,7 @@ fn the_yes_fences_the_primary_for_good_and_shuts_its_gates() {
             service,
             RoleCommand::CloseFence { fence, reason: "a test".into() },
         )),
-        "has given this site up",
+        "has declared this site lost",
     );
 }
 
