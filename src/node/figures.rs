@@ -2,6 +2,8 @@
 //! take long, kept by a task of their own.
 
 mod drills;
+mod notifications;
+mod operations;
 mod pairs;
 mod roles;
 mod services;
@@ -41,7 +43,9 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     let Some(context) = context.upgrade() else { return };
     fill_raft(metrics, &context);
     fill_tls(metrics, &context);
-    services::fill(metrics, &context);
+    // A node that is cut off has an old state, which would keep alerts firing.
+    let leads = context.leadership.is_here() && !context.is_alone();
+    services::fill(metrics, &context, leads);
     metrics.clock_skew.set(context.comparison.worst_ppm() as f64);
     let state = context.state.read();
     metrics.sessions.set(gauge(state.sessions().len() as u64));
@@ -51,6 +55,8 @@ fn fill(metrics: &Metrics, context: &Weak<NodeContext>) {
     metrics.services_quarantined.set(gauge(quarantined as u64));
     roles::fill(metrics, &context, &state);
     drills::fill(metrics, &state, context.clock.wall());
+    operations::fill(metrics, leads.then_some(&*state), context.clock.wall());
+    notifications::fill(metrics, leads.then_some(&*state), context.clock.wall());
     pairs::fill(metrics, &state);
     fill_routes(metrics, &context, &state);
     metrics.audit_records.set(gauge(state.audit().head().number));

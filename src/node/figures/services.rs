@@ -1,26 +1,45 @@
 //! The health summary of each service as metrics, on the leader. An unknown value has no series.
 
+use std::collections::BTreeMap;
+
 use prometheus_client::metrics::family::Family;
 use regent_core::decide::summary::{Exposure, ServiceSummary, Severity, Writes};
+use regent_core::id::ServiceName;
 use regent_core::time::WallMs;
 
 use crate::context::NodeContext;
 use crate::http::Metrics;
 use crate::http::metrics::{GaugeF, OfService};
 
-pub(super) fn fill(metrics: &Metrics, context: &NodeContext) {
-    let mut all = Vec::new();
-    if context.leadership.is_here() && !context.is_alone() {
+pub(super) fn fill(metrics: &Metrics, context: &NodeContext, leads: bool) {
+    let (mut all, mut rpos_ms) = (Vec::new(), BTreeMap::new());
+    if leads {
         context.with_view(context.leadership.status().term, |view| {
             let services = view.state.services().values().map(AsRef::as_ref);
             let started = services.filter(|it| view.state.roles().contains_key(&it.spec.name));
             all.extend(context.summaries.lock().of(view, started));
+            for (name, row) in view.state.services() {
+                rpos_ms.insert(name.clone(), row.spec.policy.placement.rpo_ms);
+            }
         });
     }
-    show(metrics, &all, context.clock.wall());
+    show(metrics, &all, &rpos_ms, context.clock.wall());
 }
 
-fn show(metrics: &Metrics, all: &[ServiceSummary], now: WallMs) {
+/// The lag of the region that is furthest behind. A lower bound within the RPO is unknown: a new leader
+/// counts it from zero, however far behind the region is.
+fn region_lag_ms(summary: &ServiceSummary, rpo_ms: u64) -> Option<u64> {
+    let worst_ms = summary.regions.values().flatten().map(|lag| lag.ms).max()?;
+    let are_exact = summary.regions.values().all(|lag| lag.is_some_and(|it| !it.is_lower_bound));
+    (are_exact || rpo_ms > 0 && worst_ms > rpo_ms).then_some(worst_ms)
+}
+
+fn show(
+    metrics: &Metrics,
+    all: &[ServiceSummary],
+    rpos_ms: &BTreeMap<ServiceName, u64>,
+    now: WallMs,
+) {
     let set = |family: &Family<OfService, GaugeF>,
                value: &dyn Fn(&ServiceSummary) -> Option<f64>| {
         family.clear();
@@ -47,6 +66,11 @@ fn show(metrics: &Metrics, all: &[ServiceSummary], now: WallMs) {
     });
     set(&metrics.service_primary_loss, &|it| loss(it.primary_loss));
     set(&metrics.service_region_loss, &|it| loss(it.region_loss));
+    let rpo_ms = |it: &ServiceSummary| rpos_ms.get(&it.service).copied().unwrap_or(0);
+    set(&metrics.service_region_lag, &|it| region_lag_ms(it, rpo_ms(it)).map(seconds));
+    set(&metrics.service_rpo, &|it| {
+        (rpo_ms(it) > 0 && !it.regions.is_empty()).then(|| seconds(rpo_ms(it)))
+    });
 }
 
 #[cfg(test)]
@@ -55,10 +79,9 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn a_loss_that_becomes_unknown_has_no_series_and_an_outage_has_its_length() {
+    fn orders() -> ServiceSummary {
         let lag = |ms| Exposure::About(Lag { ms, ..Lag::default() });
-        let mut orders = [ServiceSummary {
+        ServiceSummary {
             service: "orders".parse().expect("a name"),
             writes: Writes::Ok,
             since: WallMs(1_000),
@@ -70,10 +93,30 @@ mod tests {
             region_loss: lag(3_600),
             restorable: None,
             problems: Vec::new(),
-        }];
+        }
+    }
+
+    #[test]
+    fn the_lag_of_regions_is_within_the_rpo_only_if_each_one_is_known() {
+        let exact = |ms| Some(Lag { ms, ..Lag::default() });
+        let at_least = |ms| Some(Lag { ms, is_lower_bound: true, ..Lag::default() });
+        let worst = |us, ap| {
+            let regions = [("us".to_owned(), us), ("ap".to_owned(), ap)].into();
+            region_lag_ms(&ServiceSummary { regions, ..orders() }, 5_000)
+        };
+        assert_eq!(worst(exact(100), exact(900)), Some(900));
+        assert_eq!(worst(exact(100), None), None);
+        assert_eq!(worst(exact(100), at_least(900)), None);
+        assert_eq!(worst(None, at_least(6_000)), Some(6_000));
+        assert_eq!(region_lag_ms(&orders(), 5_000), None);
+    }
+
+    #[test]
+    fn a_loss_that_becomes_unknown_has_no_series_and_an_outage_has_its_length() {
+        let mut orders = [orders()];
         let metrics = Metrics::new();
         let values = |all: &[ServiceSummary]| {
-            show(&metrics, all, WallMs(8_000));
+            show(&metrics, all, &BTreeMap::new(), WallMs(8_000));
             let page = metrics.render();
             ["writable_flag", "unwritable_seconds", "primary_loss_seconds", "region_loss_seconds"]
                 .map(|name| {

@@ -32,11 +32,18 @@ use crate::run::Node;
 
 /// Families that stay at zero while nothing is wrong, or that are zero at most moments; each with
 /// what moves it. A family on this list needs another test that shows that it moves.
-const MAY_STAY_ZERO: [(&str, &str); 22] = [
+const MAY_STAY_ZERO: [(&str, &str); 29] = [
     ("regent_service_writable_flag", "a primary that commits"),
     ("regent_service_unwritable_seconds", "an outage under a leader that has heard all agents"),
     ("regent_service_primary_loss_seconds", "an asynchronous standby that lags"),
     ("regent_service_region_loss_seconds", "another region that lags"),
+    ("regent_service_region_lag_seconds", "another region that lags"),
+    ("regent_service_rpo_seconds", "a policy with an RPO, and another region"),
+    ("regent_service_approval_requests", "an open approval request"),
+    ("regent_service_recent_failovers", "a failover"),
+    ("regent_notifications_pending", "a receiver that is down"),
+    ("regent_notifications_oldest_pending_seconds", "a receiver that is down"),
+    ("regent_notifications_dropped", "a full outbox"),
     ("regent_drill_age_seconds", "a drill that has passed"),
     ("regent_drill_services_count", "a drill that runs or is due"),
     ("regent_window_open_count", "a freeze, or a time of maintenance"),

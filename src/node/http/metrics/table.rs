@@ -7,7 +7,7 @@
 
 use std::fmt::Write as _;
 
-use parking_lot::RwLock;
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::{Registry, Unit};
@@ -15,8 +15,8 @@ use prometheus_client::registry::{Registry, Unit};
 use regent_dns::Outcome as Named;
 
 use super::types::{
-    Answered, Build, Counter, Declared, FlushHistogram, Gauge, GaugeF, Histogram, Kind, OfService,
-    Outcomes, Proposed, Refused, RenewalHistogram,
+    Answered, Build, Counter, Declared, FlushHistogram, Gauge, GaugeF, Histogram, Kind, OfReceiver,
+    OfService, Outcomes, Proposed, Refused, RenewalHistogram,
 };
 
 /// One line of [`metric_table`].
@@ -40,7 +40,7 @@ macro_rules! metrics {
             $(#[doc = $help] pub $field: $kind,)*
             registry: Registry,
             #[allow(clippy::type_complexity)]
-            before_scrape: RwLock<Vec<Box<dyn Fn(&Metrics) + Send + Sync>>>,
+            before_scrape: Mutex<Vec<Box<dyn Fn(&Metrics) + Send + Sync>>>,
         }
 
         static TABLE: &[MetricRow] = &[$(MetricRow {
@@ -63,7 +63,7 @@ macro_rules! metrics {
                         $field.clone(),
                     );
                 )*
-                let metrics = Self { $($field,)* registry, before_scrape: RwLock::default() };
+                let metrics = Self { $($field,)* registry, before_scrape: Mutex::default() };
                 metrics.begin();
                 metrics
             }
@@ -165,6 +165,14 @@ metrics! {
         "Estimate of the acknowledged commits that would go with the primary; no series if unknown";
     service_region_loss: Family<OfService, GaugeF> = "service_region_loss", "seconds",
         "Estimate of the acknowledged commits that would go with the primary's region; no series if unknown";
+    service_region_lag: Family<OfService, GaugeF> = "service_region_lag", "seconds",
+        "Lag of the other region that is furthest behind; no series if unknown";
+    service_rpo: Family<OfService, GaugeF> = "service_rpo", "seconds",
+        "The lag that the policy allows to other regions; no series without a limit or another region";
+    service_approvals: Family<OfService, Gauge> = "service_approval", "requests",
+        "On the leader: open approval requests of the service or pair";
+    service_failovers: Family<OfService, Gauge> = "service_recent", "failovers",
+        "On the leader: failovers to another instance within the last hour, except those of drills";
     drill_age: Family<OfService, Gauge> = "drill_age", "seconds",
         "Time since a drill of the service passed; a service without such a drill has no series";
     drills: Family<Kind, Gauge> = "drill_services", "count",
@@ -197,6 +205,13 @@ metrics! {
     watch_changes: Counter = "watch_changes", "count", "Changes handed to the watch hub";
     watch_deliveries: Counter = "watch_deliveries", "count", "Changes put into watchers' mailboxes";
     watch_ring: Gauge = "watch_ring", "bytes", "Size of the recent changes kept for resuming watches";
+
+    notifications_pending: Family<OfReceiver, Gauge> = "notifications", "pending",
+        "On the leader: notifications that the receiver has not accepted yet";
+    notifications_oldest: Family<OfReceiver, Gauge> = "notifications_oldest_pending", "seconds",
+        "On the leader: age of the oldest pending notification; 0 if there is none";
+    notifications_dropped: Family<OfReceiver, Gauge> = "notifications", "dropped",
+        "On the leader: notifications that left the outbox before the receiver accepted them";
 
     audit_records: Gauge = "audit_records", "count", "Number of the newest audit record";
     audit_gaps: Gauge = "audit_missing_records", "count",
@@ -271,12 +286,14 @@ impl Metrics {
 
     /// Runs `fill` before each scrape, for values that are read rather than counted.
     pub fn before_scrape(&self, fill: impl Fn(&Self) + Send + Sync + 'static) {
-        self.before_scrape.write().push(Box::new(fill));
+        self.before_scrape.lock().push(Box::new(fill));
     }
 
     /// The OpenMetrics text, with the declared names. A scrape adds those of `renamed.rs`.
     pub fn render(&self) -> String {
-        for fill in self.before_scrape.read().iter() {
+        // One scrape at a time: a fill empties families, and a concurrent page would lack their series.
+        let fills = self.before_scrape.lock();
+        for fill in fills.iter() {
             fill(self);
         }
         let mut text = String::with_capacity(16 * 1024);
@@ -311,7 +328,10 @@ mod tests {
             assert!(row.name.ends_with(&format!("_{}", row.unit)), "{}", row.name);
             let known =
                 ["seconds", "bytes", "count", "number", "index", "entries", "flag", "ppm", "info"];
-            assert!(known.contains(&row.unit), "{} has the unit {}", row.name, row.unit);
+            // A number of things has no unit, and `count` would make its name a deprecated one.
+            let things = ["requests", "failovers", "pending", "dropped"];
+            let is_known = known.contains(&row.unit) || things.contains(&row.unit);
+            assert!(is_known, "{} has the unit {}", row.name, row.unit);
             assert!(row.name.chars().all(|c| c.is_ascii_lowercase() || c == '_'), "{}", row.name);
             assert!(row.help.len() > 10 && !row.help.ends_with('.'), "{}", row.name);
         }
@@ -340,10 +360,21 @@ mod tests {
             &metrics.service_status,
             &metrics.service_primary_loss,
             &metrics.service_region_loss,
+            &metrics.service_region_lag,
+            &metrics.service_rpo,
         ] {
             family.get_or_create(&OfService { service: "any".to_owned() }).set(0.0);
         }
-        metrics.drill_age.get_or_create(&OfService { service: "any".to_owned() }).set(0);
+        for family in [&metrics.drill_age, &metrics.service_approvals, &metrics.service_failovers] {
+            family.get_or_create(&OfService { service: "any".to_owned() }).set(0);
+        }
+        for family in [
+            &metrics.notifications_pending,
+            &metrics.notifications_oldest,
+            &metrics.notifications_dropped,
+        ] {
+            family.get_or_create(&OfReceiver { receiver: "any".to_owned() }).set(0);
+        }
         let text = metrics.render();
         let mut described: BTreeSet<&str> = BTreeSet::new();
         for line in text.lines() {
@@ -354,6 +385,25 @@ mod tests {
         let declared: BTreeSet<&str> = metric_table().iter().map(|row| row.name).collect();
         assert_eq!(described, declared);
         assert!(text.ends_with("# EOF\n"));
+    }
+
+    #[test]
+    fn concurrent_scrapes_do_not_remove_each_others_series() {
+        let metrics = Metrics::new();
+        metrics.before_scrape(|metrics| {
+            metrics.drill_age.clear();
+            std::thread::sleep(std::time::Duration::from_millis(1));
+            metrics.drill_age.get_or_create(&OfService { service: "any".to_owned() }).inc();
+        });
+        let scrape = || {
+            for _ in 0..20 {
+                assert!(metrics.render().contains("regent_drill_age_seconds{service=\"any\"} 1\n"));
+            }
+        };
+        std::thread::scope(|scope| {
+            scope.spawn(scrape);
+            scrape();
+        });
     }
 
     #[test]

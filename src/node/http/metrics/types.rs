@@ -43,6 +43,13 @@ pub struct OfService {
     pub service: String,
 }
 
+/// The label of a series for one receiver of notifications.
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+pub struct OfReceiver {
+    /// Its name in the nodes' configuration.
+    pub receiver: String,
+}
+
 /// Labels of a refused call.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct Refused {
