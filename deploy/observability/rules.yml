@@ -1,0 +1,302 @@
+# Prometheus rules for Regent. docs/alerts.md has the setup, and the runbook of each alert.
+#
+# The leader's series move to another `instance` with each election, after a gap. So their rules aggregate `instance`
+# away, and look 30 s back: an election then neither restarts `for` nor opens a second alert.
+groups:
+  - name: regent-availability
+    interval: 5s
+    rules:
+      # An isolated node still believes that it leads. Rules about the log read only the node that has this series.
+      - record: instance:regent_leader:flag
+        expr: regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2
+
+      # 1: a leader confirms writes. 0: none does, and an agent or this rule's last result names the service.
+      # The rule forgets a service when a leader reports without it, or when the cluster has no targets.
+      - record: cluster_service:regent_writable:max
+        expr: |
+          max by (cluster, service) (regent_service_writable_flag)
+          or 0 * group by (cluster, service) (regent_agent_role_info)
+          or 0 * (
+            cluster_service:regent_writable:max
+            and on (cluster) up{job="regent-nodes"}
+            unless on (cluster) regent_service_writable_flag
+            unless on (cluster) (
+              sum by (cluster, instance) (regent_role_services) == 0
+              and on (cluster, instance) instance:regent_leader:flag
+            )
+          )
+
+      - alert: RegentWritesDown
+        expr: cluster_service:regent_writable:max == 0
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Writes of {{ $labels.service }} are down or unknown"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentwritesdown
+
+      - alert: RegentWritesUnstable
+        expr: resets(cluster_service:regent_writable:max[15m]) >= 3
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes of {{ $labels.service }} were interrupted repeatedly within 15 minutes"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentwritesunstable
+
+      - alert: RegentClientsRefused
+        expr: |
+          max by (cluster, service, condition) (
+            regent_instance_condition_flag{condition=~"connections_full|database_read_only"} == 1
+            and on (cluster, instance) regent_instance_open_flag == 1
+          )
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "New sessions of {{ $labels.service }} may be unable to write: {{ $labels.condition }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentclientsrefused
+
+      - alert: RegentNoQuorum
+        expr: group by (cluster) (up{job="regent-nodes"}) unless on (cluster) instance:regent_leader:flag
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "No node is seen to lead with a majority: failovers may be impossible"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnoquorum
+
+      - alert: RegentApprovalWaiting
+        expr: max by (cluster, service) (max_over_time(regent_service_approval_requests[30s])) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "An operation of {{ $labels.service }} waits for approval"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentapprovalwaiting
+
+      - alert: RegentServiceWithoutPrimary
+        expr: |
+          max by (cluster, kind) (
+            max_over_time(regent_role_services{kind=~"without_primary|fenced"}[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A service has no primary, or its role change does not finish: {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentservicewithoutprimary
+
+      - alert: RegentPrimaryNotHealthy
+        expr: |
+          max by (cluster, kind) (
+            max_over_time(regent_role_verdicts{kind!="Healthy"}[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The leader's verdict on a primary is {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentprimarynothealthy
+
+  - name: regent-services
+    interval: 15s
+    rules:
+      - alert: RegentServiceDegraded
+        expr: max by (cluster, service) (max_over_time(regent_service_status_number[30s])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.service }} has a problem that needs an operator"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentservicedegraded
+
+      - alert: RegentFailoversRepeated
+        expr: max by (cluster, service) (max_over_time(regent_service_recent_failovers[30s])) >= 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.service }} has failed over repeatedly within an hour"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentfailoversrepeated
+
+      - alert: RegentCommitsUnprotected
+        expr: |
+          max by (cluster) (
+            max_over_time(regent_role_services{kind="unprotected"}[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Commits of a service in quorum mode wait for no standby"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentcommitsunprotected
+
+      - alert: RegentRegionBehind
+        expr: |
+          max by (cluster, service) (max_over_time(regent_service_rpo_seconds[30s]))
+          unless on (cluster, service) regent_service_region_lag_seconds <= regent_service_rpo_seconds
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The lag of another region of {{ $labels.service }} is above the RPO, or unknown"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentregionbehind
+
+      - alert: RegentServiceQuarantined
+        expr: |
+          max by (cluster) (
+            max_over_time(regent_topology_services_quarantined[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A service is quarantined, and cannot fail over"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentservicequarantined
+
+      - alert: RegentPairImpaired
+        expr: |
+          max by (cluster, kind) (
+            max_over_time(regent_pair_sites{kind=~"stalled|problem|asked|lost"}[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A site of a pair needs an operator: {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentpairimpaired
+
+      - alert: RegentBackupOld
+        expr: min by (cluster, service) (last_over_time(regent_instance_backup_age_seconds[5m])) > 36 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.service }} has no backup of the last 36 hours"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentbackupold
+
+      - alert: RegentDrillDue
+        expr: |
+          max by (cluster) (
+            max_over_time(regent_drill_services{kind="due"}[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No drill of a service has passed within the time of its tier"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentdrilldue
+
+      - alert: RegentDrillStranded
+        expr: |
+          max by (cluster) (
+            max_over_time(regent_drill_services{kind="stranded"}[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A drill could not move a primary back"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentdrillstranded
+
+  - name: regent-instances
+    interval: 15s
+    rules:
+      - alert: RegentInstanceImpaired
+        expr: regent_instance_condition_flag{condition!~"replay_delayed|setting_overridden|copying"} == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Instance {{ $labels.instance }} of {{ $labels.service }} has the condition {{ $labels.condition }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentinstanceimpaired
+
+      - alert: RegentInstanceUnreliable
+        expr: |
+          max by (cluster, kind) (
+            max_over_time(regent_agent_instances{kind=~"weak|silent|quarantined"}[30s])
+            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+          ) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "An instance is {{ $labels.kind }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentinstanceunreliable
+
+      - alert: RegentFenceSlow
+        expr: regent_instance_fence_slowest_seconds > regent_instance_fence_budget_seconds
+        labels: {severity: warning}
+        annotations:
+          summary: "Stopping instance {{ $labels.instance }} of {{ $labels.service }} took longer than its budget"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentfenceslow
+
+  - name: regent-nodes
+    interval: 15s
+    rules:
+      - alert: RegentStorageProblem
+        expr: regent_storage_problem_flag == 1
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} has a problem with its storage"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentstorageproblem
+
+      - alert: RegentStateMismatch
+        expr: max_over_time(regent_raft_state_hash_mismatch_flag[15m]) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The state of node {{ $labels.instance }} differs from that of the other nodes"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentstatemismatch
+
+      - alert: RegentNodeQuarantined
+        expr: regent_raft_node_quarantined_flag == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has no vote"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnodequarantined
+
+      - alert: RegentCertificateExpires
+        expr: regent_tls_certificate_expiry_seconds < 14 * 86400 or regent_tls_ca_expiry_seconds < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate or an authority of node {{ $labels.instance }} expires within two weeks"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentcertificateexpires
+
+      - alert: RegentClockRate
+        expr: regent_clock_rate_difference_ratio > 0.002
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of node {{ $labels.instance }} runs at another rate than a peer's"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentclockrate
+
+      - alert: RegentAuditRecordsMissing
+        expr: regent_audit_missing_records > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The history of node {{ $labels.instance }} lacks audit records"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentauditrecordsmissing
+
+  - name: regent-monitoring
+    interval: 15s
+    rules:
+      - alert: RegentNotificationsStuck
+        expr: max by (cluster, receiver) (max_over_time(regent_notifications_oldest_pending_seconds[30s])) > 300
+        labels: {severity: critical}
+        annotations:
+          summary: "Receiver {{ $labels.receiver }} has not accepted a notification of more than 5 minutes ago"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnotificationsstuck
+
+      - alert: RegentNotificationsDropped
+        expr: |
+          max by (cluster, receiver) (max_over_time(regent_notifications_dropped[30s]))
+          > min by (cluster, receiver) (min_over_time(regent_notifications_dropped[15m]))
+        labels: {severity: warning}
+        annotations:
+          summary: "Notifications for receiver {{ $labels.receiver }} were dropped"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnotificationsdropped
+
+      - alert: RegentTargetDown
+        expr: up{job=~"regent-nodes|regent-agents"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }} of {{ $labels.job }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regenttargetdown
+
+      - alert: RegentNotScraped
+        expr: absent(up{job="regent-nodes", cluster!=""}) or absent(up{job="regent-agents", cluster!=""})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Job {{ $labels.job }} has no target with the label cluster"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentnotscraped
