@@ -27,6 +27,7 @@
 //! order · S14 the audit chain holds every change and every refused attempt · S15 rights.
 
 pub mod agent;
+pub mod alert;
 pub mod authz;
 pub mod calendar;
 pub mod command;

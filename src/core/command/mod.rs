@@ -3,6 +3,7 @@
 //! A command names what it saw (a revision, a renewal number, an epoch), so that `apply` can judge
 //! it from the log alone. None carries a local clock; wall time is for people.
 
+mod alert;
 mod approval;
 mod cluster;
 mod election;
@@ -18,6 +19,7 @@ mod verify;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
+pub use self::alert::AlertCommand;
 pub use self::approval::ApprovalCommand;
 pub use self::cluster::{ClusterCommand, Refusal};
 pub use self::election::ElectionCommand;
@@ -31,7 +33,9 @@ use crate::id::{ElectionName, Revision, ServiceName};
 use crate::role::Armed;
 use crate::state::cutover::CutoverChange;
 use crate::state::pair::PairChange;
-use crate::state::version::{PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL};
+use crate::state::version::{
+    ALERTS_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL,
+};
 
 /// A condition on the row a command changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -93,6 +97,9 @@ pub enum Command {
     /// The verification of a service or a pair.
     #[n(13)]
     Verify(#[n(0)] ServiceName, #[n(1)] VerifyCommand),
+    /// Alerts, and the outbox of their notifications.
+    #[n(14)]
+    Alert(#[n(0)] AlertCommand),
 }
 
 impl Command {
@@ -130,6 +137,7 @@ impl Command {
             Self::Cutover(_, change) => change.level(),
             Self::Approval(_, command) => command.level(),
             Self::Verify(..) => VERIFY_LEVEL,
+            Self::Alert(_) => ALERTS_LEVEL,
         };
         u16::try_from(level).expect("feature levels are small")
     }
@@ -151,6 +159,7 @@ impl Command {
             Self::Cutover(_, change) => change.attempt(),
             Self::Approval(_, command) => command.attempt(),
             Self::Verify(_, command) => command.attempt(),
+            Self::Alert(_) => "alert",
         }
     }
 
@@ -170,6 +179,7 @@ impl Command {
             Self::Session(_) => Scope::Sessions,
             Self::Cluster(_)
             | Self::Move(MoveCommand::Begin { .. } | MoveCommand::Steer { .. })
+            | Self::Alert(_)
             | Self::Window(_)
             | Self::Drill(_) => Scope::Cluster,
         }

@@ -42,6 +42,7 @@ fn handle(draft: &mut Draft<'_>, command: Command) -> Handled {
         Command::Pair(name, change) => pair::run(draft, &name, *change),
         Command::Cutover(name, change) => cutover::run(draft, &name, *change),
         Command::Approval(name, command) => super::approvals::run(draft, &name, command),
+        Command::Alert(command) => super::alerts::run(draft, command),
         Command::Verify(name, command) => super::verification::run(draft, &name, command),
     }
 }

@@ -27,6 +27,7 @@
 //! - [`snapshot`] the state as bytes; [`version`] which entries and snapshots may be read.
 //! - `numbered` the encoding of rows and commands; [`legacy`] the positional formats of older feature levels.
 
+pub mod alerts;
 pub mod allowance;
 pub mod annex;
 mod apply;

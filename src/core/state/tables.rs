@@ -61,6 +61,14 @@ tables! {
     23 verifications, set_verification: ServiceName => super::verification::Verification;
     /// The resources to which identities are bound, by identity or pattern.
     24 bindings, set_binding: String => super::bindings::Binding;
+    /// Open alerts, by the revision that opened them.
+    25 alerts, set_alert: Revision => super::alerts::Alert;
+    /// The outbox: the newest notifications, numbered from 1.
+    26 notifications, set_notification: u64 => crate::alert::Notification;
+    /// The position of each receiver in the outbox.
+    27 subscriptions, set_subscription: String => super::alerts::Subscription;
+    /// The newest failover of each service that an alert has named.
+    28 announced_failovers, set_announced_failover: String => Revision;
     /// Elections.
     3 elections, set_election_without_index: ElectionName => super::election::Election;
 }

@@ -112,6 +112,9 @@ pub const RIGHTS_LEVEL: u32 = 18;
 /// The level from which the log keeps measured losses, and the time since which it records outages.
 pub const MEASURES_LEVEL: u32 = 18;
 
+/// From this level on, the log keeps alerts and the outbox of their notifications.
+pub const ALERTS_LEVEL: u32 = 18;
+
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(

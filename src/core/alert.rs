@@ -1,0 +1,220 @@
+//! The vocabulary of alerts and notifications (docs/notifications.md).
+//!
+//! A symptom is one trouble of one service or node. Symptoms that begin together make one alert. An alert
+//! causes a notification when it opens, escalates and resolves. The words of `as_str` are an interface.
+
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::id::Revision;
+use crate::time::WallMs;
+
+/// The symptoms of one alert. With the longest names they still fit one log entry.
+pub const MAX_SYMPTOMS: usize = 2_000;
+/// The lines of a message. A pager shows no more.
+pub const MAX_LINES: usize = 12;
+/// The services that a message names.
+pub const MAX_NAMED: usize = 100;
+/// The length of a title or a line.
+pub const MAX_LINE_BYTES: usize = 600;
+
+/// The kinds of trouble. An alert with several kinds has the first of them.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
+pub enum AlertKind {
+    /// A service takes no writes.
+    #[n(0)]
+    Outage,
+    /// A failover has promoted an instance.
+    #[n(1)]
+    Failover,
+    /// A service has had several outages within an hour.
+    #[n(2)]
+    RepeatedFailure,
+    /// Regent cannot tell whether a service takes writes.
+    #[n(3)]
+    WritesUnknown,
+    /// An approval request is open.
+    #[n(4)]
+    Approval,
+    /// The newest drill has failed.
+    #[n(5)]
+    DrillFailed,
+    /// A region lags by more than the RPO.
+    #[n(6)]
+    Lag,
+    /// The WAL archive has a gap, or takes no WAL.
+    #[n(7)]
+    Archive,
+    /// A certificate expires soon.
+    #[n(8)]
+    Certificate,
+    /// A node reaches no majority. The log cannot hold this kind, so the node sends it directly.
+    #[n(9)]
+    NoQuorum,
+    /// `regent notify test`, also sent directly.
+    #[n(10)]
+    Test,
+}
+
+impl AlertKind {
+    /// One word.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Outage => "outage",
+            Self::Failover => "failover",
+            Self::RepeatedFailure => "repeated_failure",
+            Self::WritesUnknown => "writes_unknown",
+            Self::Approval => "approval",
+            Self::DrillFailed => "drill_failed",
+            Self::Lag => "lag",
+            Self::Archive => "archive",
+            Self::Certificate => "certificate",
+            Self::NoQuorum => "no_quorum",
+            Self::Test => "test",
+        }
+    }
+}
+
+/// How urgent an alert is, the least first.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum AlertSeverity {
+    /// No action is needed.
+    #[n(0)]
+    Info,
+    /// An operator should look today.
+    #[n(1)]
+    Warning,
+    /// An operator must look now.
+    #[n(2)]
+    Critical,
+}
+
+impl AlertSeverity {
+    /// One word, which PagerDuty knows too.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// The identity of a symptom.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
+pub struct Symptom {
+    /// Its kind.
+    #[n(0)]
+    pub kind: AlertKind,
+    /// A service or a pair, or `node N`.
+    #[n(1)]
+    pub subject: String,
+    /// The operation of a failover or of an approval request.
+    #[n(2)]
+    pub operation: Option<Revision>,
+    /// The instance of a certificate, or the region that lags; else empty.
+    #[n(3)]
+    pub part: String,
+}
+
+/// The text of a notification. The log keeps sentences here, so that each retry sends the same text.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct Message {
+    /// One line that stands alone.
+    #[n(0)]
+    pub title: String,
+    /// Details and next steps.
+    #[n(1)]
+    pub lines: Vec<String>,
+    /// The first [`MAX_NAMED`] services of the alert.
+    #[n(2)]
+    pub services: Vec<String>,
+}
+
+/// What has happened to an alert.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub enum Transition {
+    /// It has begun.
+    #[n(0)]
+    Opened,
+    /// It has become critical.
+    #[n(1)]
+    Escalated,
+    /// Its last symptom is gone.
+    #[n(2)]
+    Resolved,
+}
+
+impl Transition {
+    /// One word.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Opened => "opened",
+            Self::Escalated => "escalated",
+            Self::Resolved => "resolved",
+        }
+    }
+}
+
+/// One transition of one alert.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct Notification {
+    /// The alert's id. It has the time in it, because revisions repeat after a restore.
+    #[n(0)]
+    pub alert: String,
+    /// The alert's kind.
+    #[n(1)]
+    pub kind: AlertKind,
+    /// What has happened.
+    #[n(2)]
+    pub transition: Transition,
+    /// The highest severity that the alert has had.
+    #[n(3)]
+    pub severity: AlertSeverity,
+    /// The severity before an escalation.
+    #[n(4)]
+    pub escalated_from: Option<AlertSeverity>,
+    /// When the alert opened.
+    #[n(5)]
+    pub opened_at: WallMs,
+    /// When this transition happened.
+    #[n(6)]
+    pub at: WallMs,
+    /// The text.
+    #[n(7)]
+    pub message: Message,
+}
+
+impl Notification {
+    /// The first notification of an alert. `tag` tells apart the alerts of one millisecond.
+    pub fn opened(
+        tag: impl std::fmt::Display,
+        (kind, severity): (AlertKind, AlertSeverity),
+        at: WallMs,
+        message: Message,
+    ) -> Self {
+        let (alert, transition) = (format!("{}-{tag}", at.0), Transition::Opened);
+        Self { alert, kind, transition, severity, escalated_from: None, opened_at: at, at, message }
+    }
+
+    /// The next notification of the same alert. It names the same services, because receivers route by them.
+    #[must_use]
+    pub fn then(&self, transition: Transition, at: WallMs, message: Message) -> Self {
+        let message = Message { services: self.message.services.clone(), ..message };
+        let mut next = Self { transition, at, message, ..self.clone() };
+        if transition == Transition::Escalated {
+            (next.escalated_from, next.severity) = (Some(self.severity), AlertSeverity::Critical);
+        }
+        next
+    }
+
+    /// The same for each attempt, and on each node.
+    pub fn id(&self) -> String {
+        format!("{}-{}", self.alert, self.transition.as_str())
+    }
+}

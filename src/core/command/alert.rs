@@ -1,0 +1,62 @@
+//! Commands for alerts and their outbox. Only nodes propose them, and each may come twice.
+
+use minicbor::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+use crate::alert::{AlertSeverity, Message, Symptom};
+use crate::id::Revision;
+
+/// A change of an alert, or of a receiver's place in the outbox.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub enum AlertCommand {
+    /// Opens an alert, unless one of the symptoms has been announced.
+    #[n(0)]
+    Open {
+        #[n(0)]
+        symptoms: Vec<Symptom>,
+        #[n(1)]
+        severity: AlertSeverity,
+        #[n(2)]
+        message: Message,
+    },
+    /// Makes an alert critical.
+    #[n(1)]
+    Escalate {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        message: Message,
+    },
+    /// These symptoms are gone. If they were the last, the alert resolves with this message.
+    #[n(2)]
+    Clear {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        symptoms: Vec<Symptom>,
+        #[n(2)]
+        message: Message,
+    },
+    /// The receiver gets the notifications from now on.
+    #[n(3)]
+    Subscribe {
+        #[n(0)]
+        receiver: String,
+    },
+    /// No node names the receiver any more.
+    #[n(4)]
+    Unsubscribe {
+        #[n(0)]
+        receiver: String,
+    },
+    /// The receiver has the notifications up to this number, except those that it has refused.
+    #[n(5)]
+    Acknowledge {
+        #[n(0)]
+        receiver: String,
+        #[n(1)]
+        through: u64,
+        #[n(2)]
+        refused_count: u64,
+    },
+}
