@@ -1,0 +1,188 @@
+//! The leader opens, escalates and resolves alerts (docs/notifications.md).
+//!
+//! `symptoms` reads the health summaries and the operations, and `wording` writes the messages. This file
+//! only times and groups. A new leader begins its timers again, and finds all else in the log.
+
+mod symptoms;
+mod wording;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use self::symptoms::Survey;
+use super::Decision;
+use super::health::Tenure;
+use super::roles::View;
+use super::summary::Summaries;
+use crate::alert::{AlertKind, AlertSeverity, MAX_SYMPTOMS, Symptom};
+use crate::command::{AlertCommand, Command};
+use crate::id::{NodeId, Revision};
+use crate::state::alerts::{Alert, MAX_ALERTS};
+use crate::state::version::ALERTS_LEVEL;
+use crate::time::Reading;
+
+/// While new symptoms keep coming, the oldest waits for at most this many times its delay.
+const GATHER_FACTOR: u64 = 3;
+
+/// What one node says of itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeFacts {
+    /// The receivers in its file.
+    pub receivers: Vec<String>,
+    /// A sentence for each of its certificates that expires soon.
+    pub expiring: Vec<String>,
+}
+
+/// The members of the cluster. `None`: the member does not answer.
+pub type Members = BTreeMap<NodeId, Option<NodeFacts>>;
+
+/// The leader's memory between looks.
+#[derive(Clone, Debug)]
+pub struct Alerts {
+    escalate_after_ms: u64,
+    tenure: Tenure,
+    /// Since when each symptom without an alert is present.
+    appeared: BTreeMap<Symptom, Reading>,
+    /// Since when each symptom of an alert is known to be absent.
+    vanished: BTreeMap<Symptom, Reading>,
+}
+
+/// A symptom must be present this long to open an alert, and absent this long to leave it.
+const fn delay_ms(kind: AlertKind) -> u64 {
+    match kind {
+        AlertKind::WritesUnknown | AlertKind::Archive => 30_000,
+        AlertKind::Lag | AlertKind::Certificate => 10_000,
+        // An ordinary role change is shorter, and by then the leader knows whether a whole zone is silent.
+        _ => 3_000,
+    }
+}
+
+/// The loss of a zone makes some services fail over, and leaves others down. That is one alert.
+const fn group_of(kind: AlertKind) -> AlertKind {
+    match kind {
+        AlertKind::Failover => AlertKind::Outage,
+        other => other,
+    }
+}
+
+fn keep_timing<'a>(
+    timers: &mut BTreeMap<Symptom, Reading>,
+    symptoms: impl Iterator<Item = &'a Symptom>,
+    now: Reading,
+) {
+    *timers = symptoms.map(|it| (it.clone(), timers.get(it).copied().unwrap_or(now))).collect();
+}
+
+impl Alerts {
+    /// An approval request without an answer escalates after `escalate_after_ms`.
+    pub fn new(escalate_after_ms: u64) -> Self {
+        let (tenure, appeared, vanished) = Default::default();
+        Self { escalate_after_ms, tenure, appeared, vanished }
+    }
+
+    /// What to propose now.
+    pub fn decide(
+        &mut self,
+        view: &View<'_>,
+        summaries: &Summaries,
+        members: &Members,
+    ) -> Decision {
+        let (mut decision, has_heard_all) = (Decision::default(), self.tenure.has_heard_all(view));
+        if view.state.level() < ALERTS_LEVEL {
+            return decision;
+        }
+        follow_receivers(view, members, &mut decision);
+        let since = view.state.subscriptions().values().map(|it| it.since).min();
+        let Some(since) = since.filter(|_| has_heard_all) else { return decision };
+        let active: BTreeSet<_> = view.state.alerts().values().flat_map(|it| &it.active).collect();
+        let survey = Survey::take(view, summaries, members, since, &active);
+        let new = survey.present.keys().filter(|it| !active.contains(it));
+        keep_timing(&mut self.appeared, new, view.now);
+        let absent = active.iter().copied().filter(|it| survey.is_absent(it));
+        keep_timing(&mut self.vanished, absent, view.now);
+        for (id, alert) in view.state.alerts() {
+            self.follow(&survey, *id, alert, &mut decision);
+        }
+        if view.state.alerts().len() < MAX_ALERTS {
+            self.open(&survey, &mut decision);
+        }
+        decision
+    }
+
+    fn open(&self, survey: &Survey<'_>, decision: &mut Decision) {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (symptom, since) in &self.appeared {
+            let age_ms = survey.view.now.since(*since).as_ms();
+            groups.entry(group_of(symptom.kind)).or_default().push((symptom, age_ms));
+        }
+        for (kind, group) in groups {
+            let delay = delay_ms(kind);
+            let is_complete = group.iter().all(|(_, age)| *age >= delay);
+            if !is_complete && group.iter().all(|(_, age)| *age < GATHER_FACTOR * delay) {
+                continue;
+            }
+            let lasting = group.into_iter().filter(|(_, age)| *age >= delay);
+            let symptoms: Vec<_> = lasting.map(|(it, _)| it.clone()).take(MAX_SYMPTOMS).collect();
+            let (severity, message) = (survey.severity(&symptoms), survey.describe(&symptoms));
+            let text = format!("{}; opening an alert", message.title);
+            decision
+                .propose(Command::Alert(AlertCommand::Open { symptoms, severity, message }), text);
+        }
+    }
+
+    fn follow(&self, survey: &Survey<'_>, id: Revision, alert: &Alert, decision: &mut Decision) {
+        let View { now, wall, .. } = *survey.view;
+        let is_gone = |it: &&Symptom| {
+            self.vanished
+                .get(*it)
+                .is_some_and(|since| now.since(*since).as_ms() >= delay_ms(it.kind))
+        };
+        let symptoms: Vec<_> = alert.active.iter().filter(is_gone).cloned().collect();
+        if !symptoms.is_empty() {
+            let message = survey.describe_end(alert);
+            let text = match alert.active.len() - symptoms.len() {
+                0 => format!("{}; resolving alert {id}", message.title),
+                left => format!(
+                    "some symptoms of alert {id} are gone; keeping it open for {left} others"
+                ),
+            };
+            return decision
+                .propose(Command::Alert(AlertCommand::Clear { id, symptoms, message }), text);
+        }
+        let present = alert.active.iter().filter(|it| survey.present.contains_key(*it));
+        let present: Vec<_> = present.cloned().collect();
+        if present.is_empty() || alert.last.severity == AlertSeverity::Critical {
+            return;
+        }
+        let open_ms = wall.0.saturating_sub(alert.last.opened_at.0);
+        let is_unanswered =
+            alert.last.kind == AlertKind::Approval && open_ms >= self.escalate_after_ms;
+        if is_unanswered || survey.severity(&present) == AlertSeverity::Critical {
+            let mut message = survey.describe(&present);
+            if is_unanswered {
+                message.title =
+                    format!("unanswered for {}: {}", wording::span(open_ms), message.title);
+            }
+            let text = format!("{}; escalating alert {id}", message.title);
+            decision.propose(Command::Alert(AlertCommand::Escalate { id, message }), text);
+        }
+    }
+}
+
+/// Files change one node at a time, so a receiver keeps its backlog while any node may still name it.
+fn follow_receivers(view: &View<'_>, members: &Members, decision: &mut Decision) {
+    let named: BTreeSet<_> = members.values().flatten().flat_map(|it| &it.receivers).collect();
+    let stored = view.state.subscriptions();
+    for receiver in named.iter().filter(|it| !stored.contains_key(**it)) {
+        let command = AlertCommand::Subscribe { receiver: (*receiver).clone() };
+        let text =
+            format!("a node's file names the new receiver {receiver}; adding it to the outbox");
+        decision.propose(Command::Alert(command), text);
+    }
+    let all_answer = !members.is_empty() && members.values().all(Option::is_some);
+    for receiver in stored.keys().filter(|it| all_answer && !named.contains(it)) {
+        let command = AlertCommand::Unsubscribe { receiver: receiver.clone() };
+        let text =
+            format!("no node's file names the receiver {receiver}; removing it from the outbox");
+        decision.propose(Command::Alert(command), text);
+    }
+}

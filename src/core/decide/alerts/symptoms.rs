@@ -1,0 +1,292 @@
+//! The symptoms of all services and nodes at one look. Missing evidence never makes a symptom absent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Members;
+use super::wording::{self, span};
+use crate::alert::AlertSeverity::{self, Critical, Info, Warning};
+use crate::alert::{AlertKind, Symptom};
+use crate::calendar::Span;
+use crate::decide::roles::View;
+use crate::decide::summary::{InstanceState, ServiceSummary, Severity, Summaries, Writes};
+use crate::id::{InstanceName, Revision};
+use crate::role::OutProof;
+use crate::role::condition::ConditionKind;
+use crate::spec::ServiceSpec;
+use crate::state::approvals::{ApprovalRequest, Subject};
+use crate::state::drills::{Outcome, Stage};
+use crate::state::windows::WindowKind;
+
+/// This many outages within [`REPEATED_WITHIN_MS`] are a repeated failure.
+const REPEATED_COUNT: usize = 3;
+const REPEATED_WITHIN_MS: u64 = 3_600_000;
+/// A shorter outage without a failover is a hiccup of a busy disk.
+const COUNTED_FROM_MS: u64 = 2_000;
+
+/// How a symptom shows at this look.
+pub(super) struct Sign {
+    pub severity: AlertSeverity,
+    /// A sentence that begins with the subject.
+    pub fact: String,
+    /// The operator's next step.
+    pub next: String,
+}
+
+pub(super) struct Survey<'a> {
+    pub view: &'a View<'a>,
+    pub summaries: BTreeMap<String, ServiceSummary>,
+    pub present: BTreeMap<Symptom, Sign>,
+    unknown: BTreeSet<Symptom>,
+    /// The services whose failover waits for approval.
+    pub asking: BTreeSet<String>,
+}
+
+fn symptom(kind: AlertKind, subject: &impl ToString) -> Symptom {
+    Symptom { kind, subject: subject.to_string(), operation: None, part: String::new() }
+}
+
+/// A role change may ask again with other figures. That is the same symptom.
+pub(super) fn of_request(request: &ApprovalRequest<'_>) -> Symptom {
+    let id = match request.subject {
+        Subject::RoleChange(id) => id,
+        _ => request.approval.id,
+    };
+    Symptom { operation: Some(id), ..symptom(AlertKind::Approval, request.service) }
+}
+
+impl<'a> Survey<'a> {
+    /// Operations that ended before `since` are no news. `active` has the symptoms of open alerts.
+    pub fn take(
+        view: &'a View<'a>,
+        summaries: &Summaries,
+        members: &Members,
+        since: Revision,
+        active: &BTreeSet<&Symptom>,
+    ) -> Self {
+        let (present, unknown, asking) = Default::default();
+        let mut survey = Self { view, summaries: BTreeMap::new(), present, unknown, asking };
+        survey.approvals();
+        let services = view.state.services();
+        for summary in summaries.of(view, services.values().map(AsRef::as_ref)) {
+            let spec = &services[&summary.service].spec;
+            // A service is not down before its first primary.
+            let record = view.state.records().get(&spec.name);
+            if record.is_some_and(|it| it.since.is_some())
+                || view.state.operations_of(&spec.name).any(|(_, it)| it.from.is_some())
+            {
+                survey.writes(spec, &summary, active);
+                survey.lag(spec, &summary);
+            }
+            survey.failovers(&summary, since, active);
+            survey.repeated_failure(spec);
+            survey.conditions(&summary);
+            survey.summaries.insert(spec.name.to_string(), summary);
+        }
+        survey.drills(since, active);
+        survey.nodes(members);
+        survey
+    }
+
+    pub fn is_absent(&self, symptom: &Symptom) -> bool {
+        !self.present.contains_key(symptom) && !self.unknown.contains(symptom)
+    }
+
+    pub fn severity(&self, symptoms: &[Symptom]) -> AlertSeverity {
+        symptoms.iter().filter_map(|it| Some(self.present.get(it)?.severity)).max().unwrap_or(Info)
+    }
+
+    fn add(&mut self, symptom: Symptom, severity: AlertSeverity, fact: String, next: String) {
+        self.present.insert(symptom, Sign { severity, fact, next });
+    }
+
+    fn writes(
+        &mut self,
+        spec: &ServiceSpec,
+        summary: &ServiceSummary,
+        active: &BTreeSet<&Symptom>,
+    ) {
+        let Some(cause) = summary.problems.first().filter(|_| summary.writes != Writes::Ok) else {
+            return;
+        };
+        let (name, why) = (&spec.name, &cause.what);
+        let [outage, untested] =
+            [AlertKind::Outage, AlertKind::WritesUnknown].map(|it| symptom(it, name));
+        self.unknown.extend([outage.clone(), untested.clone()]);
+        let next = summary.problems.iter().find(|it| !it.next.is_empty());
+        let next = next.map_or_else(|| format!("regent status {name}"), |it| it.next.to_string());
+        let writes = if summary.writes == Writes::Down { "takes" } else { "may take" };
+        let asks = if self.asking.contains(name.as_str()) {
+            ", and its failover NEEDS APPROVAL"
+        } else {
+            ""
+        };
+        let fact = format!("{name} {writes} no writes{asks}: {why}");
+        if cause.severity == Severity::Critical {
+            let severity =
+                if self.is_planned(spec, summary.primary.as_ref()) { Info } else { Critical };
+            self.add(outage, severity, fact, next);
+        } else if !active.contains(&outage) {
+            self.add(untested, Warning, fact, next);
+        }
+    }
+
+    fn is_planned(&self, spec: &ServiceSpec, primary: Option<&InstanceName>) -> bool {
+        self.view.state.windows().values().any(|row| {
+            row.spec.kind == WindowKind::Maintenance
+                && primary.is_some_and(|it| row.spec.selector.matches(spec, it))
+                && !row.open_within(Span::of(self.view.wall, 1)).is_empty()
+        })
+    }
+
+    /// A failover is a symptom until it is announced, and then until the old primary is back.
+    fn failovers(
+        &mut self,
+        summary: &ServiceSummary,
+        since: Revision,
+        active: &BTreeSet<&Symptom>,
+    ) {
+        let (state, name) = (self.view.state, &summary.service);
+        for (id, row) in state.operations_of(name).filter(|(_, it)| !it.kind.is_planned()) {
+            let (Some(from), Some(to)) = (&row.from, &row.to) else { continue };
+            let key = Symptom { operation: Some(id), ..symptom(AlertKind::Failover, name) };
+            let is_news = !state.outbox().has_announced(&key)
+                && row.history.last().is_some_and(|(_, changed, _)| *changed > since);
+            let old = summary.instances.iter().find(|it| it.name == *from);
+            let is_back = summary.primary.as_ref() == Some(from)
+                || old.is_none_or(|it| it.state.replicates());
+            if is_news || active.contains(&key) && !(is_back && summary.writes == Writes::Ok) {
+                let is_drill = state.is_of_drill(name, id, row);
+                let severity = match row.loss.ms {
+                    _ if is_drill => Info,
+                    Some(0) if row.out != Some(OutProof::Approved) => Warning,
+                    _ => Critical,
+                };
+                let fact = wording::failover(summary, (from, to), row, is_drill);
+                self.add(key, severity, fact, format!("regent report {id}"));
+            }
+        }
+    }
+
+    fn repeated_failure(&mut self, spec: &ServiceSpec) {
+        let (name, now) = (&spec.name, self.view.wall);
+        let Some(record) = self.view.state.records().get(name) else { return };
+        let count = (record.outages.iter().rev())
+            .take_while(|it| now.0.saturating_sub(it.span.until.0) < REPEATED_WITHIN_MS)
+            .filter(|it| {
+                it.planned_ms == 0 && !["switchover", "drill"].contains(&it.cause.as_str())
+            })
+            .filter(|it| it.operation.is_some() || it.span.length_ms() >= COUNTED_FROM_MS)
+            .count();
+        if count >= REPEATED_COUNT {
+            let fact = format!("{name} has had {count} outages within an hour");
+            let next = format!("regent slo report {name}");
+            self.add(symptom(AlertKind::RepeatedFailure, name), Critical, fact, next);
+        }
+    }
+
+    fn lag(&mut self, spec: &ServiceSpec, summary: &ServiceSummary) {
+        let (name, rpo_ms) = (&spec.name, spec.policy.placement.rpo_ms);
+        for (region, lag) in summary.regions.iter().filter(|_| rpo_ms > 0) {
+            let key = Symptom { part: region.clone(), ..symptom(AlertKind::Lag, name) };
+            let how = match lag {
+                _ if summary.writes != Writes::Ok => None,
+                None => Some("does not report its lag".to_owned()),
+                Some(lag) if lag.ms > rpo_ms => Some(format!("lags by {}", span(lag.ms))),
+                Some(lag) if lag.is_lower_bound => None,
+                Some(_) => continue,
+            };
+            self.unknown.insert(key.clone());
+            if let Some(how) = how {
+                let fact =
+                    format!("{name}: region {region} {how}, and the RPO is {}", span(rpo_ms));
+                self.add(key, Warning, fact, format!("regent status {name}"));
+            }
+        }
+    }
+
+    fn conditions(&mut self, summary: &ServiceSummary) {
+        let (name, facts) = (&summary.service, self.view.facts);
+        let archive = symptom(AlertKind::Archive, name);
+        if summary.writes != Writes::Ok {
+            self.unknown.insert(archive.clone());
+        }
+        for one in &summary.instances {
+            let instance = &one.name;
+            let certificate =
+                Symptom { part: instance.to_string(), ..symptom(AlertKind::Certificate, name) };
+            let Some(fact) =
+                facts.of(name, instance).filter(|_| one.state != InstanceState::Silent)
+            else {
+                self.unknown.insert(certificate);
+                continue;
+            };
+            for found in &fact.observation.conditions {
+                let (key, what) = match found.kind {
+                    ConditionKind::CertificateExpires => (&certificate, "needs a new certificate"),
+                    ConditionKind::ArchiveGap => (&archive, "finds a gap in the WAL archive"),
+                    ConditionKind::ArchiveFails => (&archive, "cannot archive WAL"),
+                    _ => continue,
+                };
+                let fact = format!("{name}: {instance} {what}: {}", found.detail);
+                self.add(key.clone(), Warning, fact, format!("regent doctor {name}"));
+            }
+        }
+    }
+
+    fn approvals(&mut self) {
+        for request in self.view.state.approval_requests().filter(|it| it.is_open) {
+            let ApprovalRequest { service, kind, approval, .. } = &request;
+            let fact =
+                format!("{service}: a {kind} request waits for approval. {}", approval.question);
+            let next = format!("regent approvals show {service}");
+            if *kind == "failover" {
+                self.asking.insert(service.to_string());
+            }
+            self.add(of_request(&request), Warning, fact, next);
+        }
+    }
+
+    /// A failed drill is a symptom until a later drill of its service passes.
+    fn drills(&mut self, since: Revision, active: &BTreeSet<&Symptom>) {
+        let state = self.view.state;
+        for (id, row) in state.drills().iter().filter(|(_, it)| it.stage == Stage::Over) {
+            let (name, plan) = (&row.plan.service, &row.plan.name);
+            let key = symptom(AlertKind::DrillFailed, name);
+            let why = match (&row.stranded, &row.outcome) {
+                (_, Some((_, why))) if why.code().is_some_and(|it| it.starts_with("aborted_")) => {
+                    continue;
+                }
+                (_, None | Some((Outcome::NotStarted, _))) => continue,
+                (None, Some((Outcome::Passed, _))) => {
+                    self.present.remove(&key);
+                    continue;
+                }
+                (Some(why), _) | (None, Some((_, why))) => why,
+            };
+            if state.services().contains_key(name) && (row.changed > since || active.contains(&key))
+            {
+                let (severity, again) = if self.present.contains_key(&key) {
+                    (Critical, " again")
+                } else {
+                    (Warning, "")
+                };
+                let fact = format!("{name}: a drill has failed{again} ({plan}): {why}");
+                self.add(key, severity, fact, format!("regent drill show {id}"));
+            }
+        }
+    }
+
+    fn nodes(&mut self, members: &Members) {
+        for (node, facts) in members {
+            let key = symptom(AlertKind::Certificate, &format!("node {node}"));
+            match facts {
+                None => _ = self.unknown.insert(key),
+                Some(facts) if facts.expiring.is_empty() => {}
+                Some(facts) => {
+                    let fact = format!("node {node}: {}", facts.expiring.join("; "));
+                    self.add(key, Warning, fact, "regent doctor".to_owned());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The messages of alerts. A title stands alone, because a pager may show nothing else.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::symptoms::{Survey, of_request};
+use crate::alert::{AlertKind, MAX_LINES, MAX_NAMED, Message, Symptom};
+use crate::decide::summary::{InstanceState, ServiceSummary, Writes};
+use crate::id::{InstanceName, Locality};
+use crate::role::OutProof;
+use crate::state::alerts::Alert;
+use crate::state::role::row::Operation;
+
+/// Rounds up, because some of these times bound a loss.
+pub(super) fn span(ms: u64) -> String {
+    match ms {
+        0..10_000 => format!("{ms} ms"),
+        10_000..600_000 => format!("{} s", ms.div_ceil(1_000)),
+        _ => format!("{} min", ms.div_ceil(60_000)),
+    }
+}
+
+pub(super) fn failover(
+    summary: &ServiceSummary,
+    (from, to): (&InstanceName, &InstanceName),
+    row: &Operation,
+    is_drill: bool,
+) -> String {
+    let cause = match (is_drill, row.is_automatic()) {
+        (true, _) => " in a drill".to_owned(),
+        (false, true) => String::new(),
+        (false, false) => format!(" at the request of {} ({})", row.by, row.reason),
+    };
+    let writes = match summary.writes {
+        Writes::Ok => "takes writes",
+        Writes::Down => "takes no writes",
+        Writes::Unknown => "may take no writes",
+    };
+    let loss = match row.loss.ms {
+        Some(0) => "No acknowledged commit is lost".to_owned(),
+        Some(ms) => format!("Up to {} of commits may be lost", span(ms)),
+        None => "Commits may be lost, with no known bound".to_owned(),
+    };
+    let risk = match row.out {
+        Some(OutProof::Approved) => {
+            format!(". Nothing proves that {from} has stopped: check its host")
+        }
+        _ => String::new(),
+    };
+    format!(
+        "{} failed over from {from} to {to}{cause}, and {writes}. {loss}{risk}",
+        summary.service
+    )
+}
+
+/// "3 failovers".
+fn counted(kind: AlertKind, count: usize) -> String {
+    let (noun, rest) = match kind {
+        AlertKind::Outage => ("service", " without writes"),
+        AlertKind::Failover => ("failover", ""),
+        AlertKind::RepeatedFailure => ("service", " with repeated outages"),
+        AlertKind::WritesUnknown => ("service", " that may take no writes"),
+        AlertKind::Approval => ("approval request", ""),
+        AlertKind::DrillFailed => ("failed drill", ""),
+        AlertKind::Lag => ("replication lag", " above the RPO"),
+        AlertKind::Archive => ("incomplete WAL archive", ""),
+        AlertKind::Certificate => ("expiring certificate", ""),
+        AlertKind::NoQuorum | AlertKind::Test => ("node", ""),
+    };
+    format!("{count} {noun}{}{rest}", if count == 1 { "" } else { "s" })
+}
+
+fn lines<T>(all: &[T], line: impl Fn(&T) -> String) -> Vec<String> {
+    let mut lines: Vec<_> = all.iter().take(MAX_LINES - 1).map(line).collect();
+    if all.len() > lines.len() {
+        lines.push(format!("And {} more: regent status", all.len() - lines.len()));
+    }
+    lines
+}
+
+impl Survey<'_> {
+    /// The message for symptoms that are present, in their order.
+    pub fn describe(&self, symptoms: &[Symptom]) -> Message {
+        let state = self.view.state;
+        let subjects: BTreeSet<_> = symptoms.iter().map(|it| it.subject.as_str()).collect();
+        let is_service =
+            |it: &&str| state.services().contains_key(*it) || state.pairs().contains_key(*it);
+        let services =
+            subjects.iter().copied().filter(is_service).take(MAX_NAMED).map(Into::into).collect();
+        let signs: Vec<_> = symptoms.iter().filter_map(|it| self.present.get(it)).collect();
+        let mut lines =
+            lines(&signs, |it| format!("{}. Next: {}", it.fact.trim_end_matches('.'), it.next));
+        if let (1, Some(first)) = (subjects.len(), signs.first()) {
+            lines[0] = format!("Next: {}", first.next);
+            return Message { title: first.fact.clone(), lines, services };
+        }
+        let kinds = symptoms.chunk_by(|one, next| one.kind == next.kind);
+        let mut counts = Vec::from_iter(kinds.map(|it| counted(it[0].kind, it.len()))).join(", ");
+        if symptoms
+            .iter()
+            .any(|it| it.kind == AlertKind::Outage && self.asking.contains(&it.subject))
+        {
+            counts.push_str("; failovers NEED APPROVAL");
+        }
+        let title = match self.silent_area(symptoms) {
+            Some(area) => format!("{area} does not answer: {counts}"),
+            None => counts,
+        };
+        Message { title, lines, services }
+    }
+
+    /// The message for an alert whose symptoms are gone.
+    pub fn describe_end(&self, alert: &Alert) -> Message {
+        let all: Vec<_> = alert.cleared.iter().chain(&alert.active).collect();
+        let was = &alert.last.message.title;
+        let open = span(self.view.wall.0.saturating_sub(alert.last.opened_at.0));
+        let (title, lines) = match all[..] {
+            [one] => (self.end_of(one), vec![format!("The alert was open for {open}: {was}")]),
+            _ => (format!("over after {open}: {was}"), lines(&all, |it| self.end_of(it))),
+        };
+        Message { title, lines, services: Vec::new() }
+    }
+
+    fn end_of(&self, symptom: &Symptom) -> String {
+        let (name, part) = (&symptom.subject, &symptom.part);
+        let summary = self.summaries.get(name);
+        match symptom.kind {
+            AlertKind::Approval => {
+                let request =
+                    self.view.state.approval_requests().find(|it| of_request(it) == *symptom);
+                match request.as_ref().and_then(|it| it.approval.answer.as_ref()) {
+                    Some(it) if it.granted => {
+                        format!("{name}: {} approved the request: {}", it.by, it.reason)
+                    }
+                    Some(it) => format!("{name}: {} denied the request: {}", it.by, it.reason),
+                    None => format!("{name}: the approval request is closed"),
+                }
+            }
+            AlertKind::Certificate if part.is_empty() => {
+                format!("{name}: no certificate expires soon")
+            }
+            _ if summary.is_none() => format!("{name} is no longer declared"),
+            AlertKind::Certificate => format!("{name}: no certificate of {part} expires soon"),
+            AlertKind::RepeatedFailure => {
+                format!("{name} has had fewer than 3 outages in the last hour")
+            }
+            AlertKind::DrillFailed => format!("{name}: the last drill on record has not failed"),
+            AlertKind::Lag => format!("{name}: region {part} no longer exceeds the RPO"),
+            AlertKind::Archive => format!("{name}: no instance reports a fault of the WAL archive"),
+            AlertKind::Failover => {
+                let (old, id) = (self.old_primary(symptom), symptom.operation.unwrap_or_default());
+                let old = old.unwrap_or_else(|| "the failover is over".to_owned());
+                format!("{name}: {old}. See `regent report {id}`")
+            }
+            _ => match summary
+                .filter(|it| it.writes == Writes::Ok)
+                .and_then(|it| it.primary.as_ref())
+            {
+                Some(primary) => format!("{name} takes writes again, on {primary}"),
+                None => format!("{name} took writes again, and has new trouble"),
+            },
+        }
+    }
+
+    fn old_primary(&self, failover: &Symptom) -> Option<String> {
+        let summary = self.summaries.get(&failover.subject)?;
+        let key = (summary.service.clone(), failover.operation?);
+        let old = self.view.state.operations().get(&key)?.from.as_ref()?;
+        let state = match summary.instances.iter().find(|it| it.name == *old) {
+            None => "has been removed",
+            Some(_) if summary.primary.as_ref() == Some(old) => "is the primary again",
+            Some(_) => "has rejoined as a standby",
+        };
+        Some(format!("the old primary {old} {state}"))
+    }
+
+    /// The largest area in which no agent reports, and each of these services has an instance.
+    fn silent_area(&self, symptoms: &[Symptom]) -> Option<String> {
+        use AlertKind::{Approval, Failover, Lag, Outage};
+        symptoms.first().filter(|it| matches!(it.kind, Outage | Failover | Approval | Lag))?;
+        let levels: [fn(&Locality) -> Option<String>; 3] = [
+            |it| (!it.region.is_empty()).then(|| format!("region {}", it.region)),
+            |it| (!it.zone.is_empty()).then(|| format!("zone {}", it.zone)),
+            |it| (!it.host.is_empty()).then(|| format!("host {}", it.host)),
+        ];
+        levels.into_iter().find_map(|area_of| {
+            let mut areas = BTreeMap::<_, (bool, BTreeSet<_>)>::new();
+            for (service, summary) in &self.summaries {
+                for one in &summary.instances {
+                    let (reports, services) = areas.entry(area_of(&one.locality)).or_default();
+                    *reports |= one.state != InstanceState::Silent;
+                    services.insert(service);
+                }
+            }
+            areas.into_iter().find_map(|(area, (reports, services))| {
+                area.filter(|_| {
+                    !reports && symptoms.iter().all(|it| services.contains(&it.subject))
+                })
+            })
+        })
+    }
+}
