@@ -31,6 +31,7 @@ pub mod identity;
 pub mod leader;
 pub mod leadership;
 pub mod members;
+mod notify;
 pub mod peers;
 pub mod propose;
 pub mod reads;

@@ -16,6 +16,7 @@ use regent_rpc::mux::Mux;
 use regent_rpc::pb::raft::peer_service_client::PeerServiceClient;
 use regent_rpc::pb::raft::raft_service_client::RaftServiceClient;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+use regent_rpc::pb::v1::notify_service_client::NotifyServiceClient;
 use regent_rpc::tls::{ExpectPeer, Tls};
 use tonic::Request;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
@@ -138,6 +139,15 @@ impl Peers {
         address: &str,
     ) -> Result<ClusterServiceClient<Channel>, BadAddress> {
         Ok(ClusterServiceClient::new(self.channel(to, address, Lane::Peer)?))
+    }
+
+    /// The service for notifications of node `to` at `address`.
+    pub(crate) fn notify(
+        &self,
+        to: NodeId,
+        address: &str,
+    ) -> Result<NotifyServiceClient<Channel>, BadAddress> {
+        Ok(NotifyServiceClient::new(self.channel(to, address, Lane::Peer)?))
     }
 
     /// The channel for a lane; made anew when the node's address changed.

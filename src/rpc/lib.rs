@@ -34,6 +34,7 @@ pub mod notify;
 pub mod path;
 pub mod pb;
 pub mod pki;
+pub mod post;
 pub mod release;
 pub mod room;
 pub mod suggest;

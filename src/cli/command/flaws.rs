@@ -49,7 +49,11 @@ pub(super) fn of_node(config: &NodeConfig, tls: &Tls) -> Vec<Flaw> {
     let regions = unknown_region(&config.leader_regions, &known)
         .filter(|_| !config.initial_members.is_empty());
     let ports = clash("listen.grpc and listen.http", &config.listen.grpc, &config.listen.http);
+    let receivers = config.notify.receivers.iter().filter_map(|it| {
+        Some(certain(format!("notify.receivers: {}: {}", it.name, it.check_files().err()?)))
+    });
     urls.chain(regions)
+        .chain(receivers)
         .chain(ports)
         .chain(directory("data_dir", &config.data_dir))
         .chain(tls.flaws())

@@ -69,6 +69,7 @@ impl NodeConfig {
         self.check_members(&mut bad);
         self.check_limits(&mut bad);
         self.check_areas(&mut bad);
+        self.notify.check(&mut bad);
         let otlp = &self.otlp.endpoint;
         if !otlp.is_empty() && !otlp.starts_with("http://") {
             bad("otlp.endpoint", format!("{otlp:?} is no endpoint"), "use http://host:port");

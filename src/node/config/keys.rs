@@ -26,6 +26,7 @@ const KEYS: &[(&str, &[&str])] = &[
             "coordinators_survive",
             "leader_regions",
             "hooks",
+            "notify",
         ],
     ),
     ("listen", &["grpc", "http", "http_plaintext"]),
@@ -57,6 +58,8 @@ const KEYS: &[(&str, &[&str])] = &[
     ),
     ("log", &["format", "level"]),
     ("hooks", &["question", "fence", "timeout_ms"]),
+    ("notify", &["escalate_after_ms", "receivers"]),
+    ("notify.receivers[]", &["name", "kind", "url", "secret_file", "ca_file", "min_severity"]),
     ("otlp", &["endpoint"]),
     ("dns", &["listen", "zone", "ttl", "ns"]),
 ];

@@ -7,9 +7,11 @@ mod areas;
 mod check;
 mod dns;
 mod keys;
+mod notify;
 
 pub use areas::{Goal, Hooks};
 pub use dns::Dns;
+pub use notify::{Notify, Receiver, ReceiverKind};
 
 use std::path::{Path, PathBuf};
 
@@ -69,6 +71,9 @@ pub struct NodeConfig {
     /// The site's programs.
     #[serde(default, skip_serializing_if = "Hooks::are_none")]
     pub hooks: Hooks,
+    /// The receivers of notifications.
+    #[serde(default, skip_serializing_if = "Notify::is_default")]
+    pub notify: Notify,
     /// Bounds.
     #[serde(default)]
     pub limits: Limits,

@@ -96,6 +96,7 @@ impl Rig {
             coordinators_survive: None,
             leader_regions: Vec::new(),
             hooks: crate::config::Hooks::default(),
+            notify: crate::config::Notify::default(),
         }
     }
 

@@ -1,0 +1,130 @@
+//! The receivers of notifications in a node's file (docs/notifications.md).
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use regent_core::alert::AlertSeverity;
+use regent_core::id::ServiceName;
+use regent_rpc::post::parse_url;
+use serde::{Deserialize, Serialize};
+
+/// Each receiver can hold a thread and a connection.
+const MAX_RECEIVERS: usize = 16;
+
+/// The table `[notify]`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Notify {
+    /// An approval request without an answer becomes critical after this time.
+    pub escalate_after_ms: u64,
+    /// The same list on each node.
+    pub receivers: Vec<Receiver>,
+}
+
+impl Default for Notify {
+    fn default() -> Self {
+        Self { escalate_after_ms: 300_000, receivers: Vec::new() }
+    }
+}
+
+/// One destination of notifications.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Receiver {
+    /// The outbox knows the receiver by this name.
+    pub name: String,
+    /// The format of its messages.
+    pub kind: ReceiverKind,
+    /// Its address. Slack's is a secret, and PagerDuty has a default.
+    pub url: Option<String>,
+    /// The signing key, the routing key, Slack's URL, or the credentials. Each attempt reads it again.
+    pub secret_file: Option<PathBuf>,
+    /// The authorities of its certificate, in place of the system's.
+    pub ca_file: Option<PathBuf>,
+    /// See [`Receiver::wants`].
+    pub min_severity: Option<AlertSeverity>,
+}
+
+/// The formats.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ReceiverKind {
+    /// A CloudEvent with a signature.
+    Webhook,
+    /// Events API v2.
+    PagerDuty,
+    /// An incoming webhook.
+    Slack,
+    /// API v2.
+    Alertmanager,
+}
+
+impl Receiver {
+    /// Whether the receiver gets alerts of this severity. By default a drill pages nobody.
+    pub fn wants(&self, severity: AlertSeverity) -> bool {
+        let default = (self.kind == ReceiverKind::PagerDuty).then_some(AlertSeverity::Warning);
+        Some(severity) >= self.min_severity.or(default)
+    }
+}
+
+impl Notify {
+    pub(super) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+
+    pub(super) fn check(&self, bad: &mut impl FnMut(&str, String, &str)) {
+        use ReceiverKind::{Alertmanager, PagerDuty, Slack, Webhook};
+        if self.escalate_after_ms < 1_000 {
+            let problem = format!("it is {}", self.escalate_after_ms);
+            bad("notify.escalate_after_ms", problem, "use at least 1000; the unit is milliseconds");
+        }
+        if self.receivers.len() > MAX_RECEIVERS {
+            bad(
+                "notify.receivers",
+                format!("there are {}", self.receivers.len()),
+                "use at most 16",
+            );
+        }
+        let mut names = BTreeSet::new();
+        for (at, it) in self.receivers.iter().enumerate() {
+            let mut bad = |key: &str, problem: &str, fix: &str| {
+                bad(&format!("notify.receivers[{at}].{key}"), problem.to_owned(), fix);
+            };
+            if ServiceName::parse(&it.name).is_err() || !names.insert(&it.name) {
+                bad(
+                    "name",
+                    "it is not valid, or used twice",
+                    "use a unique name such as dba-pager",
+                );
+            }
+            match (it.kind, it.url.as_deref()) {
+                (Slack, Some(_)) => {
+                    bad("url", "Slack's URL is a secret", "put it into secret_file")
+                }
+                (Webhook | Alertmanager, None) => {
+                    bad("url", "it is missing", "use https://host/path")
+                }
+                (_, Some(url)) if parse_url(url).is_none() => {
+                    bad("url", "it is no HTTP or HTTPS URL", "use https://host/path");
+                }
+                _ => {}
+            }
+            if it.secret_file.as_ref().is_some_and(|file| !file.is_absolute()) {
+                bad(
+                    "secret_file",
+                    "it is no absolute path",
+                    "put the secret into a file, and name that",
+                );
+            }
+            let fix = match it.kind {
+                Webhook => Some("name a file with the output of `openssl rand -base64 32`"),
+                PagerDuty => Some("name a file with the integration key"),
+                Slack => Some("name a file with the URL of the incoming webhook"),
+                Alertmanager => None,
+            };
+            if let Some(fix) = fix.filter(|_| it.secret_file.is_none()) {
+                bad("secret_file", "it is missing", fix);
+            }
+        }
+    }
+}

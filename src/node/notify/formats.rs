@@ -1,0 +1,241 @@
+//! A notification in the format of each kind of receiver. docs/notifications.md names the specifications.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use regent_core::alert::{AlertSeverity, Notification, Transition};
+use regent_core::time::WallMs;
+use regent_rpc::post::{Post, parse_url};
+use ring::hmac;
+use serde_json::{Value, json};
+
+use crate::config::{Receiver, ReceiverKind};
+
+const PAGERDUTY_URL: &str = "https://events.pagerduty.com/v2/enqueue";
+const ALERTS_PATH: &str = "/api/v2/alerts";
+/// Standard Webhooks asks for a key of at least this length.
+const MIN_KEY_BYTES: usize = 24;
+/// PagerDuty's limit for a summary.
+const MAX_SUMMARY_CHARS: usize = 1_024;
+/// Slack's limit for the text of a section.
+const MAX_SECTION_CHARS: usize = 3_000;
+/// Alertmanager tells nobody of an alert that ends within its `group_wait`, which is 30 s by default.
+const LINGER_MS: u64 = 60_000;
+
+/// A notification on its way to one receiver.
+pub(super) struct Envelope<'a> {
+    pub receiver: &'a Receiver,
+    /// The content of its `secret_file`, or nothing.
+    pub secret: &'a str,
+    pub cluster: &'a str,
+    pub notification: &'a Notification,
+    /// The time of this attempt.
+    pub now: WallMs,
+}
+
+/// Reasons and messages of servers come from other people. Some characters reverse the text that follows.
+pub(super) fn plain(text: &str) -> String {
+    text.replace(
+        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'),
+        " ",
+    )
+}
+
+fn rfc3339(at: WallMs) -> String {
+    let time = i64::try_from(at.0).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    time.unwrap_or_default().to_string()
+}
+
+fn cut(text: &str, most: usize) -> String {
+    text.chars().take(most).collect()
+}
+
+impl Envelope<'_> {
+    /// The requests, in their order. An error is a fault of the secret.
+    pub fn posts(&self) -> Result<Vec<Post>, String> {
+        let url = self.receiver.url.as_deref();
+        let post = |url: &str, content_type: &str, body: Value| {
+            let url = parse_url(url).ok_or("secret_file holds no HTTP or HTTPS URL")?;
+            let headers = vec![("content-type", content_type.to_owned())];
+            Ok::<_, String>(Post { url, headers, body: body.to_string() })
+        };
+        match self.receiver.kind {
+            ReceiverKind::Webhook => {
+                let content_type = "application/cloudevents+json; charset=utf-8";
+                Ok(vec![self.signed(post(
+                    url.unwrap_or_default(),
+                    content_type,
+                    self.cloud_event(),
+                )?)?])
+            }
+            ReceiverKind::PagerDuty if self.secret.contains(['/', ' ', '"']) => {
+                Err("secret_file must hold only the integration key".to_owned())
+            }
+            ReceiverKind::PagerDuty => (self.pagerduty().into_iter())
+                .map(|event| post(url.unwrap_or(PAGERDUTY_URL), "application/json", event))
+                .collect(),
+            ReceiverKind::Slack => Ok(vec![post(self.secret, "application/json", self.slack())?]),
+            ReceiverKind::Alertmanager => {
+                let base =
+                    url.unwrap_or_default().trim_end_matches('/').trim_end_matches(ALERTS_PATH);
+                let mut post =
+                    post(&format!("{base}{ALERTS_PATH}"), "application/json", self.alertmanager())?;
+                let credentials = match self.secret {
+                    "" => None,
+                    pair if pair.contains(':') => {
+                        Some(format!("Basic {}", BASE64_STANDARD.encode(pair)))
+                    }
+                    token => Some(format!("Bearer {token}")),
+                };
+                post.headers.extend(credentials.map(|it| ("authorization", it)));
+                Ok(vec![post])
+            }
+        }
+    }
+
+    fn title(&self) -> String {
+        plain(&self.notification.message.title)
+    }
+
+    fn lines(&self) -> Vec<String> {
+        self.notification.message.lines.iter().map(|it| plain(it)).collect()
+    }
+
+    fn only_service(&self) -> Option<&str> {
+        let [one] = &self.notification.message.services[..] else { return None };
+        Some(one)
+    }
+
+    /// PagerDuty does not page twice for one key, and Alertmanager's labels never change. So an escalated
+    /// alert is two alerts there, and the resolution ends both.
+    fn severities(&self) -> impl Iterator<Item = AlertSeverity> {
+        let former = self.notification.escalated_from.filter(|it| self.receiver.wants(*it));
+        [self.notification.severity].into_iter().chain(former)
+    }
+
+    fn data(&self) -> Value {
+        let it = self.notification;
+        json!({
+            "cluster": self.cluster,
+            "alert": it.alert,
+            "kind": it.kind.as_str(),
+            "transition": it.transition.as_str(),
+            "severity": it.severity.as_str(),
+            "opened_at": rfc3339(it.opened_at),
+            "title": self.title(),
+            "lines": self.lines(),
+            "services": it.message.services,
+        })
+    }
+
+    fn cloud_event(&self) -> Value {
+        let it = self.notification;
+        let encoded = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            true => char::from(byte).to_string(),
+            false => format!("%{byte:02X}"),
+        };
+        let mut event = json!({
+            "specversion": "1.0",
+            "id": it.id(),
+            "source": format!("/regent/{}", String::from_iter(self.cluster.bytes().map(encoded))),
+            "type": format!("regent.{}.{}", it.kind.as_str(), it.transition.as_str()),
+            "time": rfc3339(it.at),
+            "datacontenttype": "application/json",
+            "data": self.data(),
+        });
+        if let Some(service) = self.only_service() {
+            event["subject"] = service.into();
+        }
+        event
+    }
+
+    /// Each line of the secret is a key, so that a key can be replaced without a gap.
+    fn signed(&self, mut post: Post) -> Result<Post, String> {
+        let (id, seconds) = (self.notification.id(), self.now.0 / 1_000);
+        let content = format!("{id}.{seconds}.{}", post.body);
+        let sign = |key: &str| {
+            let key = BASE64_STANDARD.decode(key.trim_start_matches("whsec_")).ok();
+            let key =
+                hmac::Key::new(hmac::HMAC_SHA256, &key.filter(|it| it.len() >= MIN_KEY_BYTES)?);
+            Some(format!("v1,{}", BASE64_STANDARD.encode(hmac::sign(&key, content.as_bytes()))))
+        };
+        let signatures: Option<Vec<_>> = self.secret.split_whitespace().map(sign).collect();
+        let signatures = signatures.ok_or(
+            "each line of secret_file is one key of 24 bytes or more, in base64; \
+             use `openssl rand -base64 32`",
+        )?;
+        post.headers.extend([
+            ("webhook-id", id),
+            ("webhook-timestamp", seconds.to_string()),
+            ("webhook-signature", signatures.join(" ")),
+        ]);
+        Ok(post)
+    }
+
+    fn pagerduty(&self) -> Vec<Value> {
+        let it = self.notification;
+        let event = |action: &str, severity: AlertSeverity| {
+            let key = format!("regent-{}-{}", it.alert, severity.as_str());
+            json!({ "routing_key": self.secret, "event_action": action, "dedup_key": key })
+        };
+        if it.transition == Transition::Resolved {
+            return self.severities().map(|severity| event("resolve", severity)).collect();
+        }
+        let (mut trigger, cluster) = (event("trigger", it.severity), plain(self.cluster));
+        trigger["client"] = "Regent".into();
+        trigger["payload"] = json!({
+            "summary": cut(&format!("[{cluster}] {}", self.title()), MAX_SUMMARY_CHARS),
+            "source": cluster,
+            "severity": it.severity.as_str(),
+            "timestamp": rfc3339(it.at),
+            "component": self.only_service().unwrap_or(&cluster),
+            "class": it.kind.as_str(),
+            "custom_details": self.data(),
+        });
+        vec![trigger]
+    }
+
+    fn slack(&self) -> Value {
+        let it = self.notification;
+        let escaped =
+            |text: &str| text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
+        let text = |text: &str| {
+            let text = cut(&escaped(text), MAX_SECTION_CHARS);
+            json!({ "type": "plain_text", "text": text, "emoji": false })
+        };
+        let word = match it.transition {
+            Transition::Opened => it.severity.as_str(),
+            other => other.as_str(),
+        };
+        let title = format!("{} [{}] {}", word.to_uppercase(), plain(self.cluster), self.title());
+        let sections =
+            [title.clone(), self.lines().join("\n")].into_iter().filter(|it| !it.is_empty());
+        let mut blocks =
+            Vec::from_iter(sections.map(|it| json!({ "type": "section", "text": text(&it) })));
+        let footer = format!("{}, alert {}", rfc3339(it.at), it.alert);
+        blocks.push(json!({ "type": "context", "elements": [text(&footer)] }));
+        json!({ "text": escaped(&title), "mrkdwn": false, "blocks": blocks })
+    }
+
+    fn alertmanager(&self) -> Value {
+        let it = self.notification;
+        let alerts = self.severities().map(|severity| {
+            let mut alert = json!({
+                "labels": {
+                    "alertname": format!("regent_{}", it.kind.as_str()),
+                    "cluster": plain(self.cluster),
+                    "severity": severity.as_str(),
+                    "regent_alert": it.alert,
+                },
+                "annotations": { "summary": self.title(), "description": self.lines().join("\n") },
+                "startsAt": rfc3339(it.opened_at.min(self.now)),
+            });
+            if let Some(service) = self.only_service() {
+                alert["labels"]["service"] = service.into();
+            }
+            if it.transition == Transition::Resolved {
+                alert["endsAt"] = rfc3339(WallMs(self.now.0 + LINGER_MS)).into();
+            }
+            alert
+        });
+        alerts.collect()
+    }
+}

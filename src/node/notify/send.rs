@@ -1,0 +1,120 @@
+//! One attempt to hand a notification to a receiver.
+//!
+//! Each attempt has a thread of its own. So a hung receiver, resolver or file holds up neither the node's
+//! work nor its stop.
+
+use std::time::Duration;
+
+use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification};
+use regent_core::time::WallMs;
+use regent_rpc::post;
+
+use super::formats::{Envelope, plain};
+use crate::config::{Receiver, ReceiverKind};
+
+/// The time for one request.
+const TIMEOUT: Duration = Duration::from_secs(15);
+/// This much of a receiver's answer is shown.
+const MAX_SHOWN_CHARS: usize = 200;
+/// A shorter part of a URL is no token.
+const MIN_TOKEN_BYTES: usize = 4;
+
+/// A failed attempt.
+#[derive(Debug, Default)]
+pub(super) struct Failure {
+    /// A sentence without secrets.
+    pub why: String,
+    /// The receiver objects to the content.
+    pub is_refusal: bool,
+    /// The pause that the receiver asks for.
+    pub retry_after: Option<Duration>,
+}
+
+impl From<String> for Failure {
+    fn from(why: String) -> Self {
+        Self { why, ..Self::default() }
+    }
+}
+
+impl Receiver {
+    /// Checks the files that the receiver names, and sends nothing.
+    ///
+    /// # Errors
+    /// A sentence without secrets.
+    pub fn check_files(&self) -> Result<(), String> {
+        let (secret, now) = (&self.secret()?, WallMs(0));
+        let notification = &Notification::opened(
+            0,
+            (AlertKind::Test, AlertSeverity::Info),
+            now,
+            Message::default(),
+        );
+        let posts = Envelope { receiver: self, secret, cluster: "", notification, now }.posts()?;
+        if self.ca_file.is_some() || posts.iter().any(|it| it.url.scheme_str() == Some("https")) {
+            post::authorities(self.ca_file.as_deref())?;
+        }
+        Ok(())
+    }
+
+    fn secret(&self) -> Result<String, String> {
+        let Some(file) = &self.secret_file else { return Ok(String::new()) };
+        let (text, file) = (regent_rpc::text::read(file), file.display());
+        match text.map_err(|error| format!("cannot read {file}: {error}"))?.trim() {
+            "" => Err(format!("{file} is empty")),
+            secret if secret.contains('\n') && self.kind != ReceiverKind::Webhook => {
+                Err(format!("{file} has more than one line"))
+            }
+            secret => Ok(secret.to_owned()),
+        }
+    }
+
+    pub(super) async fn send(
+        &self,
+        cluster: &str,
+        it: &Notification,
+        now: WallMs,
+    ) -> Result<(), Failure> {
+        let (receiver, cluster, it) = (self.clone(), cluster.to_owned(), it.clone());
+        let (tell, told) = tokio::sync::oneshot::channel();
+        std::thread::Builder::new()
+            .name("notify".to_owned())
+            .spawn(move || tell.send(receiver.send_blocking(&cluster, &it, now)))
+            .map_err(|error| format!("cannot start a thread: {error}"))?;
+        told.await.map_err(|_| "the HTTP client has panicked".to_owned())?
+    }
+
+    fn send_blocking(
+        &self,
+        cluster: &str,
+        notification: &Notification,
+        now: WallMs,
+    ) -> Result<(), Failure> {
+        let secret = &self.secret()?;
+        for post in (Envelope { receiver: self, secret, cluster, notification, now }).posts()? {
+            let answer = post.send(self.ca_file.as_deref(), TIMEOUT)?;
+            if (200..300).contains(&answer.status) {
+                continue;
+            }
+            // Some servers quote the request in their error page.
+            let url = post.url.to_string();
+            let credentials = post.headers.iter().filter(|(name, _)| *name == "authorization");
+            let body = (url.split(['/', '?', '&', '=', ':', '@']).skip(1))
+                .chain(credentials.flat_map(|(_, value)| value.split(' ')))
+                .chain([secret.as_str()])
+                .filter(|it| it.len() >= MIN_TOKEN_BYTES)
+                .fold(answer.body, |body, token| body.replace(token, "***"));
+            let body: String = plain(body.trim()).chars().take(MAX_SHOWN_CHARS).collect();
+            return Err(Failure {
+                why: match answer.status {
+                    status @ 300..400 => {
+                        format!("HTTP {status}: a redirect; the URL is wrong or has moved")
+                    }
+                    status => format!("HTTP {status} {body}").trim_end().to_owned(),
+                },
+                is_refusal: matches!(answer.status, 400 | 403 | 409 | 413 | 422),
+                retry_after: answer.retry_after,
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,123 @@
+//! One HTTP POST to a server outside the cluster. A URL can be a secret, so no error has one.
+
+use std::io::Read as _;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::Uri;
+use tokio_rustls::rustls::crypto::ring;
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
+
+/// Enough of an answer for the server's reason.
+const MAX_ANSWER_BYTES: u64 = 4_096;
+
+/// A request.
+pub struct Post {
+    /// See [`parse_url`].
+    pub url: Uri,
+    /// Names and values.
+    pub headers: Vec<(&'static str, String)>,
+    /// The body.
+    pub body: String,
+}
+
+/// An answer with any status.
+pub struct Answer {
+    /// The status code.
+    pub status: u16,
+    /// The header `Retry-After`, if it is a number of seconds.
+    pub retry_after: Option<Duration>,
+    /// The beginning of the body.
+    pub body: String,
+}
+
+/// `None` unless the text is an HTTP or HTTPS URL with a host.
+pub fn parse_url(text: &str) -> Option<Uri> {
+    let url: Uri = text.parse().ok()?;
+    // The parser takes an invalid port for none.
+    let has_valid_port = url.port().is_some() || url.authority()?.as_str().ends_with(url.host()?);
+    (matches!(url.scheme_str()?, "http" | "https") && !url.host()?.is_empty() && has_valid_port)
+        .then_some(url)
+}
+
+/// The authorities in `ca_file`, or else the system's.
+///
+/// # Errors
+/// A sentence, if there is none.
+pub fn authorities(ca_file: Option<&Path>) -> Result<Vec<Vec<u8>>, String> {
+    let found = match ca_file {
+        Some(_) => rustls_native_certs::load_certs_from_paths(ca_file, None),
+        None => rustls_native_certs::load_native_certs(),
+    };
+    match ca_file {
+        _ if !found.certs.is_empty() => Ok(found.certs.iter().map(|it| it.to_vec()).collect()),
+        Some(file) => Err(format!("cannot read a PEM certificate from {}", file.display())),
+        None => Err(
+            "the system has no certificate authorities; install ca-certificates, or set ca_file"
+                .into(),
+        ),
+    }
+}
+
+/// The TLS library prints only the names of these errors.
+fn explained(error: &str) -> &str {
+    let known = [
+        ("UnknownIssuer", "the authority of its certificate is unknown; name it in ca_file"),
+        ("CaUsedAsEndEntity", "it serves an authority's certificate; issue one with CA:FALSE"),
+        ("InvalidContentType", "it does not speak TLS on this port"),
+    ];
+    known.into_iter().find(|(name, _)| error.contains(name)).map_or(error, |(_, text)| text)
+}
+
+impl Post {
+    /// Blocks for at most `timeout`. Follows no redirect, which would turn the request into a GET.
+    ///
+    /// # Errors
+    /// A sentence, if the server gives no answer.
+    pub fn send(&self, ca_file: Option<&Path>, timeout: Duration) -> Result<Answer, String> {
+        let roots =
+            if self.url.scheme_str() == Some("https") { authorities(ca_file)? } else { Vec::new() };
+        let roots: Vec<_> = roots.iter().map(|der| Certificate::from_der(der).to_owned()).collect();
+        let tls = TlsConfig::builder()
+            .root_certs(RootCerts::new_with_certs(&roots))
+            .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
+        let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
+        let proxy =
+            ureq::Proxy::try_from_env().filter(|it| !is_local && !it.is_no_proxy(&self.url));
+        let host = match &proxy {
+            Some(proxy) => format!("{host} (through the proxy {}:{})", proxy.host(), proxy.port()),
+            None => host.to_owned(),
+        };
+        let config = ureq::Agent::config_builder()
+            .tls_config(tls.build())
+            .proxy(proxy)
+            .timeout_global(Some(timeout))
+            .max_redirects(0)
+            .http_status_as_error(false)
+            .user_agent(concat!("regent/", env!("CARGO_PKG_VERSION")));
+        let request = config.build().new_agent().post(&self.url);
+        let request =
+            self.headers.iter().fold(request, |it, (name, value)| it.header(*name, value));
+        let mut answer = request.send(&self.body).map_err(|error| match error {
+            ureq::Error::Timeout(_) => {
+                format!("{host} gave no answer within {} s", timeout.as_secs())
+            }
+            ureq::Error::BadUri(_) => "the URL is not valid".to_owned(),
+            ureq::Error::Io(error) => format!("{host}: {}", explained(&error.to_string())),
+            error => format!("{host}: {}", explained(&error.to_string())),
+        })?;
+        let seconds =
+            answer.headers().get("retry-after").and_then(|it| it.to_str().ok()?.parse().ok());
+        let mut body = Vec::new();
+        // The status decides, also if the body breaks off.
+        let _ = answer.body_mut().as_reader().take(MAX_ANSWER_BYTES).read_to_end(&mut body);
+        Ok(Answer {
+            status: answer.status().as_u16(),
+            retry_after: seconds.map(Duration::from_secs),
+            body: String::from_utf8_lossy(&body).into_owned(),
+        })
+    }
+}
