@@ -19,6 +19,7 @@ use regent_rpc::pb::v1::cutover_service_server::{self, CutoverServiceServer};
 use regent_rpc::pb::v1::drill_service_server::{self, DrillServiceServer};
 use regent_rpc::pb::v1::election_service_server::{self, ElectionServiceServer};
 use regent_rpc::pb::v1::move_service_server::{self, MoveServiceServer};
+use regent_rpc::pb::v1::notify_service_server::{self, NotifyServiceServer};
 use regent_rpc::pb::v1::operation_service_server::{self, OperationServiceServer};
 use regent_rpc::pb::v1::partition_service_server::{self, PartitionServiceServer};
 use regent_rpc::pb::v1::routing_service_server::{self, RoutingServiceServer};
@@ -46,6 +47,7 @@ use crate::rpc::drills::DrillHandler;
 use crate::rpc::election::ElectionHandler;
 use crate::rpc::gate::GateLayer;
 use crate::rpc::moves::MoveHandler;
+use crate::rpc::notify::NotifyHandler;
 use crate::rpc::operation::OperationHandler;
 use crate::rpc::pairs::PairHandler;
 use crate::rpc::peer::PeerHandler;
@@ -65,7 +67,7 @@ const MAX_HANDSHAKES: usize = 32;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What clients ask the health of: everything public, and the node as a whole.
-pub const SERVICES: [&str; 16] = [
+pub const SERVICES: [&str; 17] = [
     "",
     call_service_server::SERVICE_NAME,
     election_service_server::SERVICE_NAME,
@@ -79,6 +81,7 @@ pub const SERVICES: [&str; 16] = [
     partition_service_server::SERVICE_NAME,
     cutover_service_server::SERVICE_NAME,
     verify_service_server::SERVICE_NAME,
+    notify_service_server::SERVICE_NAME,
     access_service_server::SERVICE_NAME,
     drill_service_server::SERVICE_NAME,
     routing_service_server::SERVICE_NAME,
@@ -152,6 +155,9 @@ pub async fn serve(
     let verify = VerifyServiceServer::new(VerifyHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
+    let notify = NotifyServiceServer::new(NotifyHandler(context.clone()))
+        .max_decoding_message_size(most)
+        .max_encoding_message_size(MAX_ANSWER_BYTES);
     let access = AccessServiceServer::new(AccessHandler(context.clone()))
         .max_decoding_message_size(most)
         .max_encoding_message_size(MAX_ANSWER_BYTES);
@@ -202,6 +208,7 @@ pub async fn serve(
         .add_service(Calls::of(pairs, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(cutovers, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(verify, Pace::Rare, context.metrics.clone()))
+        .add_service(Calls::of(notify, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(access, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(drills, Pace::Rare, context.metrics.clone()))
         .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))

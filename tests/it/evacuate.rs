@@ -19,11 +19,11 @@ const SERVICES: u64 = 30;
 
 /// Declares a service with an instance in each of the zones a to c, and plays them. The service that
 /// loses a host has one in zone d too.
-async fn declare(
+pub async fn declare(
     cluster: &Cluster,
     at: u64,
     tasks: &mut JoinSet<()>,
-) -> Vec<(Instance, AbortHandle)> {
+) -> Vec<(Instance, AbortHandle, Arc<Shared>)> {
     let addresses = ["a", "b", "c", "d"].map(|zone| format!("{zone}-{at}.example.org:5432"));
     let mut spec = spec(&addresses[..if at == 8 { 4 } else { 3 }]);
     spec.name = ServiceName::parse(&format!("shop-{at}")).unwrap();
@@ -43,7 +43,7 @@ async fn declare(
         };
         let client = agent(cluster, &spec.name, &one.name);
         let task = tasks.spawn(play(client, spec.name.clone(), one.clone(), shared.clone()));
-        instances.push((one, task));
+        instances.push((one, task, shared.clone()));
     }
     instances
 }
@@ -107,7 +107,7 @@ async fn thirty_services_are_each_down_once_and_no_longer_than_their_own_switcho
     let (mut tasks, mut services) = (JoinSet::new(), Vec::<Vec<Instance>>::new());
     for at in 0..SERVICES {
         let declared = declare(&cluster, at, &mut tasks).await;
-        services.push(declared.into_iter().map(|(one, _)| one).collect());
+        services.push(declared.into_iter().map(|(one, ..)| one).collect());
     }
     let all_lead = |at: usize| services.iter().all(|instances| instances[at].leads());
     until("a primary of each service in zone a", async || all_lead(0)).await;

@@ -56,6 +56,11 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             "ShowVerification" => Verb::OperationsRead,
             _ => Verb::OperationsRun,
         },
+        "regent.v1.NotifyService" => match method {
+            "ListReceivers" => Verb::StatusRead,
+            "ListAlerts" => Verb::OperationsRead,
+            _ => Verb::OperationsRun,
+        },
         "regent.v1.AccessService" => match method {
             "Can" => Verb::StatusRead,
             "ListBindings" => Verb::MembersRead,

@@ -1,0 +1,142 @@
+//! `regent notify`: tests of receivers, open alerts and backlogs (docs/notifications.md).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+use regent_rpc::pb::v1::notify_service_client::NotifyServiceClient;
+use serde_json::json;
+
+use crate::connect::{Cluster, from_status};
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+use crate::render::health;
+use crate::render::table::Table;
+
+/// A node sends two messages, and waits up to 15 s for each.
+const TEST_WITHIN: Duration = Duration::from_secs(35);
+const ADD_ONE: &str =
+    "add [[notify.receivers]] to the file of each node, and restart the nodes one by one";
+
+/// The verbs of `notify`.
+#[derive(Debug, clap::Subcommand)]
+pub enum Verb {
+    /// Send a test alert and its resolution from each node, because each node can become the leader
+    Test {
+        /// Test only this receiver
+        receiver: Option<String>,
+    },
+    /// Show the open alerts, and the notifications that wait for each receiver
+    Status,
+}
+
+/// Runs it.
+pub async fn run(context: &Context, verb: Verb) -> Outcome {
+    let cluster = Cluster::open(&context.globals)?;
+    match verb {
+        Verb::Test { receiver } => test(context, &cluster, receiver).await,
+        Verb::Status => status(context, &cluster).await,
+    }
+}
+
+async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) -> Outcome {
+    let status = |channel| async move {
+        ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
+    };
+    let members = cluster.ask("cannot list the nodes", status).await?.members;
+    context.out.note("Each node sends a test alert. A receiver has 15 s to answer.");
+    let wanted = receiver.as_deref().unwrap_or_default();
+    let tests = Vec::from_iter(members.iter().map(|it| test_node(cluster, &it.address, wanted)));
+    let answers = join_all(tests).await;
+    let names: BTreeSet<_> = answers.iter().flatten().flat_map(BTreeMap::keys).cloned().collect();
+    if names.is_empty() {
+        let what = receiver.map_or("a receiver".to_owned(), |it| format!("the receiver {it}"));
+        let none = CliError::refused(format!("no node has {what}")).hint(ADD_ONE);
+        return Err(answers.into_iter().find_map(Result::err).unwrap_or(none));
+    }
+    let (mut rows, mut lines, mut failed_count) = (Vec::new(), Vec::new(), 0);
+    for name in &names {
+        for (member, answer) in members.iter().zip(&answers) {
+            let problem = match answer.as_ref().map(|it| it.get(name)) {
+                Ok(Some(problem)) => problem.clone(),
+                Ok(None) => "the node's file lacks this receiver".to_owned(),
+                Err(error) => super::status::screen::one_line(error),
+            };
+            let (node, is_ok) = (member.id, problem.is_empty());
+            failed_count += usize::from(!is_ok);
+            let word = if is_ok { "accepted" } else { "FAILED: " };
+            lines.push(format!("{name}, from node {node}: {word}{problem}"));
+            rows.push(
+                json!({ "receiver": name, "node": node, "accepted": is_ok, "problem": problem }),
+            );
+        }
+    }
+    context.out.screen(|| json!({ "tests": rows }), || lines.join("\n"));
+    match failed_count {
+        0 => Ok(()),
+        _ => Err(CliError::refused(format!("{failed_count} of {} tests failed", rows.len()))
+            .hint("while such a node is the leader, the notifications for that receiver wait")),
+    }
+}
+
+async fn test_node(
+    cluster: &Cluster,
+    address: &str,
+    receiver: &str,
+) -> Outcome<BTreeMap<String, String>> {
+    let (endpoint, channel) = cluster.node_at(address)?;
+    let mut request =
+        tonic::Request::new(v1::TestReceiversRequest { receiver: receiver.to_owned() });
+    request.set_timeout(TEST_WITHIN);
+    let answer = NotifyServiceClient::new(channel).test_receivers(request).await;
+    Ok(answer
+        .map_err(|it| from_status("cannot run the test", &endpoint, &it))?
+        .into_inner()
+        .problems)
+}
+
+async fn status(context: &Context, cluster: &Cluster) -> Outcome {
+    let list = |channel| async move {
+        NotifyServiceClient::new(channel).list_alerts(v1::ListAlertsRequest {}).await
+    };
+    let found = cluster.ask("cannot list the alerts", list).await?;
+    let alerts = Vec::from_iter(found.alerts.iter().map(|it| {
+        let v1::OpenAlert { id, kind, severity, opened_at_ms, title } = it;
+        json!({ "id": id, "kind": kind, "severity": severity, "opened_at_ms": opened_at_ms, "title": title })
+    }));
+    let receivers = Vec::from_iter(found.receivers.iter().map(|it| {
+        json!({
+            "name": it.name, "pending": it.pending, "oldest_at_ms": it.oldest_at_ms,
+            "dropped": it.dropped, "problem": it.problem,
+        })
+    }));
+    context.out.screen(|| json!({ "alerts": alerts, "receivers": receivers }), || as_text(&found));
+    Ok(())
+}
+
+fn as_text(found: &v1::ListAlertsResponse) -> String {
+    if found.receivers.is_empty() {
+        return format!("There is no receiver, so Regent raises no alerts.\nNext: {ADD_ONE}");
+    }
+    let ago = |at_ms: u64| {
+        format!("{} ago", health::span(crate::instant::now_ms().saturating_sub(at_ms)))
+    };
+    let line = |it: &v1::OpenAlert| {
+        format!("{}, {}: {}", it.severity.to_uppercase(), ago(it.opened_at_ms), it.title)
+    };
+    let mut lines = Vec::from_iter(found.alerts.iter().map(line));
+    if lines.is_empty() {
+        lines.push("No alert is open.".to_owned());
+    }
+    let mut table = Table::new(["RECEIVER", "PENDING", "OLDEST", "DROPPED"]);
+    for it in &found.receivers {
+        let oldest = it.oldest_at_ms.map_or("-".to_owned(), ago);
+        table.row([it.name.clone(), it.pending.to_string(), oldest, it.dropped.to_string()]);
+    }
+    lines.push(format!("\n{table}"));
+    let stuck = found.receivers.iter().filter(|it| !it.problem.is_empty());
+    lines.extend(stuck.map(|it| format!("\nCannot deliver to {}: {}", it.name, it.problem)));
+    lines.join("\n")
+}
