@@ -25,19 +25,15 @@ pub fn overview(all: &[ServiceHealth]) -> String {
     let mut all: Vec<_> = all.iter().collect();
     all.sort_by_key(|it| rank(&it.severity));
     let mut table =
-        Table::new(["service", "writes", "primary", "replicating", "other region", "backup"]);
+        Table::new(["service", "writes", "primary", "replicating", "other region", "backup"])
+            .fitted();
     for it in &all {
-        let writes = match it.writes.as_str() {
-            "ok" if it.severity != "ok" => "ok, warning".to_owned(),
-            "ok" => "ok".to_owned(),
-            word => format!("{} {}", word.to_uppercase(), lasts(it)),
-        };
         let standbys: Vec<_> = it.instances.iter().filter(|one| one.name != it.primary).collect();
         let count = standbys.iter().filter(|one| one.replicates).count();
         let standbys = format!("{count} of {}", standbys.len());
         table.row([
             it.service.clone(),
-            writes,
+            writes(it),
             primary(it),
             standbys,
             worst_region(it),
@@ -56,7 +52,7 @@ pub fn overview(all: &[ServiceHealth]) -> String {
 /// One service with its instances.
 pub fn service(it: &ServiceHealth) -> String {
     let mut table =
-        Table::new(["instance", "zone", "role", "state", "lag", "lag bytes", "to replay"]);
+        Table::new(["instance", "zone", "role", "state", "lag", "lag bytes", "to replay"]).fitted();
     for one in &it.instances {
         let is_primary = one.name == it.primary;
         let known = |cell: Option<String>| match is_primary {
@@ -140,17 +136,34 @@ fn bytes(count: u64) -> String {
     indicatif::HumanBytes(count).to_string()
 }
 
-/// A primary that does not report or run is not named as one.
+fn has_problem(it: &ServiceHealth, code: &str) -> bool {
+    it.problems.iter().filter_map(|problem| problem.what.as_ref()).any(|what| what.code == code)
+}
+
+/// A warning is named only if it is about the writes themselves.
+fn writes(it: &ServiceHealth) -> String {
+    match it.writes.as_str() {
+        "ok" if has_problem(it, "health_unprotected") => "ok, UNPROTECTED".to_owned(),
+        "ok" if it.severity != "ok" => "ok, see notes".to_owned(),
+        "ok" => "ok".to_owned(),
+        word => format!("{} {}", word.to_uppercase(), lasts(it)),
+    }
+}
+
+/// A primary that runs has its region, and any other its state.
 fn primary(it: &ServiceHealth) -> String {
     let Some(one) = it.instances.iter().find(|one| one.name == it.primary) else {
         return String::new();
     };
-    match (one.state.as_str(), it.writes.as_str()) {
-        ("running", _) => {
-            format!("{} ({})", one.name, one.locality.clone().unwrap_or_default().region)
+    let (name, place) = (&one.name, one.locality.clone().unwrap_or_default());
+    match one.state.as_str() {
+        _ if has_problem(it, "health_host_silent") || has_problem(it, "health_region_silent") => {
+            format!("{name}: unreachable")
         }
-        (_, "down") => "none".to_owned(),
-        _ => format!("{} (silent)", one.name),
+        "running" => format!("{name} ({})", place.region),
+        "unknown" => format!("{name}: no report"),
+        "disconnected" => format!("{name}: in recovery"),
+        state => format!("{name}: {state}"),
     }
 }
 

@@ -1,7 +1,9 @@
 //! One open approval on one screen: what happened, what is missing, what is lost, and what each answer does.
 
 use regent_core::decide::roles::verdict::SILENT_AFTER;
+use regent_core::reason;
 use regent_core::role::Lsn;
+use regent_rpc::convert::reason::reason_in;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -18,8 +20,8 @@ pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -
 fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
     let row = seen.operation.clone().unwrap_or_default();
     let candidate = &asked.candidate;
-    let (missing, likely) = parts(&asked.question);
-    let mut head = Table::pairs();
+    let (missing, likely) = parts(asked);
+    let mut head = Table::pairs().fitted();
     head.pair("request", format!("promote {candidate} in the place of {}?", row.from));
     let terms = asked.terms.clone().unwrap_or_default();
     let since = asked
@@ -29,7 +31,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         .or(row.history.last().map(|phase| phase.at_ms));
     let is_fenced = row.phase != "prepare";
     let fence = if is_fenced { "the fence is open" } else { "nothing is fenced yet" };
-    head.pair("since", format!("{}; {fence}", text::instant(since.unwrap_or(0))));
+    head.pair("since", format!("{}; {fence}", text::second(since.unwrap_or(0))));
     if terms.replaces > 0 {
         head.pair("replaces", format!("{}: {}", terms.replaces, terms.replaced_because));
     }
@@ -72,7 +74,7 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
 
 /// The request of a cutover or of a guarded change. `notes` are the findings of the cutover.
 pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String]) -> String {
-    let (terms, mut head) = (asked.terms.clone().unwrap_or_default(), Table::pairs());
+    let (terms, mut head) = (asked.terms.clone().unwrap_or_default(), Table::pairs().fitted());
     head.pair("request", &asked.question);
     head.pair("asked by", format!("{}: {}", row.by, row.reason));
     head.pair("since", text::instant(terms.asked_at_ms));
@@ -91,8 +93,10 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
             "Regent asks again at",
         ),
     };
-    let (say, mut answers) =
-        (|verb| format!("regent {verb} {} {} --reason ...", row.service, asked.id), Table::pairs());
+    let (say, mut answers) = (
+        |verb| format!("regent {verb} {} {} --reason ...", row.service, asked.id),
+        Table::pairs().fitted(),
+    );
     answers.pair(&say("approve"), yes);
     answers.pair(&say("deny"), no);
     let expiry = (terms.expires_at_ms > 0)
@@ -101,11 +105,12 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
     format!("{head}\n{answers}")
 }
 
-fn old_primary(seen: &v1::ExplainResponse, name: &str, terms: &v1::ApprovalTerms) -> String {
+/// When the old primary last reported, and for how long it can go on.
+pub fn old_primary(seen: &v1::ExplainResponse, name: &str, terms: &v1::ApprovalTerms) -> String {
     let fact =
         seen.instances.iter().find(|one| one.instance == name).and_then(|one| one.fact.as_ref());
-    let heard = fact.map_or("is not heard".to_owned(), |fact| {
-        format!("was last heard {} ago", duration::human(fact.lost_ms.unwrap_or(fact.age_ms)))
+    let heard = fact.map_or("does not report".to_owned(), |fact| {
+        format!("last reported {} ago", duration::human(fact.lost_ms.unwrap_or(fact.age_ms)))
     });
     format!("{name} {heard}; {}", goes_on(terms))
 }
@@ -139,13 +144,12 @@ pub fn needs_of(asked: &v1::Approval, terms: &v1::ApprovalTerms) -> String {
 /// Whose yes is needed.
 pub fn approvers(terms: &v1::ApprovalTerms) -> String {
     let rules = terms.rules.clone().unwrap_or_default();
-    let of = if rules.approvers.is_empty() {
-        "any approvers".to_owned()
-    } else {
-        rules.approvers.join(", ")
-    };
     let but = if rules.two_person { ", not the requester" } else { "" };
-    format!("{} of {of}{but}", rules.needed.unwrap_or(1))
+    match (rules.needed.unwrap_or(1), &rules.approvers[..]) {
+        (1, []) => format!("1 approver{but}"),
+        (needed, []) => format!("{needed} approvers{but}"),
+        (needed, names) => format!("{needed} of {}{but}", names.join(", ")),
+    }
 }
 
 /// Each instance beside the old primary, and why it is the candidate or is not.
@@ -154,7 +158,7 @@ fn candidates(seen: &v1::ExplainResponse, old: &str, chosen: &str) -> Table {
         Some(one.fact.as_ref()?.observation.as_ref()?.position.as_ref()?.end)
     };
     let held = seen.instances.iter().find(|one| one.instance == chosen).and_then(end);
-    let mut table = Table::new(["instance", "where", "wal", "as candidate"]);
+    let mut table = Table::new(["instance", "where", "wal", "as candidate"]).fitted();
     for one in seen.instances.iter().filter(|one| one.instance != old) {
         let is_heard = one
             .fact
@@ -162,13 +166,13 @@ fn candidates(seen: &v1::ExplainResponse, old: &str, chosen: &str) -> Table {
             .is_some_and(|it| it.lost_ms.is_none() && it.age_ms <= SILENT_AFTER.as_ms());
         let why = match one.row.as_ref() {
             _ if one.instance == chosen && is_heard => "chosen",
-            _ if one.instance == chosen => "chosen, but not heard now",
-            _ if !is_heard => "not heard",
+            _ if one.instance == chosen => "chosen, but does not report now",
+            _ if !is_heard => "does not report",
             Some(row) if !row.quarantined.is_empty() => "quarantined",
-            _ if end(one) > held => "holds more, which the chosen one fetches first",
+            _ if end(one) > held => "has more WAL, which the chosen one fetches first",
             _ if one.priority == 0 => "priority 0",
-            _ if end(one) < held => "holds less",
-            _ => "holds the same, and comes later by region, priority or name",
+            _ if end(one) < held => "has less WAL",
+            _ => "has the same WAL, and comes later by region, priority or name",
         };
         let wal = end(one).map(|end| Lsn(end).to_string()).unwrap_or_default();
         table.row([one.instance.clone(), text::locality(&one.locality), wal, why.to_owned()]);
@@ -177,7 +181,7 @@ fn candidates(seen: &v1::ExplainResponse, old: &str, chosen: &str) -> Table {
 }
 
 fn answers_in_a_freeze(service: &str, asked: &v1::Approval) -> Table {
-    let mut table = Table::pairs();
+    let mut table = Table::pairs().fitted();
     let say = |verb: &str| format!("regent {verb} {service} {} --reason ...", asked.id);
     if let Some(said) = &asked.answer {
         table.pair("answered", format!("denied by {}: {}", said.by, said.reason));
@@ -192,7 +196,7 @@ fn answers_in_a_freeze(service: &str, asked: &v1::Approval) -> Table {
 /// Whether a proof that the old primary has stopped can come without an operator: from its agent, a time
 /// limit, the fence hook, or members of its sync set. A leader of an older release does not say whether
 /// it has a hook.
-fn expects_proof(seen: &v1::ExplainResponse, old: &str, terms: &v1::ApprovalTerms) -> bool {
+pub fn expects_proof(seen: &v1::ExplainResponse, old: &str, terms: &v1::ApprovalTerms) -> bool {
     let (Some(health), Some(role)) = (&seen.health, &seen.role) else { return true };
     let is_silent =
         |name: &str| health.instances.iter().any(|it| it.name == name && it.state == "unknown");
@@ -219,7 +223,7 @@ fn answers(
         format!("regent {verb} {service} {id} --reason ...{flag}\n    {effect}\n")
     };
     let at_once = format!(
-        "promotes {candidate} now. Risks: the loss above, and split brain. Make sure first that {old} is off."
+        "promotes {candidate} now. Risks: the loss above, and split brain. First make sure that {old} is off."
     );
     match &asked.answer {
         Some(said) => {
@@ -273,7 +277,7 @@ pub fn rules_json(rules: Option<&v1::Approvals>) -> Value {
     })
 }
 
-/// A question, for programs.
+/// An approval request, for programs.
 pub fn as_json(asked: &v1::Approval) -> Value {
     let (loss, terms) = (asked.loss.unwrap_or_default(), asked.terms.clone().unwrap_or_default());
     let answer = asked
@@ -305,23 +309,34 @@ pub fn as_json(asked: &v1::Approval) -> Value {
     })
 }
 
-/// What a question says is missing, and what is likely lost.
-fn parts(question: &str) -> (Vec<String>, String) {
-    let (question, likely) = question.split_once('?').unwrap_or((question, ""));
-    let missing = question.split_once(", though ").map_or(question, |(_, missing)| missing);
+/// What holds the promotion back, and its likely loss.
+pub fn parts(asked: &v1::Approval) -> (Vec<String>, String) {
+    let coded = asked.question_reason.clone().map(reason_in).unwrap_or_default();
+    let field = |name| match coded.field(name) {
+        Some(reason::Value::Reason(it)) => Some(it.to_string()),
+        _ => None,
+    };
+    let (missing, likely) = match field("why").or_else(|| field("freeze")) {
+        Some(why) => (why, field("likely").unwrap_or_default()),
+        // A request without a code has the frozen sentence of `ask_promotion` or `ask_despite_freeze`.
+        None => {
+            let (text, likely) = asked.question.split_once('?').unwrap_or((&asked.question, ""));
+            (text.split_once(", though ").map_or(text, |it| it.1).to_owned(), likely.to_owned())
+        }
+    };
     (missing.split("; ").map(str::to_owned).collect(), likely.trim().to_owned())
 }
 
-/// What could be lost, as one phrase.
+/// What could be lost, as one phrase. The time is a bound, and the bytes are an estimate.
 pub fn loss_text(loss: Option<&v1::Loss>) -> String {
     let loss = loss.copied().unwrap_or_default();
-    if loss.ms.is_none() && loss.bytes.is_none() {
-        return "no bound is known".to_owned();
+    match (loss.ms, loss.bytes) {
+        (None, None) => "no bound is known".to_owned(),
+        (Some(0), Some(0)) => "no acknowledged commit".to_owned(),
+        (Some(ms), Some(bytes)) => format!("{ms} ms, about {bytes} bytes"),
+        (Some(ms), None) => format!("{ms} ms, size unknown"),
+        (None, Some(bytes)) => format!("no bound in time, about {bytes} bytes"),
     }
-    let part = |what: Option<u64>, unit: &str| {
-        what.map_or_else(|| format!("unknown {unit}"), |what| format!("{what} {unit}"))
-    };
-    format!("{}, {} (estimate)", part(loss.ms, "ms"), part(loss.bytes, "bytes"))
 }
 
 #[cfg(test)]
@@ -379,7 +394,7 @@ mod tests {
         };
         let text = screen("orders", &seen, &asked);
         assert!(text.lines().count() <= 24, "{text}");
-        assert!(text.lines().all(|line| line.chars().count() <= 110), "{text}");
+        assert!(text.lines().all(|line| line.chars().count() <= 100), "{text}");
         for want in [
             "promote pg4 in the place of pg1?",
             "admin/ann asked for it: fire",

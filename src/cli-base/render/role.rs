@@ -238,7 +238,8 @@ pub fn note(role: &v1::Role) -> String {
 
 /// Roles of services for people.
 pub fn roles(roles: &[v1::Role]) -> Table {
-    let mut table = Table::new(["service", "primary", "epoch", "sync", "operation", "note"]);
+    let mut table =
+        Table::new(["service", "primary", "epoch", "sync", "operation", "note"]).fitted();
     for role in roles {
         let operation = match role.operation {
             0 => String::new(),
@@ -269,10 +270,14 @@ fn time_of(began: &v1::PhaseBegan) -> String {
 /// Operations for people.
 pub fn operations(rows: &[v1::Operation]) -> Table {
     let mut table =
-        Table::new(["service", "operation", "kind", "phase", "from", "to", "began", "by", "why"]);
+        Table::new(["service", "id", "kind", "phase", "from", "to", "began", "why"]).fitted();
     for row in rows {
-        let began = row.history.first().map(time_of);
-        let why = if row.verdict.is_empty() { &row.reason } else { &row.verdict };
+        let began = row.history.first().filter(|it| it.at_ms > 0).map(|it| text::second(it.at_ms));
+        let why = match row.verdict.as_str() {
+            "" | "operator" if row.by.is_empty() => row.reason.clone(),
+            "" | "operator" => format!("{}: {}", row.by, row.reason),
+            verdict => verdict.to_owned(),
+        };
         table.row([
             row.service.clone(),
             row.id.to_string(),
@@ -281,8 +286,7 @@ pub fn operations(rows: &[v1::Operation]) -> Table {
             row.from.clone(),
             row.to.clone(),
             began.unwrap_or_default(),
-            row.by.clone(),
-            why.clone(),
+            why,
         ]);
     }
     table
@@ -290,7 +294,7 @@ pub fn operations(rows: &[v1::Operation]) -> Table {
 
 /// One operation for people.
 pub fn operation_text(row: &v1::Operation) -> String {
-    let mut head = Table::pairs();
+    let mut head = Table::pairs().fitted();
     let of = if row.service.is_empty() { String::new() } else { format!(" of {}", row.service) };
     head.pair("operation", format!("{}{of}", row.id));
     head.pair("kind", &row.kind);
@@ -303,7 +307,7 @@ pub fn operation_text(row: &v1::Operation) -> String {
     } else if let Some(end) = &row.end {
         head.pair("end", &end.text);
     }
-    head.pair("by", &row.by);
+    head.pair("by", if row.by == "node/cluster" { "Regent (automatic)" } else { &row.by });
     head.pair("reason", &row.reason);
     if is_role_change(row) {
         role_change_pairs(&mut head, row);
@@ -339,9 +343,9 @@ fn role_change_pairs(head: &mut Table, row: &v1::Operation) {
     }
     head.pair("primary", format!("{} -> {}", or_dash(&row.from), or_dash(&row.to)));
     head.pair("epoch", row.epoch.as_ref().map(text::epoch).unwrap_or_default());
-    head.pair("old one is out", &row.out);
+    head.pair("old primary fenced", &row.out);
     head.pair(
-        "new one is complete",
+        "new primary's data",
         row.complete_proof.as_ref().map_or(&row.complete, |it| &it.text),
     );
     head.pair("loss at most", loss_text(row.loss.as_ref()));
@@ -390,21 +394,25 @@ pub fn said(said: &v1::LastRenewal) -> Value {
 
 /// What a primary said last, for people.
 pub fn said_text(said: &v1::LastRenewal) -> String {
+    const NO_PROOF: &str = "an expired lease does not prove that the primary has stopped";
     let report = said.report.unwrap_or_default();
     let mark = report.watermark.as_ref();
-    let mut head = Table::pairs();
-    head.pair("last renewal", format!("{} of {}", said.number, said.instance));
-    head.pair("it is", if report.armed { "armed" } else { "weak: its lapse proves no end" });
+    let mut head = Table::pairs().fitted();
+    head.pair("last renewal", format!("number {}, from {}", said.number, said.instance));
+    head.pair(
+        "fencer",
+        if report.armed { "armed".to_owned() } else { format!("weak: {NO_PROOF}") },
+    );
     if let Some(at) = mark.and_then(|mark| mark.at.as_ref()) {
         let before_us = report.sent_us.saturating_sub(mark.map_or(0, |mark| mark.sampled_us));
         let before = duration::human(before_us / 1_000);
-        head.pair("WAL flushed", format!("to {}, {before} before it was sent", lsn(at.end)));
+        head.pair("WAL flushed", format!("to {}, {before} before that renewal", lsn(at.end)));
     }
     if report.pause > 0 {
-        head.pair("goes by", format!("pause {}: its lapse proves no end", report.pause));
+        head.pair("paused", format!("since revision {}: {NO_PROOF}", report.pause));
     }
     if said.former_policies > 0 {
-        let why = "it has not taken up the declared policy: the safer of both binds";
+        let why = "the primary still has an earlier policy; the safer of the two applies";
         head.pair("policy", why);
     }
     head.to_string()
@@ -418,7 +426,8 @@ fn recent(view: &v1::InstanceView) -> Option<&v1::Observation> {
 
 /// Instances with their last reports and their orders.
 pub fn instances(views: &[v1::InstanceView]) -> Table {
-    let mut table = Table::new(["instance", "runs", "report", "last position", "order", "armed"]);
+    let mut table =
+        Table::new(["instance", "runs", "report", "last position", "order", "armed"]).fitted();
     for view in views {
         let (row, fact) = (view.row.clone().unwrap_or_default(), view.fact.as_ref());
         let last = fact.and_then(|fact| fact.observation.as_ref());
@@ -450,7 +459,7 @@ pub fn notes(views: &[v1::InstanceView]) -> String {
 
 /// What impairs instances, for people; empty: nothing does.
 pub fn conditions(views: &[v1::InstanceView]) -> Option<Table> {
-    let mut table = Table::new(["instance", "impaired by", "for", "cause and way out"]);
+    let mut table = Table::new(["instance", "impaired by", "for", "cause and way out"]).fitted();
     let mut found = false;
     for view in views {
         for held in recent(view).into_iter().flat_map(|seen| &seen.conditions) {

@@ -3,22 +3,35 @@
 
 use std::fmt;
 
+/// The width of a screen.
+pub const WIDTH: usize = 100;
+/// A sentence in a narrower column is hard to read.
+const MIN_WRAPPED: usize = 24;
+
 /// A table being filled.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     head: Vec<String>,
     rows: Vec<Vec<String>>,
+    is_fitted: bool,
 }
 
 impl Table {
     /// A table with these column titles.
     pub fn new<const N: usize>(head: [&str; N]) -> Self {
-        Self { head: head.iter().map(|title| title.to_uppercase()).collect(), rows: Vec::new() }
+        Self { head: head.iter().map(|title| title.to_uppercase()).collect(), ..Self::default() }
     }
 
     /// A list of `name  value` lines without titles.
     pub fn pairs() -> Self {
         Self::default()
+    }
+
+    /// Keeps the table within [`WIDTH`]. The last column that has room breaks between words, and later
+    /// columns move below their row. Each further line of a row begins with a space. A word is never cut.
+    #[must_use]
+    pub fn fitted(self) -> Self {
+        Self { is_fitted: true, ..self }
     }
 
     /// Adds a row.
@@ -51,15 +64,43 @@ impl fmt::Display for Table {
                 *width = (*width).max(cell.chars().count());
             }
         }
-        for line in lines() {
-            let mut text = String::new();
-            for (cell, width) in line.iter().zip(&widths) {
-                text.push_str(&format!("{cell:<width$}  "));
+        let limit = if self.is_fitted { WIDTH } else { usize::MAX };
+        let has_room = |at: &usize| {
+            let words = lines().filter_map(|line| line.get(*at)).flat_map(|cell| cell.split(' '));
+            let least = words.map(|word| word.chars().count()).fold(MIN_WRAPPED, usize::max);
+            let start: usize = widths[..*at].iter().map(|width| width + 2).sum();
+            self.head.is_empty() || start + least.min(widths[*at]) <= limit
+        };
+        let last = (0..columns).rfind(has_room).unwrap_or(0);
+        for (nth, line) in lines().enumerate() {
+            let mut start = String::new();
+            for (cell, width) in line.iter().zip(&widths).take(last) {
+                start.push_str(&format!("{cell:<width$}  "));
             }
-            writeln!(f, "{}", text.trim_end())?;
+            write_wrapped(f, &start, line.get(last).map_or("", String::as_str), limit)?;
+            let below = self.head.iter().zip(line).skip(last + 1);
+            for (title, cell) in below.filter(|(_, cell)| nth > 0 && *cell != "-") {
+                write_wrapped(f, &format!("    {}: ", title.to_lowercase()), cell, limit)?;
+            }
         }
         Ok(())
     }
+}
+
+/// Writes `text` behind `start`, and its further lines below its first word.
+fn write_wrapped(f: &mut fmt::Formatter<'_>, start: &str, text: &str, limit: usize) -> fmt::Result {
+    let indent = start.chars().count();
+    let (mut line, mut width) = (start.to_owned(), indent);
+    for word in text.split(' ') {
+        let length = word.chars().count();
+        if width > indent && width + length > limit {
+            writeln!(f, "{}", line.trim_end())?;
+            (line, width) = (" ".repeat(indent), indent);
+        }
+        line.extend([word, " "]);
+        width += length + 1;
+    }
+    writeln!(f, "{}", line.trim_end())
 }
 
 #[cfg(test)]
@@ -79,5 +120,20 @@ mod tests {
         let mut table = Table::new(["label"]);
         table.row(["\u{1b}[2Jgone".into()]);
         assert!(!table.to_string().contains('\u{1b}'));
+    }
+
+    #[test]
+    fn a_fitted_table_wraps_its_last_column_and_a_plain_one_does_not() {
+        let (mut table, words) = (Table::new(["id", "why"]), "wörd ".repeat(18));
+        table.row(["1".into(), format!("{words}border below")]);
+        assert_eq!(table.to_string().lines().count(), 2);
+        assert_eq!(table.fitted().to_string(), format!("ID  WHY\n1   {words}border\n    below\n"));
+    }
+
+    #[test]
+    fn columns_without_room_move_below_their_row() {
+        let (mut table, name) = (Table::new(["name", "by", "why"]).fitted(), "n".repeat(90));
+        table.row([name.clone(), "operator/ann".into(), String::new()]);
+        assert_eq!(table.to_string(), format!("NAME\n{name}\n    by: operator/ann\n"));
     }
 }

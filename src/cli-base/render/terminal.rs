@@ -1,6 +1,7 @@
 //! Colour and line breaks for a terminal. A pipe gets neither, so that `grep` finds whole sentences.
 
-const WIDTH: usize = 100;
+use super::table::WIDTH;
+
 /// Words that stand out, with their SGR codes. Colour only repeats what the word says.
 const WORDS: [(&str, &str); 6] = [
     ("DOWN", "1;31"),
@@ -33,7 +34,10 @@ pub(super) fn styled(text: &str, has_colour: bool) -> String {
                 width += 1;
             }
             width += length;
-            match WORDS.iter().find(|(it, _)| has_colour && *it == word.trim_end_matches(':')) {
+            match WORDS
+                .iter()
+                .find(|(it, _)| has_colour && *it == word.trim_end_matches([':', ',']))
+            {
                 Some((_, code)) => shown.push_str(&format!("\x1b[{code}m{word}\x1b[0m")),
                 None => shown.push_str(word),
             }
