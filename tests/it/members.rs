@@ -92,7 +92,7 @@ async fn members_come_and_go_under_load_and_nothing_acknowledged_is_lost() {
     let id = add(&mut cluster);
     let new = id.to_string();
     // The cluster knows the node, but the node does not run: it gets no vote.
-    let early = cluster.verb(&["members", "promote", &new]);
+    let early = cluster.verb(&["members", "make-voter", &new]);
     assert_eq!(early.status.code(), Some(1), "{}", text(&early));
     assert!(text(&early).contains("add it as a learner first"), "{}", text(&early));
 
@@ -105,13 +105,13 @@ async fn members_come_and_go_under_load_and_nothing_acknowledged_is_lost() {
         member(&cluster, id).is_some_and(|it| it["behind"].as_u64() > Some(1_000))
     })
     .await;
-    let behind = cluster.verb(&["members", "promote", &new]);
+    let behind = cluster.verb(&["members", "make-voter", &new]);
     assert_eq!(behind.status.code(), Some(1), "{}", text(&behind));
     let why = text(&behind);
     assert!(why.contains("does not answer") || why.contains("entries behind"), "{why}");
     cluster.signal(id, Fault::Thaw);
     until("the new node to be promoted", async || {
-        cluster.verb(&["members", "promote", &new]).status.success()
+        cluster.verb(&["members", "make-voter", &new]).status.success()
     })
     .await;
     assert_eq!(member(&cluster, id).unwrap()["voter"], true);
@@ -163,7 +163,7 @@ async fn a_change_that_loses_the_survival_goal_is_refused_and_a_replacement_keep
     assert!(refused.contains("has 1 of 2 voters") && refused.contains("--replaces"), "{refused}");
     let new = add(&mut cluster);
     cluster.restart(new);
-    let words = ["members", "promote", &new.to_string(), "--replaces", &old];
+    let words = ["members", "make-voter", &new.to_string(), "--replaces", &old];
     until("the replacement", async || cluster.verb(&words).status.success()).await;
     assert_eq!(member(&cluster, old.parse().unwrap()), None);
     assert_eq!(member(&cluster, new).unwrap()["voter"], true);

@@ -58,7 +58,7 @@ async fn a_declaration_is_applied_once_shown_watched_changed_by_compare_and_set_
     assert_eq!(seen["service"]["policy"]["ttl_ms"], 4000, "S12, or a no-op was shown: {seen}");
 
     // There is nothing to release, and nothing is deleted by accident.
-    let idle = cluster.verb(&["services", "release", "orders", "--reason", "looked at it"]);
+    let idle = cluster.verb(&["services", "unquarantine", "orders", "--reason", "looked at it"]);
     assert!(!idle.status.success() && text(&idle).contains("not quarantined"), "{}", text(&idle));
     let careful = cluster.verb(&["services", "delete", "orders"]);
     assert_eq!(careful.status.code(), Some(2));

@@ -120,7 +120,7 @@ fn as_json(binding: &v1::Binding) -> Value {
 }
 
 fn as_table(bindings: &[v1::Binding]) -> Table {
-    let mut table = Table::new(["identity", "services", "tags", "elections"]);
+    let mut table = Table::new(["identity", "services", "tags", "elections"]).fitted();
     for one in bindings {
         let elections: Vec<_> = one.election_prefixes.iter().map(|it| format!("{it}*")).collect();
         table.row([

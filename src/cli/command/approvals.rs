@@ -1,4 +1,4 @@
-//! `regent approvals`, `approve` and `deny`: questions to people, and their answers.
+//! `regent approvals`, `approve` and `deny`: approval requests, and their answers.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::database;
 use super::election::Read;
-use super::{declaration, explain, explanation, partitions};
+use super::{declaration, explanation, partitions};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -101,7 +101,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     };
     let answer =
         list(&cluster, v1::ListApprovalsRequest { service, read: read.to_wire(), all }).await?;
-    context.out.table(
+    context.out.value(
         || {
             json!({
                 "stamp": json::stamp(&answer.stamp),
@@ -109,7 +109,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 "more": answer.more,
             })
         },
-        || table(&answer.operations),
+        || listing(&answer.operations),
     );
     if answer.more {
         context.out.note("there are more; name a service");
@@ -152,12 +152,12 @@ async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
     let mut others = list(cluster, request).await?.operations;
     others.retain(|row| !role::is_role_change(row));
     if asked.is_none() && others.is_empty() {
-        return Err(CliError::refused(format!("nothing is asked about {service}"))
+        return Err(CliError::refused(format!("{service} has no open approval request"))
             .hint("`regent explain` shows what it waits for"));
     }
     let screens = other_screens(cluster, &others).await?;
     let value = || {
-        let mut value = explain::as_json(&seen);
+        let mut value = explanation::as_json(&seen);
         value["other_requests"] = others.iter().map(role::operation).collect();
         value
     };
@@ -166,7 +166,7 @@ async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
     Ok(())
 }
 
-/// Shows the question of a failover that was just announced. The failover has begun, so nothing here is an
+/// Shows the request of a failover that was just announced. The failover has begun, so nothing here is an
 /// error.
 pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, operation: u64) {
     const LOOKS: u32 = 40;
@@ -180,23 +180,25 @@ pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, 
         if let Some(asked) = &row.approval {
             return context
                 .out
-                .value(|| explain::as_json(&seen), || question::screen(service, &seen, asked));
+                .value(|| explanation::as_json(&seen), || question::screen(service, &seen, asked));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-fn table(rows: &[v1::Operation]) -> Table {
+/// One row for each request, and below them the texts of the requests.
+fn listing(rows: &[v1::Operation]) -> String {
+    let mut texts = Table::pairs().fitted();
     let mut table = Table::new([
         "service",
         "approval",
         "operation",
         "kind",
         "candidate",
-        "loss",
-        "request",
+        "loss at most",
         "answer",
-    ]);
+    ])
+    .fitted();
     for row in rows {
         let Some(approval) = &row.approval else { continue };
         let answer = approval.answer.as_ref().map(|answer| {
@@ -214,13 +216,13 @@ fn table(rows: &[v1::Operation]) -> Table {
             } else {
                 question::loss_text(approval.loss.as_ref())
             },
-            approval.question.clone(),
             answer
                 .or((row.over || !row.to.is_empty()).then(|| "no longer asked".to_owned()))
-                .unwrap_or_default(),
+                .unwrap_or_else(|| "pending".to_owned()),
         ]);
+        texts.pair(&format!("{}:", approval.id), &approval.question);
     }
-    table
+    format!("{table}\n{texts}")
 }
 
 /// Runs `approve`.
@@ -254,7 +256,7 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
     Ok(())
 }
 
-/// Says where the question stands. An older node does not tell: there each answer decides.
+/// Says where the request stands. An older node does not tell: there each answer decides.
 fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::AnswerApprovalResponse) {
     let asked = answered.approval.as_ref();
     let decided = asked.map_or(Some(said_yes), |asked| asked.answer.as_ref().map(|it| it.granted));
@@ -278,8 +280,10 @@ fn answered_so(context: &Context, id: u64, said_yes: bool, answered: &v1::Answer
     });
     if let Some(asked) = asked.filter(|it| decided == Some(true) && promotes(it)) {
         let then = match asked.without_out {
-            true => "no proof of the old primary's end is waited for",
-            false => "the promotion needs a proof of the old primary's end, or --unproven-fence",
+            true => "Regent does not wait for proof that the old primary has stopped",
+            false => {
+                "the promotion needs proof that the old primary has stopped, or --unproven-fence"
+            }
         };
         context.out.note(&format!("{then}; {}", question::goes_on(&terms)));
     }
@@ -337,7 +341,7 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
     };
     if terms.replaces > 0 && terms.votes.len() == 1 {
         context.out.note(&format!(
-            "warning: it replaces approval {}, whose yeses count no more",
+            "warning: it replaces approval {}, whose votes no longer count",
             terms.replaces
         ));
     }
@@ -346,4 +350,60 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
         None => format!("approval {} needs {}", asked.id, question::needs_of(asked, terms)),
     });
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::reason;
+    use regent_rpc::convert::reason::reason_out;
+
+    use super::*;
+
+    fn failover(service: &str) -> v1::Operation {
+        let why = reason!(primary_may_serve, holder = "pg1");
+        let likely = reason!(likely_loss, ms = 622_u64);
+        let text = reason!(ask_promotion, candidate = "pg4", why, likely);
+        let approval = v1::Approval {
+            id: 1_570_001,
+            candidate: "pg4".into(),
+            question: text.to_string(),
+            question_reason: reason_out(&text),
+            ..Default::default()
+        };
+        v1::Operation {
+            service: service.into(),
+            id: 1_570_000,
+            kind: "failover".into(),
+            from: "pg1".into(),
+            by: "operator/ann".into(),
+            reason: "the power has failed ".repeat(9),
+            history: vec![v1::PhaseBegan { at_ms: 1_800_000_000_123, ..Default::default() }],
+            approval: Some(approval),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn requests_and_operations_fit_100_columns_and_lose_no_word() {
+        for rows in ["orders".to_owned(), "s".repeat(63)].map(|name| [failover(&name)]) {
+            let request = &rows[0].approval.as_ref().expect("a request").question;
+            for (text, whole) in [
+                (listing(&rows), request),
+                (role::operations(&rows).to_string(), &rows[0].reason),
+                (role::operation_text(&rows[0]), request),
+            ] {
+                assert!(text.lines().all(|line| line.len() <= 100), "{text}");
+                let joined = Vec::from_iter(text.split_whitespace()).join(" ");
+                assert!(joined.contains(whole.trim()), "{text}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_screen_of_a_request_takes_proofs_and_loss_from_its_fields() {
+        let asked = failover("orders").approval.expect("a request");
+        let text = question::screen("orders", &v1::ExplainResponse::default(), &asked);
+        assert!(text.contains("missing proof  pg1 may still serve\n"), "{text}");
+        assert!(text.contains("lost likely    About 622 ms of commits are lost"), "{text}");
+    }
 }

@@ -116,7 +116,12 @@ async fn list(context: &Context, cluster: &Cluster, range: Range) -> Outcome {
                     record.why_reason.as_ref().map_or(&record.why, |it| &it.text).clone(),
                 ]);
             }
-            table
+            // In a pipe each record is one line, for grep.
+            if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+                table.fitted()
+            } else {
+                table
+            }
         },
     );
     Ok(())

@@ -1,13 +1,20 @@
 //! `regent explain`: what the leader knows of a service, what it would do, and what prevents it.
 
-use regent_rpc::pb::v1;
-use serde_json::{Value, json};
+use std::time::Duration;
 
+use regent_rpc::pb::v1;
+
+pub use super::explanation::as_json;
 use super::explanation::ask;
+use super::status::gather::Status;
+use super::status::{self, screen};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::Outcome;
-use crate::render::{health, json, role, text};
+use crate::render::{health, role, text};
+
+/// After this long without an answer, the verb checks whether there can be a leader.
+const PATIENCE: Duration = Duration::from_millis(500);
 
 /// Options of `explain`.
 #[derive(Debug, clap::Args)]
@@ -24,7 +31,13 @@ pub struct Args {
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
-    let answer = ask(&cluster, &args.service).await?;
+    let answer = tokio::select! {
+        answer = ask(&cluster, &args.service) => answer?,
+        seen = without_quorum(&cluster, &args.service) => {
+            context.out.note(&screen::as_text(&seen));
+            return Err(status::no_leader());
+        }
+    };
     context.out.screen(|| as_json(&answer), || as_text(&args.service, &answer));
     let cutover = super::database::newest(&cluster, &args.service).await;
     if let Some(open) = cutover.ok().filter(|it| !it.due.is_empty() || it.state == "open") {
@@ -33,26 +46,27 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     Ok(())
 }
 
-/// The whole answer for programs.
-pub fn as_json(answer: &v1::ExplainResponse) -> Value {
-    let report = answer
-        .report
-        .iter()
-        .map(|line| json!({ "at_ms": line.at_ms, "acted": line.acted, "text": line.text }));
-    json!({
-        "stamp": json::stamp(&answer.stamp),
-        "life": answer.life,
-        "health": answer.health.as_ref().map(health::as_json),
-        "role": answer.role.as_ref().map(role::role),
-        "operation": answer.operation.as_ref().map(role::operation),
-        "said": answer.said.as_ref().map(role::said),
-        "instances": answer.instances.iter().map(role::instance).collect::<Vec<_>>(),
-        "report": report.collect::<Vec<_>>(),
-    })
+/// Returns once a majority of the coordinators is missing. A mere election is worth the wait.
+async fn without_quorum(cluster: &Cluster, service: &str) -> Status {
+    loop {
+        tokio::time::sleep(PATIENCE).await;
+        match Status::gather(cluster, Some(service), false).await {
+            Ok(status) if status.best.leader == 0 && status.lacks_majority() => return status,
+            _ => {}
+        }
+    }
+}
+
+/// The summary without the advice to run this verb.
+fn summary(mut it: v1::ServiceHealth) -> String {
+    for problem in &mut it.problems {
+        problem.next.take_if(|next| matches!(&*next.code, "next_explain" | "next_wait_or_explain"));
+    }
+    health::service(&it)
 }
 
 fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
-    let mut parts = Vec::from_iter(answer.health.as_ref().map(health::service));
+    let mut parts = Vec::from_iter(answer.health.clone().map(summary));
     match &answer.role {
         None => parts.push(format!("{service}: no agent of it was ever started\n")),
         Some(found) => {
@@ -74,7 +88,7 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
         parts.push(role::operation_text(row));
     }
     if answer.report.is_empty() {
-        parts.push("the leader has nothing to say about it\n".to_owned());
+        parts.push("The leader has made no decision about this service.\n".to_owned());
     } else {
         let line = |it: &v1::ReportLine| {
             let did = if it.acted { "acted at" } else { "says since" };
@@ -83,4 +97,26 @@ fn as_text(service: &str, answer: &v1::ExplainResponse) -> String {
         parts.push(answer.report.iter().map(line).collect());
     }
     parts.join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::reason;
+    use regent_rpc::convert::reason::reason_out;
+
+    use super::*;
+
+    #[test]
+    fn it_does_not_advise_itself() {
+        let service = "orders";
+        let problems = [
+            reason!(next_explain, service),
+            reason!(next_wait_or_explain, service),
+            reason!(next_resume, service),
+        ]
+        .map(|next| v1::service_health::Problem { next: reason_out(&next), ..Default::default() });
+        let health = Some(v1::ServiceHealth { problems: problems.into(), ..Default::default() });
+        let text = as_text(service, &v1::ExplainResponse { health, ..Default::default() });
+        assert!(text.contains("regent resume") && !text.contains("regent explain"), "{text}");
+    }
 }

@@ -32,15 +32,16 @@ pub enum Verb {
 Example: a fourth node
   regent members add --address db4:7400 --http-address db4:7480 --zone d
   regent pki issue node 57 --dir pki
-  regent members promote 57
+  regent members make-voter 57
 
 The first line answers with the id, here 57. Issue a certificate for it, start the node with
-`join = true` and an empty data directory within half an hour, and promote it once it has caught up.
+`join = true` and an empty data directory within half an hour, and let it vote once it has caught up.
 A node whose disk was lost or went back in time comes back under a new id: remove the old one, add
 the new one.
 ")]
     Add(Add),
     /// Let a learner vote, after it has caught up
+    #[command(name = "make-voter", alias = "promote")]
     Promote {
         /// Its id, as `members list` shows it
         node: u64,
@@ -142,7 +143,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             if replaces > 0 {
                 crate::level::needs_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
             }
-            let what = format!("promote node {node}");
+            let what = format!("make node {node} a voter");
             let answer = cluster
                 .act(&what, |channel| async move {
                     let request = v1::PromoteMemberRequest { node, replaces };
@@ -200,7 +201,8 @@ async fn list(context: &Context, cluster: &Cluster) -> Outcome {
         },
         || {
             let mut table =
-                Table::new(["node", "role", "behind", "address", "http", "where", "label"]);
+                Table::new(["node", "role", "behind", "address", "http", "where", "label"])
+                    .fitted();
             for member in members {
                 let role = match (member.leader, member.voter) {
                     (true, _) => "leader",
@@ -276,7 +278,7 @@ async fn add(context: &Context, cluster: &Cluster, add: Add) -> Outcome {
             format!(
                 "node {node} is the id of the node at {}\nissue a certificate for it and start it with \
                  `join = true`; it is a learner then\nonce it has caught up (`regent members list`): \
-                 regent members promote {node}",
+                 regent members make-voter {node}",
                 add.address
             )
         },

@@ -69,7 +69,8 @@ Each file is checked whole before anything is sent; every problem names line, fi
         #[arg(default_value = "", hide_default_value = true)]
         name: String,
     },
-    /// Let a quarantined service go on, after you looked at it
+    /// Lift the quarantine of a service, after you have checked its cause
+    #[command(name = "unquarantine", alias = "release")]
     Release {
         /// Its name
         name: String,
@@ -148,7 +149,8 @@ async fn list(context: &Context, read: Read) -> Outcome {
         },
         || {
             let mut table =
-                Table::new(["service", "mode", "topology", "instances", "life", "changed", "note"]);
+                Table::new(["service", "mode", "topology", "instances", "life", "changed", "note"])
+                    .fitted();
             for row in &answer.services {
                 let spec = row.spec.clone().unwrap_or_default();
                 let policy = spec.policy.clone().unwrap_or_default();
@@ -242,7 +244,7 @@ fn as_text(row: &v1::Service) -> String {
             head.pair(&format!("policy.{key}"), text);
         }
     }
-    let mut instances = Table::new(["instance", "address", "where", "priority"]);
+    let mut instances = Table::new(["instance", "address", "where", "priority"]).fitted();
     for instance in row.spec.iter().flat_map(|spec| &spec.instances) {
         instances.row([
             instance.name.clone(),
@@ -309,13 +311,13 @@ async fn release(context: &Context, name: String, reason: String) -> Outcome {
     let request =
         v1::ReleaseQuarantineRequest { request: cluster.request(), service: name.clone(), reason };
     let answer = cluster
-        .ask(&format!("release service {name:?}"), |channel| {
+        .ask(&format!("lift the quarantine of {name:?}"), |channel| {
             let request = request.clone();
             async move { TopologyServiceClient::new(channel).release_quarantine(request).await }
         })
         .await?;
     let result = || json!({ "released": name, "stamp": json::stamp(&answer.stamp) });
-    context.out.value(result, || format!("{name} goes on"));
+    context.out.value(result, || format!("{name} is no longer quarantined"));
     Ok(())
 }
 

@@ -15,8 +15,8 @@ use crate::render::table::Table;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 Examples:
-  regent simulate orders --kill pg1
-  regent simulate orders --kill pg1 --lag pg2=30s
+  regent simulate orders --host-down pg1
+  regent simulate orders --host-down pg1 --lag pg2=30s
   regent simulate --zone-down b
   regent simulate --region-down eu -o json
 
@@ -24,13 +24,14 @@ All that is named happens at once. Times count from the moment in which the lead
 ")]
 #[command(group = clap::ArgGroup::new("faults").required(true).multiple(true))]
 pub struct Args {
-    /// The service; default: each one that is hit
+    /// The service; default: each one that is affected
     #[arg(default_value = "", hide_default_value = true)]
     service: String,
     /// The host of this instance dies
-    #[arg(long, value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
+    #[arg(long = "host-down", alias = "kill")]
+    #[arg(value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
     kill: Vec<String>,
-    /// The postmaster of this instance dies, and its agent lives
+    /// The postmaster of this instance dies and its agent lives, as in the step `kill` of a drill
     #[arg(long, value_name = "INSTANCE", value_delimiter = ',', group = "faults")]
     crash: Vec<String>,
     /// All instances and nodes of this zone die
@@ -90,7 +91,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     context.out.value(
         || json!({ "nodes_keep_majority": has_majority, "services": services() }),
         || match &all[..] {
-            [] => "no service is hit".to_owned(),
+            [] => "no service is affected".to_owned(),
             [one] => screen(one),
             all => table(all).to_string(),
         },
@@ -148,13 +149,14 @@ fn cells(it: &v1::Forecast) -> [String; 6] {
 const HEAD: [&str; 6] = ["service", "outcome", "primary", "lost at most", "writes", "approvals"];
 
 fn table(all: &[v1::Forecast]) -> Table {
-    let mut table = Table::new(HEAD);
+    let mut table = Table::new(HEAD).fitted();
     all.iter().for_each(|it| table.row(cells(it)));
     table
 }
 
 pub(super) fn screen(it: &v1::Forecast) -> String {
-    let (mut head, mut plan) = (Table::pairs(), Table::new(["after", "the leader"]));
+    let (mut head, mut plan) =
+        (Table::pairs().fitted(), Table::new(["after", "the leader"]).fitted());
     for (name, cell) in HEAD.into_iter().zip(cells(it)) {
         head.pair(name, if name == "outcome" { &it.summary } else { &cell });
     }

@@ -218,7 +218,8 @@ pub fn as_json(windows: &[v1::Window]) -> Value {
 
 /// For people.
 pub fn table(windows: &[v1::Window]) -> Table {
-    let mut table = Table::new(["window", "kind", "covers", "state", "each week", "by", "reason"]);
+    let mut table =
+        Table::new(["window", "kind", "covers", "state", "each week", "by", "reason"]).fitted();
     for window in windows {
         let spec = window.spec.clone().unwrap_or_default();
         let state = match window.next {

@@ -100,7 +100,7 @@ async fn a_drill_goes_to_another_region_and_home_under_load_within_its_targets()
     }
     let rig = Rig::up_over_regions("drill-regions", Layout::SMALL).await;
     let (home, load) = (rig.redundant().await, Load::start(&rig).await);
-    says(&rig, "simulate --region-down eu", "approvers are asked: promote pg4");
+    says(&rig, "simulate --region-down eu", "a failover needs approval: promote pg4");
     says(&rig, "simulate --region-down eu,ap", "no majority");
     let plan = r#"targets = { rto_ms = 10000, rpo_ms = 0 }
         guards = { lag_ms = 5000 }
@@ -185,7 +185,7 @@ async fn faults_are_rehearsed_and_the_primary_comes_home_after_a_red_guard_a_dea
 async fn a_freeze_asks_instead_and_no_drill_starts_beside_it_or_an_incident() {
     let mut rig = Rig::up("drill-freeze", Mode::Quorum).await;
     let (old, load) = (rig.redundant().await, Load::start(&rig).await);
-    let kill = format!("simulate orders --kill {}", rig.name(old));
+    let kill = format!("simulate orders --host-down {}", rig.name(old));
     says(&rig, &kill, "becomes primary, and nothing is lost");
     says(&rig, "simulate --zone-down nowhere", "no instance matches");
     rig.declare(|policy| policy.tags = vec!["shop".into()]).await;
@@ -210,7 +210,7 @@ async fn a_freeze_asks_instead_and_no_drill_starts_beside_it_or_an_incident() {
     says(&rig, &format!("approve orders {} --reason needed", asked.id), "is granted");
     load.progress(100).await;
     verb(&rig, &format!("freeze remove {freeze} --reason over"));
-    Job::start(&rig, AWAY).fails("not-started", "is not heard").await;
+    Job::start(&rig, AWAY).fails("not-started", "does not report").await;
 
     rig.heal().await;
     verb(&rig, "maintenance add --service orders --until +1h --reason back");

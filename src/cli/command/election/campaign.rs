@@ -7,6 +7,7 @@ use std::process::ExitStatus;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_core::id::{ElectionName, Locality};
+use regent_core::lease::holder::VoidReason;
 use regent_rpc::client::{CampaignOptions, Lease, LeaseError, Session, SessionOptions};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
@@ -296,8 +297,13 @@ async fn end(session: Session) {
 
 fn lost(args: &Args, session: &Session) -> CliError {
     let why = match session.over() {
-        Some(reason) => format!("the session is over: {reason:?}"),
-        None => "no renewal was acknowledged in time, or the lead was taken away".to_owned(),
+        Some(VoidReason::SessionGone) => "the session has expired or was closed",
+        Some(VoidReason::NonceStale) => "another start of this client owns the session",
+        Some(VoidReason::ClockChanged) => "this machine was rebooted, restored or cloned",
+        Some(VoidReason::IncarnationChanged) => "the coordinators were restored or recovered",
+        Some(VoidReason::ClockDiffers) => "the clock of this machine drifts against the nodes'",
+        Some(VoidReason::Closed) => "this client has closed the session",
+        None => "no renewal was acknowledged in time, or the lead was taken away",
     };
     CliError::refused(format!("the lease of {:?} was lost", args.election))
         .because(why)
@@ -345,7 +351,7 @@ fn event(
             ("held", Some(epoch)) => format!("{} is led under epoch {epoch}", args.election),
             ("lost", Some(epoch)) => format!("{} is lost (epoch {epoch}): {why}", args.election),
             ("resigned", Some(epoch)) => {
-                format!("{} is given up (epoch {epoch})", args.election)
+                format!("resigned from {} (epoch {epoch})", args.election)
             }
             _ => format!("waiting for {} with session {}", args.election, session.id()),
         },

@@ -225,10 +225,11 @@ fn as_text(row: &v1::Election) -> String {
     }
     head.pair("preferred", text::locality(&row.preferred));
     if row.queue.is_empty() {
-        head.pair("waiting", "nobody");
+        head.pair("waiting", "none");
         return head.to_string();
     }
-    let mut queue = Table::new(["waits", "session", "owner", "priority", "where", "since"]);
+    let mut queue =
+        Table::new(["waits", "session", "owner", "priority", "where", "since"]).fitted();
     for (at, candidate) in row.queue.iter().enumerate() {
         queue.row([
             (at + 1).to_string(),
@@ -279,7 +280,8 @@ async fn list(context: &Context, prefix: String, read: Read) -> Outcome {
             })
         },
         || {
-            let mut table = Table::new(["election", "epoch", "holder", "value", "waiting"]);
+            let mut table =
+                Table::new(["election", "epoch", "holder", "value", "waiting"]).fitted();
             for row in &answer.elections {
                 let holder = row.holder.clone().unwrap_or_default();
                 table.row([

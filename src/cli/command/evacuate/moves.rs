@@ -212,17 +212,17 @@ fn as_json(seen: &v1::Move) -> Value {
 }
 
 fn heads(moves: &[v1::Move]) -> Table {
-    let mut table = Table::new(["move", "kind", "area", "by", "since", "state"]);
+    let mut table = Table::new(["move", "kind", "area", "by", "since", "state"]).fitted();
     for seen in moves {
         let (kind, area) = kind_and_area(seen);
         let area = if seen.closed { format!("{area} (closed)") } else { area };
-        let state = if seen.end.is_empty() { "it runs" } else { &seen.end };
+        let state = if seen.end.is_empty() { "running" } else { &seen.end };
         table.row([
             seen.id.to_string(),
             kind,
             area,
             seen.by.clone(),
-            text::instant(seen.at_ms),
+            text::second(seen.at_ms),
             state.to_owned(),
         ]);
     }
@@ -256,7 +256,8 @@ pub(super) fn loss(step: &v1::MoveStep) -> String {
 }
 
 pub(super) fn table(steps: &[v1::MoveStep]) -> Table {
-    let mut table = Table::new(["service", "tier", "from", "to", "loss", "state", "obstacle"]);
+    let mut table =
+        Table::new(["service", "tier", "from", "to", "loss", "state", "obstacle"]).fitted();
     for step in steps {
         let loss = if step.to.is_empty() { String::new() } else { loss(step) };
         let v1::MoveStep { service, tier, from, to, progress, obstacle, .. } = step.clone();

@@ -108,7 +108,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 /// All pages of the operations of one service, or of all.
-async fn fetch(
+pub(crate) async fn fetch(
     cluster: &Cluster,
     service: &str,
     open_since: Option<u64>,

@@ -87,7 +87,7 @@ async fn pass(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<(v1:
     let added = add(wish, &|step| context.out.note(&step)).await.map_err(|error| {
         let error = CliError::refused(format!("cannot add the tables of {}", spec.name))
             .because(error.to_string());
-        error.hint("mend that, and run the command again: it goes on where it has stopped")
+        error.hint("correct that, and run the command again: it goes on where it has stopped")
     })?;
     Ok((pair, added))
 }

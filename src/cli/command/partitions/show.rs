@@ -1,4 +1,4 @@
-//! Pairs and their questions, for people and for programs.
+//! Pairs and their approval requests, for operators and for programs.
 
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -58,14 +58,14 @@ pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
     let v1::Operation { service, id, from, wanted, out, .. } = open;
     Some(match (open.phase.as_str(), &pair.lost) {
         ("approval", _) if !open.over => {
-            format!("approval {id} is asked: see `regent approvals show {service}`")
+            format!("approval request {id} is open: see `regent approvals show {service}`")
         }
         ("fence", _) => {
-            format!("{from} is given up; {wanted} waits for the proof of its end: {out}")
+            format!("{from} is declared lost; {wanted} waits for proof that it has stopped: {out}")
         }
-        ("pledge", _) => format!("{from} is given up; {wanted} is ending its stream"),
+        ("pledge", _) => format!("{from} is declared lost; {wanted} is stopping its stream"),
         ("return", _) => format!(
-            "{from} is given up. When it is back, it exports what was lost, and is refilled"
+            "{from} is declared lost. When it is back, it exports what was lost, and is refilled"
         ),
         (_, Some(v1::LostTransactions { transaction_count, row_count, file, site, takeover })) => {
             format!(
@@ -92,7 +92,7 @@ fn as_text(pair: &v1::Pair) -> String {
             if now.open && has_primary { "open" } else { "closed" }.to_owned(),
         ]);
     }
-    let mut sites = Table::new(["site", "primary", "state"]);
+    let mut sites = Table::new(["site", "primary", "state"]).fitted();
     for site in &pair.sites {
         sites.row([site.name.clone(), site.primary.clone(), state_text(site)]);
     }
@@ -117,7 +117,7 @@ pub fn pairs(context: &Context, pairs: &[v1::Pair]) {
 pub fn question(context: &Context, pair: &v1::Pair) -> Outcome {
     let open = pair.takeover.as_ref().filter(|it| !it.over && it.to.is_empty());
     let Some((open, asked)) = open.and_then(|it| Some((it, it.approval.as_ref()?))) else {
-        return Err(CliError::refused("nothing is asked about this pair")
+        return Err(CliError::refused("this pair has no open approval request")
             .hint("see `regent partitions list`"));
     };
     context.out.value(|| as_json(pair), || screen(pair, open, asked));
@@ -129,25 +129,25 @@ fn screen(pair: &v1::Pair, open: &v1::Operation, asked: &v1::Approval) -> String
     let terms = asked.terms.clone().unwrap_or_default();
     let moves = pair.partitions.iter().filter(|it| it.owner != *wanted).map(|it| it.name.as_str());
     let human = |ms: Option<u64>| ms.map_or("not known".to_owned(), duration::human);
-    let mut table = Table::pairs();
+    let mut table = Table::pairs().fitted();
     table.pair("request", &asked.question);
     table.pair("why", format!("{} (asked by {})", open.reason, open.by));
     table.pair("partitions", moves.collect::<Vec<_>>().join(", "));
     table.pair("loss at most", human(asked.loss.and_then(|it| it.ms)));
-    table.pair(
-        "likely loss",
-        format!("{}, if {from} ended when it was heard last", human(terms.likely_ms)),
-    );
+    table.pair("likely loss", format!("{}, or more if {from} still runs", human(terms.likely_ms)));
     table.pair("if it still runs", question::goes_on(&terms));
     table.pair("needs", question::needs(&terms));
-    table.pair("yes", format!("{from} is fenced; {wanted} takes over when its end is proved"));
-    table.pair("", format!("regent approve {service} {id} --reason ..."));
+    table.pair(
+        "yes",
+        format!("{from} is fenced; {wanted} takes over after proof that {from} has stopped"),
+    );
+    table.pair(" ", format!("regent approve {service} {id} --reason ..."));
     table.pair(
         "yes, now",
-        format!("{wanted} takes over at once; both sites may write until {from} has ended"),
+        format!("{wanted} takes over at once. Risk: split brain until {from} has stopped"),
     );
-    table.pair("", format!("regent approve {service} {id} --unproven-fence --reason ..."));
+    table.pair(" ", format!("regent approve {service} {id} --unproven-fence --reason ..."));
     table.pair("no", format!("the partitions wait for {from}, and nothing is lost"));
-    table.pair("", format!("regent deny {service} {id} --reason ..."));
+    table.pair(" ", format!("regent deny {service} {id} --reason ..."));
     table.to_string().trim_end().to_owned()
 }

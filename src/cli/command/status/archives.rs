@@ -26,7 +26,7 @@ pub fn as_json(all: &BTreeMap<&String, &v1::Restorable>) -> Value {
 
 /// One row for each window.
 pub fn table(all: &BTreeMap<&String, &v1::Restorable>) -> Table {
-    let mut table = Table::new(["service", "restorable from", "to", "newest backup"]);
+    let mut table = Table::new(["service", "restorable from", "to", "newest backup"]).fitted();
     // A backup program lists whole seconds.
     let age = |at: u64| match crate::instant::now_ms().saturating_sub(at) {
         ms @ ..10_000 => format!("{}s", ms / 1_000),

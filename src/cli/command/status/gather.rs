@@ -8,8 +8,9 @@ use regent_core::state::version::DRILLS_LEVEL;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
+use super::leaderless::{self, LastKnown};
 use crate::command::election::Read;
 use crate::command::{role_change, windows};
 use crate::connect::{Cluster, from_status};
@@ -35,6 +36,8 @@ pub struct Status {
     pub health: Outcome<Vec<v1::ServiceHealth>>,
     pub roles: Vec<v1::Role>,
     pub windows: Vec<v1::Window>,
+    /// Empty while there is a leader.
+    pub last_known: Vec<LastKnown>,
 }
 
 impl Status {
@@ -45,25 +48,41 @@ impl Status {
         waits_for_all: bool,
     ) -> Outcome<Self> {
         let mut status = Self::of_nodes(cluster, service, waits_for_all).await?;
-        if status.best.leader == 0 {
-            return Ok(status);
+        if status.best.leader != 0 {
+            status.ask_or_drop_leader(cluster, waits_for_all).await?;
         }
-        let silent_count = status.views.iter().filter(|view| view.answer.is_err()).count();
-        let lacks_majority =
-            2 * silent_count >= status.best.members.iter().filter(|it| it.voter).count();
-        let asked = status.ask_leader(cluster, waits_for_all);
-        if !lacks_majority {
-            asked.await?;
-        } else if let Ok(outcome) = tokio::time::timeout(3 * STRAGGLERS, asked).await {
-            outcome?;
-        } else if status.health.is_err() {
-            // A node that has just lost its majority still names itself for some seconds, and answers no
-            // read.
-            status.best.leader = 0;
-            status.best.leader_address.clear();
-            status.best.members.iter_mut().for_each(|it| it.leader = false);
+        if status.best.leader == 0 && status.best.services > 0 {
+            let id = status.best.node.as_ref().map_or(0, |node| node.id);
+            if let Some(view) = status.views.iter().find(|view| view.is_of(id)) {
+                cluster.prefer(&view.endpoint);
+            }
+            let read = leaderless::read(cluster, service.unwrap_or_default());
+            status.last_known = timeout(STRAGGLERS, read).await.ok().flatten().unwrap_or_default();
         }
         Ok(status)
+    }
+
+    /// Whether so many nodes are silent that the others cannot elect a leader.
+    pub fn lacks_majority(&self) -> bool {
+        let silent_count = self.views.iter().filter(|view| view.answer.is_err()).count();
+        2 * silent_count >= self.best.members.iter().filter(|it| it.voter).count()
+    }
+
+    async fn ask_or_drop_leader(&mut self, cluster: &Cluster, wants_roles: bool) -> Outcome {
+        if !self.lacks_majority() {
+            return self.ask_leader(cluster, wants_roles).await;
+        }
+        if let Ok(outcome) = timeout(3 * STRAGGLERS, self.ask_leader(cluster, wants_roles)).await {
+            return outcome;
+        }
+        if self.health.is_err() {
+            // A node that has just lost its majority still names itself for some seconds, and answers no
+            // read.
+            self.best.leader = 0;
+            self.best.leader_address.clear();
+            self.best.members.iter_mut().for_each(|it| it.leader = false);
+        }
+        Ok(())
     }
 
     async fn of_nodes(
@@ -85,7 +104,8 @@ impl Status {
         let best = newest(&views)?.clone();
         let health = Err(CliError::unreachable("the coordinators have no leader"));
         let service = service.map(str::to_owned);
-        Ok(Self { service, best, views, health, roles: Vec::new(), windows: Vec::new() })
+        let (roles, windows, last_known) = Default::default();
+        Ok(Self { service, best, views, health, roles, windows, last_known })
     }
 
     async fn ask_leader(&mut self, cluster: &Cluster, wants_roles: bool) -> Outcome {
@@ -153,8 +173,9 @@ async fn ask_all(
     }
     while let Ok(Some((at, answer))) = timeout_at(until, calls.next()).await {
         // A node without a leader may be the isolated one, and the slower ones know better.
-        if !waits_for_all && answer.as_ref().is_ok_and(|it| it.leader != 0) {
-            until = until.min(Instant::now() + STRAGGLERS + 3 * began.elapsed());
+        if !waits_for_all && let Ok(answer) = &answer {
+            let patience = if answer.leader == 0 { 3 * STRAGGLERS } else { STRAGGLERS };
+            until = until.min(Instant::now() + patience + 3 * began.elapsed());
         }
         answers[at] = Some(answer);
     }
@@ -176,7 +197,7 @@ async fn ask_one(cluster: &Cluster, endpoint: &str) -> Outcome<v1::StatusRespons
         .map_err(|it| from_status("ask for the status", endpoint, &it))
 }
 
-async fn health(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::ServiceHealth>> {
+pub async fn health(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::ServiceHealth>> {
     let mut all = Vec::<v1::ServiceHealth>::new();
     loop {
         let page = cluster.ask("read the health of services", |channel| {

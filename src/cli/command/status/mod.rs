@@ -2,6 +2,7 @@
 
 mod archives;
 pub(crate) mod gather;
+pub(crate) mod leaderless;
 mod nodes;
 pub(crate) mod screen;
 #[cfg(test)]
@@ -58,11 +59,15 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let status = ask(context, &cluster, &args).await?;
     show(context, &status, &args);
     if status.best.leader == 0 {
-        return Err(CliError::unreachable("the cluster has no leader")
-            .because("no node that answered knows one")
-            .hint("start the missing nodes; if a majority is gone for good see `regent recover-quorum`"));
+        return Err(no_leader());
     }
     Ok(())
+}
+
+pub(super) fn no_leader() -> CliError {
+    CliError::unreachable("the cluster has no leader")
+        .because("no node that answered knows one")
+        .hint("start the missing nodes; if a majority is gone for good see `regent recover-quorum`")
 }
 
 async fn ask(context: &Context, cluster: &Cluster, args: &Args) -> Outcome<Status> {

@@ -65,7 +65,8 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
         "up",
         "certificate",
         "version",
-    ]);
+    ])
+    .fitted();
     for view in views {
         match &view.answer {
             Ok(status) => {
@@ -160,7 +161,7 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View]) -> Vec<String> {
     for member in &best.members {
         if !member.voter {
             let id = member.id;
-            warnings.push(format!("node {id} does not vote yet: `regent members promote {id}`"));
+            warnings.push(format!("node {id} does not vote yet: `regent members make-voter {id}`"));
         }
     }
     warnings

@@ -6,17 +6,11 @@ use regent_rpc::pb::v1;
 use serde_json::Value;
 
 use super::gather::Status;
-use super::{archives, nodes};
+use super::{archives, leaderless, nodes};
 use crate::command::windows;
 use crate::error::CliError;
 use crate::render::{health, role};
 
-const NO_LEADER: &str = "\
-Writes are UNKNOWN for each service: the coordinators have no leader, and no failover can run.
-  - a primary in quorum mode goes on while its standbys confirm, unless its policy limits that
-  - a primary in lease mode stops when its lease ends
-    Next: start the missing coordinators. To test an instance: curl -f http://HOST:8008/primary
-";
 /// The line of `--check` has room for so many findings.
 const MAX_FINDINGS: usize = 3;
 
@@ -25,6 +19,7 @@ pub fn as_json(status: &Status) -> Value {
     whole["roles"] = status.roles.iter().map(role::role).collect();
     whole["windows"] = windows::as_json(&status.windows);
     whole["restorable"] = archives::as_json(&restorable(status));
+    whole["last_known"] = leaderless::as_json(&status.last_known);
     whole["health"] =
         status.health.as_ref().map_or(Value::Null, |all| all.iter().map(health::as_json).collect());
     whole
@@ -35,7 +30,7 @@ pub fn as_text(status: &Status) -> String {
         Ok([]) => "No database service to show.\n".to_owned(),
         Ok([one]) if status.service.is_some() => health::service(one),
         Ok(all) => health::overview(all),
-        Err(_) if status.best.leader == 0 => NO_LEADER.to_owned(),
+        Err(_) if status.best.leader == 0 => leaderless::as_text(&status.last_known),
         Err(error) => format!("Writes are UNKNOWN: {}\n", one_line(error)),
     };
     let restorable = restorable(status);
@@ -93,13 +88,13 @@ fn restorable(status: &Status) -> BTreeMap<&String, &v1::Restorable> {
 }
 
 /// The summaries have the conditions of instances, which the leader also sends as its own warnings.
-fn warnings(status: &Status) -> Vec<String> {
+pub fn warnings(status: &Status) -> Vec<String> {
     let mut all = nodes::warnings(&status.best, &status.views);
     all.retain(|line| status.health.is_err() || !nodes::is_condition(line));
     all
 }
 
-fn coordinators(status: &Status) -> String {
+pub fn coordinators(status: &Status) -> String {
     let voters: Vec<_> = status.best.members.iter().filter(|it| it.voter).collect();
     let (up, down): (Vec<&v1::Member>, Vec<_>) =
         voters.iter().partition(|it| status.views.iter().any(|view| view.is_of(it.id)));

@@ -11,8 +11,10 @@ use regent_core::role::observe::{Restorable, Run};
 use regent_core::time::WallMs;
 use regent_rpc::convert::summary::summary_out;
 use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::policy::CoordinatorLoss::{self, Hold, Stop};
 
 use super::gather::{Status, View};
+use super::leaderless::LastKnown;
 use super::screen;
 use crate::error::CliError;
 
@@ -58,6 +60,15 @@ fn well(service: &str) -> ServiceSummary {
     };
     set_lag(&mut summary, 300);
     summary
+}
+
+fn last_known((service, holder, on_loss): (&str, &str, CoordinatorLoss)) -> LastKnown {
+    let (service, holder, on_coordinator_loss) = (service.into(), holder.into(), on_loss.into());
+    let set = Some(v1::SyncSet { k: 1, ..Default::default() });
+    LastKnown {
+        role: v1::Role { service, holder, set, ..Default::default() },
+        policy: v1::Policy { on_coordinator_loss, ttl_ms: Some(10_000), ..Default::default() },
+    }
 }
 
 fn set_lag(summary: &mut ServiceSummary, ms: u64) {
@@ -139,8 +150,10 @@ impl Scene {
             0 => Err(CliError::unreachable("the coordinators have no leader")),
             _ => Ok(all[usize::from(service.is_some())..].to_vec()),
         };
+        let known = [("billing", "db1", Stop), ("orders", "pg1", Hold)].map(last_known);
+        let last_known = known.into_iter().skip(usize::from(service.is_some())).collect();
         let (service, views) = (service.map(str::to_owned), (1..=3).map(view).collect());
-        Status { service, views, best, health, roles: Vec::new(), windows: Vec::new() }
+        Status { service, views, best, health, roles: Vec::new(), windows: Vec::new(), last_known }
     }
 
     fn shows(&self, name: &str, severity: &str) {

@@ -1,0 +1,86 @@
+//! The services while the coordinators have no leader: the last state of one node, and what each policy
+//! does then. Nothing here is measured, so writes stay unknown.
+
+use std::time::Duration;
+
+use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::policy::CoordinatorLoss;
+use serde_json::{Value, json};
+
+use crate::command::election::Read;
+use crate::command::{role_change, services};
+use crate::connect::Cluster;
+use crate::render::health;
+use crate::render::table::Table;
+
+const HEADLINE: &str = "\
+Writes are UNKNOWN: the coordinators have no leader, so Regent cannot check them or fail over.
+";
+const BY_MODE: &str = "\
+A primary in quorum mode goes on while its standbys confirm, unless its policy limits that.
+A primary in lease mode stops when its lease ends.
+";
+const NEXT: &str = "\
+Next: start the missing coordinators. To test a primary: curl -f http://HOST:8008/primary
+";
+
+/// A service in the last state of one node.
+pub struct LastKnown {
+    pub role: v1::Role,
+    pub policy: v1::Policy,
+}
+
+impl LastKnown {
+    /// What the policy does with writes while no lease is renewed (protocol.md K).
+    fn expected(&self) -> String {
+        let Self { role, policy } = self;
+        let holds = policy.on_coordinator_loss() == CoordinatorLoss::Hold
+            && role.set.as_ref().is_some_and(|set| set.k > 0);
+        match policy.placement.as_ref().map_or(0, |it| it.hold_limit_ms) {
+            _ if role.holder.is_empty() => "no writes: there is no primary".to_owned(),
+            _ if role.fence.is_some() => "no writes: a role change cannot finish".to_owned(),
+            _ if role.phase == "prepare" => "maybe no writes: a role change was pending".to_owned(),
+            _ if role.paused.is_some() => "writes go on while the primary runs (paused)".to_owned(),
+            _ if !holds => {
+                let ttl = policy.ttl_ms.map_or("one lease".to_owned(), health::span);
+                format!("writes stop within {ttl} of the leader's loss")
+            }
+            0 => "writes go on while the primary and its sync standbys run".to_owned(),
+            ms => format!("writes stop within {} of the leader's loss", health::span(ms)),
+        }
+    }
+}
+
+/// `service` is empty for all. A node that has had no leader since its start does not answer.
+pub async fn read(cluster: &Cluster, service: &str) -> Option<Vec<LastKnown>> {
+    let read = Read { max_age: Some(Duration::from_secs(365 * 86_400)) };
+    let (roles, declared) =
+        tokio::join!(role_change::roles(cluster, service, &read), services::all(cluster, &read));
+    let specs: Vec<_> = declared.ok()?.services.into_iter().filter_map(|it| it.spec).collect();
+    let with_policy = |role: v1::Role| {
+        let policy = specs.iter().find(|it| it.name == role.service)?.policy.clone()?;
+        Some(LastKnown { role, policy })
+    };
+    Some(roles?.into_iter().filter_map(with_policy).collect())
+}
+
+pub fn as_json(all: &[LastKnown]) -> Value {
+    let one = |it: &LastKnown| {
+        let v1::Role { service, holder, .. } = &it.role;
+        json!({ "service": service, "primary": holder, "expected": it.expected() })
+    };
+    all.iter().map(one).collect()
+}
+
+pub fn as_text(all: &[LastKnown]) -> String {
+    if all.is_empty() {
+        return [HEADLINE, BY_MODE, NEXT].concat();
+    }
+    let mut table =
+        Table::new(["service", "writes", "last primary", "expected by its policy"]).fitted();
+    for it in all {
+        let v1::Role { service, holder, .. } = &it.role;
+        table.row([service.clone(), "UNKNOWN".to_owned(), holder.clone(), it.expected()]);
+    }
+    format!("{HEADLINE}\n{table}\n{NEXT}")
+}
