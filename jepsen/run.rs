@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use regent_checkers::{Finding, Promises, Workload};
-use regent_clients::{Clock, bank, journal};
+use regent_clients::{Clock, Journal, bank, journal};
 use regent_report::records::{self, FAULTS, FORMAT, LOGS, PRODUCT, PROMISES, RUN, Subject};
 use regent_report::series::Summary;
 use regent_report::verdict::PAGE;
@@ -182,7 +182,7 @@ fn with_clients(
             if !quiet::wait_for_rates(stage, run)? && setup.must_count {
                 return Ok(());
             }
-            rounds(stage, observer, &load, run, hits)?;
+            rounds(stage, &load, run, hits)?;
             run.gaps.extend(lacking_upgrade(&stage.plan.rounds, hits));
             Ok(())
         });
@@ -208,20 +208,13 @@ fn floors(plan: &Plan, load: &Load) -> Floors {
     Floors { rates, paths: load.paths.clone(), ..plan.floors.clone() }
 }
 
-fn rounds(
-    stage: &Stage,
-    observer: &Observer,
-    load: &Load,
-    run: &mut Run,
-    hits: &mut Vec<Hit>,
-) -> Result {
-    let (plan, first_grants) = (&stage.plan, observer.grants().len());
+fn rounds(stage: &Stage, load: &Load, run: &mut Run, hits: &mut Vec<Hit>) -> Result {
+    let (plan, appends) = (&stage.plan, load.journals.get(&Workload::Append));
     let seconds = || (stage.clock.now_ns() - run.faults_ns) / 1_000_000_000;
     for (number, acts) in (1..).zip(&plan.rounds) {
-        // A grant may be followed by no write, so the run aims above its floor.
         let has_enough = has_floors(&plan.floors, hits)
             && !ends_an_upgrade(&plan.rounds[number - 1..])
-            && (observer.grants().len() - first_grants) as u64 > plan.floors.role_changes;
+            && appends.map_or(0, Journal::role_changes) >= plan.floors.role_changes;
         if plan.seconds > 0 && seconds() >= if has_enough { plan.seconds } else { 2 * plan.seconds }
         {
             break;

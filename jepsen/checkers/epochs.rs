@@ -63,9 +63,22 @@ impl Terms {
     pub fn scopes(&self) -> impl Iterator<Item = (&str, &[Term])> {
         self.0.iter().map(|(scope, terms)| (scope.as_str(), terms.as_slice()))
     }
+}
 
-    pub fn role_changes(&self) -> usize {
-        self.0.values().map(|terms| terms.len() - 1).sum()
+/// Counts the role changes that clients saw: each epoch of a scope with an acknowledged operation, except
+/// the first. The verdict counts with it, and so does a run that decides whether it may end.
+#[derive(Debug, Default)]
+pub struct RoleChanges(BTreeMap<String, BTreeSet<Epoch>>);
+
+impl RoleChanges {
+    /// Takes an acknowledged operation.
+    pub fn note(&mut self, scope: &str, epoch: Option<Epoch>) {
+        self.0.entry(scope.to_owned()).or_default().extend(epoch);
+    }
+
+    /// The role changes of all scopes.
+    pub fn count(&self) -> usize {
+        self.0.values().map(|epochs| epochs.len().saturating_sub(1)).sum()
     }
 }
 
@@ -95,7 +108,9 @@ fn disorder<'a>(calls: &[Call<'a>], promises: &Promises, tally: &mut Tally) -> V
     if let Some(call) = calls.iter().find(|call| call.end.epoch.is_none()) {
         tally.lacks(call, "its epoch");
     }
-    tally.count("role_changes", Terms::of(calls).role_changes());
+    let mut changes = RoleChanges::default();
+    calls.iter().for_each(|call| changes.note(call.scope(), call.end.epoch));
+    tally.count("role_changes", changes.count());
     let scopes = group(calls.iter().copied(), Call::scope);
     scopes.values().flat_map(|calls| inversions(calls, |call| call.end.epoch, promises)).collect()
 }

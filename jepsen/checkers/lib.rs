@@ -22,6 +22,8 @@ mod tally;
 pub mod verdict;
 mod watch;
 
+pub use append::is_write;
+pub use epochs::RoleChanges;
 pub use history::{Epoch, Kind, Op, ReadError, Workload};
 pub use promises::Promises;
 pub use run::check_dir;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use regent_checkers::{Epoch, Kind, Op, Workload};
+use regent_checkers::{Epoch, Kind, Op, RoleChanges, Workload, is_write};
 use regent_rpc::client::{CallError, CallErrorKind};
 use regent_rpc::pb::v1;
 use rustix::time::{ClockId, clock_gettime};
@@ -49,6 +49,7 @@ pub struct Journal {
     next_process: Arc<AtomicU64>,
     /// The newest `ok` of each operation and path.
     newest: Arc<Mutex<BTreeMap<(String, String), Op>>>,
+    role_changes: Arc<Mutex<RoleChanges>>,
     clock: Clock,
 }
 
@@ -62,7 +63,7 @@ impl Journal {
         fs::create_dir_all(&dir)?;
         let file = Arc::new(Mutex::new(File::create_new(dir.join(part.to_string()))?));
         let next_process = Arc::new(AtomicU64::new(part * NUMBERS));
-        Ok(Self { file, next_process, newest: Arc::default(), clock })
+        Ok(Self { file, next_process, newest: Arc::default(), role_changes: Arc::default(), clock })
     }
 
     /// The clock of its lines.
@@ -73,6 +74,11 @@ impl Journal {
     /// The newest `ok` of each operation and path. It shows whether the clients get on.
     pub fn newest(&self) -> Vec<Op> {
         self.newest.lock().values().cloned().collect()
+    }
+
+    /// The role changes that the checker of `append` will find in the lines so far.
+    pub fn role_changes(&self) -> u64 {
+        self.role_changes.lock().count() as u64
     }
 
     /// A new client.
@@ -129,6 +135,9 @@ impl Process {
         line.push(b'\n');
         // A history with a hole could blame the product. The end of the client makes the run void instead.
         self.journal.file.lock().write_all(&line).expect("the history can be written");
+        if is_write(&op) {
+            self.journal.role_changes.lock().note(&op.scope, op.epoch);
+        }
         if kind == Kind::Ok {
             self.journal.newest.lock().insert((op.f.clone(), op.path.clone()), op);
         }
@@ -186,6 +195,26 @@ pub fn merge(run: &Path) -> io::Result<()> {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
+
+    #[test]
+    fn a_role_change_counts_only_when_its_epoch_has_acknowledged_a_write() {
+        let run = std::env::temp_dir().join(format!("regent-changes-{}", std::process::id()));
+        let journal = Journal::open(&run, Workload::Append, 0, Clock::begin()).unwrap();
+        for (scope, revision, verb, kind, count) in [
+            ("east", 1, "append", Kind::Ok, 0),
+            ("west", 2, "append", Kind::Ok, 0),
+            ("east", 3, "r", Kind::Ok, 0),
+            ("east", 4, "append", Kind::Info, 0),
+            ("east", 5, "append", Kind::Ok, 1),
+            ("east", 5, "append", Kind::Ok, 1),
+            ("west", 5, "append", Kind::Ok, 2),
+        ] {
+            let (value, epoch) = (serde_json::json!([[verb, 1, 1]]), Some(Epoch(1, revision)));
+            journal.process().end(kind, Op { value, epoch, ..op("txn", scope) });
+            assert_eq!(journal.role_changes(), count, "{scope} {revision}");
+        }
+        fs::remove_dir_all(&run).unwrap();
+    }
 
     #[test]
     fn parts_are_merged_by_time_and_a_client_has_a_new_number_after_an_unknown_end() {

@@ -17,6 +17,7 @@ mod tests;
 mod txn;
 
 pub(crate) use plants::plants;
+pub use txn::is_write;
 pub(crate) use txn::writes;
 
 use crate::call::Call;

@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 use crate::call::Call;
-use crate::history::{Epoch, Kind};
+use crate::history::{Epoch, Kind, Op};
 
 /// The name of a list.
 pub(super) type Key = i64;
@@ -78,10 +78,13 @@ impl<'a> Txn<'a> {
     }
 }
 
+/// Whether a line acknowledges a transaction of `append` that wrote.
+pub fn is_write(op: &Op) -> bool {
+    let wrote = |steps: &Vec<Value>| steps.iter().any(|step| step[0] == "append");
+    op.kind == Kind::Ok && op.f == "txn" && op.value.as_array().is_some_and(wrote)
+}
+
 /// The acknowledged transactions that wrote.
 pub(crate) fn writes<'a>(calls: &[Call<'a>]) -> Vec<Call<'a>> {
-    let wrote = |steps: &Vec<Value>| steps.iter().any(|step| step[0] == "append");
-    let is_write =
-        |call: &&Call<'_>| call.is_ok("txn") && call.end.value.as_array().is_some_and(wrote);
-    calls.iter().filter(is_write).copied().collect()
+    calls.iter().filter(|call| is_write(call.end)).copied().collect()
 }
