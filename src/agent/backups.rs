@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::Run;
-use regent_engine::Archiver;
+use regent_engine::{Archiver, ServerProcess};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -25,62 +25,124 @@ const SURVEY: Duration = Duration::from_secs(60);
 const NOTICE: Duration = Duration::from_secs(2);
 /// Between two backups that a gap starts.
 const BACKUP_AGAIN: Duration = Duration::from_secs(600);
+/// The last WAL of replaced data is reported as missing after this long, also if the backup program hangs.
+const KEPT_WITHIN: Duration = Duration::from_secs(120);
 
 /// Reports when archiving fails on a primary, whoever has set it up. With a backup program, it first prepares
 /// the archive each time that this instance becomes primary.
 pub(crate) async fn keep(
     engine: Arc<dyn Archiver>,
+    server: Arc<dyn ServerProcess>,
     has_program: bool,
     mut situation: watch::Receiver<Situation>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     let tell = |detail| drop(reports.send(Report::Condition(ConditionKind::ArchiveFails, detail)));
-    let is_primary = |now: &Situation| now.serves_as == Some(Run::Primary);
-    while situation.wait_for(is_primary).await.is_ok() {
+    loop {
+        let run = situation.borrow().serves_as;
         let work = async {
-            tokio::time::sleep(SETTLE).await;
-            let mut is_ready = !has_program;
-            while !is_ready {
-                match engine.prepare_archive().await {
-                    Ok(count) => {
-                        tracing::info!(added = count, "the archive is ready");
-                        is_ready = true;
+            sleep(SETTLE).await;
+            match run {
+                Some(Run::Primary) => {
+                    if has_program {
+                        prepare(&*engine, &*server, tell).await;
                     }
-                    Err(error) => {
-                        tell(Some(failed("")(error).why));
-                        tokio::time::sleep(LOOK).await;
-                    }
+                    watch_archive(&*engine, has_program, &reports, tell).await;
                 }
+                // The primary may have changed since the restore, and only this host has that WAL.
+                Some(_) if has_program => archive_kept(&*engine, tell).await,
+                _ => {}
             }
-            let unlisted = Mutex::new(None);
-            let archiver = async {
-                loop {
-                    if let Ok(trouble) = engine.archive_trouble().await {
-                        tell(trouble.or_else(|| unlisted.lock().clone()));
-                    }
-                    sleep(LOOK).await;
-                }
-            };
-            let (gap, gaps) = watch::channel(false);
-            let archive = async {
-                if has_program {
-                    tokio::join!(
-                        survey(&*engine, &reports, &unlisted, gap),
-                        close_gaps(&*engine, gaps)
-                    );
-                }
-            };
-            tokio::join!(archiver, archive);
+            std::future::pending().await
         };
         tokio::select! {
             () = work => {}
-            _ = situation.wait_for(|now| !is_primary(now)) => {
-                tell(None);
-                let _ = reports.send(Report::Condition(ConditionKind::ArchiveGap, None));
-                let _ = reports.send(Report::Restorable(None));
+            changed = situation.wait_for(|now| now.serves_as != run) => if changed.is_err() {
+                return;
             }
         }
+        tell(None);
+        if run == Some(Run::Primary) {
+            let _ = reports.send(Report::Condition(ConditionKind::ArchiveGap, None));
+            let _ = reports.send(Report::Restorable(None));
+        }
     }
+}
+
+/// Returns when the archive is prepared, and PostgreSQL has had the time to try it.
+async fn prepare(engine: &dyn Archiver, server: &dyn ServerProcess, tell: impl Fn(Option<String>)) {
+    loop {
+        match engine.prepare_archive().await {
+            Ok(added) => break tracing::info!(added, "the archive is ready"),
+            Err(error) => tell(Some(failed("")(error).why)),
+        }
+        sleep(LOOK).await;
+    }
+    // A new service writes WAL before its archive exists. After three failures PostgreSQL's archiver sleeps
+    // for a minute, and a reload wakes it.
+    let fails = async || matches!(engine.archive_trouble().await, Ok(Some(_)));
+    if fails().await && server.reload().await.is_ok() {
+        let until = Instant::now() + LOOK;
+        while Instant::now() < until && fails().await {
+            sleep(SETTLE).await;
+        }
+    }
+}
+
+/// The work of a primary. It never returns.
+async fn watch_archive(
+    engine: &dyn Archiver,
+    has_program: bool,
+    reports: &mpsc::UnboundedSender<Report>,
+    tell: impl Fn(Option<String>),
+) {
+    let (unlisted, kept) = (Mutex::new(None), Mutex::new(None));
+    let archiver = async {
+        loop {
+            if let Ok(trouble) = engine.archive_trouble().await {
+                tell(trouble.or_else(|| unlisted.lock().clone()).or_else(|| kept.lock().clone()));
+            }
+            sleep(LOOK).await;
+        }
+    };
+    let (gap, gaps) = watch::channel(false);
+    let archive = async {
+        if has_program {
+            tokio::join!(
+                archive_kept(engine, |why| *kept.lock() = why),
+                survey(engine, reports, &unlisted, gap),
+                close_gaps(engine, gaps)
+            );
+        }
+    };
+    tokio::join!(archiver, archive);
+}
+
+/// Tries until the archive has the last WAL of the data that a restore has replaced. Without that WAL,
+/// a later restore could follow the history of the staged copy (R7).
+async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
+    let lacks = |why: &str| {
+        tell(Some(format!("cannot archive the last WAL from before a restore: {why}")));
+    };
+    loop {
+        let mut attempt = engine.archive_kept();
+        let result = match tokio::time::timeout(KEPT_WITHIN, &mut attempt).await {
+            Ok(result) => result,
+            Err(_) => {
+                lacks("the backup program has not finished");
+                attempt.await
+            }
+        };
+        match result {
+            Ok(0) => break,
+            Ok(added) => {
+                break tracing::info!(added, "archived the last WAL from before a restore");
+            }
+            Err(error) => lacks(&failed("")(error).why),
+        }
+        sleep(LOOK).await;
+    }
+    tell(None);
 }
 
 /// Reports what the archive can restore, and its gap. `unlisted` gets the reason why it cannot be listed.

@@ -232,6 +232,7 @@ async fn assemble(
         guard,
         notes,
         sights: Sights::default(),
+        gauges: Default::default(),
         status: Status::new(page, config.state_dir.join("status.json")),
         tasks: Tasks {
             beat,
@@ -270,6 +271,7 @@ fn cutovers(
     let has_program = config.backup.is_some();
     tasks.spawn(crate::backups::keep(
         postgres.clone(),
+        Arc::new(guard.clone()),
         has_program,
         heard.clone(),
         reports.clone(),

@@ -29,6 +29,13 @@ pub trait Archiver: Send + Sync {
     /// When the backup program fails.
     async fn prepare_archive(&self) -> Result<usize, DiskError>;
 
+    /// Archives the WAL that is only in the data that a restore has replaced on this host. Returns the number
+    /// of segments.
+    ///
+    /// # Errors
+    /// When the backup program fails, or the kept data cannot be read.
+    async fn archive_kept(&self) -> Result<usize, DiskError>;
+
     /// On a primary: closes the gaps that it can, and says what the archive can restore.
     ///
     /// # Errors

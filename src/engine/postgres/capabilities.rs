@@ -243,6 +243,10 @@ impl Archiver for Postgres {
         Postgres::prepare_archive(self).await
     }
 
+    async fn archive_kept(&self) -> Result<usize, DiskError> {
+        Postgres::archive_kept(self).await
+    }
+
     async fn survey_archive(&self) -> Result<ArchiveSurvey, DiskError> {
         Postgres::survey_archive(self).await
     }

@@ -63,8 +63,9 @@ struct Activity {
     /// Between these two.
     has_stop: bool,
     has_hole: bool,
-    /// The server of `before` started and stopped in the segments around the moment. So it may be the staged
-    /// copy of a restore, which commits a few times while the service is still on its former history.
+    /// The server of `before` started and stopped within one segment of the commits around the moment.
+    /// So it may be the staged copy of a restore, which commits a few times while the service is still on
+    /// its former history.
     is_brief: bool,
 }
 
@@ -143,7 +144,8 @@ impl Branch {
             }
         }
         let (mut seen, mut last, mut has_started) = (Activity::default(), None, false);
-        for number in self.numbers.iter().skip(found) {
+        let (mut stops_later, mut next) = (false, self.numbers.len());
+        'read: for (at, number) in self.numbers.iter().enumerate().skip(found) {
             seen.has_hole |= last.replace(*number).is_some_and(|last| last + 1 != *number);
             let mut marks = reader.marks(self, *number).await?.into_iter();
             while let Some(mark) = marks.next() {
@@ -153,15 +155,26 @@ impl Branch {
                         seen = Activity { before: Some(time), ..Activity::default() };
                     }
                     Mark::Commit(time) => {
-                        seen.is_brief |= has_started && marks.any(|it| it == Mark::Stop);
-                        return Ok(Activity { after: Some(time), ..seen });
+                        seen.after = Some(time);
+                        (stops_later, next) = (marks.any(|it| it == Mark::Stop), at + 1);
+                        break 'read;
                     }
-                    Mark::Stop => (seen.has_stop, seen.is_brief) = (true, has_started),
+                    Mark::Stop => seen.has_stop = true,
                     Mark::Hole => seen.has_hole = true,
                 }
             }
         }
+        seen.is_brief = (seen.has_stop || stops_later || self.may_stop_in(next, reader).await)
+            && (has_started || found > 0 && self.may_stop_in(found - 1, reader).await);
         Ok(seen)
+    }
+
+    /// Whether a server may have started or stopped in the segment at this place of `numbers`. A restore may
+    /// not need that segment, so damage there is only a doubt.
+    async fn may_stop_in(&self, at: usize, reader: &mut dyn Reader) -> bool {
+        let Some(number) = self.numbers.get(at) else { return false };
+        let marks = reader.marks(self, *number).await;
+        !marks.is_ok_and(|marks| marks.iter().all(|it| matches!(it, Mark::Commit(_))))
     }
 }
 

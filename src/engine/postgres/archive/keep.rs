@@ -25,6 +25,13 @@ const QUESTION: Duration = Duration::from_secs(5);
 const STUCK: &str = "2 min";
 /// In the state directory: it changes with each backup, so that the agent looks at the archive again.
 const BACKED_UP: &str = "backed-up";
+/// In a data directory: the archiver's state of each WAL file.
+const STATUS: &str = "pg_wal/archive_status";
+
+/// Whether a file of this data waits for the archiver.
+fn has_ready(data_dir: &Path) -> Result<bool, DiskError> {
+    Ok(durable::names(&data_dir.join(STATUS))?.iter().any(|name| name.ends_with(".ready")))
+}
 
 fn unasked(error: SqlError) -> DiskError {
     DiskError::Setting(format!("{error}: {}", error.words()))
@@ -46,28 +53,38 @@ impl Postgres {
     pub async fn prepare_archive(&self) -> Result<usize, DiskError> {
         self.prepare().await?;
         let Some((live, due, catalog)) = self.look().await? else { return Ok(0) };
-        let count = self.add_missing(&live, due, &catalog).await?;
-        for dir in owned::recorded(&self.options, owned::BEFORE)?.iter().filter(|it| it.exists()) {
-            if let Err(error) = self.archive_kept(dir, &live).await {
-                tracing::warn!(
-                    %error, dir = %dir.display(),
-                    "cannot archive the last WAL of the replaced data; its last moments cannot be restored"
-                );
+        self.add_missing(&live, due, &catalog).await
+    }
+
+    /// Archives the WAL that is only in the data that a restore has replaced, because the stop of a restore
+    /// does not wait for a slow archive. Returns the number of segments.
+    ///
+    /// # Errors
+    /// When the backup program fails, or the kept data cannot be read.
+    pub async fn archive_kept(&self) -> Result<usize, DiskError> {
+        let mut count = 0;
+        for dir in owned::recorded(&self.options, owned::BEFORE)? {
+            match self.archive_kept_in(&dir).await {
+                // `regent database discard` has removed it.
+                Err(_) if !dir.join(STATUS).exists() => {}
+                added => count += added?,
             }
         }
         Ok(count)
     }
 
-    /// The stop of a restore does not wait for a slow archive, so the last WAL may be only in the kept
-    /// data. A backup program takes no WAL of the version before an upgrade.
-    async fn archive_kept(&self, dir: &Path, live: &Live) -> Result<(), DiskError> {
+    async fn archive_kept_in(&self, dir: &Path) -> Result<usize, DiskError> {
         let programs = self.programs();
-        if pg_control::data_version(dir)? == Some(programs.version)
-            && pg_control::read(dir, programs).await?.system_identifier == live.system
-        {
-            self.push_ready(dir, |name| segment_of(name, live.segment_bytes).is_some()).await?;
+        // A backup program takes no WAL of the version before an upgrade.
+        if !has_ready(dir)? || pg_control::data_version(dir)? != Some(programs.version) {
+            return Ok(0);
         }
-        Ok(())
+        let own = pg_control::read(&self.options.data_dir, programs).await?;
+        if pg_control::read(dir, programs).await?.system_identifier != own.system_identifier {
+            return Ok(0);
+        }
+        self.demand_own_archive().await?;
+        self.push_ready(dir, |name| segment_of(name, own.segment_bytes).is_some()).await
     }
 
     /// Archives the wanted files that the archiver of a stopped server has left, and returns their number.
@@ -76,7 +93,7 @@ impl Postgres {
         data_dir: &Path,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<usize, DiskError> {
-        let dir = data_dir.join("pg_wal/archive_status");
+        let dir = data_dir.join(STATUS);
         let states = durable::names(&dir)?;
         let mut names: Vec<_> = states.iter().filter_map(|it| it.strip_suffix(".ready")).collect();
         names.retain(|name| is_wanted(name));
@@ -91,6 +108,12 @@ impl Postgres {
 
     /// Runs the verb `prepare`, if the archive is the service's own.
     async fn prepare(&self) -> Result<(), DiskError> {
+        self.demand_own_archive().await?;
+        self.archive()?.run(&self.options, self.programs(), &["prepare".as_ref()], SHORT).await
+    }
+
+    /// Fails unless the archive that this host sees is the service's own.
+    async fn demand_own_archive(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         let known = self.archived_systems().await.map_err(unasked)?;
         // An archive that is not prepared yet may not be listed.
@@ -99,13 +122,11 @@ impl Postgres {
             listed => listed.unwrap_or_default().systems(),
         };
         let own = pg_control::read(&options.data_dir, programs).await?.system_identifier;
-        owner::may_prepare(own, &known, &listed)
-            .map_err(|why| DiskError::Setting(why.to_owned()))?;
-        archive.run(options, programs, &["prepare".as_ref()], SHORT).await
+        owner::may_prepare(own, &known, &listed).map_err(|why| DiskError::Setting(why.to_owned()))
     }
 
     fn status_dir(&self) -> PathBuf {
-        self.options.data_dir.join("pg_wal/archive_status")
+        self.options.data_dir.join(STATUS)
     }
 
     /// The instance's data, the first segment that its archiver has not come to, and then the archive's list.
@@ -201,7 +222,7 @@ impl Postgres {
         if self.options.archive.is_none() {
             return Ok(0);
         }
-        if !durable::names(&self.status_dir())?.iter().any(|name| name.ends_with(".ready")) {
+        if !has_ready(&self.options.data_dir)? {
             return Ok(0);
         }
         let size = pg_control::read(&self.options.data_dir, self.programs()).await?.segment_bytes;

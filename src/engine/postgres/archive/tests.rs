@@ -138,6 +138,27 @@ fn the_commits_of_a_staged_copy_do_not_win_against_a_history_that_lacks_its_end(
 }
 
 #[test]
+fn a_staged_copy_is_recognised_across_a_segment_boundary() {
+    let archive = |segments: [&str; 3]| {
+        let history = RESTORED.lines().next().expect("the history");
+        let line = |(number, marks)| format!("wal 7 00000004000000000000000{number} 700 {marks}");
+        let wal: Vec<_> = (4..).zip(segments).map(line).collect();
+        format!("{FAILOVER}\n{history}\n{}", wal.join("\n"))
+    };
+    for segments in [
+        ["210 stop 600", "602 604 stop 640", "670"],
+        ["210 stop 600", "602 stop 640", "670"],
+        ["210 stop 602 604", "606 stop 640", "670"],
+        ["210 stop", "602 604", "stop 640"],
+    ] {
+        let found = timeline(&archive(segments), Some(603));
+        assert!(found.is_err_and(|why| why.contains("lacks its last WAL")), "{segments:?}");
+    }
+    let goes_on = archive(["210 stop 600 stop", "602 604", "670"]);
+    assert_eq!(timeline(&goes_on, Some(603)), Ok("4".into()));
+}
+
+#[test]
 fn a_host_with_outdated_data_does_not_choose_the_end() {
     let live = Live { system: 7, timeline: 1, segment_bytes: 16 << 20, ..Live::default() };
     assert_eq!(route(FAILOVER, None, Some(&live)), Ok("one on 3 over (2, 6)".into()));

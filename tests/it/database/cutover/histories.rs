@@ -4,9 +4,11 @@ use std::fs;
 use std::process::Command;
 
 use regent_core::spec::Mode;
+use regent_lab::databases::SERVICE;
 
 use super::restores::{archived, drill, in_archive};
-use super::site::{Site, refused, well};
+use super::site::{Site, refused, said, well};
+use crate::cluster::until;
 
 const ROWS: &str = "SELECT string_agg(n::text, '' ORDER BY n) FROM t";
 
@@ -75,7 +77,9 @@ async fn the_wal_that_a_slow_archive_missed_at_the_stop_of_a_restore_is_archived
     let slow = |text: String, host: &std::path::Path| {
         let hangs =
             "case $* in *\" archive pg_wal/00000001\"*) [ ! -e $0/slow ] || sleep 600;; esac";
-        let script = format!("{hangs}; exec \"$@\"");
+        // The agent's own calls for the kept data fail meanwhile.
+        let fails = "case $* in *\" archive \"*.before-*) [ ! -e $0/slow ] || exit 1;; esac";
+        let script = format!("{hangs}; {fails}; exec \"$@\"");
         text.replace("program = [", &format!("program = ['/bin/sh', '-c', '{script}', {host:?}, "))
     };
     let site = Site::up("slow-archive", Mode::Quorum, slow).await;
@@ -93,9 +97,34 @@ async fn the_wal_that_a_slow_archive_missed_at_the_stop_of_a_restore_is_archived
     well(&site.database("restore", &format!("--to {one} --yes --reason test")));
     assert!(site.rig.log(at).contains("archive_command holds up the stop"));
     site.rig.redundant().await;
-    crate::cluster::until("the last segment", async || in_archive(&site, &last).is_some()).await;
+    let explained = || said(&site.rig.cluster.verb(&["explain", SERVICE]));
+    until("the condition", async || explained().contains("archive_fails")).await;
+    assert!(site.rig.log(at).contains("cannot archive the last WAL from before a restore"));
+    assert_eq!(in_archive(&site, &last), None);
+    fs::remove_file(site.rig.instances()[at].dir.join("slow")).unwrap();
+    until("the last segment", async || in_archive(&site, &last).is_some()).await;
     archived(&site, at).await;
     well(&site.database("restore", &format!("--to {two} --yes --reason test")));
     site.rig.redundant().await;
     assert_eq!(site.sql(at, ROWS).await, "12");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_of_the_archiver_before_the_archive_was_prepared_raise_no_condition() {
+    let late = |text: String, host: &std::path::Path| {
+        let waits = "case $* in *\" prepare\") until [ -e $0/go ]; do sleep 0.1; done;; esac";
+        let script = format!("{waits}; exec \"$@\"");
+        text.replace("program = [", &format!("program = ['/bin/sh', '-c', '{script}', {host:?}, "))
+    };
+    let site = Site::up("late-archive", Mode::Quorum, late).await;
+    let at = site.rig.redundant().await;
+    let archiver = async |what: &str| {
+        site.sql(at, &format!("SELECT {what} FROM pg_stat_archiver")).await == "t"
+    };
+    site.sql(at, "CREATE TABLE t (); SELECT pg_switch_wal()").await;
+    let sleeps = "failed_count >= 3 AND last_failed_time < now() - interval '3 s'";
+    until("the archiver to sleep", async || archiver(sleeps).await).await;
+    fs::write(site.rig.instances()[at].dir.join("go"), "").unwrap();
+    until("the first segment", async || archiver("archived_count > 0").await).await;
+    assert!(!site.rig.log(at).contains("archive_fails"), "{}", site.rig.log(at));
 }
