@@ -31,7 +31,10 @@ impl<'l> Look<'l> {
             return None;
         }
         let to = self.best_abroad(|_| true)?.name.clone();
-        let text = format!("{}: {}; only a failover to {to} is left", finding.verdict, finding.why);
+        let text = format!(
+            "{}: {}; announcing a failover to the remote standby {to}",
+            finding.verdict, finding.why
+        );
         let (verdict, reason) = (finding.verdict.as_str().to_owned(), finding.why.clone());
         let (service, seen) = (self.name.clone(), self.role.epoch);
         Some(Action::Do(
@@ -61,12 +64,20 @@ impl<'l> Look<'l> {
                 self.role.holder.as_ref().is_some_and(|holder| self.is_reachable(holder))
                     || self.is_renewing() && self.lasted() > UNRENEWED_FOR;
             if is_heard || self.proofs_in_reach().is_ok() || !self.may_ask() {
-                return Some(
-                    self.open(row, format!("the failover of {} needs no approval yet", row.by)),
-                );
+                return Some(self.open(
+                    row,
+                    format!(
+                        "the failover that {} requested needs no approval yet; fencing the \
+                         primary",
+                        row.by
+                    ),
+                ));
             }
             if self.is_renewing() {
-                return Some(Action::Wait("the primary has renewed a moment ago".to_owned()));
+                return Some(Action::Wait(
+                    "the primary has just renewed its lease; waiting for its next renewal"
+                        .to_owned(),
+                ));
             }
         } else if !self.may_ask() || is_needless {
             return Some(self.close(id, reason!(approval_needless, verdict = finding.verdict)));
@@ -118,11 +129,12 @@ impl<'l> Look<'l> {
         let what = format!("{}: {}", finding.verdict, finding.why);
         let asked = row.approval.as_ref();
         if let Some(denied) = asked.and_then(|asked| asked.answer.as_ref()) {
-            let again = format!("`regent failover {} --to-region` asks again", self.name);
+            let again =
+                format!("`regent failover {} --to-region` requests approval again", self.name);
             return Action::Wait(format!("{what}; {} has denied the failover; {again}", denied.by));
         }
-        let (Some(next), Some(case)) = (self.subject_abroad(row), self.case(None)) else {
-            let why = format!("{what}; no instance that may be primary is reachable");
+        let (Some(next), Some(case)) = (self.subject_abroad(id, row), self.case(None)) else {
+            let why = format!("{what}; no failover candidate is reachable");
             // No renewal withdraws what was never asked, so it would fence a primary that returns much later.
             let away = self.memory.candidate_away.map(|since| self.view.now.since(since));
             let is_over = asked.is_none() && away >= Some(CANDIDATE_AWAY);
@@ -139,13 +151,18 @@ impl<'l> Look<'l> {
             && (!row.is_automatic() || self.freeze().is_none())
             && self.flaps().is_none();
         if is_allowed && self.passed_limit_ms(&case).is_some() {
-            return self
-                .open(row, format!("the hold has ended, and the policy allows a loss of {loss}"));
+            return self.open(
+                row,
+                format!(
+                    "the hold limit has passed, and the policy allows a loss of {loss}; failing \
+                     over"
+                ),
+            );
         }
         if let Some(asked) = asked.filter(|asked| self.why_void(asked, &next).is_none()) {
             let (id, name) = (asked.id, self.name);
             return Action::Wait(format!(
-                "{what}; approval {id} is asked for: `regent approvals show {name}`"
+                "{what}; waiting for approval request {id}: `regent approvals show {name}`"
             ));
         }
         let holder = self.role.holder.as_ref().map_or("", InstanceName::as_str);
@@ -201,8 +218,16 @@ impl<'l> Look<'l> {
 
     /// The instance that people are asked about. It changes only when it is gone, and stays in the region
     /// that a person has chosen.
-    fn subject_abroad(&mut self, row: &Operation) -> Option<InstanceName> {
+    fn subject_abroad(&mut self, id: Revision, row: &Operation) -> Option<InstanceName> {
         let was = row.approval.as_ref().map(|asked| &asked.candidate).or(row.kind.wanted())?;
+        // The node that took a request for a region knew no WAL positions, so its choice is provisional.
+        let region = self.view.state.annexes().get(self.name).and_then(|it| it.region_of(id));
+        if let Some(region) = region.filter(|_| row.approval.is_none())
+            && let Some(best) = self.best_abroad(|one| one.locality.region == *region)
+        {
+            self.memory.candidate_away = None;
+            return Some(best.name.clone());
+        }
         if self.best_abroad(|one| one.name == *was).is_some() {
             self.memory.candidate_away = None;
             return Some(was.clone());

@@ -152,7 +152,7 @@ impl Bench {
         }));
     }
 
-    fn start(&mut self, who: &'static str, disk: u64) {
+    pub fn start(&mut self, who: &'static str, disk: u64) {
         let by = Principal::new(Role::Agent, format!("s/{who}"));
         let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,

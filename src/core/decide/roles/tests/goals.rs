@@ -1,10 +1,11 @@
 //! A role change reaches the instance or the region that was asked for, or its record names the miss.
 
 use super::bench::*;
+use crate::authz::{Principal, Role};
 use crate::command::{Command, RoleCommand};
 use crate::reply::Reply;
 use crate::role::{FenceKind, Phase};
-use crate::spec::{Mode, Scope};
+use crate::spec::{Mode, Scope, SyncScope};
 
 /// `a` leads in one region; `b` and `c` are in the other.
 fn to_region(gone: &[&'static str]) -> Bench {
@@ -75,4 +76,49 @@ fn an_operation_whose_primary_never_took_writes_is_a_miss() {
     row.history.retain(|(phase, ..)| *phase != Phase::Repair);
     row.phase = Phase::Done;
     assert!(row.miss().unwrap().contains("before it took writes"));
+}
+
+/// `a` and its synchronous standby `d` are lost with their region. In the other one, `c` has more WAL than `b`.
+fn with_b_behind() -> Bench {
+    let mut spec = spec(Mode::Quorum);
+    spec.policy.placement.sync_scope = SyncScope::Region;
+    for one in &mut spec.instances {
+        one.locality.region = if one.name.as_str() == "a" { "eu" } else { "us" }.to_owned();
+    }
+    let mut bench = Bench::established(spec.clone());
+    bench.agents.get_mut("b").unwrap().starves = true;
+    bench.run(1_000);
+    let mut near = spec.instances[0].clone();
+    (near.name, near.address) = (name("d"), "d:5432".to_owned());
+    (near.locality.zone, near.locality.host) = ("z3".to_owned(), "h3".to_owned());
+    spec.instances.push(near);
+    bench.put(spec);
+    bench.start("d", 4);
+    let (seen, members) = (bench.role().set.as_ref().unwrap().revision, [name("d")].into());
+    let reply =
+        bench.apply(Command::Role(service(), RoleCommand::ChangeSet { seen, members, k: 1 }));
+    assert!(matches!(reply, Reply::Done { .. }), "{reply:?}");
+    bench.cut(&["a"], true, 3_000);
+    assert_eq!(bench.asked().candidate, name("c"));
+    bench
+}
+
+#[test]
+fn a_failover_to_a_region_takes_its_standby_with_the_most_wal_and_a_named_one_stays() {
+    for (is_for_region, expected) in [(true, "c"), (false, "b")] {
+        let mut bench = with_b_behind();
+        let (to, verdict) = (name("b"), "operator".to_owned());
+        let (seen, reason) = (bench.role().epoch, "fire".into());
+        let command = if is_for_region {
+            let kind = FenceKind::Failover { verdict, to: Some(to) };
+            RoleCommand::PlanToRegion { kind, region: "us".to_owned(), seen, reason }
+        } else {
+            RoleCommand::PlanFailover { to, verdict, seen, reason }
+        };
+        bench.apply_as(&Principal::new(Role::Operator, "ann"), Command::Role(service(), command));
+        bench.run(200);
+        assert!(!bench.operation().is_automatic());
+        assert_eq!(bench.asked().candidate, name(expected));
+        assert_eq!(bench.operation().kind.wanted(), Some(&name(expected)));
+    }
 }
