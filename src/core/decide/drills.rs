@@ -66,8 +66,10 @@ impl Drills {
                 memory.reported = Some((row.report_count, view.now));
             }
             if let Some(command) = unfinished_switchover(view, row) {
-                decision
-                    .propose(command, format!("drill {id}: its announced switchover is aborted"));
+                decision.propose(
+                    command,
+                    format!("drill {id} is stopping; aborting its announced switchover"),
+                );
             } else if let Some(turn) = (Look { view, row, memory }).turn() {
                 let text = format!("drill {id} of {}: {}", row.plan.service, describe(&turn));
                 decision.propose(
@@ -82,13 +84,13 @@ impl Drills {
 
 fn describe(turn: &Turn) -> String {
     match turn {
-        Turn::Start => "it starts".to_owned(),
-        Turn::Begin { forecast, .. } => format!("a step begins: {forecast}"),
-        Turn::End => "the step is over".to_owned(),
+        Turn::Start => "starting the drill".to_owned(),
+        Turn::Begin { forecast, .. } => format!("starting the next step; forecast: {forecast}"),
+        Turn::End => "the step has finished".to_owned(),
         Turn::Lag(ms) => format!("a standby lags by {ms} ms"),
-        Turn::Stop(_, why) => format!("it stops: {why}"),
-        Turn::Arrive(None) => "the primary is at home".to_owned(),
-        Turn::Arrive(Some(why)) => format!("the primary stays away from home: {why}"),
+        Turn::Stop(_, why) => format!("{why}; stopping the drill"),
+        Turn::Arrive(None) => "the original primary is primary; finishing the drill".to_owned(),
+        Turn::Arrive(Some(why)) => format!("cannot switch back to the original primary: {why}"),
     }
 }
 

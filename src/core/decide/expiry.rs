@@ -97,7 +97,10 @@ impl Expiry {
         let Some(term) = view.term else {
             if self.term.take().is_some() {
                 self.pending.clear();
-                decision.say(false, "no expiry: this node does not lead any more".into());
+                decision.say(
+                    false,
+                    "this node is no longer the leader; suspending lease expiry".into(),
+                );
             }
             return decision;
         };
@@ -109,8 +112,8 @@ impl Expiry {
             decision.say(
                 false,
                 format!(
-                    "leading in term {term}: {sessions} sessions and {grants} unconfirmed grants \
-                     are watched"
+                    "leading in term {term}; watching {sessions} sessions and {grants} \
+                     unconfirmed grants"
                 ),
             );
         }
@@ -119,8 +122,13 @@ impl Expiry {
         }
         if clock.at() != view.state.revision() {
             let (clocks, state) = (clock.at(), view.state.revision());
-            decision
-                .say(false, format!("no expiry: clocks are at {clocks}, the state is at {state}"));
+            decision.say(
+                false,
+                format!(
+                    "lease clocks are at {clocks}, the state is at {state}; suspending lease \
+                     expiry"
+                ),
+            );
             return decision;
         }
         open_grants(view, clock, &mut decision);
@@ -141,7 +149,9 @@ impl Expiry {
     ) -> bool {
         if let SkewVerdict::Differs { against, peers } = view.skew {
             if !self.abstaining {
-                let text = format!("no expiry: {against} of {peers} peers contradict this clock");
+                let text = format!(
+                    "{against} of {peers} peers contradict this clock; suspending lease expiry"
+                );
                 decision.say(false, text);
             }
             self.abstaining = true;
@@ -150,7 +160,10 @@ impl Expiry {
         if std::mem::take(&mut self.abstaining) {
             // What was counted with the clock that differed proves nothing.
             clock.restart(view.now);
-            decision.say(false, "the peers agree with this clock again: timers start again".into());
+            decision.say(
+                false,
+                "the peers agree with this clock again; restarting the lease timers".into(),
+            );
         }
         false
     }
@@ -180,8 +193,8 @@ impl Expiry {
                 decision.say(
                     false,
                     format!(
-                        "session {session} does not confirm {name} {epoch}, but leads others: \
-                         left to its ttl"
+                        "session {session} does not confirm {name} {epoch}, but leads other \
+                         elections; waiting for its TTL"
                     ),
                 );
             } else {
@@ -207,13 +220,18 @@ fn open_grants(view: &View<'_>, clock: &mut NodeClock, decision: &mut Decision) 
     }
     if !clock.is_waiting() {
         let text = format!(
-            "incarnation {incarnation}: nothing is granted while holders of the life before may \
-             believe in leases of {held_ms} ms"
+            "leases of {held_ms} ms from before incarnation {incarnation} may still be valid; \
+             suspending grants"
         );
         decision.say(false, text);
     }
     if clock.outlasts(held_ms, view.now) {
-        decision.say(true, format!("grants open again in incarnation {incarnation}"));
+        decision.say(
+            true,
+            format!(
+                "all leases from before incarnation {incarnation} have expired; resuming grants"
+            ),
+        );
         decision.commands.push(Command::Cluster(ClusterCommand::OpenGrants { incarnation }));
     }
 }

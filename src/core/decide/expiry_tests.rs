@@ -239,7 +239,7 @@ fn one_that_leads_on_a_confirmed_grant_is_left_to_its_ttl_until_it_resigns() {
     granted(&leader.campaign(300, "b", session));
     let decision = leader.decide(2_400);
     assert_eq!(decision.commands, []);
-    assert!(decision.report[0].text.contains("left to its ttl"), "{:?}", decision.report);
+    assert!(decision.report[0].text.contains("waiting for its TTL"), "{:?}", decision.report);
     leader.run(
         2_500,
         &Command::Election(
@@ -327,7 +327,7 @@ fn a_new_life_grants_once_nobody_can_believe_in_a_lease_of_the_life_before() {
     assert!(matches!(leader.campaign(0, "db", session), Reply::Queued { ahead: 0, .. }));
     // Counted from this leader's first look, not from whenever the life began.
     let said = leader.decide(5_000);
-    assert!(said.commands.is_empty() && said.report[0].text.contains("nothing is granted"));
+    assert!(said.commands.is_empty() && said.report[0].text.contains("suspending grants"));
     leader.renew(5_000, session, 1, Revision(0));
     assert_eq!(leader.decide(5_000 + LONG_MS - 1).commands, []);
     let due = leader.decide(5_000 + LONG_MS).commands;

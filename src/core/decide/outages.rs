@@ -65,7 +65,7 @@ impl Outages {
             }
             for outage in self.services.entry(name.clone()).or_default().look(&health) {
                 let text = format!(
-                    "{name}: it took no writes for {} ms ({})",
+                    "{name}: the service took no writes for {} ms ({}); recording the outage",
                     outage.span.length_ms(),
                     outage.cause
                 );

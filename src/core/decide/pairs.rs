@@ -76,19 +76,19 @@ fn next(view: &View<'_>, pair: &Pair, waited: Option<(Wait, u64)>) -> Option<(Pa
         let is_late = waited_ms >= STAGE_WITHIN_MS + pair.spec.drain_ms + pair.spec.routers_ms;
         let late = || is_late.then(|| reason!(site_late, waited_ms));
         let reason = state.why_hand_over_is_void(pair).or_else(late)?;
-        let text = format!("the hand-over of {} is aborted: {reason}", open.partition);
+        let text = format!("{reason}; aborting the hand-over of {}", open.partition);
         return Some((PairChange::GiveUp { hand_over: open.id, reason }, text));
     }
     if let Some(proof) = state.proof_of_takeover(pair) {
         let question = pair.takeover.as_ref()?.asked.id;
         return Some((
             PairChange::ConfirmOut { question },
-            format!("the lost site is out: {}", proof.ok()?),
+            format!("the lost site is fenced ({}); continuing the takeover", proof.ok()?),
         ));
     }
     if let Some(open) = pair.question() {
         let reason = state.why_question_is_outdated(pair, view.wall)?;
-        let text = format!("approval request {} is withdrawn: {reason}", open.asked.id);
+        let text = format!("{reason}; withdrawing approval request {}", open.asked.id);
         return Some((PairChange::Withdraw { question: open.asked.id, reason }, text));
     }
     let Some((Wait::Site(side), SILENT_FOR_MS..)) = waited else { return None };

@@ -43,7 +43,7 @@ impl Schedule {
             let why = match (other, ready, view.wall < span.until) {
                 (Some(other), ..) => format!("the primary is {other} now, and was {from}"),
                 (None, Ok((to, seen)), true) => {
-                    let text = format!("{name}: the scheduled switchover {id} to {to} begins");
+                    let text = format!("{name}: starting the scheduled switchover {id} to {to}");
                     decision.propose(Command::Window(WindowCommand::Run { id, to, seen }), text);
                     continue;
                 }
@@ -51,7 +51,7 @@ impl Schedule {
                 (None, Err(why), false) => format!("its time has passed, and {why}"),
                 (None, Ok(_), false) => "its time has passed".to_owned(),
             };
-            let text = format!("{name}: the scheduled switchover {id} is dropped: {why}");
+            let text = format!("{name}: dropping the scheduled switchover {id}: {why}");
             decision.propose(
                 Command::Window(WindowCommand::End { id, reason: reason!(window_dropped, why) }),
                 text,

@@ -32,7 +32,7 @@ impl Verifications {
             open += 1;
             if state.roles().get(&row.site).is_none_or(|role| role.epoch != row.epoch) {
                 let (id, reason) = (row.id, reason!(primary_changed));
-                let text = format!("{subject}: {reason}, so verification {id} is aborted");
+                let text = format!("{subject}: {reason}; aborting verification {id}");
                 let abort = VerifyCommand::Abort { id, reason };
                 decision.propose(Command::Verify(subject.clone(), abort), text);
             }
@@ -49,7 +49,7 @@ impl Verifications {
             state.why_no_verification(subject).is_none().then_some((subject, found))
         });
         if let Some((subject, (effort, reason))) = due {
-            let text = format!("{subject}: a verification begins, because of {reason}");
+            let text = format!("{subject}: starting a verification because of {reason}");
             let begin = VerifyCommand::Begin { effort, reason };
             decision.propose(Command::Verify(subject.clone(), begin), text);
         }

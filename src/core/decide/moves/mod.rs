@@ -175,8 +175,10 @@ fn go_on(view: &View<'_>, row: &Move, decision: &mut Decision) -> Option<(bool, 
         // A service without a primary waits for no other one.
         if forced || hosts.len() < row.wish.parallel as usize && !hosts.contains(&host) {
             hosts.extend((!forced).then_some(host));
-            decision
-                .say(true, format!("{service}: it moves to {to} ({})", row.wish.marked_reason()));
+            decision.say(
+                true,
+                format!("{service}: moving the primary to {to} ({})", row.wish.marked_reason()),
+            );
             decision.commands.push(Command::Move(MoveCommand::Step {
                 service,
                 round: row.round,

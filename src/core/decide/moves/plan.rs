@@ -235,7 +235,7 @@ pub fn left(area: &Area, all: &[Known<'_>], voters: &[Voter]) -> Vec<String> {
         left.push(format!("the nodes: only {outside} of {all} voters are outside"));
     }
     if let Some(leader) = voters.iter().find(|one| one.leads && area.holds(&one.place)) {
-        left.push(format!("node {} leads the others", leader.node));
+        left.push(format!("node {} is the Raft leader", leader.node));
     }
     left
 }

@@ -59,7 +59,10 @@ impl Look<'_> {
                 _ if self.why_void(asked, candidate).is_some() => {}
                 None => return Err(Some(reason!(approval_pending, id, why))),
                 Some(answer) if self.allows(asked, loss) => {
-                    let text = format!("{candidate} is granted as {} approved: {why}", answer.by);
+                    let text = format!(
+                        "{} approved the failover ({why}); promoting {candidate}",
+                        answer.by
+                    );
                     let grant = || self.grant(fence, candidate, loss, Some(id), text);
                     return Ok(self.without_loss(fence, candidate).unwrap_or_else(grant));
                 }
@@ -177,7 +180,7 @@ impl Look<'_> {
         let back =
             self.role.instances.keys().find(is_back).filter(|_| self.lasted() < RETURNS_WITHIN)?;
         Some(Action::Wait(format!(
-            "{back} is back: its receipt may make the approved loss needless"
+            "{back} is back, and may have the missing commits; waiting for its WAL position"
         )))
     }
 

@@ -29,7 +29,10 @@ impl Look<'_> {
         if row.stage == Stage::Swap {
             let heir = self.heir(row).filter(|_| lasted >= patience || row.due.is_empty());
             return Some(heir.map_or(Action::Wait(waits), |candidate| {
-                let text = format!("cutover {}: {candidate} leads, others follow later", row.id);
+                let text = format!(
+                    "cutover {}: making {candidate} primary; the other instances follow later",
+                    row.id
+                );
                 self.change(CutoverChange::Grant { id: row.id, candidate }, text)
             }));
         }
@@ -44,7 +47,7 @@ impl Look<'_> {
         };
         let deaf = row.due.iter().find(is_deaf).map(|name| reason!(agent_too_old, instance = name));
         if let Some(reason) = row.broken_by(self.role).or(silent).or(deaf) {
-            let text = format!("cutover {} is aborted: {reason}", row.id);
+            let text = format!("{reason}; aborting cutover {}", row.id);
             return Some(self.change(CutoverChange::GiveUp { id: row.id, reason }, text));
         }
         if let Some(asked) = row.binding_approval()
@@ -52,7 +55,7 @@ impl Look<'_> {
             && self.role.fence.is_none()
         {
             let text = format!(
-                "cutover {}: approval {} is void, and is asked again: {why}",
+                "cutover {}: approval request {} is void ({why}); requesting approval again",
                 row.id, asked.id
             );
             let again = ApprovalCommand::AskAgain { approval: asked.id };

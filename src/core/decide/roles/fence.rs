@@ -55,7 +55,7 @@ impl Look<'_> {
         let proof =
             holder.and_then(|holder| fence.receipts.get(holder)).map(|receipt| receipt.proof);
         if proof == Some(Proof::Resigned) || leaves_out(Mutant::CutAfterResign) {
-            let text = "the old primary has resigned: its standbys are detached".to_owned();
+            let text = "the old primary has shut down cleanly; detaching its standbys".to_owned();
             return Action::Do(
                 Command::Role(service, RoleCommand::CutStandbys { fence: fence.fence }),
                 text,
@@ -64,7 +64,7 @@ impl Look<'_> {
         if let Some((verdict, reason)) = self.cannot_resign(proof)
             && self.role.paused.is_none()
         {
-            let text = format!("the switchover becomes a failover: {reason}");
+            let text = format!("{reason}; turning the switchover into a failover");
             let verdict = verdict.as_str().to_owned();
             let command = Command::Role(
                 service,
@@ -74,13 +74,13 @@ impl Look<'_> {
         }
         if since >= RESIGN_WITHIN {
             let reason = reason!(resignation_late, waited_ms = since.as_ms());
-            let text = format!("aborted: {reason}");
+            let text = format!("{reason}; aborting the switchover");
             return Action::Do(
                 Command::Role(service, RoleCommand::CloseFence { fence: fence.fence, reason }),
                 text,
             );
         }
-        Action::Wait("the primary is to checkpoint, stop and resign".to_owned())
+        Action::Wait("waiting for the old primary to shut down cleanly".to_owned())
     }
 
     /// Why a primary that was asked to resign never will. One that has ended, by a crash on its way
@@ -104,7 +104,9 @@ impl Look<'_> {
         let mut why_not = Vec::new();
         for (at, candidate) in candidates.iter().enumerate() {
             if self.waits_for_better(fence, asked, candidate) {
-                return Action::Wait("waiting a moment for the other recruits".to_owned());
+                return Action::Wait(
+                    "waiting for the WAL positions of the other standbys".to_owned(),
+                );
             }
             // The others are behind the first, or would do without it.
             if let Some(fetch) = self.fetch(fence, candidate).filter(|_| at == 0) {
@@ -140,7 +142,7 @@ impl Look<'_> {
         if candidates.is_empty() {
             why_not.push(self.missing(fence).to_string());
         }
-        Action::Wait(format!("nothing can be granted yet: {}", why_not.join("; ")))
+        Action::Wait(format!("no standby can be promoted yet: {}", why_not.join("; ")))
     }
 
     /// Whether a recruit that is on its way may be preferred to this one, or is to be in its set:
@@ -226,7 +228,8 @@ impl Look<'_> {
         let proofs = proofs(&case, name, loss);
         proofs.map(|(out, complete)| {
             let text = format!(
-                "{name} is granted: the old primary is out ({out}), the new one complete ({complete})"
+                "the old primary is fenced ({out}), and {name} has the required WAL ({complete}); \
+                 promoting {name}"
             );
             self.grant(fence, name, loss, None, text)
         })
@@ -285,7 +288,7 @@ impl Look<'_> {
         if case.out(holder).is_err() {
             return alone.then(|| self.ask(fence, holder).ok()).flatten();
         }
-        let text = format!("{holder} has stopped and holds everything: it is primary again");
+        let text = format!("{holder} has stopped, and has every commit; making it primary again");
         Some(self.grant(fence, holder, loss, None, text))
     }
 

@@ -25,7 +25,8 @@ impl Look<'_> {
             }
         }
         if !missing.is_empty() {
-            let text = format!("no first primary yet: not reported: {}", missing.join(", "));
+            let text =
+                format!("no first primary yet: waiting for the agents of {}", missing.join(", "));
             return Action::Wait(text);
         }
         let electable = reported
@@ -44,10 +45,13 @@ impl Look<'_> {
         let compares = reported.iter().filter(|(_, data)| data.is_some()).count() > 1
             && data.is_some_and(|data| !data.out_of_recovery);
         if let Some((which, _)) = unknown.next().filter(|_| compares) {
-            let why = format!("where the WAL of {} ends is not known", which.name);
+            let why = format!("the WAL position of {} is unknown", which.name);
             return Action::Wait(format!("no first primary yet: {why}"));
         }
-        let text = format!("first primary: {}", describe(&declared.name, data.as_ref()));
+        let text = format!(
+            "all agents have reported; choosing the first primary: {}",
+            describe(&declared.name, data.as_ref())
+        );
         let candidate = declared.name.clone();
         Action::Do(Command::Role(self.name.clone(), RoleCommand::GrantFirst { candidate }), text)
     }
@@ -55,9 +59,9 @@ impl Look<'_> {
 
 fn describe(name: &InstanceName, data: Option<&DataIdentity>) -> String {
     match data {
-        Some(data) if data.out_of_recovery => format!("{name}, which is one already"),
+        Some(data) if data.out_of_recovery => format!("{name}, whose data is a primary's"),
         Some(DataIdentity { position: Some(position), .. }) => {
-            format!("{name}, which has got to {position}")
+            format!("{name}, whose WAL ends at {position}")
         }
         _ => name.to_string(),
     }

@@ -48,7 +48,7 @@ impl<'l> Look<'l> {
             return Some(self.grant_again(finding));
         };
         let text = format!(
-            "{}: {}; would have failed over to {to}, but {freeze} holds",
+            "{}: {}; would have failed over to {to}, but {freeze} is in force",
             finding.verdict, finding.why
         );
         let (verdict, reason) = (finding.verdict.as_str().to_owned(), finding.why.clone());
@@ -74,7 +74,7 @@ impl<'l> Look<'l> {
             finding.why.clone(),
         );
         let text = format!(
-            "{}: {reason}; because of a freeze, the same primary is to be granted again",
+            "{}: {reason}; a freeze is in force, so restarting the same primary in a new epoch",
             finding.verdict
         );
         Action::Do(
@@ -90,8 +90,11 @@ impl<'l> Look<'l> {
     pub(super) fn back_only(&self, fence: &Fence, since: Micros) -> Option<Action> {
         let is_such =
             matches!(&fence.kind, FenceKind::Failover { verdict, .. } if verdict == GRANT_AGAIN);
-        let waits =
-            || Action::Wait("the old primary is to stop, and to be granted again".to_owned());
+        let waits = || {
+            Action::Wait(
+                "waiting for the primary to stop before it starts in a new epoch".to_owned(),
+            )
+        };
         (is_such && since < STOPS_WITHIN)
             .then(|| self.way_back(fence, BACK_AFTER, false).unwrap_or_else(waits))
     }
@@ -120,8 +123,7 @@ impl<'l> Look<'l> {
         let why = match (&asked.answer, self.freeze()) {
             _ if is_back => reason!(primary_is_back),
             (Some(denied), _) => {
-                let way =
-                    format!("`regent failover {name} --override-freeze` goes on all the same");
+                let way = format!("`regent failover {name} --override-freeze` fails over anyway");
                 return Action::Wait(format!(
                     "{what}; {} has denied the failover; {way}",
                     denied.by
@@ -138,7 +140,8 @@ impl<'l> Look<'l> {
                     self.memory.candidate_away =
                         (!is_gone || !self.is_reachable(&asked.candidate)).then_some(away);
                     return Action::Wait(format!(
-                        "{what}; {freeze} holds: `regent approvals show {name}`"
+                        "{what}; {freeze} is in force; waiting for approval: `regent approvals \
+                         show {name}`"
                     ));
                 }
             },

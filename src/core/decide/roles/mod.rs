@@ -134,6 +134,8 @@ struct Memory {
     found: Option<verdict::Verdict>,
     /// The last line named an alarm or a wait. `explain` shows that line until another one replaces it.
     is_waiting: bool,
+    /// The last line said that no action is pending, and named these standbys as missing.
+    idle: Option<Vec<String>>,
     /// Since when no standby reaches it.
     isolated: Option<Reading>,
     /// Standbys that run and do not stream, and since when.
@@ -266,12 +268,13 @@ impl Look<'_> {
         if !matches!(verdict, Action::Do(..)) {
             self.memory.is_waiting = matches!(verdict, Action::Wait(_));
         }
+        if self.memory.is_waiting {
+            self.memory.idle = None;
+        }
         let (command, text) = match verdict {
             Action::Do(command, text) => (Some(command), text),
             Action::Wait(text) => (None, text),
-            Action::Fine if was_waiting => {
-                (None, "the leader has nothing to do or to wait for".to_owned())
-            }
+            Action::Fine if was_waiting || self.memory.idle.is_some() => (None, self.idle_line()),
             Action::Fine => (None, String::new()),
         };
         if let Some(command) = command {
@@ -283,7 +286,7 @@ impl Look<'_> {
                 return;
             }
             self.memory.proposed = Some((self.role.changed, now));
-            self.memory.is_waiting = false;
+            (self.memory.is_waiting, self.memory.idle) = (false, None);
             decision.say(true, format!("{}: {text}", self.name));
             decision.commands.push(command);
             self.memory.said = shape(&text);
@@ -291,6 +294,21 @@ impl Look<'_> {
             decision.say(false, format!("{}: {text}", self.name));
             self.memory.said = shape(&text);
         }
+    }
+
+    /// The line that ends a wait; empty: the last one still holds. It must not read as "all is well"
+    /// beside a dead standby.
+    fn idle_line(&mut self) -> String {
+        const IDLE: &str = "the leader has no action pending";
+        let away: Vec<_> = self.standbys_away().into_iter().map(str::to_owned).collect();
+        let line = match &away[..] {
+            _ if self.memory.idle.as_ref() == Some(&away) => String::new(),
+            [] => IDLE.to_owned(),
+            [one] => format!("standby {one} is silent or not streaming; {IDLE}"),
+            all => format!("standbys {} are silent or not streaming; {IDLE}", all.join(", ")),
+        };
+        self.memory.idle = Some(away);
+        line
     }
 
     /// Notes since when things are as they are.

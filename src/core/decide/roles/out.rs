@@ -52,7 +52,10 @@ impl Look<'_> {
             return Action::Fine;
         }
         let why = "hold_limit_ms proves nothing: an earlier fencer of this primary had no limit";
-        Action::Wait(format!("{why}; `regent switchover {}` mends that", self.name))
+        Action::Wait(format!(
+            "{why}; run `regent switchover {}` to put the limit in force",
+            self.name
+        ))
     }
 
     /// The next step towards a proof that the old primary is out, if one is due.
@@ -71,7 +74,8 @@ impl Look<'_> {
         if let Some(limit_ms) = self.passed_limit_ms(&case) {
             let (last, _) = self.memory.renewal?;
             let text = format!(
-                "{holder} has not renewed for its hold limit of {limit_ms} ms: it has ended"
+                "{holder} has not renewed its lease within its hold limit of {limit_ms} ms; \
+                 recording it as fenced"
             );
             return Some(Action::Do(
                 Command::Role(service, RoleCommand::LapseHold { fence, last, limit_ms }),
@@ -92,8 +96,7 @@ impl Look<'_> {
             }
             _ => approval.is_some() || since >= RECEIPTS_WITHIN,
         };
-        let text =
-            format!("nothing proves the end of {holder}: the fence hook is to switch its host off");
+        let text = format!("{holder} may still run; calling the fence hook to power its host off");
         (is_needed && is_due).then_some(Action::Do(
             Command::Role(service, RoleCommand::BeginHook { fence, timeout_ms }),
             text,
@@ -119,7 +122,7 @@ impl Look<'_> {
             return None;
         }
         let detail = "the node that ran it has recorded no result".to_owned();
-        let text = format!("the time of the fence hook is over: {detail}");
+        let text = format!("the fence hook has timed out: {detail}");
         Some(Action::Do(
             Command::Role(
                 self.name.clone(),

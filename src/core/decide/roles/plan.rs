@@ -56,7 +56,7 @@ impl Look<'_> {
             let to = row.kind.wanted()?;
             electable(self.spec, self.role, to).err()?
         };
-        let text = format!("the switchover is aborted: {reason}");
+        let text = format!("{reason}; aborting the switchover");
         let command =
             Command::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
         Some(Action::Do(command, text))
@@ -68,7 +68,7 @@ impl Look<'_> {
         let holder = self.role.holder.as_ref()?;
         let fact = self.view.facts.of(self.name, holder)?;
         if row.phase == Phase::Prepare && fact.observation.prepared != Some(id) {
-            let text = "a switchover is announced: the primary serves and checkpoints first";
+            let text = "a switchover is announced; waiting for the primary's checkpoint";
             return Some(Action::Wait(text.to_owned()));
         }
         let far = match (row.phase, row.kind.wanted()) {
@@ -78,7 +78,7 @@ impl Look<'_> {
             _ => Vec::new(),
         };
         if let Some(reason) = self.waits_in_vain(&far) {
-            let text = format!("the switchover is aborted: {reason}");
+            let text = format!("{reason}; aborting the switchover");
             let command =
                 Command::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
             return Some(Action::Do(command, text));
@@ -86,7 +86,7 @@ impl Look<'_> {
         if !far.is_empty() {
             let names: Vec<_> = far.iter().map(InstanceName::as_str).collect();
             let text =
-                format!("a switchover is announced: {} must catch up first", names.join(", "));
+                format!("a switchover is announced; waiting for {} to catch up", names.join(", "));
             return Some(Action::Wait(text));
         }
         // A primary that is in no route has none to be taken out of.
@@ -95,7 +95,7 @@ impl Look<'_> {
             && !leaves_out(Mutant::RoutesFirst);
         if row.phase == Phase::Prepare && awaits {
             let (service, operation) = (self.name.clone(), id);
-            let text = "the primary has checkpointed: routers are to leave it first".to_owned();
+            let text = "the primary has checkpointed; draining its routes".to_owned();
             return Some(Action::Do(
                 Command::Role(service, RoleCommand::CloseRoutes { operation }),
                 text,
@@ -114,7 +114,7 @@ impl Look<'_> {
                 reason: row.reason.clone(),
             },
         );
-        let text = "the primary has checkpointed: it is to stop and resign".to_owned();
+        let text = "the primary has checkpointed; shutting it down".to_owned();
         Some(Action::Do(command, text))
     }
 }

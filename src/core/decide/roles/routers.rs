@@ -53,14 +53,14 @@ impl Look<'_> {
             return None;
         }
         let Some(routers) = self.view.facts.routers(self.name) else {
-            return Some("routers are asked what they have applied".to_owned());
+            return Some("waiting for the routers to report their routes".to_owned());
         };
         let Routers { applied, silent_nodes } = routers;
         let (have, all) = (routers.have(revision), applied.len());
         match silent_nodes {
             _ if routers.share_has(revision, percent) => None,
             0 => Some(format!("{have} of {all} routers have applied the change")),
-            _ => Some(format!("{silent_nodes} nodes do not say what their routers have applied")),
+            _ => Some(format!("{silent_nodes} nodes have not reported their routers")),
         }
     }
 }

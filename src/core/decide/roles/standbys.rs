@@ -103,7 +103,7 @@ impl Look<'_> {
             let (what, limit) = (Verdict::RegionBehind, self.spec.policy.placement.rpo_ms);
             self.memory.found = Some(what);
             return Action::Wait(format!(
-                "{what}: the newest state in {region} is {age} ms old; rpo_ms is {limit}"
+                "{what}: region {region} lags by {age} ms; rpo_ms is {limit}"
             ));
         }
         Action::Fine

@@ -64,7 +64,7 @@ impl Look<'_> {
         } else {
             let (service, seen) = (self.name.clone(), self.role.epoch);
             let reason = reason!(host_shuts_down, holder);
-            let text = format!("{reason}: the primary hands over");
+            let text = format!("{reason}; starting a switchover");
             return Action::Do(
                 Command::Role(service, RoleCommand::PlanSwitchover { to: None, seen, reason }),
                 text,
@@ -88,12 +88,15 @@ impl Look<'_> {
 
     fn restart(&mut self, work: &Work, in_place: bool) -> Action {
         if !self.is_decided(work) {
-            return Action::Wait(format!("restart {}: looks at the settings first", work.id));
+            return Action::Wait(format!(
+                "restart {}: waiting for the agents to check their settings",
+                work.id
+            ));
         }
         let holder = self.role.holder.as_ref().filter(|holder| work.left().any(|it| it == *holder));
         let Some(holder) = holder else {
             if work.turn != Turn::Standbys {
-                let text = format!("restart {}: the standbys restart", work.id);
+                let text = format!("restart {}: restarting the standbys", work.id);
                 return self.advance(work, BTreeSet::new(), Turn::Standbys, text);
             }
             return Action::Wait(Self::waits(work, &[]));
@@ -103,7 +106,7 @@ impl Look<'_> {
         let lowers = fact.is_some_and(|fact| fact.observation.lowers);
         if !others.is_empty() && !lowers {
             if work.turn == Turn::Undecided {
-                let text = format!("restart {}: the standbys restart first", work.id);
+                let text = format!("restart {}: restarting the standbys first", work.id);
                 return self.advance(work, BTreeSet::new(), Turn::Standbys, text);
             }
             return Action::Wait(Self::waits(work, &others));
@@ -122,7 +125,7 @@ impl Look<'_> {
             ));
         }
         if in_place || lowers || !self.has_heir(holder) {
-            let text = format!("restart {}: the primary {holder} restarts in place", work.id);
+            let text = format!("restart {}: restarting the primary {holder} in place", work.id);
             return self.advance(work, BTreeSet::new(), Turn::Primary, text);
         }
         let reason = reason!(of_restart, id = work.id, why = work.reason);
@@ -130,7 +133,7 @@ impl Look<'_> {
             self.name.clone(),
             RoleCommand::PlanSwitchover { to: None, seen: self.role.epoch, reason },
         );
-        let text = format!("restart {}: the primary {holder} hands over, and restarts", work.id);
+        let text = format!("restart {}: switching over to restart the primary {holder}", work.id);
         Action::Do(command, text)
     }
 

@@ -16,7 +16,7 @@ impl Look<'_> {
     pub(super) fn watch(&mut self) -> Action {
         let Some(holder) = &self.role.holder else { return Action::Fine };
         if !self.has_facts {
-            return Action::Wait("collecting facts".to_owned());
+            return Action::Wait("waiting for the agents' reports".to_owned());
         }
         let now = self.view.now;
         let found = verdict::of(self.spec, self.name, holder, self.view.facts, now);
@@ -100,7 +100,7 @@ impl Look<'_> {
         }
         let what = Verdict::SyncSetTampered;
         self.memory.found = Some(what);
-        Action::Wait(format!("{what}: {found}; what is acknowledged so may be lost in a failover"))
+        Action::Wait(format!("{what}: {found}; a failover may lose such commits"))
     }
 
     /// The primary was stopped in order: there is time to bring it back, then a failover begins
@@ -136,7 +136,9 @@ impl Look<'_> {
         }
         if self.view.now.since(since) <= verdict::SILENT_AFTER && self.region_may_be_gone(&finding)
         {
-            return Action::Wait(format!("{what}; its region may be gone with it"));
+            return Action::Wait(format!(
+                "{what}; its whole region may be down; waiting for the standbys there"
+            ));
         }
         if let Some(question) = self.hold_back(&finding) {
             return question;
@@ -150,7 +152,7 @@ impl Look<'_> {
                 reason: finding.why,
             },
         );
-        Action::Do(command, what)
+        Action::Do(command, format!("{what}; starting a failover"))
     }
 
     /// The newest operation: verified and repaired?
@@ -161,13 +163,7 @@ impl Look<'_> {
         if operation.phase != Phase::Repair {
             return Action::Fine;
         }
-        let away: Vec<_> = self
-            .spec
-            .instances
-            .iter()
-            .filter(|one| Some(&one.name) != self.role.holder.as_ref() && !self.is_back(&one.name))
-            .map(|one| one.name.as_str())
-            .collect();
+        let away = self.standbys_away();
         let since = self.role.promoted.map_or(self.role.changed, |promoted| promoted.revision);
         let waited = self.memory.repair.filter(|(of, _)| *of == since);
         let over = waited.is_some_and(|(_, at)| self.view.now.since(at) >= REPAIR_WITHIN);
@@ -179,15 +175,26 @@ impl Look<'_> {
             return Action::Fine;
         }
         let text = if away.is_empty() {
-            "all standbys stream again".to_owned()
+            "all standbys stream again; finishing the operation".to_owned()
         } else {
-            format!("repair ends without {}", away.join(", "))
+            format!(
+                "not all standbys came back in time; finishing the operation without {}",
+                away.join(", ")
+            )
         };
         let (service, phase) = (self.name.clone(), Phase::Done);
         Action::Do(
             Command::Role(service, RoleCommand::AdvanceOperation { operation: id, phase }),
             text,
         )
+    }
+
+    /// The standbys that do not report a stream from the primary.
+    pub(super) fn standbys_away(&self) -> Vec<&str> {
+        let all = self.spec.instances.iter().map(|one| &one.name);
+        all.filter(|name| Some(*name) != self.role.holder.as_ref() && !self.is_back(name))
+            .map(|name| name.as_str())
+            .collect()
     }
 
     fn is_back(&self, name: &crate::id::InstanceName) -> bool {

@@ -28,7 +28,11 @@ fn the_fence_of_a_switchover_waits_for_the_checkpoint_and_goes_on_under_its_numb
     let id = announce(&mut bench, Some("c"));
     bench.decide_for(&ALL, 60_000);
     assert!(bench.proposals().is_empty());
-    assert!(bench.lines.iter().any(|line| line.contains("checkpoints first")), "{:?}", bench.lines);
+    assert!(
+        bench.lines.iter().any(|line| line.contains("primary's checkpoint")),
+        "{:?}",
+        bench.lines
+    );
     bench.says("a", |seen| seen.prepared = Some(Revision(id.0 - 1)));
     bench.decide_for(&ALL, 1_000);
     assert!(bench.proposals().is_empty(), "that was for another one");

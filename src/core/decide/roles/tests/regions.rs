@@ -184,7 +184,7 @@ fn a_switchover_waits_for_a_standby_that_is_far_behind_and_not_for_one_that_is_s
     begin(&mut bench, "c");
     bench.decide_for(&["a", "b", "c"], 5_000);
     assert!(bench.proposals().is_empty(), "c is 64 MiB behind");
-    assert!(bench.lines.iter().any(|line| line.contains("c must catch up first")));
+    assert!(bench.lines.iter().any(|line| line.contains("waiting for c to catch up")));
     bench.says("c", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
     bench.decide_for(&["a", "b", "c"], TICK);
     assert_eq!(bench.proposals(), ["OpenFence"]);
@@ -312,4 +312,18 @@ fn a_switchover_waits_for_a_remote_receipt_of_a_member_or_of_a_candidate() {
     assert_eq!(holder(spec.clone(), Some("c")), "a", "c was asked for");
     spec.policy.max_failover_scope = Scope::Any;
     assert_eq!(holder(spec, None), "a", "c may be the better one");
+}
+
+#[test]
+fn an_idle_leader_names_a_dead_standby_until_it_is_back() {
+    let mut bench = Bench::established(over_regions(SyncScope::Region));
+    // A new leader waits for reports, and then says that this wait is over.
+    bench.roles = Default::default();
+    bench.run(1_000);
+    bench.lines.clear();
+    bench.cut(&["c"], true, 3_000);
+    bench.cut(&["c"], false, 3_000);
+    let idle = "the leader has no action pending";
+    let dead = format!("s: standby c is silent or not streaming; {idle}");
+    assert_eq!(bench.lines, [dead, format!("s: {idle}")]);
 }
