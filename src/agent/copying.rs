@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use regent_core::agent::Done;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{Copied, Discovery, HistoryFile, RebuildError, Relation};
+use regent_engine::{Copied, Discovery, HistoryFile, RebuildError, Relation, Source};
 
 use crate::clone_progress;
 use crate::local::found;
@@ -25,6 +25,8 @@ fn other_cluster(doing: &'static str, of: &InstanceName, found: u64, wanted: u64
 
 /// A former primary archives its last segments for so long before it rejoins. Commits may wait for it.
 const LEFTOVERS: std::time::Duration = std::time::Duration::from_secs(10);
+/// The first attempt of a clone waits so long for a primary that is starting.
+const STARTS_WITHIN: Duration = Duration::from_secs(5);
 
 impl Tools {
     /// A standby ends when it replays a new tablespace for which this host has no directory.
@@ -33,8 +35,9 @@ impl Tools {
         match self.engine.make_tablespaces(&source, SOON).await {
             Ok(absent) if absent.is_empty() => {}
             Ok(absent) => {
+                let absent: Vec<_> = absent.iter().map(|dir| dir.to_string_lossy()).collect();
                 tracing::error!(
-                    ?absent,
+                    absent = absent.join(", "),
                     "directories of tablespaces cannot be created: create them for PostgreSQL's user"
                 );
             }
@@ -152,9 +155,23 @@ impl Tools {
         true
     }
 
+    /// The primary of a new service is still starting when its standbys are told to clone it. That is no
+    /// failure. A lasting cause is left for the clone to report.
+    async fn wait_for_start(&self, primary: &Source) {
+        let answers = async {
+            while self.engine.source_line(primary, SOON).await.is_err() {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let _ = tokio::time::timeout(STARTS_WITHIN, answers).await;
+    }
+
     pub(crate) async fn clone_from(&self, primary: &InstanceName) -> Result<Done, StepError> {
         let name = &self.clone_source(primary).await;
         let (source, primary) = (self.source(name)?, self.source(primary)?);
+        if self.input.failure_count == 0 {
+            self.wait_for_start(&primary).await;
+        }
         let begun = Instant::now();
         let tell = |kind, detail| drop(self.reports.send(Report::Condition(kind, detail)));
         let last = parking_lot::Mutex::new((Copied::default(), begun));
@@ -186,7 +203,7 @@ impl Tools {
         let is_refused = matches!(cloned, Err(RebuildError::NotOurs { .. }));
         let cloned = cloned.map_err(failed("cloning"));
         let why =
-            cloned.as_ref().err().map(|error| format!("the copy of {name} failed: {}", error.why));
+            cloned.as_ref().err().map(|error| format!("the clone of {name} failed: {}", error.why));
         if let Some(why) = why.as_ref().filter(|_| is_refused) {
             tracing::error!(why, "the data directory is not Regent's to replace; leaving it alone");
         }

@@ -2,6 +2,7 @@
 
 use regent_core::agent::machine::{Notice, ServerEnd};
 use regent_core::drill::Fault;
+use regent_core::role::condition::ConditionKind;
 
 pub(crate) fn log(notice: Notice) {
     match notice {
@@ -50,15 +51,17 @@ pub(crate) fn log(notice: Notice) {
         Notice::StepChosen(step) => regent_faults::reach("before", &step),
         Notice::Pledged(step) => regent_faults::reach("after", &step),
         Notice::StepDone(step) => {
-            tracing::info!(%step, "step done");
+            tracing::info!(step = %step.name(), "{step}: done");
             regent_faults::reach("after", &step);
         }
         Notice::StepFailed { step, error, is_repeated: true } => {
-            tracing::debug!(%step, %error, "step failed again");
+            tracing::debug!(step = %step.name(), %error, "{step}: failed again");
         }
-        Notice::StepFailed { step, error, .. } => tracing::warn!(%step, %error, "step failed"),
+        Notice::StepFailed { step, error, .. } => {
+            tracing::warn!(step = %step.name(), %error, "{step}: failed");
+        }
         Notice::StepAborted(step) => {
-            tracing::info!(%step, "step aborted for a new instruction or a stop")
+            tracing::info!(step = %step.name(), "{step}: aborted for a new instruction or a stop");
         }
         Notice::ServerEnded(ServerEnd {
             is_proven: proven,
@@ -68,13 +71,7 @@ pub(crate) fn log(notice: Notice) {
         }) => {
             tracing::info!(proven, in_order, fired, "PostgreSQL is down");
         }
-        Notice::Condition(kind, Some(why)) => {
-            tracing::warn!(condition = %kind, why, "the instance is impaired");
-        }
-        Notice::Condition(kind, None) => tracing::info!(
-            condition = %kind,
-            "a condition of the instance has cleared"
-        ),
+        Notice::Condition(kind, why) => log_condition(kind, why),
         Notice::NamesChanged(found) => tracing::warn!(
             found,
             "synchronous_standby_names was changed outside Regent; the committed value is put back"
@@ -85,5 +82,19 @@ pub(crate) fn log(notice: Notice) {
         Notice::Checkpointed(operation) => {
             tracing::info!(%operation, "checkpointed for the announced switchover");
         }
+    }
+}
+
+/// A clone and a declared delay are ordinary work, so they are no warnings.
+fn log_condition(condition: ConditionKind, why: Option<String>) {
+    match (condition, why) {
+        (_, None) => tracing::info!(%condition, "a condition of the instance has cleared"),
+        (ConditionKind::Copying, Some(why)) => {
+            tracing::info!(%condition, why, "a clone is in progress");
+        }
+        (ConditionKind::ReplayDelayed, Some(why)) => {
+            tracing::info!(%condition, why, "the standby delays its replay as declared");
+        }
+        (_, Some(why)) => tracing::warn!(%condition, why, "the instance is impaired"),
     }
 }

@@ -174,7 +174,7 @@ impl Tools {
             | Step::ReportCovered(_)
             | Step::ReportPromoted(_) => Err(StepError {
                 doing: "beginning a step",
-                why: format!("the machine does {step} itself"),
+                why: format!("the machine does {} itself", step.name()),
             }),
         }
     }

@@ -34,6 +34,17 @@ impl RpcKind {
     }
 }
 
+impl std::fmt::Display for RpcKind {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Self::Vote => "vote request",
+            Self::PreVote => "pre-vote request",
+            Self::Append => "heartbeat or append",
+            Self::TransferLeader => "leadership transfer",
+        })
+    }
+}
+
 /// What the membership says about a node; replicated by Raft itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {

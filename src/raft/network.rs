@@ -106,7 +106,7 @@ impl Link {
         let call = self.transport.call(self.to, &self.member, kind, body, ttl);
         let answer = tokio::time::timeout(ttl, call)
             .await
-            .map_err(|_| unreachable(format!("{kind:?}: no answer within {ttl:?}")))?
+            .map_err(|_| unreachable(format!("{kind}: no answer within {ttl:?}")))?
             .map_err(unreachable)?;
         wire::decode(&answer).map_err(unreachable)
     }

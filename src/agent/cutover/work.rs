@@ -56,7 +56,7 @@ impl Voice {
         tracing::warn!(
             id = %order.id,
             stage = %order.stage,
-            ?why,
+            why = why.join("; "),
             "this stage of the restore or upgrade failed"
         );
         // A message of an agent is small.

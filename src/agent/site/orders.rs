@@ -141,7 +141,8 @@ impl Member {
         }
         let gates = session.obey(&self.me, order).await?;
         if gates == Gates::Unfit {
-            let why = "the database has no whole copy, so its gates stay shut: give this site up";
+            let why = "the database has no whole copy, so its gates stay shut: let the other site take \
+                 over";
             return Err(SiteError::Unfit(why.to_owned()));
         }
         if gates == Gates::Set {

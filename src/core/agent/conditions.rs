@@ -151,7 +151,7 @@ impl Conditions {
         all.take(MAX_CONDITIONS).collect()
     }
 
-    /// Judges what a sense reports; `names` are those that commits wait for. Returns what began or ended.
+    /// Judges what a sense reports; `names` are the instances of the sync set. Returns what began or ended.
     pub fn feel(&mut self, feeling: Feeling, names: &str, now: Reading) -> Vec<Change> {
         use ConditionKind::{ConnectionsFull, DiskFull, LoginRefused};
         let mut changes = Vec::new();
@@ -266,9 +266,10 @@ impl Conditions {
 
     fn why_waiting(&self, cause: &Cause, names: &str) -> String {
         match cause {
+            Cause::Standbys if names.is_empty() => "commits wait for standbys".to_owned(),
             Cause::Standbys => format!(
-                "commits wait for standbys: start one of {names}, or let writes go on without them by \
-                 on_too_few_sync = \"degrade\""
+                "commits wait for standbys ({names}): start those that are down, or allow \
+                 unreplicated writes with on_too_few_sync = \"degrade\""
             ),
             Cause::Lock(holder) => format!(
                 "the agent's own commit waits for a lock of {holder}: end that transaction; writes \

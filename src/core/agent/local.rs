@@ -489,7 +489,7 @@ impl Local {
         match self.announced {
             Some((operation, since)) if self.doing.is_empty() && self.prepared.is_none() => {
                 let seconds = now.since(since).as_ms() / 1_000;
-                format!("Checkpoint for switchover {operation}, since {seconds} s")
+                format!("checkpointing for switchover {operation}, for {seconds} s so far")
             }
             _ => self.doing.clone(),
         }
@@ -593,6 +593,7 @@ impl Local {
             lacks_site_slot: false,
             restorable: None,
             discarded: None,
+            gauges: Default::default(),
         }
     }
 }

@@ -44,6 +44,7 @@ pub mod slots;
 mod starved;
 pub mod steady;
 pub mod step;
+mod step_words;
 pub mod streams;
 #[cfg(test)]
 pub(crate) mod tests;

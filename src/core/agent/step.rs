@@ -1,7 +1,5 @@
 //! The next step of an instance (protocol.md D, E): one function, one `match` per order.
 
-use std::fmt;
-
 use super::notebook::{Notebook, Pledge};
 use super::world::{Data, Halt, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
@@ -87,31 +85,6 @@ pub enum Step {
     ShutReaders,
 }
 
-/// The name of the step, as the runbooks have it, and its subject.
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let subject: Option<&dyn fmt::Display> = match self {
-            Self::StartStandby(Some(from))
-            | Self::Restart(from)
-            | Self::Follow(from)
-            | Self::AskUpstream(from)
-            | Self::Compare(from)
-            | Self::Rewind(from)
-            | Self::Clone(from) => Some(from),
-            Self::NoteLead(epoch)
-            | Self::WriteEpoch(epoch)
-            | Self::ReportPromoted(epoch)
-            | Self::SetGates(epoch) => Some(epoch),
-            Self::SetNames(set) => Some(set),
-            Self::Promote(timeline) => Some(timeline),
-            _ => None,
-        };
-        let whole = format!("{self:?}");
-        f.write_str(whole.split('(').next().unwrap_or_default())?;
-        subject.map_or(Ok(()), |subject| write!(f, "({subject})"))
-    }
-}
-
 /// What comes next in this world.
 pub fn next(notebook: &Notebook, world: &World) -> Step {
     if !world.accepted && !world.is_running() {
@@ -159,8 +132,8 @@ fn halt(world: &World) -> Option<Step> {
 fn lead(notebook: &Notebook, world: &World, epoch: Epoch, set: &SyncSet) -> Step {
     let leads = notebook.led == epoch;
     match (&world.data, world.run) {
-        (Data::Empty, _) => Step::Stuck("told to lead, and there is no database"),
-        (Data::Broken, _) => Step::Stuck("told to lead, and the database is broken"),
+        (Data::Empty, _) => Step::Stuck("cannot become primary: there is no database"),
+        (Data::Broken, _) => Step::Stuck("cannot become primary: the database is broken"),
         (_, Run::Starting | Run::Stopping | Run::Rebuilding) => Step::Rest,
         (_, Run::Primary) if !leads => match world.holds_lease {
             true => Step::NoteLead(epoch),
@@ -250,7 +223,7 @@ fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
 
 fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
     if *upstream == world.me {
-        return Step::Stuck("told to follow itself");
+        return Step::Stuck("cannot replicate: the upstream is this instance itself");
     }
     match (&world.data, world.run) {
         (_, Run::Primary) => Step::Kill,
@@ -373,7 +346,7 @@ fn fetch(
     upto: &Position,
 ) -> Step {
     let Some(pledge) = notebook.pledge.as_ref().filter(|pledge| pledge.fence == fence) else {
-        return Step::Stuck("told to fetch under a fence it is not pledged to");
+        return Step::Stuck("cannot fetch WAL: this standby has not detached for this failover");
     };
     if pledge.position.is_some_and(|own| own.covers(upto)) {
         return send_if_missing(world, pledge, Step::Rest);
@@ -441,24 +414,4 @@ fn send_if_missing(world: &World, pledge: &Pledge, otherwise: Step) -> Step {
         fence == pledge.fence && (proof, position) >= (pledge.proof, pledge.position)
     });
     if has { otherwise } else { Step::SendReceipt }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_step_shows_its_name_and_its_subject_without_debug_text() {
-        let from: InstanceName = "pg1".parse().expect("a name");
-        let steps = [
-            Step::Clone(from),
-            Step::StartStandby(None),
-            Step::ConfirmSet(Revision(4)),
-            Step::Open,
-        ];
-        assert_eq!(
-            steps.map(|step| step.to_string()),
-            ["Clone(pg1)", "StartStandby", "ConfirmSet", "Open"]
-        );
-    }
 }

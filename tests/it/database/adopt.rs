@@ -197,7 +197,7 @@ async fn a_running_cluster_with_a_standby_is_adopted_and_fails_over_with_its_row
     assert!(!done && lines(&seen["obstacles"]).contains("already"), "{seen}");
 
     assert_eq!(rig.redundant().await, 0, "who was primary stays it");
-    assert!(!rig.log(1).contains("cloning") && !rig.log(1).contains("Clone("), "it was a copy");
+    assert!(!rig.log(1).contains("cloning") && !rig.log(1).contains("step=Clone"), "it was a copy");
     load.progress(100).await;
 
     // The next primary has the settings and the rows of the adopted one.

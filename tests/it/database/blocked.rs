@@ -88,7 +88,7 @@ async fn a_primary_that_lives_stays_and_all_name_what_keeps_its_commits_or_its_a
     for one in &standbys {
         signal_host(&rig.cluster.lab, one, Fault::Freeze).unwrap();
     }
-    told(&rig, primary, Some(("commits_wait", "commits wait for standbys"))).await;
+    told(&rig, primary, Some(("commits_wait", "commits wait for standbys (pg"))).await;
     for one in &standbys {
         signal_host(&rig.cluster.lab, one, Fault::Thaw).unwrap();
     }

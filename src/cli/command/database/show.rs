@@ -19,7 +19,9 @@ pub(super) fn has_swapped(it: &v1::Cutover) -> bool {
 pub fn headline(service: &str, it: &v1::Cutover) -> String {
     let id = it.id;
     if it.state != "open" {
-        return format!("after cutover {id}, these have yet to swap: {:?}", it.due.keys());
+        let mut due: Vec<_> = it.due.keys().map(String::as_str).collect();
+        due.sort_unstable();
+        return format!("after cutover {id}, these have yet to swap: {}", due.join(", "));
     }
     if stage(it) == "ask" || it.approval > 0 {
         return format!(

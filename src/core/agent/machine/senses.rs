@@ -5,6 +5,7 @@ use crate::agent::streams::Stream;
 use crate::agent::{Feeling, Seen, Step};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
+use crate::role::Order;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::Run;
 use crate::spec::Mode;
@@ -102,8 +103,12 @@ impl Machine {
         if !self.local.running && !matches!(feeling, Feeling::Writes(_) | Feeling::Written(_)) {
             return;
         }
-        let local = &mut self.local;
-        for (kind, detail) in local.conditions.feel(feeling, &local.names_text, self.facts.now) {
+        let members: Vec<_> = match self.order() {
+            Some(Order::Lead { set }) => set.members.iter().map(|name| name.as_str()).collect(),
+            _ => Vec::new(),
+        };
+        let names = members.join(", ");
+        for (kind, detail) in self.local.conditions.feel(feeling, &names, self.facts.now) {
             self.log(Notice::Condition(kind, detail));
             self.outbox.hurry();
         }

@@ -187,14 +187,14 @@ fn facts_that_were_read_for_another_grant_give_no_right() {
     let mut bench = Bench::serving();
     let mut later = told(11, lead());
     later.mark = Revision(11);
-    assert_eq!(begun(&bench.on(Event::Instructed(later))), ["Close"]);
+    assert_eq!(begun(&bench.on(Event::Instructed(later))), ["closing to clients"]);
 }
 
 #[test]
 fn a_primary_shuts_its_clients_out_before_its_right_ends() {
     let mut bench = Bench::serving();
     assert_eq!(begun(&bench.pass(599)), [""; 0]);
-    assert_eq!(begun(&bench.pass(1)), ["Close"]);
+    assert_eq!(begun(&bench.pass(1)), ["closing to clients"]);
     assert_eq!(bench.machine.page().naming, Naming::Never);
 }
 
@@ -247,7 +247,7 @@ fn a_directive_that_cannot_be_stored_waits_but_ends_the_primary_at_once() {
     let mut bench = Bench::serving();
     bench.is_disk_full = true;
     let stop = Order::Stop { fence: Revision(12) };
-    assert_eq!(begun(&bench.on(Event::Instructed(told(12, stop.clone())))), ["Kill"]);
+    assert_eq!(begun(&bench.on(Event::Instructed(told(12, stop.clone())))), ["killing PostgreSQL"]);
     assert!(bench.machine.leads() && bench.machine.notebook().latched);
     bench.is_disk_full = false;
     bench.pass(100);
@@ -259,7 +259,7 @@ fn a_full_disk_does_not_keep_a_primary_from_shutting_its_clients_out() {
     let mut bench = Bench::serving();
     bench.is_disk_full = true;
     bench.on(Event::Instructed(told(11, lead())));
-    assert_eq!(begun(&bench.pass(600)), ["Close"]);
+    assert_eq!(begun(&bench.pass(600)), ["closing to clients"]);
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn the_result_of_an_aborted_step_is_not_taken_for_that_of_its_successor() {
     bench.on(Event::Instructed(told(10, follow())));
     let (aborted, _) = bench.machine.step().unwrap();
     assert_eq!(begun(&bench.on(Event::Instructed(told(11, follow())))), [""; 0]);
-    assert_eq!(begun(&bench.on(Event::Inspected(Found::Empty))), ["Clone(b)"]);
+    assert_eq!(begun(&bench.on(Event::Inspected(Found::Empty))), ["cloning from b"]);
     bench.on(Event::StepEnded(aborted, Ok(Done::Rewound(2))));
     assert_eq!(bench.machine.local().run(), Run::Rebuilding);
 }
@@ -309,7 +309,7 @@ fn the_pause_after_a_failed_clone_doubles_up_to_about_a_minute() {
         bench.end_step(Err("refused".into()));
         bench.on(Event::Inspected(Found::Empty));
         assert_eq!(begun(&bench.pass(ms - 1)), [""; 0], "{ms}");
-        assert_eq!(begun(&bench.pass(1)), ["Clone(b)"], "{ms}");
+        assert_eq!(begun(&bench.pass(1)), ["cloning from b"], "{ms}");
     }
 }
 

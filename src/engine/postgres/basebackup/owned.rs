@@ -170,7 +170,11 @@ pub(crate) fn put_aside(options: &Options, owner: Owner) -> Result<Option<PathBu
     }
     let aside = next_old(options)?;
     durable::make_dir(&aside, owner)?;
-    tracing::info!(aside = %aside.display(), ?files, "a rewind would remove files; moving them aside");
+    tracing::info!(
+        aside = %aside.display(),
+        files = files.join(", "),
+        "a rewind would remove files; moving them aside"
+    );
     for name in files {
         if let Err(error) = fs::rename(dir.join(&name), aside.join(&name)) {
             take_back(options, &aside)?;
@@ -238,8 +242,8 @@ pub(super) fn remove_cluster(options: &Options, dir: &Path, owner: Owner) -> Res
         if files.is_empty() {
             fs::remove_dir(dir).map_err(failed("remove", dir))?;
         } else {
-            let dir = dir.display();
-            tracing::warn!(%dir, ?files, "outdated data has files that are not Regent's; leaving them");
+            let (dir, files) = (dir.display(), files.join(", "));
+            tracing::warn!(%dir, files, "outdated data has files that are not Regent's; leaving them");
         }
     }
     forget(options, dir, owner)

@@ -253,7 +253,7 @@ impl Survey {
         if md5 != "0" && scram_only {
             self.notes.push(format!(
                 "{md5} roles have passwords in md5 form, and no rule of client_hba takes those: \
-                 set them anew, or add a rule with md5"
+                 set them again, or add a rule with md5"
             ));
         }
         if !fact("slots").is_empty() {

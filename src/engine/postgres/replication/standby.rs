@@ -228,7 +228,7 @@ async fn replay_all(
             Some(received) if now.replayed >= received => break now,
             _ if idle && since.elapsed() > RETRY => {
                 tracing::debug!(
-                    received = ?now.received,
+                    received = now.received.map(tracing::field::display),
                     replayed = %now.replayed,
                     "replay is idle; the remaining WAL has no complete record"
                 );

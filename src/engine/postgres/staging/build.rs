@@ -163,7 +163,7 @@ impl Staging {
         let notes = match (&order.goal, &self.tally) {
             (Goal::Back | Goal::Discard, _) => return Ok(Built::default()),
             (Goal::Restore { .. }, tally) => {
-                tally.iter().flat_map(|it| it.summary("given up")).collect()
+                tally.iter().flat_map(|it| it.summary("discarded")).collect()
             }
             (Goal::Upgrade { way: Way::Logical, .. }, tally) => {
                 let end = self.clean_end().await?;

@@ -123,7 +123,7 @@ impl Staging {
         let slots = self.live.logical_slots(&SLOT_IS_LOST.replacen("is", "will be", 1)).await;
         let prepared = match goal {
             Goal::Upgrade { .. } => self.live.prepared(Duration::ZERO, "must end first").await,
-            _ => self.live.prepared(Duration::ZERO, "is given up").await,
+            _ => self.live.prepared(Duration::ZERO, "will be discarded").await,
         };
         let unlogged =
             if *goal == Goal::Back { Ok(Vec::new()) } else { self.live.unlogged().await };
@@ -209,7 +209,7 @@ impl Staging {
         Ok(vec![
             format!("{} (PostgreSQL {version}) becomes the data", kept.display()),
             format!(
-                "all commits since that cutover are given up; they stay in {}",
+                "all commits since that cutover are discarded; a copy stays in {}",
                 aside.display()
             ),
         ])

@@ -92,7 +92,8 @@ fn demand_equal(verified: Verified) -> Result<String, StageError> {
     let mut why = Vec::new();
     for (it, keys) in findings.differences.iter().zip(keys) {
         if !keys.is_empty() {
-            tracing::warn!(object = it.object, ?keys, "rows of the upgraded copy differ");
+            let keys = keys.join("; ");
+            tracing::warn!(object = it.object, keys, "rows of the upgraded copy differ");
         }
         why.push(format!(
             "the copy differs in its {}: {}: {}",

@@ -123,9 +123,9 @@ async fn a_restore_to_the_time_of_a_drop_database_names_what_it_gives_up() {
     let words = ["database", "restore", SERVICE, "--to", &moment, "--yes", "--reason", "mistake"];
     let report = well(&tokio::task::block_in_place(|| site.rig.cluster.verb(&words)));
     for words in [
-        "given up: database shop: dropped",
-        "given up: app.public.t: truncated",
-        "given up: app.public.gone: dropped",
+        "discarded: database shop: dropped",
+        "discarded: app.public.t: truncated",
+        "discarded: app.public.gone: dropped",
         "slot warehouse is lost",
         "'pay-17' of database app is open again",
         "unlogged table public.cache",

@@ -95,7 +95,7 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     let done =
         well(&site.database("restore", &format!("--to {moment} --yes --reason wrong-DELETE")));
     eprintln!("{done}");
-    assert!(done.contains("given up: app.public.t: 0 inserted, 0 updated, 500 deleted"), "{done}");
+    assert!(done.contains("discarded: app.public.t: 0 inserted, 0 updated, 500 deleted"), "{done}");
     let (restored, table) = (Instant::now(), load.table.name().to_owned());
     load.progress(20).await;
     let (ledger, verdict) = load.ended(&site.rig).await;
@@ -104,7 +104,7 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
         assert!(!verdict.lost.contains(&row.id), "{row:?} is not after the moment, and is lost");
     }
     assert!(verdict.lost.contains(&ledger.first_ack(after).unwrap().id));
-    let listed = done.split(&format!("given up: app.public.{table}: ")).nth(1).unwrap();
+    let listed = done.split(&format!("discarded: app.public.{table}: ")).nth(1).unwrap();
     let listed: u64 = listed.split(' ').next().unwrap().parse().unwrap();
     let lost = verdict.lost.len() as u64;
     assert!(
@@ -302,7 +302,7 @@ async fn a_delayed_standby_stays_behind_through_a_failover_and_gives_deleted_row
         format!("--from-delayed {} --yes --reason wrong-DELETE", site.rig.instances()[late].id);
     refused(&site.database("restore", &format!("--to -1h {from}")), "already");
     let done = well(&site.database("restore", &format!("--to {moment} {from}")));
-    assert!(done.contains("given up: app.public.t: 0 inserted, 0 updated, 500 deleted"), "{done}");
+    assert!(done.contains("discarded: app.public.t: 0 inserted, 0 updated, 500 deleted"), "{done}");
     whole();
     assert_eq!(site.sql(primary, COUNT).await, "500");
     assert_eq!(site.dirs("wal"), 6, "each copy has its own WAL outside");

@@ -1,0 +1,102 @@
+//! How a step is shown: a stable name for searches in logs, and plain words for operators.
+
+use std::fmt;
+
+use super::Step;
+
+impl Step {
+    /// The field `step` of a log line. Scripts match it, so it never changes.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Rest => "Rest",
+            Self::Stuck(_) => "Stuck",
+            Self::Kill => "Kill",
+            Self::ShutDown => "ShutDown",
+            Self::Withdraw => "Withdraw",
+            Self::CloseOnDisk => "CloseOnDisk",
+            Self::FindEnd => "FindEnd",
+            Self::Pledge(_) => "Pledge",
+            Self::SendReceipt => "SendReceipt",
+            Self::Detach => "Detach",
+            Self::Replay => "Replay",
+            Self::StartStandby(_) => "StartStandby",
+            Self::Restart(_) => "Restart",
+            Self::RestartPrimary => "RestartPrimary",
+            Self::Follow(_) => "Follow",
+            Self::AskUpstream(_) => "AskUpstream",
+            Self::Compare(_) => "Compare",
+            Self::Rewind(_) => "Rewind",
+            Self::Clone(_) => "Clone",
+            Self::NoteLead(_) => "NoteLead",
+            Self::EnsureSlots => "EnsureSlots",
+            Self::SetNames(_) => "SetNames",
+            Self::StartPrimary => "StartPrimary",
+            Self::Promote(_) => "Promote",
+            Self::WriteEpoch(_) => "WriteEpoch",
+            Self::ConfirmSet(_) => "ConfirmSet",
+            Self::ReportCovered(_) => "ReportCovered",
+            Self::ReportPromoted(_) => "ReportPromoted",
+            Self::SetGates(_) => "SetGates",
+            Self::Open => "Open",
+            Self::Greet => "Greet",
+            Self::Close => "Close",
+            Self::ShutOut => "ShutOut",
+            Self::ShutReaders => "ShutReaders",
+        }
+    }
+}
+
+/// What the agent is doing during the step.
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rest => write!(f, "idle"),
+            Self::Stuck(why) => write!(f, "{why}"),
+            Self::Kill => write!(f, "killing PostgreSQL"),
+            Self::ShutDown => write!(f, "shutting PostgreSQL down cleanly"),
+            Self::Withdraw => write!(f, "stopping a primary that may not take writes"),
+            Self::CloseOnDisk => write!(f, "marking the data directory as a standby's"),
+            Self::FindEnd => write!(f, "finding the end of the WAL"),
+            Self::Pledge(_) => write!(f, "recording the fence receipt"),
+            Self::SendReceipt => write!(f, "sending the fence receipt"),
+            Self::Detach => write!(f, "detaching from the upstream"),
+            Self::Replay => write!(f, "replaying the remaining WAL"),
+            Self::StartStandby(Some(from)) => write!(f, "starting as a standby of {from}"),
+            Self::StartStandby(None) => write!(f, "starting as a standby without an upstream"),
+            Self::Restart(from) => write!(f, "restarting as a standby of {from}"),
+            Self::RestartPrimary => write!(f, "stopping the primary for a restart"),
+            Self::Follow(from) => write!(f, "switching replication to {from}"),
+            Self::AskUpstream(from) => write!(f, "checking that {from} can send WAL"),
+            Self::Compare(from) => write!(f, "comparing the timeline history with {from}"),
+            Self::Rewind(from) => write!(f, "rewinding to the history of {from}"),
+            Self::Clone(from) => write!(f, "cloning from {from}"),
+            Self::NoteLead(epoch) => write!(f, "recording the primary role of epoch {epoch}"),
+            Self::EnsureSlots => write!(f, "updating the replication slots"),
+            Self::SetNames(set) => write!(f, "applying the sync set {set}"),
+            Self::StartPrimary => write!(f, "starting as primary"),
+            Self::Promote(timeline) => write!(f, "promoting to timeline {timeline} or later"),
+            Self::WriteEpoch(epoch) => write!(f, "writing the first commit of epoch {epoch}"),
+            Self::ConfirmSet(_) => write!(f, "confirming the sync set"),
+            Self::ReportCovered(_) => write!(f, "reporting that the sync set has caught up"),
+            Self::ReportPromoted(epoch) => write!(f, "reporting the promotion of epoch {epoch}"),
+            Self::SetGates(_) => write!(f, "setting the write gates of the partitions"),
+            Self::Open => write!(f, "opening to clients"),
+            Self::Greet => write!(f, "allowing logins, but no reads yet"),
+            Self::Close => write!(f, "closing to clients"),
+            Self::ShutOut => write!(f, "refusing clients that lower synchronous_commit"),
+            Self::ShutReaders => write!(f, "disconnecting readers before a promotion"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_subject_of_a_step_is_in_its_words_and_not_in_its_name() {
+        let step = Step::StartStandby(Some("pg2".parse().expect("a name")));
+        assert_eq!(step.name(), "StartStandby");
+        assert_eq!(step.to_string(), "starting as a standby of pg2");
+    }
+}
