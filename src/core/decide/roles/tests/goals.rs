@@ -78,7 +78,7 @@ fn an_operation_whose_primary_never_took_writes_is_a_miss() {
     assert!(row.miss().unwrap().contains("before it took writes"));
 }
 
-/// `a` and its synchronous standby `d` are lost with their region. In the other one, `c` has more WAL than `b`.
+/// `a` and its synchronous standby `d` are lost with their region. `c` has more WAL than `b`.
 fn with_b_behind() -> Bench {
     let mut spec = spec(Mode::Quorum);
     spec.policy.placement.sync_scope = SyncScope::Region;
