@@ -1,7 +1,7 @@
 # The commands for people and for CI. `verify` never writes to the tree, `fix` may.
 
 SHELL := bash
-.PHONY: basics demo deb release hosts test test-rest labs soak campaign quick check verify fix setup long fuzz bench clean
+.PHONY: basics demo deb release hosts test test-rest labs console observability soak campaign quick check verify fix setup long fuzz bench clean
 
 # Shows the main job: the primary's host dies, a standby takes over, and no row is lost.
 demo: basics
@@ -32,6 +32,14 @@ test-rest: setup
 # All labs with databases, also the slow variants that `test-rest` leaves out.
 labs: setup
 	scripts/nextest --profile labs
+
+# Chromium drives the console through the loss of a region.
+console: basics
+	scripts/console
+
+# A real Prometheus runs the alert rules and the dashboards' queries against a lab.
+observability: basics
+	scripts/observability
 
 # Faults against real processes for hours, and each named plan. It needs root. A second call goes on where the
 # first one ended, as long as the product's sources are the same. MINUTES limits one soak of one call.

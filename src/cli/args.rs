@@ -38,6 +38,15 @@ pub enum Command {
     Agent(command::agent::Args),
     /// Show whether each service takes writes, why not, and what to do
     Status(command::status::Args),
+    /// Serve a web page of all services, their operations and their approval requests
+    Console(command::console::Args),
+    /// Find what would stop a failover or a restore now
+    Doctor(command::doctor::Args),
+    /// Draft the post-mortem of an operation
+    Report(command::report::Args),
+    /// Test the receivers of notifications, and show what awaits delivery
+    #[command(subcommand)]
+    Notify(command::notify::Verb),
     /// Wait until all nodes, and all instances of some services, do their part
     Wait(command::wait::Args),
     /// Declare, show and watch services
@@ -241,6 +250,9 @@ mod tests {
             ("evacuate --region eu --dry-run --forced @", "--override", "--override-freeze"),
             ("switchover orders --reason r @", "--override", "--override-freeze"),
             ("failover orders --reason r @", "--override", "--override-freeze"),
+            ("services @ orders --reason r", "release", "unquarantine"),
+            ("members @ 57 --replaces 3", "promote", "make-voter"),
+            ("simulate orders @ pg1,pg2", "--kill", "--host-down"),
             (weekly, "--days", "--weekdays"),
         ] {
             let [old, new] = [old, new].map(|name| parsed(&line.replace('@', name)));

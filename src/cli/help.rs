@@ -14,7 +14,8 @@ const INCIDENT: &str =
     "status explain approvals approve deny failover switchover evacuate operations pause resume";
 
 /// The other groups, with their verbs.
-const GROUPS: [(&str, &str); 9] = [
+const GROUPS: [(&str, &str); 10] = [
+    ("Monitoring", "console doctor report notify"),
     ("Databases", "services instances restart reload reinit database verify wait"),
     ("Regions and sites", "failback moves partitions"),
     ("Planning", "freeze maintenance simulate drill slo"),
@@ -30,7 +31,7 @@ const GROUPS: [(&str, &str); 9] = [
 const USAGES: [(&str, &str); 5] = [
     ("regent freeze add", WINDOW_USAGE),
     ("regent maintenance add", WINDOW_USAGE),
-    ("regent simulate", "<--kill|--crash|--zone-down|--region-down|--lag> <WHAT> [SERVICE]"),
+    ("regent simulate", "<--host-down|--zone-down|--region-down|...> <WHAT> [SERVICE]"),
     ("regent election proclaim", "--session <ID> --epoch <EPOCH> --value <VALUE> <ELECTION>"),
     ("regent bindings set", "<--service <NAME>|--tag <TAG>|...> <IDENTITY>"),
 ];

@@ -98,6 +98,10 @@ pub struct NodeContext {
     pub reports: Reports,
     /// The memory behind health summaries. Lock it after the state and the facts.
     pub summaries: parking_lot::Mutex<regent_core::decide::summary::Summaries>,
+    /// The memory of `regent doctor`.
+    pub doctor: crate::rpc::doctor::Memory,
+    /// Why the last attempt to notify each receiver has failed.
+    pub delivery_problems: Mutex<std::collections::BTreeMap<String, String>>,
     /// Audit records beyond the replicated window.
     pub history: History,
     /// Exports of them under way.

@@ -513,6 +513,8 @@ async fn assemble(
         routers: Arc::default(),
         reports: Reports::default(),
         summaries: Default::default(),
+        doctor: Default::default(),
+        delivery_problems: Default::default(),
         history,
         exports: Exports::default(),
         expiry,
@@ -536,6 +538,7 @@ fn begin(context: &Arc<NodeContext>) {
     duties.spawn("leader's work on areas", context.clone().lead_areas_forever());
     duties.spawn("leader's work on drills", context.clone().lead_drills_forever());
     duties.spawn("questions", context.clone().announce_forever());
+    context.start_notifying();
     duties.spawn("facts", context.clone().relay_forever());
     duties.spawn("routers awaited", context.clone().await_routers_forever());
     duties.spawn("routes", context.routes.clone().sweep_forever());

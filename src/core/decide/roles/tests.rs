@@ -2,12 +2,14 @@
 #![allow(clippy::unwrap_used)]
 
 mod abroad;
+mod alerts;
 mod answers;
 mod approvals;
 mod barred;
 mod bench;
 mod calm;
 mod cutovers;
+mod doctor;
 mod drills;
 mod fences;
 mod goals;
