@@ -24,16 +24,23 @@ impl Outage<'_> {
         self.time.until_ms.saturating_sub(self.time.from_ms)
     }
 
-    /// An outage that people began has nothing to detect.
+    /// `None`: an operator began the outage, or [`Self::began_unseen`].
     pub fn detect_ms(&self) -> Option<u64> {
-        let is_asked = matches!(self.row.cause.as_str(), "switchover" | "operator")
-            || self.row.cause == "drill" && self.row.detect_ms == 0;
-        (!is_asked).then_some(self.row.detect_ms)
+        let is_asked = matches!(self.row.cause.as_str(), "switchover" | "operator");
+        (!is_asked && self.row.detect_ms > 0).then_some(self.row.detect_ms)
+    }
+
+    /// A new leader has had no good report of the primary, so its record begins with the detection.
+    fn began_unseen(&self) -> bool {
+        self.row.detect_ms == 0
+            && !matches!(self.row.cause.as_str(), "switchover" | "operator" | "drill")
     }
 
     /// As in `regent slo report`, time in a maintenance window does not count.
     fn is_rto_met(&self) -> Option<bool> {
-        Some(self.length_ms().saturating_sub(self.row.planned_ms) <= self.targets.rto_ms?)
+        let is_met = self.length_ms().saturating_sub(self.row.planned_ms) <= self.targets.rto_ms?;
+        // A lower bound can only prove a miss.
+        (!is_met || !self.began_unseen()).then_some(is_met)
     }
 
     pub fn as_json(&self) -> Value {
@@ -168,6 +175,12 @@ impl<'a> Impact<'a> {
         if row.kind == "failover" && (detect_ms.is_some() || self.main.is_none()) {
             let note = "from the primary's last good report";
             all.push(Figure::new("Time to detect", time(detect_ms), note));
+        } else if self.main.is_some_and(|it| it.began_unseen()) {
+            all.push(Figure::new(
+                "Time to detect",
+                "unknown".to_owned(),
+                "the leader changed meanwhile",
+            ));
         }
         let name =
             if is_role_change(row) { "Time without writes" } else { "Longest time without writes" };
@@ -209,6 +222,10 @@ impl<'a> Impact<'a> {
             }
             _ => format!("The service took no writes for {down}{target}."),
         }];
+        if self.main.is_some_and(|it| it.began_unseen()) {
+            let why = "A new leader counted from the detection, so the outage was longer.";
+            all.push(why.to_owned());
+        }
         if let Some(planned_ms @ 1..) = self.main.map(|it| it.row.planned_ms) {
             all.push(format!("Of that, {} was planned maintenance.", length(planned_ms)));
         }

@@ -115,6 +115,16 @@ fn the_summary_names_the_first_cause_the_approvers_and_the_missed_targets() {
 }
 
 #[test]
+fn an_outage_whose_beginning_the_leader_missed_has_no_time_to_detect() {
+    let mut sources = failover();
+    sources.recoveries[0].outages[0].detect_ms = 0;
+    assert_eq!(page(&sources).json()["impact"]["time_to_detect_ms"], Value::Null);
+    says(&sources, "the outage was longer");
+    sources.recoveries[0].outages[0].planned_ms = 2_000;
+    assert_eq!(page(&sources).json()["impact"]["rto_met"], Value::Null);
+}
+
+#[test]
 fn an_answer_comes_before_the_stage_that_it_begins() {
     let (mut sources, what) = (failover(), "approval.answered".to_owned());
     sources.trail.records.push(v1::AuditRecord { what, at_ms: 20_000, ..Default::default() });
