@@ -167,9 +167,14 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
     );
     let approve = format!("approve orders {id} --reason fire");
     says(&cluster, ann, &approve, "cannot approve it too");
-    says(&cluster, cy, &approve, "yes so far: [approver/cy]");
-    says(&cluster, cy, &format!("approvals withdraw orders {id} --reason doubt"), "yes so far: []");
-    says(&cluster, bob, &approve, "yes so far: [approver/bob]");
+    says(&cluster, cy, &approve, "yes so far: approver/cy");
+    says(
+        &cluster,
+        cy,
+        &format!("approvals withdraw orders {id} --reason doubt"),
+        "yes so far: none",
+    );
+    says(&cluster, bob, &approve, "yes so far: approver/bob");
     says(&cluster, cy, "approvals show orders", "nothing is fenced yet");
     cluster.kill(cluster.leader().await).await;
     let all = format!("moves approve {of_move} --reason fire --max-loss");

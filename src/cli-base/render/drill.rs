@@ -111,7 +111,7 @@ pub fn table(drills: &[v1::Drill]) -> Table {
             drill.reason.clone(),
         ]);
     }
-    table
+    table.fitted()
 }
 
 fn state(drill: &v1::Drill) -> &str {

@@ -128,7 +128,8 @@ pub fn goes_on(terms: &v1::ApprovalTerms) -> String {
 /// Whose yes is there, and whose is needed.
 pub fn needs(terms: &v1::ApprovalTerms) -> String {
     let given: Vec<_> = terms.votes.iter().map(|vote| vote.by.as_str()).collect();
-    format!("{}; yes so far: [{}]", approvers(terms), given.join(", "))
+    let given = if given.is_empty() { "none".to_owned() } else { given.join(", ") };
+    format!("{}; yes so far: {given}", approvers(terms))
 }
 
 /// [`needs`] for a request of any kind. `two_person` discounts the operator who applies a policy.

@@ -89,12 +89,13 @@ fn write_fields(to: &mut String, catalog: &Catalog, reason: &Reason) {
     }
 }
 
-/// The style `?` puts a text in quotes. `# ms|no bound` words a number that may be unknown. Any other
-/// style is the separator of a list.
+/// The style `?` puts a text in quotes. `# ms|no bound` words a number that may be unknown, and `, |none`
+/// a list that may be empty. Any other style is the separator of a list.
 fn write_value(to: &mut String, catalog: &Catalog, value: &Value, style: &str) {
     if let Some((known, unknown)) = style.split_once('|') {
         return match value {
             Value::Number(number) => to.push_str(&known.replace('#', &number.to_string())),
+            Value::List(all) if !all.is_empty() => write_value(to, catalog, value, known),
             Value::Reason(_) | Value::List(_) => to.push_str(unknown),
         };
     }

@@ -143,9 +143,12 @@ pub fn rejected(rejection: &Rejection) -> Status {
         Rejection::SessionGone { .. } | Rejection::NonceStale { .. } => {
             (String::new(), "open a new session".to_owned())
         }
-        Rejection::Quarantined { service, .. } => {
-            (String::new(), format!("look at `regent services show {service}` and release it"))
-        }
+        Rejection::Quarantined { service, .. } => (
+            String::new(),
+            format!(
+                "look at `regent services show {service}` and run `regent services unquarantine`"
+            ),
+        ),
         _ => (String::new(), String::new()),
     };
     Refused { field, hint, reason: Some(rejection.reason()), ..Refused::of(rejection.rule()) }
