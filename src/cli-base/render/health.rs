@@ -196,7 +196,9 @@ fn exposure(it: Option<&Exposure>) -> String {
         Some(("nothing", _)) => "none; a standby has each acknowledged commit".to_owned(),
         Some(("about", Some(behind))) => {
             let how = if behind.lower_bound { "more than" } else { "about" };
-            format!("{how} {} of commits (asynchronous replication)", span(behind.ms))
+            let note =
+                if behind.lower_bound { "it may be much more" } else { "asynchronous replication" };
+            format!("{how} {} of commits ({note})", span(behind.ms))
         }
         Some(("no-standby", _)) => {
             "all data that is in no backup; no standby would be left".to_owned()

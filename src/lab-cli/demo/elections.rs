@@ -128,7 +128,8 @@ async fn leader_dies(
     timeline.claim("its epoch is still in force", same && row.holder.is_some());
     let (_, _, healed) =
         regent_lab::heal(dir).await.map_err(|error| from_lab("cannot heal the lab", error))?;
-    timeline.say(format!("node {:?} is started again and follows", healed.started));
+    let started: Vec<_> = healed.started.iter().map(ToString::to_string).collect();
+    timeline.say(format!("node {} is started again and follows", started.join(", ")));
     Ok(())
 }
 

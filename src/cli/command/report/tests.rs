@@ -103,8 +103,11 @@ fn the_summary_names_the_first_cause_the_approvers_and_the_missed_targets() {
         ]
     );
     let data = report.json();
-    let events =
-        data["timeline"].as_array().unwrap().iter().map(|it| it["event"].as_str().unwrap());
+    let events = data["timeline"]
+        .as_array()
+        .expect("well formed")
+        .iter()
+        .map(|it| it["event"].as_str().expect("well formed"));
     assert_eq!(
         events.collect::<Vec<_>>().join(", "),
         "outage began, detected, prepare, approval requested, fence, promote, repair, outage ended, done"
@@ -159,7 +162,8 @@ fn a_failover_without_a_grant_claims_no_figure_and_no_proof() {
     (row.over, row.out, row.complete) = Default::default();
     row.history.truncate(1);
     let data = page(&sources).json();
-    let known = data["impact"].as_object().unwrap().iter().filter(|(_, it)| !it.is_null());
+    let known =
+        data["impact"].as_object().expect("well formed").iter().filter(|(_, it)| !it.is_null());
     assert_eq!(known.map(|(name, _)| name.ends_with("_target_ms")).collect::<Vec<_>>(), [true; 2]);
     assert_eq!((&data["outcome"], &data["proofs"]), (&json!("running"), &Value::Null));
     says(&sources, "The time without writes is not yet measured");
@@ -206,7 +210,7 @@ async fn the_records_are_found_in_a_long_chain_with_a_late_loss_and_a_gap_is_not
             let from = from.max(oldest);
             std::future::ready(Ok((from..from + limit).map(record).collect()))
         };
-        let trail = trail::search(&sources, 9_000_000, list).await.unwrap();
+        let trail = trail::search(&sources, 9_000_000, list).await.expect("well formed");
         assert_eq!(trail.records.iter().map(|it| it.number).collect::<Vec<_>>(), numbers);
         assert_eq!(trail.is_complete, oldest == 1);
         assert!(read_count.get() < 5_000);

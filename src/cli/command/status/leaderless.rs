@@ -43,10 +43,10 @@ impl LastKnown {
             _ if role.paused.is_some() => "writes go on while the primary runs (paused)".to_owned(),
             _ if !holds => {
                 let ttl = policy.ttl_ms.map_or("one lease".to_owned(), health::span);
-                format!("writes stop within {ttl} of the leader's loss")
+                format!("writes stop within {ttl} without coordinators")
             }
             0 => "writes go on while the primary and its sync standbys run".to_owned(),
-            ms => format!("writes stop within {} of the leader's loss", health::span(ms)),
+            ms => format!("writes stop within {} without coordinators", health::span(ms)),
         }
     }
 }

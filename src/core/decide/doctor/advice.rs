@@ -270,8 +270,8 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
 fn recovery(it: &Readiness, service: &str) -> Advice {
     match it {
         Readiness::BackupsUnchecked => say(
-            "the primary reports no backup repository, so a restore may be impossible",
-            "set backup.program in each agent's file, unless it is set (docs/backups.md)",
+            "the primary has not listed a backup repository, so a restore may be impossible",
+            "set backup.program in each agent's file; if it is set, try again in a minute",
         ),
         Readiness::BackupMissing => say("no backup can restore the present data", BACK_UP),
         Readiness::BackupOld { age_ms } => {
