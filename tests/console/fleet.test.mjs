@@ -22,6 +22,7 @@ database = "app"
 column = "part"
 partitions = [{ name = "eu", value = 0, home = "db0" }, { name = "us", value = 1, home = "db1" }]`;
 let team, page, options;
+let stripsPrefix = false;
 
 before(async () => {
   const { nodes } = await regent(["lab", "up", "--dir", dir, "--nodes-only"]);
@@ -31,7 +32,9 @@ before(async () => {
   await regent([...LAB, "services", "apply", "-f", "-"], PAIR);
   await regent(["pki", "issue", "observer", "team", "--dir", `${dir}/pki`]);
   const proxy = await site((asked, answer) => {
-    const onward = request(team.own.origin + asked.url, { method: asked.method, headers: asked.headers });
+    if (!asked.url.startsWith("/ops/regent")) return answer.writeHead(404).end();
+    const path = stripsPrefix ? asked.url.replace("/ops/regent", "") : asked.url;
+    const onward = request(team.own.origin + path, { method: asked.method, headers: asked.headers });
     onward.on("response", (it) => it.pipe(answer.writeHead(it.statusCode, it.headers))).on("error", () => answer.destroy());
     asked.pipe(onward);
   });
@@ -58,6 +61,26 @@ test("1,000 services are paged and filtered quickly", async (t) => {
   assert.equal(await page.locator(".fleet tbody tr").count(), 1);
 });
 
+test("a new tab gets the token, and Back keeps the filter", async () => {
+  const opened = page.context().waitForEvent("page");
+  await page.getByRole("link", { name: "db999" }).click({ modifiers: ["ControlOrMeta"] });
+  const tab = await opened;
+  await sees(tab, "Sync set");
+  await tab.close();
+  await follow(page, "db999");
+  await sees(page, "Sync set");
+  await page.goBack();
+  assert.equal(await page.getByRole("searchbox").inputValue(), "db999");
+});
+
+test("the link needs no last slash, whether or not the proxy strips the prefix", async () => {
+  for (stripsPrefix of [true, false]) {
+    const tab = await open(team.url.replace("/#", "#"));
+    await sees(tab, "1–50 of 1,000");
+    await tab.close();
+  }
+});
+
 test("100 viewers share the answers of the leader", async (t) => {
   const answers = await Promise.all(Array.from({ length: 100 }, () => team.json("overview")));
   const calls = new Set(answers.map((it) => it.totals.worst.at_ms)).size;
@@ -76,6 +99,7 @@ test("a pair, a service without agents and a wrong link have their screens", asy
   await go(page, "routes/db0", "no instance");
   await go(page, "approvals", "No request waits");
   await go(page, "coordinators", "3 of 3");
+  await go(page, "operations/99999", "Operation 99999");
   await go(page, "fleet/%", "Cannot read the service");
 });
 
@@ -87,6 +111,12 @@ test("a team can only read, and only a lab of the demo has faults", async () => 
   await assert.rejects(regent([...LAB, ...options]), /needs an observer's certificate/);
   const own = await serve([...LAB, "console"]);
   assert.equal((await own.api("do/fault", { action: "kill", target: "all" })).status, 404);
+});
+
+test("an unknown service offers no switchover", async () => {
+  const tab = await open((await serve([...LAB, "console"])).url);
+  await go(tab, "fleet/nosuch", "Cannot read the service");
+  assert.equal(await tab.getByText("Switch over").count(), 0);
 });
 
 test("no screen had an error, an overflow or a finding of axe", () => assert.deepEqual(troubles, []));

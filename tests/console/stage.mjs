@@ -77,7 +77,7 @@ export async function site(handler) {
 }
 
 export async function open(url) {
-  const page = await browser.newPage({ viewport: DESKTOP });
+  const page = await (await browser.newContext({ viewport: DESKTOP })).newPage();
   page.setDefaultTimeout(40_000);
   page.on("pageerror", (error) => troubles.push(error.stack));
   page.on("console", (line) => line.text().includes("Content Security Policy") && troubles.push(line.text()));

@@ -34,6 +34,14 @@ pub fn has(path: &str) -> bool {
     all().any(|(known, _)| known == path)
 }
 
+/// The page for a proxy that strips `prefix`. The browser's address may lack the last slash, so
+/// relative links would leave the prefix.
+pub fn page_below(prefix: &str) -> String {
+    include_str!("web/index.html")
+        .replace("href=\"", &format!("href=\"{prefix}/"))
+        .replace("src=\"", &format!("src=\"{prefix}/"))
+}
+
 pub fn router() -> Router {
     all().fold(Router::new(), |router, (path, bytes)| {
         router.route(path, get(([("content-type", media_type(path))], bytes)))

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::response::{Html, IntoResponse as _, Redirect, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 
@@ -98,6 +98,8 @@ impl Guard {
             let home = format!("{}/", self.prefix());
             let redirect = Redirect::temporary(&home);
             router = router.clone().nest(&home, router).route(self.prefix(), get(redirect));
+            let page = Html(assets::page_below(self.prefix()));
+            router = Router::new().route("/", get(page)).fallback_service(router);
         }
         router.layer(middleware::from_fn_with_state(Arc::new(self), admit))
     }

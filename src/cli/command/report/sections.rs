@@ -151,6 +151,13 @@ pub fn audit(sources: &Sources) -> Section {
             [it.number.to_string(), at, it.who.clone(), it.what.clone(), detail]
         });
         blocks.push(Block::table(["Record", "Time", "Who", "Action", "Detail"], rows));
+        if trail.records.iter().filter(|it| it.what == "role.promoted").count() > 1 {
+            blocks.push(Block::text(
+                "Records of role.promoted with the same service and epoch are one promotion. A \
+                 primary may repeat its report with a later WAL position, or to reopen the write \
+                 route.",
+            ));
+        }
     }
     blocks.insert(0, Block::facts(facts));
     Section::new("Audit references", blocks)

@@ -136,6 +136,14 @@ fn an_answer_comes_before_the_stage_that_it_begins() {
 }
 
 #[test]
+fn a_repeated_record_of_a_promotion_is_explained() {
+    let mut sources = failover();
+    let record = v1::AuditRecord { what: "role.promoted".into(), ..Default::default() };
+    sources.trail.records = vec![record; 2];
+    says(&sources, "are one promotion");
+}
+
+#[test]
 fn the_loss_is_exact_only_when_the_old_primary_is_counted() {
     let mut sources = failover();
     rewound(&mut sources, "pg2", 0);

@@ -10,7 +10,26 @@ const LATE_MS = 2500;
 const [READ_TIMEOUT_MS, ACTION_TIMEOUT_MS] = [10_000, 60_000];
 /** Control characters, and those that reverse the text after them. */
 const STEERING = /(?![\n\t])[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu;
-const TOKEN_KEY = `token ${location.pathname}`;
+/** The path of the console, with its last slash. The icon and the styles are there. */
+export const HOME = new URL(".", document.querySelector("link")?.href).pathname;
+const TOKEN_KEY = `token ${HOME}`;
+/** How long a new tab waits for a token before it draws. A later one still counts. */
+const HANDOVER_MS = 250;
+/** A tab from before a restart must not pass its old token on. */
+let isAdmitted = false;
+
+/** Asks the other tabs of this console for the token, if this tab has none, and answers them in turn. */
+export async function shareToken() {
+  const tabs = new BroadcastChannel(TOKEN_KEY);
+  tabs.addEventListener("message", ({ data }) => {
+    const token = sessionStorage.getItem(TOKEN_KEY);
+    if (data.asks && token && isAdmitted) tabs.postMessage({ token });
+    if (data.token && !token) sessionStorage.setItem(TOKEN_KEY, data.token);
+  });
+  if (sessionStorage.getItem(TOKEN_KEY)) return;
+  tabs.postMessage({ asks: true });
+  await new Promise((resolve) => setTimeout(resolve, HANDOVER_MS));
+}
 
 /** Moves a token from the address bar into the storage of this tab. */
 export function takeToken() {
@@ -29,6 +48,7 @@ export async function call(path, body) {
   try {
     const signal = AbortSignal.timeout(body ? ACTION_TIMEOUT_MS : READ_TIMEOUT_MS);
     const answer = await fetch(`api/${path}`, { method: body ? "POST" : "GET", body: JSON.stringify(body), headers, signal });
+    isAdmitted = answer.status !== 401;
     const data = JSON.parse(await answer.text(), (_, it) => (typeof it === "string" ? it.replace(STEERING, "\ufffd") : it));
     return answer.ok ? { data } : { error: { ...data.error, kind: answer.status === 401 ? "token" : data.error.kind } };
   } catch {

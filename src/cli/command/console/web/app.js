@@ -1,7 +1,7 @@
 // The frame around each screen: navigation, the alarm, and whether the data is live.
 
 /** @import { Overview, Poll, Screen } from "./types.js" */
-import { LIVE_MS, takeToken, usePoll } from "./api.js";
+import { HOME, LIVE_MS, shareToken, takeToken, usePoll } from "./api.js";
 import { Approvals } from "./approvals.js";
 import { Audit } from "./audit.js";
 import { Coordinators } from "./coordinators.js";
@@ -29,9 +29,9 @@ const SECTIONS = new Map([
   ["audit", [Audit]],
 ]);
 
-/** `#/SECTION/SERVICE/ID/report`, of which each tail may be missing. @param {string} hash */
+/** `#/SECTION/SERVICE/ID/report`, of which each tail may be missing, or `#/operations/ID`. @param {string} hash */
 function place(hash) {
-  const [, name, service = "", id = "", report] = hash.split("/");
+  const [, name, service = "", id = "", report] = hash.replace(/^#\/operations\/(\d+)$/, "#/operations//$1").split("/");
   const section = SECTIONS.has(name) ? name : "fleet";
   const screens = SECTIONS.get(section) ?? [];
   const View = screens[report ? 2 : service || id ? 1 : 0] ?? screens[0];
@@ -136,5 +136,7 @@ addEventListener("keydown", (event) => {
   filter.focus();
 });
 document.documentElement.dataset.theme = localStorage.getItem("theme") ?? "";
+// The API is relative to the address, which may lack the last slash behind a proxy.
+history.replaceState(history.state, "", HOME + location.search + location.hash);
 takeToken();
-render(html`<${App} />`, document.body);
+shareToken().then(() => render(html`<${App} />`, document.body));

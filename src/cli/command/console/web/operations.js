@@ -126,7 +126,7 @@ export function OneOperation({ service, id }) {
   const poll = usePoll("operation", { service, id }, LIVE_MS);
   /** @type {Operation | undefined} */
   const it = poll.data;
-  const title = it ? [`${capital(it.kind)} ${it.id}`, !poll.isStale && state(it)] : `Operation ${id}`;
+  const title = it ? [`${capital(it.kind)} ${it.id}`, !poll.isStale && state(it)] : `Operation ${id || ""}`;
   const report = it && html`<a class="button" href=${link("operations", service, it.id, "report")}>${icon("audit")}Report</a>`;
   return [heading(title, it && isRoleChange(it) ? anchor(link("fleet", service), service) : service, report), loaded(poll, body)];
 }

@@ -83,12 +83,17 @@ export function loaded({ data, error, isStale, at }, show) {
 /** A list that the console process filters and cuts into pages.
  * @param {string} screen @param {number} pauseMs @param {string} label */
 export function useList(screen, pauseMs, label) {
-  const [query, setQuery] = useState({ filter: "", page: 0 });
+  const [query, showQuery] = useState(/** @type {{filter: string, page: number}} */ (history.state ?? { filter: "", page: 0 }));
+  /** The browser's history keeps it for Back and for a reload. @param {typeof query} next */
+  const setQuery = (next) => {
+    showQuery(next);
+    history.replaceState(next, "");
+  };
   const poll = usePoll(screen, query, pauseMs);
   /** @param {{target: HTMLInputElement}} event */
   const onInput = (event) => setQuery({ filter: event.target.value, page: 0 });
   const search = html`<label class="search">
-    ${icon("search")}<input type="search" aria-label=${label} placeholder=${label} onInput=${onInput} /><kbd>/</kbd>
+    ${icon("search")}<input type="search" aria-label=${label} placeholder=${label} value=${query.filter} onInput=${onInput} /><kbd>/</kbd>
   </label>`;
   /** @param {Page<unknown>} it */
   const pager = ({ total, page, size, rows }) =>

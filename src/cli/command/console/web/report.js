@@ -33,7 +33,7 @@ export function Report({ service, id }) {
   const buttons = files && Object.entries(FORMATS).map(([ending, label]) =>
     html`<button onClick=${() => download(`report-${id}.${ending}`, files[ending])}>Save ${label}</button>`);
   return [
-    heading("Report", anchor(link("operations", service, id), `Operation ${id}`), buttons),
+    heading("Report", anchor(link("operations", service, id), `Operation ${id || ""}`), buttons),
     loaded(poll, (it) => html`<iframe class="card" title="Report" sandbox="allow-same-origin" onLoad=${fit}
       srcdoc=${HEAD + it.html.split("</style>")[1]} />`),
   ];

@@ -51,7 +51,7 @@ export function OneService({ service, overview }) {
   </button>`;
   const detail = health?.problems[0]?.what?.text ?? poll.data?.description;
   return [
-    heading([service, health && !poll.isStale && writes(health)], detail, overview.may_run && button),
+    heading([service, health && !poll.isStale && writes(health)], detail, overview.may_run && health && button),
     tabs(service, "fleet"),
     loaded(poll, body),
     isAsking && html`<${Switchover} health=${health} onClose=${() => setAsking(false)} />`,
