@@ -2,6 +2,8 @@
 #
 # The leader's series move to another `instance` with each election, after a gap. So their rules aggregate `instance`
 # away, and look 30 s back: an election then neither restarts `for` nor opens a second alert.
+# A rule with `for` that counts the whole cluster looks back only at a former leader. Otherwise short states of
+# different services, as in a series of switchovers, would add up to one long state.
 groups:
   - name: regent-availability
     interval: 5s
@@ -72,8 +74,11 @@ groups:
       - alert: RegentServiceWithoutPrimary
         expr: |
           max by (cluster, kind) (
-            max_over_time(regent_role_services{kind=~"without_primary|fenced"}[30s])
+            regent_role_services{kind=~"without_primary|fenced"}
+            and on (cluster, instance) instance:regent_leader:flag
+            or max_over_time(regent_role_services{kind=~"without_primary|fenced"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+            unless on (cluster, instance) instance:regent_leader:flag
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -84,8 +89,11 @@ groups:
       - alert: RegentPrimaryNotHealthy
         expr: |
           max by (cluster, kind) (
-            max_over_time(regent_role_verdicts{kind!="Healthy"}[30s])
+            regent_role_verdicts{kind!="Healthy"}
+            and on (cluster, instance) instance:regent_leader:flag
+            or max_over_time(regent_role_verdicts{kind!="Healthy"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+            unless on (cluster, instance) instance:regent_leader:flag
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -114,8 +122,11 @@ groups:
       - alert: RegentCommitsUnprotected
         expr: |
           max by (cluster) (
-            max_over_time(regent_role_services{kind="unprotected"}[30s])
+            regent_role_services{kind="unprotected"}
+            and on (cluster, instance) instance:regent_leader:flag
+            or max_over_time(regent_role_services{kind="unprotected"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+            unless on (cluster, instance) instance:regent_leader:flag
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -147,8 +158,11 @@ groups:
       - alert: RegentPairImpaired
         expr: |
           max by (cluster, kind) (
-            max_over_time(regent_pair_sites{kind=~"stalled|problem|asked|lost"}[30s])
+            regent_pair_sites{kind=~"stalled|problem|asked|lost"}
+            and on (cluster, instance) instance:regent_leader:flag
+            or max_over_time(regent_pair_sites{kind=~"stalled|problem|asked|lost"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+            unless on (cluster, instance) instance:regent_leader:flag
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -167,8 +181,11 @@ groups:
       - alert: RegentDrillDue
         expr: |
           max by (cluster) (
-            max_over_time(regent_drill_services{kind="due"}[30s])
+            regent_drill_services{kind="due"}
+            and on (cluster, instance) instance:regent_leader:flag
+            or max_over_time(regent_drill_services{kind="due"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+            unless on (cluster, instance) instance:regent_leader:flag
           ) > 0
         for: 5m
         labels: {severity: warning}
@@ -201,8 +218,11 @@ groups:
       - alert: RegentInstanceUnreliable
         expr: |
           max by (cluster, kind) (
-            max_over_time(regent_agent_instances{kind=~"weak|silent|quarantined"}[30s])
+            regent_agent_instances{kind=~"weak|silent|quarantined"}
+            and on (cluster, instance) instance:regent_leader:flag
+            or max_over_time(regent_agent_instances{kind=~"weak|silent|quarantined"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
+            unless on (cluster, instance) instance:regent_leader:flag
           ) > 0
         for: 2m
         labels: {severity: warning}

@@ -92,6 +92,10 @@ class Rules(unittest.TestCase):
     def test_healthy_clusters_are_silent_through_an_election(self) -> None:
         self.assert_silent({})
 
+    def test_short_states_20_seconds_apart_do_not_add_up(self) -> None:
+        fault: Fault = {kind: [0, 0, 1, 0] for kind in ("fenced", "unprotected", "AgentDead", "stalled", "weak", "due")}
+        self.assert_silent(fault)
+
     def test_the_old_state_of_an_isolated_leader_raises_no_alert(self) -> None:
         fault: Fault = {
             'is_leader_flag{instance="n1"': 1,
