@@ -194,6 +194,9 @@ fn state(one: &Instance) -> String {
 fn exposure(it: Option<&Exposure>) -> String {
     match it.map(|it| (it.kind.as_str(), it.lag)) {
         Some(("nothing", _)) => "none; a standby has each acknowledged commit".to_owned(),
+        Some(("about", Some(behind))) if behind.lower_bound && behind.ms == 0 => {
+            "unknown; the primary may have committed since its last report".to_owned()
+        }
         Some(("about", Some(behind))) => {
             let how = if behind.lower_bound { "more than" } else { "about" };
             let note =
