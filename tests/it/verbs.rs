@@ -66,7 +66,7 @@ fn the_completion_script_is_one_that_bash_accepts_and_that_knows_the_verbs() {
     let file = scratch.path().join("regent.bash");
     std::fs::write(&file, script).unwrap();
     for (words, wanted) in
-        [(&["regent", "memb"][..], "members"), (&["regent", "members", "pro"], "promote")]
+        [(&["regent", "memb"][..], "members"), (&["regent", "members", "mak"], "make-voter")]
     {
         let out = Command::new("bash").arg("--norc").arg(&file).args(words).output().unwrap();
         let said = String::from_utf8_lossy(&out.stdout).into_owned();
