@@ -20,7 +20,8 @@ async fn a_declaration_is_applied_once_shown_watched_changed_by_compare_and_set_
     let first = cluster.json(&["services", "apply", "-f", ORDERS]);
     assert_eq!(first["changed"], true, "{first}");
     let revision = first["service"]["changed"].as_u64().unwrap();
-    let seen = watch.line(|line| line["event"] == "change");
+    // A watch that connects after the apply has the service in its snapshot.
+    let seen = watch.line(|line| line["event"] == "change" || line["event"] == "snapshot");
     assert_eq!((&seen["name"], &seen["revision"]), (&"orders".into(), &revision.into()), "{seen}");
     assert_eq!(seen["service"]["policy"]["ttl_ms"], 3000, "{seen}");
 

@@ -78,6 +78,21 @@ async fn shown(rig: &Rig, setting: &str) -> Vec<String> {
     all
 }
 
+/// Waits until each instance reports `value` as pending. The leader orders a restart by these reports.
+async fn until_all_await_restart(rig: &Rig, value: u32) {
+    let words = format!("and {value} after a restart");
+    let is_pending =
+        |it: &Value| it["kind"] == "restart_pending" && it["detail"].to_string().contains(&words);
+    let awaits = |it: &Value| {
+        it["fact"]["conditions"].as_array().is_some_and(|all| all.iter().any(is_pending))
+    };
+    until(&words, async || {
+        let explained = rig.cluster.json(&["explain", SERVICE]);
+        explained["instances"].as_array().unwrap().iter().filter(|it| awaits(it)).count() == 3
+    })
+    .await;
+}
+
 async fn until_shown(rig: &Rig, setting: &str, values: [&str; 3]) {
     until(setting, async || shown(rig, setting).await == values).await;
 }
@@ -113,11 +128,7 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     // What needs a restart says so, and a restart of all is one interruption.
     let raised = parameters("work_mem = \"7MB\"\nmax_connections = 120");
     well(&apply(&rig, &raised, &[]).await);
-    let pending = "restart_pending";
-    until(pending, async || {
-        rig.cluster.json(&["explain", SERVICE]).to_string().matches(pending).count() == 3
-    })
-    .await;
+    until_all_await_restart(&rig, 120).await;
     let begun = Instant::now();
     let told = well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "more clients"]));
     assert!(told.contains("is done"), "{told}");
@@ -128,15 +139,7 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
 
     // Lowered, the primary restarts first, and where it is: standbys need at least as much.
     well(&apply(&rig, &parameters("max_connections = 90"), &[]).await);
-    until(pending, async || {
-        rig.cluster
-            .json(&["explain", SERVICE])
-            .to_string()
-            .matches("and 90 after a restart")
-            .count()
-            >= 3
-    })
-    .await;
+    until_all_await_restart(&rig, 90).await;
     let operations = rig.operations().await.len();
     well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "fewer clients"]));
     assert_eq!(rig.operations().await.len(), operations, "a restart in place changes no role");

@@ -92,6 +92,8 @@ async fn the_wal_that_a_slow_archive_missed_at_the_stop_of_a_restore_is_archived
     fs::write(site.rig.instances()[at].dir.join("slow"), "").unwrap();
     site.sql(at, "INSERT INTO t VALUES (2)").await;
     let two = site.moment(at).await;
+    // A replay stops only at a commit after its target.
+    site.sql(at, "CREATE TEMP TABLE w ()").await;
     let last = site.sql(at, "SELECT pg_walfile_name(pg_current_wal_lsn())").await;
 
     well(&site.database("restore", &format!("--to {one} --yes --reason test")));

@@ -140,7 +140,7 @@ impl Site {
         ask(&one.dir, one.port, sql).await
     }
 
-    /// The server's time, as `--to` takes it. Commits lie on either side of it.
+    /// The server's time, as `--to` takes it. A restore to it needs a later commit.
     pub async fn moment(&self, at: usize) -> String {
         let now =
             "to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')";
