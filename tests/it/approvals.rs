@@ -182,7 +182,7 @@ async fn two_people_and_a_fence_hook_take_a_service_out_of_a_region_that_is_gone
     assert_eq!(read("ipmitool.out"), "");
     says(&cluster, cy, &format!("{all} 1=any"), "have your yes: [orders]");
     until("the end of the move", async || {
-        cluster.json(&["moves", "list"])["moves"][0]["end"] == "1 services have moved"
+        cluster.json(&["moves", "list"])["moves"][0]["end"] == "1 service has moved"
     })
     .await;
     assert!(instances[2].1.leads() && read("ipmitool.out").contains("db1"));

@@ -90,7 +90,8 @@ fn write_fields(to: &mut String, catalog: &Catalog, reason: &Reason) {
 }
 
 /// The style `?` puts a text in quotes. `# ms|no bound` words a number that may be unknown, and `, |none`
-/// a list that may be empty. Any other style is the separator of a list.
+/// a list that may be empty. `row/rows` follows a number in the singular or the plural.
+/// Any other style is the separator of a list.
 fn write_value(to: &mut String, catalog: &Catalog, value: &Value, style: &str) {
     if let Some((known, unknown)) = style.split_once('|') {
         return match value {
@@ -100,7 +101,10 @@ fn write_value(to: &mut String, catalog: &Catalog, value: &Value, style: &str) {
         };
     }
     match value {
-        Value::Number(number) => drop(write!(to, "{number}")),
+        Value::Number(number) => drop(match style.split_once('/') {
+            Some((one, many)) => write!(to, "{number} {}", if *number == 1 { one } else { many }),
+            None => write!(to, "{number}"),
+        }),
         Value::Reason(reason) if style == "?" => drop(write!(to, "{:?}", worded(catalog, reason))),
         Value::Reason(reason) => write_reason(to, catalog, reason),
         Value::List(values) => {

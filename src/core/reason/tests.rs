@@ -36,6 +36,13 @@ fn an_unknown_number_has_words_of_its_own() {
 }
 
 #[test]
+fn a_count_of_one_takes_the_singular_except_in_the_recorded_sentence() {
+    let reason = reason!(move_partial, moved_count = 1_u64, left_count = 2_u64);
+    assert_eq!(reason.to_string(), "1 service has moved, 2 stay where they are");
+    assert_eq!(reason.recorded(), "1 services have moved, 2 stay where they are");
+}
+
+#[test]
 fn a_text_is_never_read_as_a_template() {
     assert_eq!(reason!(about, subject = "{why}", why = "{subject"), "{why}: {subject");
 }

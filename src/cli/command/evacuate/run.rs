@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use regent_cli_base::page::count;
 use regent_core::decide::moves::plan::Step;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
@@ -64,10 +65,10 @@ pub async fn all(
     }
     match failed {
         None if stay == 0 => Ok(()),
-        None => Err(CliError::refused(format!("{stay} services stay where they are"))
+        None => Err(CliError::refused(format!("{} cannot move", count(stay as u64, "service")))
             .hint("remove the obstacles, and run it again")),
         Some(service) => Err(CliError::refused(format!("{service} did not move"))
-            .because(format!("{moved} services have moved, {} were not begun", waiting.len()))
+            .because(format!("{} moved, {} not begun", count(moved, "service"), waiting.len()))
             .hint("see `regent operations show`, and run it again")),
     }
 }

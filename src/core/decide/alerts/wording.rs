@@ -46,10 +46,11 @@ pub(super) fn failover(
         }
         _ => String::new(),
     };
-    format!(
-        "{} failed over from {from} to {to}{cause}, and {writes}. {loss}{risk}",
-        summary.service
-    )
+    let outcome = match from == to {
+        true => format!("kept {to} as its primary after a failover attempt"),
+        false => format!("failed over from {from} to {to}"),
+    };
+    format!("{} {outcome}{cause}, and {writes}. {loss}{risk}", summary.service)
 }
 
 /// "3 failovers".
@@ -164,7 +165,8 @@ impl Survey<'_> {
     fn old_primary(&self, failover: &Symptom) -> Option<String> {
         let summary = self.summaries.get(&failover.subject)?;
         let key = (summary.service.clone(), failover.operation?);
-        let old = self.view.state.operations().get(&key)?.from.as_ref()?;
+        let row = self.view.state.operations().get(&key)?;
+        let old = row.from.as_ref().filter(|_| row.from != row.to)?;
         let state = match summary.instances.iter().find(|it| it.name == *old) {
             None => "has been removed",
             Some(_) if summary.primary.as_ref() == Some(old) => "is the primary again",
