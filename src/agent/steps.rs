@@ -26,6 +26,7 @@ use crate::guard::Guard;
 use crate::report::Report;
 use crate::site::Member;
 use crate::step_error::{StepError, failed};
+use crate::stopping::{keep_memory, memory_freed};
 
 /// Bound on a small change; a hung server must not hold the agent up for longer.
 pub(crate) const SOON: Duration = Duration::from_millis(1_500);
@@ -89,7 +90,7 @@ pub struct Tools {
 #[async_trait::async_trait]
 impl ServerProcess for Guard {
     async fn reload(&self) -> std::io::Result<()> {
-        self.signal(Target::Postmaster, Notice::Reload).await.map_err(std::io::Error::other)
+        crate::reload::send(self).await
     }
 
     async fn children(&self) -> std::io::Result<Vec<regent_engine::Child>> {
@@ -226,6 +227,7 @@ impl Tools {
         if self.input.checkpointed.is_none_or(|at| now.since(at) > STILL_CLEAN) {
             self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
         }
+        let _memory = self.guard.postmaster_pid().await.and_then(keep_memory);
         let stopped = self.stop_primary(SHUTDOWN).await;
         let proven = stopped.map_err(failed(doing))?;
         // Where it ended is read while it is closed on disk; neither needs the other.
@@ -322,6 +324,7 @@ impl Tools {
 
     async fn start(&self, start: &StartAs, bound: Bound) -> Result<u64, StepError> {
         let doing = "starting";
+        memory_freed().await;
         self.tell_failed_starts().await;
         let command = self.engine.prepare_start(start).await.map_err(failed(doing))?;
         let command = self.engine.fit_start(start, command).await;

@@ -1,7 +1,7 @@
 //! An orderly stop of a primary that waits only for what the next primary needs. Clients are refused
 //! meanwhile, and a stop that takes too long ends in a kill and a failover.
 //!
-//! PostgreSQL by itself waits for five more things:
+//! PostgreSQL by itself waits for six more things:
 //!
 //! - **Each standby** gets all WAL, however slow its line is. A standby whose stream is ended gets the rest
 //!   from the next primary.
@@ -11,11 +11,15 @@
 //! - **Each connection that came during the stop** has a process, only to be told that the server stops. Up
 //!   to version 17 the server waits for these: for the round trips of a far client, and for a minute if a
 //!   client says nothing.
+//! - **The kernel** frees the shared memory page by page before the postmaster can exit. That takes about
+//!   0.25 s for each GB of `shared_buffers` in use.
 
+use std::fs::File;
 use std::time::Duration;
 
 use regent_engine::{Child, Sender, ServerProcess};
 use regent_fencer::wire::StopMode;
+use tokio::sync::{Mutex, oneshot};
 
 use crate::children;
 use crate::guard::GuardError;
@@ -31,6 +35,9 @@ const NEAR_BYTES: u64 = 1 << 20;
 const SIGNAL_AGAIN: Duration = Duration::from_millis(30);
 /// Between two looks at the processes that are left.
 const LOOK: Duration = Duration::from_millis(4);
+
+/// Locked while this process keeps the shared memory of a server allocated.
+static MEMORY: Mutex<()> = Mutex::const_new(());
 
 impl Tools {
     /// Stops the primary in order, and ends all of it after `within`. Returns whether its end is proven.
@@ -66,6 +73,36 @@ impl Tools {
         );
         let _ = self.guard.stop(StopMode::Immediate, OTHERS_WITHIN).await;
     }
+}
+
+/// Keeps the server's shared memory allocated until the result is dropped. A thread of the agent then frees
+/// it, while the role change goes on. The agent never reads the memory.
+///
+/// Opening the mapping needs `CAP_SYS_ADMIN`. Without it the postmaster frees the memory, as usual.
+pub(crate) fn keep_memory(postmaster: i32) -> Option<oneshot::Sender<()>> {
+    let locked = MEMORY.try_lock().ok()?;
+    let (kept, dropped) = oneshot::channel();
+    tokio::task::spawn_blocking(move || {
+        let maps = std::fs::read_to_string(format!("/proc/{postmaster}/maps")).unwrap_or_default();
+        let open = |range| File::open(format!("/proc/{postmaster}/map_files/{range}")).ok();
+        let files: Vec<File> = anonymous_shared(&maps).filter_map(open).collect();
+        let _ = dropped.blocking_recv();
+        drop(files);
+        drop(locked);
+    });
+    Some(kept)
+}
+
+/// Waits until the memory of [`keep_memory`] is free. The host may have no room for two servers.
+pub(crate) async fn memory_freed() {
+    drop(MEMORY.lock().await);
+}
+
+/// The address ranges of anonymous shared memory in `/proc/PID/maps`. Huge pages are few, and are left out.
+/// So is the System V segment, by which a new server looks for processes of the old one.
+fn anonymous_shared(maps: &str) -> impl Iterator<Item = &str> {
+    let lines = maps.lines().filter(|line| line.ends_with(" /dev/zero (deleted)"));
+    lines.filter_map(|line| line.split(' ').next())
 }
 
 /// The processes that stream to an instance which is far behind the best one. A stream that has not answered
@@ -173,6 +210,24 @@ mod tests {
     use regent_engine::postgres::REPLICATION;
 
     use super::*;
+
+    #[test]
+    fn only_anonymous_shared_memory_of_small_pages_is_kept() {
+        let maps = "7f09a0000000-7f09c0000000 rw-s 00000000 00:0f 71   /anon_hugepage (deleted)\n\
+            7f09c2ca9000-7f09e52bf000 rw-s 00000000 00:01 55   /dev/zero (deleted)\n\
+            7f09e7a4c000-7f09e7a53000 rw-s 00000000 00:1f 36   /dev/shm/PostgreSQL.2867824212\n\
+            7f09e7a53000-7f09e7a54000 rw-s 00000000 00:01 67   /SYSV0037de6d (deleted)\n";
+        assert_eq!(anonymous_shared(maps).collect::<Vec<_>>(), ["7f09c2ca9000-7f09e52bf000"]);
+    }
+
+    #[tokio::test]
+    async fn a_start_waits_until_the_kept_memory_is_free() {
+        let kept = keep_memory(std::process::id().cast_signed());
+        let within = |ms| tokio::time::timeout(Duration::from_millis(ms), memory_freed());
+        assert!(within(50).await.is_err());
+        drop(kept);
+        assert!(within(30_000).await.is_ok());
+    }
 
     #[test]
     fn a_laggard_is_an_instance_far_behind_the_best_one() {
