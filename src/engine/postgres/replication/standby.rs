@@ -43,8 +43,9 @@ use crate::postgres::wal::{pg_wal, timeline_history, unreplayed};
 
 /// Longer than `wal_retrieve_retry_interval`, which Regent sets to 100 ms.
 const RETRY: Duration = Duration::from_millis(130);
-/// The longest wait for preparations that a promotion can do without.
-const READY: Duration = Duration::from_millis(200);
+/// The longest wait for preparations that a promotion can do without. Their connection queues behind all
+/// clients that reconnect. After this time the first commit needs another reload, and queues again.
+const READY: Duration = Duration::from_secs(2);
 /// If replay stands still for so long while there is more WAL, it waits for a query.
 const STUCK: Duration = Duration::from_millis(100);
 
@@ -329,7 +330,7 @@ pub(crate) async fn promote(
         }
     };
     // The session of the epoch sees the names meanwhile. If it cannot, writing the epoch says why.
-    let soon = by.min(Instant::now() + READY);
+    let soon = Instant::now() + READY.min(by.saturating_duration_since(Instant::now()) / 2);
     // The names that were set before are on disk before anything is acknowledged under them.
     let ready = async {
         synchronous_standbys::in_use(pg, &names, postmaster, soon).await?;
