@@ -4,12 +4,12 @@
 use std::sync::Weak;
 use std::time::Duration;
 
-use openraft::async_runtime::{AsyncRuntime as _, WatchReceiver as _};
+use openraft::async_runtime::WatchReceiver as _;
 use tokio::time::Instant;
 
 use crate::api::ConsensusError;
 use crate::consensus::{Consensus, Inner, stopped};
-use crate::runtime::Rt;
+use crate::runtime::next_multiple;
 
 /// How often it looks. A snapshot that is due may wait this long.
 const ROUND: Duration = Duration::from_millis(200);
@@ -31,10 +31,10 @@ struct Memory {
 }
 
 /// Looks after the node until it stops.
-pub(crate) async fn run(inner: Weak<Inner>) {
+pub(crate) async fn run(inner: Weak<Inner>, origin: Instant) {
     let mut memory = Memory::default();
     loop {
-        Rt::sleep(ROUND).await;
+        tokio::time::sleep_until(next_multiple(origin, ROUND)).await;
         let Some(inner) = inner.upgrade() else { return };
         if failed(&inner).await {
             return;
@@ -104,7 +104,10 @@ async fn compact(inner: &Inner, memory: &mut Memory) {
         memory.snapshot_asked = None;
     }
     let Some(snapshot) = snapshot else { return };
-    let Some(fallback) = inner.machine.snapshots.lock().fallback else { return };
+    // The lock is held while a snapshot is written, and this task must not wait for the disk.
+    let Some(fallback) = inner.machine.snapshots.try_lock().and_then(|it| it.fallback) else {
+        return;
+    };
     let target = inner
         .log
         .purge_target(snapshot, config.keep_entries, config.keep_bytes)

@@ -11,6 +11,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use openraft::async_runtime::AsyncRuntime as _;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardReason, ForwardToLeader, RaftError};
@@ -55,6 +56,8 @@ pub(crate) struct Inner {
     pub machine: Arc<Shared>,
     pub status: watch::Receiver<ConsensusStatus>,
     pub votes_allowed: AtomicBool,
+    /// Whether the engine was last told that it may campaign.
+    pub campaigns: Mutex<bool>,
     /// What the disk held when this node started.
     pub held_at_start: Held,
     /// Held while a membership change is under way, so that two do not interleave.
@@ -71,6 +74,9 @@ fn engine_config(config: &ConsensusConfig) -> Result<openraft::Config, StartErro
     openraft::Config {
         cluster_name: "regent".into(),
         heartbeat_interval: timing.heartbeat_ms,
+        // A follower that has just answered gets no heartbeat, so an idle one gets every second one.
+        // The longest gap is 2.5 intervals. A follower campaigns after more than six.
+        heartbeat_min_interval: Some(timing.heartbeat_ms * 3 / 2),
         election_timeout_min: timing.election_min_ms,
         election_timeout_max: timing.election_max_ms,
         // A node that was cut off comes back without a higher term that would unseat the leader.
@@ -214,6 +220,7 @@ impl Consensus {
         let (reads, waiting) = mpsc::channel(config.max_proposals);
         let inner = Arc::new(Inner {
             votes_allowed: AtomicBool::new(config.votes_allowed),
+            campaigns: Mutex::new(config.votes_allowed),
             held_at_start,
             membership: tokio::sync::Mutex::default(),
             proposals: Semaphore::new(config.max_proposals),
@@ -227,10 +234,15 @@ impl Consensus {
             reads,
         });
         status::publish(&inner, &status_tx);
+        // One task and one origin for both timers, so that they share their wake-ups.
+        let origin = tokio::time::Instant::now();
+        let upkeep = futures::future::join(
+            status::run(Arc::downgrade(&inner), status_tx, origin),
+            compaction::run(Arc::downgrade(&inner), origin),
+        );
         let tasks = vec![
-            Rt::spawn(status::run(Arc::downgrade(&inner), status_tx)),
+            Rt::spawn(upkeep.map(drop)),
             Rt::spawn(reads::run(Arc::downgrade(&inner), waiting)),
-            Rt::spawn(compaction::run(Arc::downgrade(&inner))),
         ];
         *inner.tasks.lock() = tasks;
         Ok(Self { inner })
@@ -242,7 +254,7 @@ impl Consensus {
     }
 
     /// What consensus looks like from this node. Role, leader, term and members are current at
-    /// once; the rest within 100 ms.
+    /// once; the rest within 100 ms while entries are applied, and else within 200 ms.
     pub fn status(&self) -> watch::Receiver<ConsensusStatus> {
         self.inner.status.clone()
     }

@@ -86,6 +86,8 @@ struct Slot {
     entry: Entry,
     /// Bytes on disk and in memory, roughly.
     cost: u64,
+    /// The running sum of the costs before this slot. Only differences between slots have a meaning.
+    offset: u64,
 }
 
 #[derive(Default)]
@@ -97,7 +99,6 @@ struct Log {
     /// `committed` is newer than what was last written.
     committed_dirty: bool,
     purged: Option<LogId>,
-    bytes: u64,
 }
 
 impl Log {
@@ -122,8 +123,8 @@ impl Log {
     }
 
     fn push(&mut self, entry: Entry, cost: u64) {
-        self.bytes += cost;
-        self.slots.push_back(Slot { entry, cost });
+        let offset = self.slots.back().map_or(0, |last| last.offset + last.cost);
+        self.slots.push_back(Slot { entry, cost, offset });
     }
 }
 
@@ -230,14 +231,11 @@ impl LogStore {
     ) -> Option<u64> {
         let log = self.0.log.read();
         let end = log.positions(0, snapshot + 1).end;
-        let mut kept = 0;
-        for position in (0..end).rev() {
-            kept += log.slots[position].cost;
-            if kept > keep_bytes || (end - position) as u64 > keep_entries {
-                return Some(log.slots[position].entry.index());
-            }
-        }
-        None
+        let last = &log.slots[end.checked_sub(1)?];
+        let kept_from = (last.offset + last.cost).saturating_sub(keep_bytes);
+        let by_bytes = log.slots.partition_point(|slot| slot.offset < kept_from);
+        let by_count = (end as u64).saturating_sub(keep_entries) as usize;
+        Some(log.slots[by_bytes.max(by_count).checked_sub(1)?].entry.index())
     }
 
     /// Entries and bytes above `index`.
@@ -245,10 +243,8 @@ impl LogStore {
         let log = self.0.log.read();
         let from = log.positions(index.map_or(0, |i| i + 1), u64::MAX).start;
         let entries = (log.slots.len() - from) as u64;
-        if from == 0 {
-            return (entries, log.bytes);
-        }
-        (entries, log.slots.range(from..).map(|slot| slot.cost).sum())
+        let ends = log.slots.get(from).zip(log.slots.back());
+        (entries, ends.map_or(0, |(first, last)| last.offset + last.cost - first.offset))
     }
 
     /// Submits one record and waits until it is durable.
@@ -380,8 +376,7 @@ impl RaftLogStorage<Types> for LogStore {
         {
             let mut log = self.0.log.write();
             let keep = log.positions(0, last.map_or(0, |id| id.index() + 1)).end;
-            let cut: u64 = log.slots.drain(keep..).map(|slot| slot.cost).sum();
-            log.bytes -= cut;
+            log.slots.truncate(keep);
         }
         self.write_durably(Record::TruncateAfter { index: last.map(|id| id.index()) }).await
     }
@@ -395,8 +390,7 @@ impl RaftLogStorage<Types> for LogStore {
                 return Ok(());
             }
             let gone = log.positions(0, upto.index() + 1).end;
-            let cut: u64 = log.slots.drain(..gone).map(|slot| slot.cost).sum();
-            log.bytes -= cut;
+            log.slots.drain(..gone);
             log.purged = Some(upto);
         }
         let record = Record::Purge { index: upto.index(), bytes: encode(&upto) };

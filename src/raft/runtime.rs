@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng};
 use tokio::task::AbortHandle;
+use tokio::time::Instant;
 
 tokio::task_local! {
     static SCOPE: Scope;
@@ -166,6 +167,12 @@ fn next_seed() -> Option<(u64, SimNode)> {
             (seed, scope.node.clone())
         })
         .ok()
+}
+
+/// The next instant that is a whole number of periods after `origin`.
+pub(crate) fn next_multiple(origin: Instant, period: Duration) -> Instant {
+    let now = Instant::now();
+    now + (period - Duration::from_nanos(((now - origin).as_nanos() % period.as_nanos()) as u64))
 }
 
 /// Tokio, with the hooks described above.

@@ -122,8 +122,12 @@ impl Consensus {
 impl Inner {
     /// Campaigning is off where voting is, and while a vote could not be written down.
     pub(crate) fn apply_election_switch(&self) {
+        let mut campaigns = self.campaigns.lock();
         let may = self.votes_allowed.load(Ordering::Acquire) && self.log.problem().is_empty();
-        self.raft.runtime_config().elect(may);
+        // Each call wakes the engine.
+        if std::mem::replace(&mut *campaigns, may) != may {
+            self.raft.runtime_config().elect(may);
+        }
     }
 
     fn vote_request(&self, body: &[u8]) -> Result<VoteRequest<Types>, TransportError> {

@@ -9,13 +9,14 @@ use openraft::async_runtime::Instant as _;
 use openraft::async_runtime::WatchReceiver as _;
 use regent_core::id::{NodeId, Revision};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::api::ConsensusStatus;
 use crate::consensus::Inner;
-use crate::runtime::Rt;
+use crate::runtime::{Rt, next_multiple};
 use crate::types::{revision, revision_of};
 
-/// How old the figures that change with every entry may be.
+/// How old the figures that change with every entry may be. Twice that while nothing is applied.
 const REFRESH: Duration = Duration::from_millis(100);
 
 /// An error with all its causes, in one line.
@@ -30,13 +31,23 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Publishes until the node stops.
-pub(crate) async fn run(inner: Weak<Inner>, out: watch::Sender<ConsensusStatus>) {
+pub(crate) async fn run(inner: Weak<Inner>, out: watch::Sender<ConsensusStatus>, origin: Instant) {
     let Some(mut changes) = inner.upgrade().map(|i| i.raft.server_metrics()) else { return };
+    let Some(mut applied) = inner.upgrade().map(|i| i.machine.applied.subscribe()) else { return };
     loop {
-        let closed = tokio::time::timeout(REFRESH, changes.changed()).await;
+        let due = async {
+            if timeout_at(next_multiple(origin, 2 * REFRESH), applied.changed()).await.is_ok() {
+                sleep_until(next_multiple(origin, REFRESH)).await;
+            }
+        };
+        let is_closed = tokio::select! {
+            biased;
+            changed = changes.changed() => changed.is_err(),
+            () = due => false,
+        };
         let Some(inner) = inner.upgrade() else { return };
         publish(&inner, &out);
-        if matches!(closed, Ok(Err(_))) {
+        if is_closed {
             // The engine is gone; what was just published says so. Nothing changes any more.
             return;
         }

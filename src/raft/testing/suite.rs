@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use openraft::StorageError;
 use openraft::async_runtime::AsyncRuntime as _;
+use openraft::entry::RaftEntry as _;
 use openraft::impls::leader_id_adv::LeaderId;
-use openraft::storage::RaftStateMachine as _;
+use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _, RaftStateMachine as _};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::vote::RaftLeaderId as _;
 use parking_lot::{Mutex, RwLock};
@@ -20,7 +21,7 @@ use crate::store::sim_disk::SimDisk;
 use crate::store::snapshot::SnapshotDir;
 use crate::store::wal::{Wal, WalOptions};
 use crate::store::writer::Writer;
-use crate::types::{LogId, SnapshotMeta, Types};
+use crate::types::{Entry, LogId, SnapshotMeta, Types};
 
 struct Builder;
 
@@ -51,6 +52,25 @@ impl StoreBuilder<Types, LogStore, Machine> for Builder {
 #[test]
 fn the_log_store_passes_the_suite_of_its_engine() {
     Rt::run(Suite::test_all(Builder)).expect("the suite passes");
+}
+
+#[tokio::test]
+async fn sizes_and_purge_targets_follow_a_log_that_is_cut_at_both_ends() {
+    let ((), mut log, _machine) = Builder.build().await.expect("an empty disk");
+    let id = |index| LogId::new(LeaderId::new(1, 1), index);
+    let blank = |index| Entry::new_blank(id(index));
+    log.blocking_append((0..10).map(blank)).await.expect("there is space");
+    let (_, each) = log.size_above(Some(8));
+    log.purge(id(1)).await.expect("purged");
+    log.truncate_after(Some(id(6))).await.expect("truncated");
+    log.blocking_append([blank(7)]).await.expect("there is space");
+    assert_eq!(log.size_above(None), (6, 6 * each));
+    assert_eq!(log.size_above(Some(7)), (0, 0));
+    assert_eq!(log.purge_target(6, 2, u64::MAX), Some(4));
+    assert_eq!(log.purge_target(6, 9, 2 * each), Some(4));
+    assert_eq!(log.purge_target(6, 9, 2 * each - 1), Some(5));
+    assert_eq!(log.purge_target(6, 5, 5 * each), None);
+    assert_eq!(log.purge_target(1, 0, 0), None);
 }
 
 #[tokio::test]
