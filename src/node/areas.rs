@@ -11,10 +11,11 @@ use regent_core::decide::voters::{Seat, Voter, survive};
 use regent_core::id::NodeId;
 use regent_core::role::Phase;
 
+use crate::beat;
 use crate::context::NodeContext;
 
 /// Between two looks. No client waits for one.
-const LOOK: Duration = Duration::from_millis(200);
+const LOOK: Duration = Duration::from_millis(250);
 
 impl NodeContext {
     /// The voters. Only the leader knows which of them are current.
@@ -79,7 +80,7 @@ impl NodeContext {
                             "the placement of the voters does not satisfy coordinators_survive"
                         );
                     }
-                    tokio::time::sleep(LOOK).await;
+                    beat::pause(LOOK).await;
                 }
             };
             tokio::select! {

@@ -15,15 +15,15 @@ use tokio::sync::watch;
 pub struct NodeClocks {
     clock: Arc<dyn Clock>,
     inner: Mutex<NodeClock>,
-    /// Whether there are sessions.
-    occupied: watch::Sender<bool>,
+    /// The shortest ttl of all sessions.
+    least_ttl_ms: watch::Sender<Option<u64>>,
 }
 
 impl NodeClocks {
     /// No sessions yet.
     pub fn new(clock: Arc<dyn Clock>) -> Self {
-        let occupied = watch::Sender::new(false);
-        Self { clock, inner: Mutex::new(NodeClock::new(Rules::LAW)), occupied }
+        let least_ttl_ms = watch::Sender::new(None);
+        Self { clock, inner: Mutex::new(NodeClock::new(Rules::LAW)), least_ttl_ms }
     }
 
     /// An entry was applied; `state` is the state after it.
@@ -46,13 +46,18 @@ impl NodeClocks {
     }
 
     fn note_sessions(&self, inner: &NodeClock) {
-        let now = inner.session_count() > 0;
-        self.occupied.send_if_modified(|before| std::mem::replace(before, now) != now);
+        let now = inner.least_ttl_ms();
+        self.least_ttl_ms.send_if_modified(|before| std::mem::replace(before, now) != now);
+    }
+
+    /// Follows the shortest ttl of all sessions. A restart of the clocks counts as a change.
+    pub(crate) fn least_ttl_ms(&self) -> watch::Receiver<Option<u64>> {
+        self.least_ttl_ms.subscribe()
     }
 
     /// Returns while there are sessions: what only matters to them sleeps until then.
     pub async fn occupied(&self) {
-        let waited = self.occupied.subscribe().wait_for(|there_are| *there_are).await.is_ok();
+        let waited = self.least_ttl_ms().wait_for(Option::is_some).await.is_ok();
         debug_assert!(waited, "the sender lives as long as `self`");
     }
 
@@ -75,6 +80,7 @@ impl NodeClocks {
     /// This node's clock was wrong: what was counted is void (C9).
     pub fn restart(&self) {
         self.inner.lock().restart(self.clock.now());
+        self.least_ttl_ms.send_modify(|_| {});
     }
 
     /// Runs `f` on the clock itself, with the present reading.

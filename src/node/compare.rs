@@ -21,6 +21,7 @@ use regent_core::time::Reading;
 use regent_rpc::pb::raft::{CompareRequest, CompareResponse};
 use tonic::Status;
 
+use crate::beat;
 use crate::context::NodeContext;
 use crate::disks::Disks;
 
@@ -219,11 +220,9 @@ impl NodeContext {
 
     /// Compares until the node is stopping; returns the reason if this node must stop.
     pub async fn compare_forever(self: Arc<Self>) -> String {
-        let mut ticks = tokio::time::interval(INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut skewed = false;
         loop {
-            ticks.tick().await;
+            let next = tokio::time::sleep(beat::next_in(INTERVAL));
             match self.compare_round().await {
                 Finding::Agree => {}
                 Finding::Minority(text) => return text,
@@ -248,6 +247,7 @@ impl NodeContext {
                 // What was counted with a clock that cannot be trusted is void either way (C9).
                 self.clocks.restart();
             }
+            next.await;
         }
     }
 }

@@ -18,7 +18,7 @@ use regent_core::state::drills::Turn;
 use crate::context::NodeContext;
 
 /// Between two looks. No client waits for one.
-const LOOK: Duration = Duration::from_millis(200);
+const LOOK: Duration = Duration::from_millis(250);
 
 impl NodeContext {
     /// Runs the duty until the node stops.
@@ -43,7 +43,7 @@ impl NodeContext {
                         ]
                     });
                     join_all(all.map(|decision| self.carry_out(decision))).await;
-                    tokio::time::sleep(LOOK).await;
+                    self.pause_between_scans(LOOK).await;
                 }
             };
             tokio::select! {

@@ -16,6 +16,7 @@ use regent_core::id::{ElectionName, ServiceName};
 use regent_core::state::State;
 use tokio::time::MissedTickBehavior;
 
+use crate::beat;
 use crate::context::NodeContext;
 use crate::http::Metrics;
 use crate::http::metrics::{Kind, show as show_count};
@@ -147,7 +148,7 @@ pub async fn count_held(context: Arc<NodeContext>) {
         if after.is_none() {
             context.metrics.elections_held.set(gauge(held));
             held = 0;
-            tokio::time::sleep(COUNT_INTERVAL).await;
+            beat::pause(COUNT_INTERVAL).await;
         }
     }
 }

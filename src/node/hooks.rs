@@ -38,7 +38,7 @@ impl NodeContext {
         let (mut tasks, places) = (JoinSet::new(), Arc::new(Semaphore::new(AT_ONCE)));
         let mut known: BTreeMap<RequestKey, AbortHandle> = BTreeMap::new();
         loop {
-            tokio::time::sleep(LOOK).await;
+            self.pause_between_scans(LOOK).await;
             while tasks.try_join_next().is_some() {}
             let mut over = std::mem::take(&mut known);
             for (id, facts) in self.open_questions() {

@@ -12,12 +12,13 @@ use std::time::Duration;
 
 use regent_core::authz::Principal;
 use regent_core::command::{ClusterCommand, Command, SessionCommand};
-use regent_core::decide::expiry::View;
+use regent_core::decide::expiry::{REST_MS, View, may_rest};
 use regent_core::id::{Incarnation, NodeId};
 use regent_core::reply::{Rejection, Reply};
 use regent_raft::api::ConsensusStatus;
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::beat;
 use crate::context::NodeContext;
 use crate::identity::random;
 use crate::members::ADDITION_INTERVAL;
@@ -67,13 +68,24 @@ impl NodeContext {
                 continue;
             }
             self.expire(caught_up).await;
-            // Nothing can lapse while there are no sessions, unless grants wait to be opened.
-            if self.state.read().grants_held_ms() > 0 {
-                continue;
-            }
             tokio::select! {
-                () = self.clocks.occupied() => {}
+                () = self.rest(caught_up) => {}
                 () = self.leadership.other_than_term(caught_up) => {}
+            }
+        }
+    }
+
+    /// Skips the ticks in which nothing can lapse.
+    async fn rest(&self, term: Option<u64>) {
+        let mut least_ttl_ms = self.clocks.least_ttl_ms();
+        let is_quiet = {
+            let (state, skew) = (self.state.read(), self.comparison.skew());
+            self.clocks.with(|clock, now| may_rest(&View { state: &state, term, skew, now }, clock))
+        };
+        if is_quiet {
+            tokio::select! {
+                () = beat::pause(Duration::from_millis(REST_MS)) => {}
+                _ = least_ttl_ms.changed() => {}
             }
         }
     }
@@ -82,11 +94,9 @@ impl NodeContext {
     /// ticks, because a tick must not wait for another node: a lease that lapsed ends within a tick
     /// or two.
     pub async fn lead_slowly_forever(self: Arc<Self>) {
-        let mut looks = tokio::time::interval(SLOW_INTERVAL);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut slow = Slow::default();
         loop {
-            looks.tick().await;
+            beat::pause(SLOW_INTERVAL).await;
             let status = self.leadership.status();
             if !status.is_leader {
                 slow = Slow::default();
@@ -277,10 +287,8 @@ impl NodeContext {
     /// Puts refused attempts into the log, once a second, on every node.
     pub async fn flush_refusals_forever(self: Arc<Self>) {
         let by = Principal::new(regent_core::authz::Role::Node, self.node.to_string());
-        let mut ticks = tokio::time::interval(FLUSH_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            beat::pause(FLUSH_INTERVAL).await;
             self.refusals.flush(&self, &by).await;
         }
     }
@@ -288,18 +296,23 @@ impl NodeContext {
     /// Keeps the believed-live clocks fed (C3): a round at least every ttl/6 while there are
     /// sessions.
     pub async fn believe_forever(self: Arc<Self>) {
-        // A session with a shorter ttl may come at any time.
-        const LOOK: Duration = Duration::from_millis(50);
+        const RETRY: Duration = Duration::from_millis(50);
+        let mut least_ttl_ms = self.clocks.least_ttl_ms();
         loop {
-            match self.clocks.next_round_in() {
-                Some(wait) if wait.is_zero() => {
-                    let until = Instant::now() + Duration::from_secs(1);
-                    if self.reads.linearizable(until).await.is_err() {
-                        tokio::time::sleep(LOOK).await;
-                    }
+            let ttl = least_ttl_ms.borrow_and_update().map(Duration::from_millis);
+            let Some((ttl, due_in)) = ttl.zip(self.clocks.next_round_in()) else {
+                self.clocks.occupied().await;
+                continue;
+            };
+            if !due_in.is_zero() {
+                tokio::select! {
+                    () = tokio::time::sleep(due_in.min(beat::next_in(ttl / 6))) => {}
+                    _ = least_ttl_ms.changed() => continue,
                 }
-                Some(wait) => tokio::time::sleep(wait.min(LOOK)).await,
-                None => self.clocks.occupied().await,
+            }
+            let until = Instant::now() + Duration::from_secs(1);
+            if self.reads.linearizable(until).await.is_err() {
+                tokio::time::sleep(RETRY).await;
             }
         }
     }

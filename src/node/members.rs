@@ -27,6 +27,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::announced;
+use crate::beat;
 use crate::come_up::{HELLO_TIMEOUT, Welcome};
 use crate::context::NodeContext;
 use crate::error_status;
@@ -357,7 +358,7 @@ impl NodeContext {
         let mut backoff = Backoff::new(REMOVAL_LOOK, REMOVAL_PAUSE_MAX);
         let (mut ask_at, mut applied) = (Instant::now(), Revision(0));
         loop {
-            tokio::time::sleep(REMOVAL_LOOK).await;
+            beat::pause(REMOVAL_LOOK).await;
             let status = self.leadership.status();
             if status.is_leader || status.applied != applied {
                 backoff.reset();

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use crate::admission::Standing;
+use crate::beat;
 use crate::context::NodeContext;
 
 /// How often the node proves that it reaches a majority.
@@ -32,7 +33,11 @@ impl NodeContext {
             failed = if proven.is_ok() { 0 } else { failed.saturating_add(1) };
             let is_lost = failed >= MOST_FAILED;
             self.health.set(MAJORITY, is_lost.then_some("no majority of the nodes answers"));
-            sleep(PROVE_EVERY).await;
+            match proven {
+                Ok(_) => beat::pause(PROVE_EVERY).await,
+                // Whole pauses, so that one election cannot fail all proofs.
+                Err(_) => tokio::time::sleep(PROVE_EVERY).await,
+            }
         }
     }
 
@@ -67,6 +72,7 @@ impl NodeContext {
     pub(crate) async fn report_health(&self, reporter: tonic_health::server::HealthReporter) {
         let mut standing = self.admission.standing();
         let mut status = self.leadership.watch();
+        let mut health = self.health.watch();
         let mut served = None;
         loop {
             let against = match &*standing.borrow_and_update() {
@@ -78,7 +84,7 @@ impl NodeContext {
             self.health.set("admission", against.as_deref());
             let leader = status.borrow_and_update().leader;
             self.health.set("leader", leader.is_none().then_some("no leader is known"));
-            let ready = self.health.get().is_ready();
+            let ready = health.borrow_and_update().is_ready();
             if served != Some(ready) {
                 served = Some(ready);
                 let serving = match ready {
@@ -92,7 +98,7 @@ impl NodeContext {
             tokio::select! {
                 _ = standing.changed() => {}
                 _ = status.changed() => {}
-                () = tokio::time::sleep(Duration::from_millis(200)) => {}
+                _ = health.changed() => {}
             }
         }
     }

@@ -41,6 +41,22 @@ const LOOK_EVERY: Micros = Micros::from_ms(100);
 /// Names in one line of the report.
 const MAX_NAMED: usize = 5;
 
+/// Finding out whether ticks may be skipped reads each session. With more sessions, ticks are cheaper.
+const MAX_SESSIONS_AT_REST: usize = 256;
+/// The time for which [`may_rest`] looks ahead.
+pub const REST_MS: u64 = 500;
+const _: () = assert!(REST_MS <= GRANT_TIMEOUT_MS, "a new grant must not time out during a rest");
+
+/// Whether nothing can become due within [`REST_MS`], unless a session with a shorter ttl is opened.
+pub fn may_rest(view: &View<'_>, clock: &NodeClock) -> bool {
+    let (state, end) = (view.state, view.now.plus(Micros::from_ms(REST_MS)));
+    view.skew == SkewVerdict::Agrees
+        && state.grants_held_ms() == 0
+        && state.unconfirmed().is_empty()
+        && state.sessions().len() <= MAX_SESSIONS_AT_REST
+        && !state.sessions().keys().any(|session| clock.may_expire(*session, end))
+}
+
 /// What the leader sees at one tick.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {

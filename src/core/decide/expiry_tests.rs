@@ -139,6 +139,23 @@ fn granted(reply: &Reply) -> Epoch {
 }
 
 #[test]
+fn the_leader_rests_only_while_nothing_can_become_due() {
+    let rests = |it: &Leader, ms| {
+        may_rest(&View { state: &it.state, term: it.term, skew: it.skew, now: at(ms) }, &it.clock)
+    };
+    let mut leader = Leader::new();
+    let session = leader.open(0, 500);
+    assert!(rests(&leader, LONG_MS - REST_MS - 1));
+    assert!(!rests(&leader, LONG_MS - REST_MS));
+    let epoch = granted(&leader.campaign(100, "e", session));
+    assert!(!rests(&leader, 100));
+    leader.renew(200, session, 1, epoch.revision);
+    assert!(rests(&leader, 200));
+    leader.skew = SkewVerdict::Differs { against: 2, peers: 2 };
+    assert!(!rests(&leader, 200));
+}
+
+#[test]
 fn a_session_that_lapsed_is_expired_by_the_renewal_that_was_seen() {
     let mut leader = Leader::new();
     let session = leader.open(0, 500);

@@ -12,6 +12,7 @@ use regent_core::state::audit::{AuditHash, AuditRecord};
 use super::RecordSource;
 use super::gaps::{Missing, Ranges};
 use super::store::{Found, Store, StoreError, set_aside};
+use crate::beat;
 use crate::http::metrics::Metrics;
 
 /// Batches waiting for the thread: entries make few records each, so this is seconds of the
@@ -253,7 +254,7 @@ impl History {
     /// Fills gaps for as long as the history lives.
     pub async fn fill_forever(self, source: Arc<dyn RecordSource>) {
         loop {
-            tokio::time::sleep(FILL_INTERVAL).await;
+            beat::pause(FILL_INTERVAL).await;
             while self.fill_once(source.as_ref()).await > 0 && self.flushed().await {}
         }
     }

@@ -5,9 +5,8 @@
 //! requests; whatever stands against it is listed, one reason a line.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-use parking_lot::RwLock;
+use tokio::sync::watch;
 
 /// What stands against sending requests to this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +20,7 @@ pub struct Readiness {
 /// Shared by all parts of a node; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Health {
-    inner: Arc<RwLock<Readiness>>,
+    inner: watch::Sender<Readiness>,
 }
 
 impl Default for Health {
@@ -33,32 +32,35 @@ impl Default for Health {
 impl Health {
     /// A node that has just started: not ready until its `start` reason is cleared.
     pub fn starting() -> Self {
-        let health = Self { inner: Arc::default() };
+        let health = Self { inner: watch::Sender::default() };
         health.set("start", Some("the node is starting"));
         health
     }
 
     /// Sets (or with `None` clears) what stands against readiness under `subject`.
     pub fn set(&self, subject: &'static str, reason: Option<&str>) {
-        let mut inner = self.inner.write();
-        match reason {
-            Some(reason) => {
-                inner.against.insert(subject, reason.to_owned());
-            }
-            None => {
-                inner.against.remove(subject);
-            }
-        }
+        self.inner.send_if_modified(|inner| {
+            let before = match reason {
+                Some(reason) => inner.against.insert(subject, reason.to_owned()),
+                None => inner.against.remove(subject),
+            };
+            before.as_deref() != reason
+        });
+    }
+
+    /// A receiver of every change.
+    pub(crate) fn watch(&self) -> watch::Receiver<Readiness> {
+        self.inner.subscribe()
     }
 
     /// The node will never work again in this process (consensus stopped, state hash mismatch).
     pub fn set_dead(&self, reason: &str) {
-        self.inner.write().dead = Some(reason.to_owned());
+        self.inner.send_modify(|inner| inner.dead = Some(reason.to_owned()));
     }
 
     /// What is known now.
     pub fn get(&self) -> Readiness {
-        self.inner.read().clone()
+        self.inner.borrow().clone()
     }
 }
 

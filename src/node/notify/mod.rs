@@ -64,7 +64,7 @@ impl NodeContext {
                 }
                 tracing::info!("{}", formats::plain(&line.text));
             }
-            sleep(LOOK).await;
+            self.pause_between_scans(LOOK).await;
         }
     }
 

@@ -27,11 +27,13 @@ fn awaited(state: &State) -> BTreeMap<ServiceName, bool> {
     let waits = |name: &ServiceName| {
         let id = state.roles().get(name)?.operation?;
         let row = state.operations().get(&(name.clone(), id))?;
-        let awaits = state.services().get(name)?.spec.policy.await_routers.percent > 0;
-        let waits = awaits && matches!(row.phase, Phase::Drain | Phase::Repair);
+        let waits = matches!(row.phase, Phase::Drain | Phase::Repair);
         waits.then_some(row.phase == Phase::Drain)
     };
-    state.roles().keys().filter_map(|name| Some((name.clone(), waits(name)?))).collect()
+    // This runs after each change of a role, so other services must cost no lookup.
+    let services =
+        state.services().iter().filter(|(_, row)| row.spec.policy.await_routers.percent > 0);
+    services.filter_map(|(name, _)| Some((name.clone(), waits(name)?))).collect()
 }
 
 impl NodeContext {

@@ -31,6 +31,7 @@ use super::index::Index;
 use super::mailbox::{Ending, MailboxBounds, Watcher};
 use super::stream::WatchStream;
 use super::{Believes, Filter, Topic};
+use crate::beat;
 use crate::duties::Duties;
 use crate::http::metrics::{Kind, Metrics};
 
@@ -433,7 +434,7 @@ async fn pump(hub: std::sync::Weak<Shared>) {
         let HubConfig { belief_interval, bookmark_interval, .. } = shared.config;
         // At least once a second, to notice that the hub is gone.
         let bookmark_at = *next_bookmark.get_or_insert_with(|| Instant::now() + bookmark_interval);
-        let mut until = bookmark_at.min(Instant::now() + Duration::from_secs(1));
+        let mut until = bookmark_at.min(Instant::now() + beat::next_in(Duration::from_secs(1)));
         if look == Look::AtOnce {
             next_sweep = Instant::now();
         }

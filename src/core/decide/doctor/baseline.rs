@@ -14,8 +14,9 @@ use crate::decide::summary::{InstanceState, ServiceSummary};
 use crate::id::{InstanceName, ServiceName};
 use crate::time::{Micros, Reading};
 
-const SAMPLE_EACH: Micros = Micros::from_ms(1_000);
-/// The samples of a median.
+/// A second, less the jitter of the caller's timer.
+const SAMPLE_EACH: Micros = Micros::from_ms(900);
+/// The samples of a median. One test commit of a resting agent is in up to four, which is less than half.
 const WINDOW: usize = 11;
 /// The medians before the first verdict.
 const LEARNS_FOR: u64 = 10;
@@ -108,7 +109,7 @@ impl Baselines {
         self.term == Some(term) && self.has_heard_all
     }
 
-    /// Samples each instance, at most once a second.
+    /// Samples each instance, about once a second.
     pub fn sample(&mut self, view: &View<'_>) {
         if self.term != view.term {
             *self = Self { term: view.term, ..Self::default() };

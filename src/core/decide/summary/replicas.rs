@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::evidence::{Evidence, RECENT_MS};
+use super::evidence::Evidence;
 use super::lag::WalHistory;
 use super::value::{Exposure, InstanceState, InstanceSummary, Lag, Problem, Severity};
+use crate::agent::SILENT_MS;
 use crate::decide::health::Health;
 use crate::id::InstanceName;
 use crate::reason;
@@ -149,7 +150,7 @@ impl Evidence<'_> {
         let streams = seen.receiver.as_ref().is_some_and(|it| {
             let is_of_primary =
                 self.holder().is_some_and(|one| it.from.as_ref() == Some(&one.name));
-            is_of_primary && it.streams && it.silent_ms <= RECENT_MS
+            is_of_primary && it.streams && it.silent_ms < SILENT_MS
         });
         match seen.run {
             Run::Rebuilding => InstanceState::Runs(Run::Rebuilding),
