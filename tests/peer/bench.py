@@ -1,0 +1,182 @@
+"""Measures Regent, and Patroni beside it. The tables go to stdout, and the progress to stderr."""
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import traceback
+from argparse import ArgumentDefaultsHelpFormatter, ArgumentParser, Namespace
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.metadata import version
+from pathlib import Path
+
+import clients
+import load
+import rest
+import verbs
+from cluster import Cluster, Failed, run, say
+from patroni_cluster import Patroni
+from regent_cluster import Regent
+from table import Comparison
+
+PARTS = ["rest", "load", "failovers", "fleet", "nodes", "routes"]
+# The name, the default, the least value and the meaning.
+NUMBERS = [
+    ("rest-seconds", 60, 1, "rest: each of its two windows"),
+    ("scale", 20, 1, "load: pgbench's scale"),
+    ("pairs", 20, 0, "load: pairs of windows with and without the manager"),
+    ("pair-seconds", 2, 1, "load: the window with the manager"),
+    ("pair-clients", 16, 1, "load: pgbench's clients in these windows"),
+    ("clients", 100, 1, "load: busy clients in a role change"),
+    ("switchovers", 5, 0, "load: switchovers"),
+    ("kills", 5, 0, "load: killed hosts"),
+    ("watch-seconds", 15, 1, "load: time for the throughput to recover"),
+    ("peer-runs", 20, 1, "load: most pairs, switchovers and kills of Patroni and of --also"),
+    ("runs", 5, 1, "failovers, routes: runs of each fault"),
+    ("fleet-seconds", 20, 1, "fleet: the window at rest"),
+    ("rounds", 20, 1, "nodes, fleet: lost leaders, lost primaries"),
+    ("seconds", 10, 1, "nodes: each load"),
+    ("sessions", 100_000, 1, "nodes: sessions that are kept alive"),
+    ("lease-seconds", 60, 1, "nodes: how long they are kept alive"),
+    ("followers", 10_000, 1, "nodes: followed services"),
+]
+
+
+def parse() -> Namespace:
+    epilog = "The environment can set each number too: REGENT_BENCH_LEASE_SECONDS for --lease-seconds."
+    parser = ArgumentParser("scripts/bench", None, __doc__, epilog, formatter_class=ArgumentDefaultsHelpFormatter)
+    parser.add_argument("parts", nargs="*", metavar="PART", default=PARTS, help="what to measure")
+    parser.add_argument("--no-patroni", action="store_true", help="rest, load: leave Patroni out")
+    parser.add_argument("--also", type=Path, metavar="BINARY", help="rest, load, failovers: add another Regent")
+    parser.add_argument("--faults", default=",".join(verbs.FAULTS), help="failovers: the faults")
+    parser.add_argument("--services", default="100,300,1000", help="fleet: its sizes")
+    for name, default, _, meaning in NUMBERS:
+        preset = os.environ.get(f"REGENT_BENCH_{name.upper().replace('-', '_')}", default)
+        parser.add_argument(f"--{name}", type=int, default=preset, metavar="N", help=meaning)
+    options = parser.parse_intermixed_args()
+    options.faults = options.faults.split(",")
+    for given, known in (options.parts, PARTS), (options.faults, verbs.FAULTS):
+        if unknown := set(given) - set(known):
+            parser.error(f"{min(unknown)!r} is none of {', '.join(known)}")
+    for name, _, least, _ in NUMBERS:
+        if getattr(options, name.replace("-", "_")) < least:
+            parser.error(f"--{name} must be at least {least}")
+    for binary in options.also, os.environ.get("REGENT_BIN"):
+        if binary and not os.access(binary, os.X_OK):
+            parser.error(f"{binary} is no program")
+    return options
+
+
+def regent_binary() -> Path:
+    if given := os.environ.get("REGENT_BIN"):
+        return Path(given).resolve()
+    subprocess.run(["scripts/need-rust"], check=True, stdout=sys.stderr)
+    subprocess.run(["cargo", "build", "--release", "--locked", "--bin", "regent"], check=True)
+    return Path(os.environ.get("CARGO_TARGET_DIR", "target"), "release/regent").resolve()
+
+
+def choose_postgres() -> Path:
+    """All contenders get the same programs. Labs read the choice from the environment."""
+    if "REGENT_POSTGRES_BIN" not in os.environ:
+        found = sorted(Path("/usr/lib/postgresql").glob("??/bin/postgres"))
+        os.environ["REGENT_POSTGRES_BIN"] = str(found[-1].parent) if found else run("pg_config", "--bindir").strip()
+    return Path(os.environ["REGENT_POSTGRES_BIN"])
+
+
+class Run:
+    def __init__(self, options: Namespace, work: Path) -> None:
+        self.options, self.work, self.bin_dir = options, work, choose_postgres()
+        self.has_failed = False
+        self.regent = Regent("Regent", work / "regent", self.bin_dir, regent_binary())
+        self.regents = [self.regent]
+        if options.also:
+            self.regents.append(Regent("other Regent", work / "other", self.bin_dir, options.also.resolve()))
+
+    @contextmanager
+    def step(self, what: str) -> Iterator[None]:
+        """A failed step sets the exit code, and the other steps still give their rows."""
+        say(what)
+        try:
+            yield
+        except Exception as error:
+            self.has_failed = True
+            say(f"error: {what}: {error if isinstance(error, Failed) else traceback.format_exc()}")
+
+    def under_load(self, cluster: Cluster, table: Comparison) -> None:
+        options = self.options
+        most = sys.maxsize if cluster is self.regent else options.peer_runs
+        say(f"{cluster.name}: pgbench's tables")
+        clients.initialise(cluster, options.scale)
+        if pairs := min(options.pairs, most):
+            with self.step(f"{cluster.name}: pgbench with and without the manager"):
+                table.add(cluster.name, load.overhead(cluster, options.pair_clients, pairs, options.pair_seconds))
+        for fault in ["switchover"] * min(options.switchovers, most) + ["killed host"] * min(options.kills, most):
+            with self.step(f"{cluster.name}: {fault}"):
+                table.add(cluster.name, load.role_change(cluster, fault, options.clients, options.watch_seconds))
+
+    def compare(self) -> None:
+        parts = self.options.parts
+        clusters: list[Cluster] = [*self.regents]
+        if not self.options.no_patroni:
+            subprocess.run(["scripts/need-patroni"], check=True, stdout=sys.stderr)
+            print(f"- Patroni {version('patroni')}, {run('etcd', '--version').splitlines()[0]}")
+            clusters.append(Patroni("Patroni", self.work / "patroni", self.bin_dir))
+        table = Comparison([cluster.name for cluster in clusters])
+        try:
+            for cluster in clusters:
+                with self.step(f"{cluster.name}: a cluster"):
+                    try:
+                        cluster.up(load.SETTINGS if "load" in parts else {})
+                        if "rest" in parts:
+                            with self.step(f"{cluster.name}: at rest"):
+                                table.add(cluster.name, rest.measure(cluster, self.options.rest_seconds))
+                        if "load" in parts:
+                            self.under_load(cluster, table)
+                    finally:
+                        cluster.down()
+        finally:
+            table.show()
+
+    def failovers(self) -> None:
+        table = Comparison([regent.name for regent in self.regents])
+        for regent in self.regents:
+            with self.step(f"{regent.name}: failovers"):
+                samples = verbs.failovers(self.regent.binary, regent, self.options.faults, self.options.runs)
+                table.add(regent.name, samples)
+        table.show()
+
+    def all(self) -> None:
+        parts = self.options.parts
+        files = run("df", "--output=fstype", self.work).split()[-1]
+        print(f"- `{' '.join(['scripts/bench', *sys.argv[1:]])}`")
+        print(f"- {os.cpu_count()} cores, load average {os.getloadavg()[0]:.1f}, files on {files}")
+        print(f"- {run(self.bin_dir / 'postgres', '--version').strip()}")
+        for regent in self.regents:
+            print(f"- {regent.name}: {run(regent.binary, '--version').strip()}", flush=True)
+        if "rest" in parts or "load" in parts:
+            self.compare()
+        if "failovers" in parts:
+            self.failovers()
+        for part in verbs.fleet, verbs.nodes, verbs.routes:
+            if part.__name__ in parts:
+                with self.step(part.__name__):
+                    part(self.regent, self.options)
+        say("some steps have failed" if self.has_failed else "done")
+
+
+def main() -> int:
+    options = parse()
+    # The exception takes the labs down on its way.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with tempfile.TemporaryDirectory(prefix="regent-bench-") as work:
+        # PostgreSQL runs as another user, and must be able to enter this directory.
+        os.chmod(work, 0o711)
+        whole = Run(options, Path(work))
+        whole.all()
+    return int(whole.has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

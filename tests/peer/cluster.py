@@ -1,0 +1,119 @@
+"""What the measurements need of a contender: three coordinators, and three instances with their managers."""
+
+import subprocess
+import sys
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from signal import SIGCONT, SIGSTOP
+from typing import Any
+
+import psycopg
+from processes import send
+from psutil import NoSuchProcess, Process
+
+HOST = "127.0.0.1"
+# Each fault and each measurement at rest follows so many undisturbed seconds. Regent's agents rest by then.
+UNDISTURBED_S = 7
+# A rewind or a clone of the loaded database fits into this time.
+PATIENCE_S = 120
+BEGAN_AT = time.monotonic()
+
+
+class Failed(Exception):
+    """A measurement has no result, or has seen a broken promise."""
+
+
+def say(text: str) -> None:
+    print(f"{time.monotonic() - BEGAN_AT:4.0f} s  {text}", file=sys.stderr, flush=True)
+
+
+def run(*words: object) -> str:
+    done = subprocess.run([str(word) for word in words], capture_output=True, text=True, stdin=subprocess.DEVNULL)
+    if done.returncode:
+        raise Failed(f"{' '.join(done.args[:3])} failed: {done.stderr[-2000:] or done.stdout[-2000:]}")
+    return done.stdout
+
+
+def wait_for(what: str, holds: Callable[[], object], every_s: float = 0.2) -> None:
+    deadline = time.monotonic() + PATIENCE_S
+    while time.monotonic() < deadline:
+        with suppress(OSError, psycopg.OperationalError):
+            if holds():
+                return
+        time.sleep(every_s)
+    raise Failed(f"waited {PATIENCE_S} s for {what}")
+
+
+class Cluster(ABC):
+    """The port of its PostgreSQL names an instance."""
+
+    def __init__(self, name: str, directory: Path, bin_dir: Path) -> None:
+        self.name, self.directory, self.bin_dir = name, directory, bin_dir
+        self.ports: list[int] = []
+        self.password = ""
+
+    @abstractmethod
+    def up(self, settings: dict[str, str]) -> None:
+        """Starts everything, with these settings of PostgreSQL, and with a user and a database `app`."""
+
+    @abstractmethod
+    def down(self) -> None:
+        """Ends whatever `up` has started, even if `up` has failed."""
+
+    @abstractmethod
+    def coordinators(self) -> list[Process]: ...
+
+    @abstractmethod
+    def manager(self, port: int) -> Process: ...
+
+    @abstractmethod
+    def host(self, port: int) -> list[Process]:
+        """All processes of an instance: its manager first, and parents before their children."""
+
+    @abstractmethod
+    def switch_over(self, port: int) -> None:
+        """Asks for another primary than this one."""
+
+    @abstractmethod
+    def heal(self) -> None:
+        """Starts dead managers, and waits until both standbys stream and are in the quorum."""
+
+    def groups(self) -> dict[str, list[Process]]:
+        groups: dict[str, list[Process]] = {"coordinators": self.coordinators(), "managers": [], "PostgreSQL": []}
+        for port in self.ports:
+            for process in self.host(port):
+                with suppress(NoSuchProcess):
+                    groups["PostgreSQL" if process.name() == "postgres" else "managers"].append(process)
+        return groups
+
+    @contextmanager
+    def unmanaged(self) -> Iterator[None]:
+        """The same servers with the same caches, while managers and coordinators are frozen."""
+        frozen = [self.manager(port) for port in self.ports] + self.coordinators()
+        try:
+            send(frozen, SIGSTOP)
+            yield
+        finally:
+            send(frozen[::-1], SIGCONT)
+
+    def dsn(self, *ports: int) -> str:
+        return (
+            f"host={','.join(HOST for _ in ports)} port={','.join(map(str, ports))} user=app dbname=app "
+            "sslmode=disable gssencmode=disable target_session_attrs=read-write"
+        )
+
+    def connect(self, *ports: int) -> psycopg.Connection[tuple[Any, ...]]:
+        """Opens a session with the primary, if it is one of these instances. The default is all instances."""
+        dsn = self.dsn(*(ports or self.ports))
+        return psycopg.connect(dsn, password=self.password, autocommit=True, connect_timeout=5)
+
+    def sql(self, text: str) -> list[tuple[Any, ...]]:
+        with self.connect() as session:
+            cursor = session.execute(text)
+            return cursor.fetchall() if cursor.description else []
+
+    def primary(self) -> int:
+        return int(self.sql("SHOW port")[0][0])

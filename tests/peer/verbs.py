@@ -1,0 +1,107 @@
+"""The parts that `regent bench` measures. One binary, the driver, is the client of the labs of all binaries."""
+
+import json
+import subprocess
+import time
+from argparse import Namespace
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from cluster import UNDISTURBED_S, Failed, say
+from processes import ms_each_second
+from regent_cluster import Regent
+from table import Samples, head, line, number
+
+FAULTS = ["postmaster", "host", "switchover", "freeze", "freeze-postmaster", "leader-and-host", "coordinators", "drop"]
+NODE_LOADS = [
+    "proclaim --clients 1 --leader-only",
+    "proclaim --clients 64 --leader-only",
+    "proclaim --clients 256 --leader-only",
+    "proclaim --clients 64",
+    "proclaim --clients 256",
+    "read --clients 64 --leader-only",
+    "read --clients 64",
+    "watch --clients 1000 --connections 12",
+]
+
+
+@contextmanager
+def lab(regent: Regent, *options: str) -> Iterator[None]:
+    try:
+        regent.made = json.loads(regent.lab("up", *options, "-o", "json"))
+        yield
+    finally:
+        regent.down()
+
+
+@contextmanager
+def bench(driver: Path, regent: Regent, command: str) -> Iterator[Any]:
+    """Gives the report before it raises a failure, because a failed command can have measured some rows."""
+    say(f"{regent.name}: bench {command}")
+    words = [str(driver), "bench", *command.split(), "--dir", str(regent.directory), "-o", "json"]
+    done = subprocess.run(words, capture_output=True, text=True)
+    reports = [json.loads(text) for text in done.stdout.splitlines() if '"bench":' in text]
+    if reports:
+        yield reports[-1]
+    if done.returncode or not reports:
+        raise Failed(f"bench {command} failed: {done.stderr[-2000:] or done.stdout[-2000:]}")
+
+
+def flat(value: object) -> str:
+    if isinstance(value, dict):
+        return ", ".join(f"{key} {flat(inner)}" for key, inner in value.items() if key not in ("bench", "pid", "each"))
+    if isinstance(value, list):
+        return f"({'; '.join(map(flat, value))})"
+    return "unknown" if value is None else str(value)
+
+
+def row(regent: Regent, command: str) -> None:
+    with bench(regent.binary, regent, command) as report:
+        line(f"`bench {command}`", flat(report))
+
+
+def nodes(regent: Regent, options: Namespace) -> None:
+    for profile, loads in ("lan", NODE_LOADS), ("fast", []):
+        head(f"nodes, profile {profile}", "figures")
+        with lab(regent, "--nodes-only", "--profile", profile):
+            time.sleep(2)
+            used = ms_each_second(lambda: {"nodes": regent.coordinators()}, 2 * options.seconds)["nodes"]
+            mib = max(node.memory_info().rss for node in regent.coordinators()) >> 20
+            line("idle", f"all nodes {number(used)} ms each second, at most {mib} MiB a node")
+            for load in loads:
+                row(regent, f"{load} --seconds {options.seconds}")
+            for fault in "kill", "stop", "transfer":
+                row(regent, f"leader --rounds {options.rounds} --fault {fault}")
+    head("many clients, profile lan", "figures")
+    with lab(regent, "--nodes-only"):
+        row(regent, f"keepalive --clients {options.sessions} --ttl 10s --seconds {options.lease_seconds}")
+        row(regent, f"follow --clients {options.followers} --connections 48 --seconds {options.seconds}")
+
+
+def routes(regent: Regent, options: Namespace) -> None:
+    head("routes", "figures")
+    with lab(regent):
+        row(regent, f"routes --watchers 1000 --runs {options.runs}")
+
+
+def fleet(regent: Regent, options: Namespace) -> None:
+    head("fleet: services", "figures")
+    command = f"fleet --services {options.services} --seconds {options.fleet_seconds} --failovers {options.rounds}"
+    with lab(regent, "--nodes-only"), bench(regent.binary, regent, command) as report:
+        for size in report["rows"]:
+            line(str(size.pop("services")), flat(size))
+        line("a silent zone of the largest fleet", flat(report.get("zone")))
+
+
+def failovers(driver: Path, regent: Regent, faults: list[str], run_count: int) -> Samples:
+    with lab(regent, "--haproxy", "off", *(["--network"] if "drop" in faults else [])):
+        for fault in faults:
+            command = f"failover --fault {fault} --runs {run_count} --undisturbed {UNDISTURBED_S}s"
+            with bench(driver, regent, command) as report:
+                for one in report["each"]:
+                    yield f"`{fault}`: gap, s", one["gap_ms"] / 1000 if one["resumed"] else float("inf")
+                yield f"`{fault}`: acknowledged rows lost", report["lost_rows"]
+            if report["errors"]:
+                raise Failed(f"{fault}: writes did not resume in {report['errors']} runs")
