@@ -116,6 +116,19 @@ fn a_failover_is_one_alert_until_the_old_primary_is_back_and_a_switchover_is_non
 }
 
 #[test]
+fn a_failover_that_keeps_its_primary_names_no_other_and_no_old_one() {
+    let mut it = Paged::plain();
+    let bench = &mut it.site.bench;
+    bench.cut(&["b", "c"], true, 0);
+    bench.open_fence(crate::role::FenceKind::Failover { verdict: "operator".into(), to: None });
+    bench.run(6_900);
+    bench.cut(&["b", "c"], false, 10_000);
+    it.after(20_000);
+    assert!(it.has_title("s kept a as its primary after a failover attempt"));
+    assert!(it.has_title("s: the failover is over"));
+}
+
+#[test]
 fn a_new_leader_announces_a_failover_that_is_over_unless_it_was_before_the_first_receiver() {
     let fail_and_return = |site: &mut Site| {
         let primary = site.bench.open();

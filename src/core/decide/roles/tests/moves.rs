@@ -58,7 +58,7 @@ fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothin
     let mut bench = Bench::without_eu(|policy| policy.approvals.two_person = true);
     assert_eq!(begin(&mut bench, MoveKind::Planned, "eu", ""), "");
     bench.run(6_000);
-    assert_eq!(end(&bench).as_deref(), Some("0 services have moved, 1 stay where they are"));
+    assert_eq!(end(&bench).as_deref(), Some("0 services have moved, 1 stays where it is"));
     assert_eq!(begin(&mut bench, MoveKind::Forced, "eu", ""), "");
     bench.run(20_000);
     assert!(end(&bench).is_none() && bench.vote("ann", Say::Yes).contains("cannot approve"));
@@ -66,7 +66,7 @@ fn a_forced_move_asks_in_the_name_of_its_operator_and_a_planned_one_loses_nothin
     bench.run(1_000);
     assert_eq!(
         (bench.holder(), end(&bench).as_deref(), bench.state.moves().len()),
-        ("c", Some("1 services have moved"), 1)
+        ("c", Some("1 service has moved"), 1)
     );
 }
 

@@ -1,0 +1,66 @@
+//! Sends SIGHUP to the postmaster, but never before it has a handler: until then the signal kills it.
+
+use std::io;
+use std::time::Duration;
+
+use regent_fencer::wire::{Notice, Target};
+
+use crate::guard::Guard;
+
+/// PostgreSQL installs its handlers as soon as its libraries are loaded.
+const HANDLER_WITHIN: Duration = Duration::from_secs(2);
+const LOOK_AGAIN: Duration = Duration::from_millis(2);
+/// SIGHUP in the signal masks of `/proc/PID/status`.
+const SIGHUP_BIT: u64 = 1;
+
+/// Makes the server read its settings again.
+pub(crate) async fn send(guard: &Guard) -> io::Result<()> {
+    // The signal would queue behind a start that is under way, and hit the new process.
+    if guard.status().running.is_none() {
+        return Err(io::Error::other("PostgreSQL does not run"));
+    }
+    if let Some(pid) = guard.postmaster_pid().await {
+        await_handler(pid).await?;
+    }
+    guard.signal(Target::Postmaster, Notice::Reload).await.map_err(io::Error::other)
+}
+
+/// An unreadable status holds up no reload: the agent may only lack a file descriptor.
+async fn await_handler(pid: i32) -> io::Result<()> {
+    let deadline = tokio::time::Instant::now() + HANDLER_WITHIN;
+    while has_handler(pid) == Some(false) {
+        if tokio::time::Instant::now() >= deadline {
+            return Err(io::Error::other("PostgreSQL is starting, and handles no signal yet"));
+        }
+        tokio::time::sleep(LOOK_AGAIN).await;
+    }
+    Ok(())
+}
+
+fn has_handler(pid: i32) -> Option<bool> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    let caught = status.lines().find_map(|line| line.strip_prefix("SigCgt:"))?;
+    Some(u64::from_str_radix(caught.trim(), 16).ok()? & SIGHUP_BIT != 0)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::io::Read as _;
+    use std::process::{Command, Stdio};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_process_with_a_handler_may_get_the_signal() {
+        for (script, is_ready) in [("echo; read a", false), ("trap : HUP; echo; read a", true)] {
+            // Under `nohup` a shell could not trap the signal.
+            let mut shell = Command::new("env");
+            shell.args(["--default-signal=HUP", "sh", "-c", script]);
+            let mut child = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+            child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+            assert_eq!(await_handler(child.id().cast_signed()).await.is_ok(), is_ready);
+            child.wait().unwrap();
+        }
+    }
+}
