@@ -100,11 +100,12 @@ impl Source {
     /// The lines of product code: what stands before the file's own test module.
     fn product(&self) -> impl Iterator<Item = (usize, &str)> {
         let tests = self.path.contains("/tests/") || self.path.ends_with("_test.rs");
-        self.text
-            .lines()
-            .enumerate()
-            .take_while(move |(_, line)| tests || line.trim() != "#[cfg(test)]")
-            .map(|(at, line)| (at + 1, line))
+        let lines: Vec<&str> = self.text.lines().collect();
+        // A module of tests in another file does not end the product's code.
+        let begins =
+            |two: &[&str]| two[0].trim() == "#[cfg(test)]" && !two[1].ends_with("mod tests;");
+        let end = lines.windows(2).position(begins).filter(|_| !tests).unwrap_or(lines.len());
+        (1..).zip(lines).take(end)
     }
 }
 
