@@ -11,6 +11,7 @@ use crate::cutover::{self, Cutover};
 use crate::hold::{self, Hold};
 use crate::lease::{self, Lease};
 use crate::partitions::{self, Partitions};
+use crate::rest::{self, Rest};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 use crate::streams::{self, Streams};
 use crate::timelines::{self, Timelines};
@@ -173,5 +174,18 @@ fn forks_are_found_and_acknowledgements_are_true() {
 fn each_rule_of_timelines_is_needed() {
     for (rule, property) in timelines::Rule::ALL {
         breaks(Timelines { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn a_rest_delays_no_verdict_and_causes_none() {
+    let model = Rest::default();
+    assert!(holds(model, &model) > 10_000);
+}
+
+#[test]
+fn each_rule_of_rest_is_needed() {
+    for (rule, property) in rest::Rule::ALL {
+        breaks(Rest { off: Some(rule) }, &rule, property);
     }
 }
