@@ -29,7 +29,7 @@ mod scarce;
 
 pub use answer::Answer;
 pub use capability::{
-    Against, ArchiveSurvey, Archiver, Built, Database, Gates, Lane, Probes, Progress, Pulse,
+    Against, ArchiveSurvey, Archiver, Built, Database, Gates, Lane, Ping, Probes, Progress, Pulse,
     Rebuilds, Served, Settings, SiteError, SiteSession, Sites, Slots, StageError, Stager, Verified,
     Verifier,
 };

@@ -4,6 +4,8 @@
 //! addresses of each name, and uses them while a lookup fails or takes long. An address proves no identity:
 //! callers still verify certificates against the name.
 
+mod threads;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
@@ -13,6 +15,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+
+pub use crate::threads::Threads;
 
 /// A name that is used is looked up again after this time.
 const FRESH: Duration = Duration::from_secs(1);
@@ -37,6 +41,7 @@ struct Names {
     lookup: Arc<Lookup>,
 }
 
+static THREADS: Threads = Threads::new("lookup");
 static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
     entries: Arc::default(),
     lookup: Arc::new(|host| Ok((host, 0).to_socket_addrs()?.map(|it| it.ip()).collect())),
@@ -61,7 +66,7 @@ impl Names {
         let (all, lookup, name) =
             (Arc::clone(&self.entries), Arc::clone(&self.lookup), host.to_owned());
         // The system's resolver blocks, and cannot be cancelled.
-        std::thread::Builder::new().name("lookup".to_owned()).spawn(move || {
+        THREADS.run(move || {
             let found = lookup(&name).map(|it| all.lock().entry(name).or_default().addresses = it);
             tell.send_replace(Some(found));
         })?;

@@ -11,7 +11,7 @@ mod stager;
 mod verifier;
 
 pub use self::archiver::{ArchiveSurvey, Archiver};
-pub use self::probes::{Probes, Served};
+pub use self::probes::{Ping, Probes, Served};
 pub use self::rebuilds::Rebuilds;
 pub use self::settings::Settings;
 pub use self::sites::{Gates, Lane, Pulse, SiteError, SiteSession, Sites};

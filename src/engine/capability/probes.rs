@@ -25,6 +25,14 @@ pub struct Served {
     pub(crate) stamps: Vec<Option<(u64, i64, i64)>>,
 }
 
+/// An open session with the server of another instance.
+#[async_trait]
+pub trait Ping: Send + Sync {
+    /// Whether the server answers. The question starts no process and leaves no line in any log. It has no
+    /// time limit.
+    async fn answers(&self) -> bool;
+}
+
 /// Facts about a server that say whether it works for the application.
 #[async_trait]
 pub trait Probes: Send + Sync {
@@ -42,6 +50,12 @@ pub trait Probes: Send + Sync {
     /// # Errors
     /// The connection's.
     async fn knock(&self, address: &str) -> io::Result<()>;
+
+    /// Opens a session for pings at `address`.
+    ///
+    /// # Errors
+    /// No session within `within`.
+    async fn open_ping(&self, address: &str, within: Duration) -> Result<Box<dyn Ping>, SqlError>;
 
     /// What the canary that has not returned waits for, as the server says; `None`: none waits there.
     ///

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use regent_core::role::observe::Discarded;
 use regent_core::spec::Check;
 
-use crate::capability::{ArchiveSurvey, Archiver, Probes, Rebuilds, Served, Settings, Slots};
+use crate::capability::{ArchiveSurvey, Archiver, Ping, Probes, Rebuilds, Served, Settings, Slots};
 use crate::checks::{Health, Pending, Replay, Review};
 use crate::engine::{ServerProcess, Turn};
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
@@ -27,6 +27,10 @@ impl Probes for Postgres {
 
     async fn knock(&self, address: &str) -> io::Result<()> {
         Postgres::knock(self, address).await
+    }
+
+    async fn open_ping(&self, address: &str, within: Duration) -> Result<Box<dyn Ping>, SqlError> {
+        Postgres::open_ping(self, address, within).await
     }
 
     async fn waits(&self, within: Duration) -> Result<Option<Cause>, SqlError> {

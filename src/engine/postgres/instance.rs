@@ -9,7 +9,7 @@ use regent_core::role::observe::Discarded;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
-use super::clients::backend_memory::VariableAddress;
+use super::clients::synchronous_commit::Eyes;
 use super::config::declared_file;
 use super::config::reload_proof::ReloadedFiles;
 use super::connection::link::{For, Link};
@@ -41,7 +41,7 @@ pub struct Postgres {
     pub(crate) epoch: Lane,
     pub(crate) probe: Lane,
     /// How its processes are looked into.
-    pub(crate) eyes: Mutex<Option<VariableAddress>>,
+    pub(crate) eyes: Mutex<Option<Eyes>>,
     pub(crate) reviewed: Mutex<LastReview>,
     /// The room on the disk of the data, and when it was looked at.
     pub(crate) room: parking_lot::Mutex<Option<(u64, Instant)>>,

@@ -2,6 +2,7 @@
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -238,8 +239,9 @@ impl Postgres {
     /// When the server does not answer.
     pub async fn archive_trouble(&self) -> Result<Option<String>, SqlError> {
         let by = Instant::now() + QUESTION;
-        let sql = format!(
-            "SELECT current_setting('archive_mode') <> 'off' AS is_on,
+        static SQL: LazyLock<String> = LazyLock::new(|| {
+            format!(
+                "SELECT current_setting('archive_mode') <> 'off' AS is_on,
                current_setting('archive_command') LIKE '%{}' AS is_ours,
                CASE WHEN last_failed_time > coalesce(last_archived_time, '-infinity')
                  THEN last_failed_wal END AS failed,
@@ -247,9 +249,10 @@ impl Postgres {
                  THEN (SELECT min(split_part(name, '.', 1)) FROM pg_ls_archive_statusdir()
                    WHERE name LIKE '%.ready' AND modification < now() - '{STUCK}'::interval)
                END AS waiting FROM pg_stat_archiver",
-            crate::postgres::names::MARK
-        );
-        let row = self.monitor(by).await?.row("look at the archiver", &sql, by).await?;
+                crate::postgres::names::MARK
+            )
+        });
+        let row = self.monitor(by).await?.row_again("look at the archiver", &SQL, by).await?;
         let is_on = get::<bool>(&row, "is_on")?;
         if self.options.archive.is_some() && !(is_on && get(&row, "is_ours")?) {
             return Ok(Some("the server archives nothing until `regent restart`".to_owned()));

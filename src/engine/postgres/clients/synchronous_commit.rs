@@ -11,7 +11,7 @@
 //!
 //! A transaction that lowers it inside a function and is over between two looks is seen by neither.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
@@ -27,14 +27,31 @@ use crate::postgres::names::AGENT;
 /// The sessions of clients, and whether the last statement of each says that it lowers its own
 /// commits. A statement that lowers them for a role or a database does not count here. It changes
 /// nothing in its own session, and is reported as an [`Override`].
-const SESSIONS: &str = r#"SELECT a.pid, a.usename::text AS role, coalesce(a.datname::text, '') AS db,
-  coalesce(r.rolsuper, true) AS by_signal,
+///
+/// The names of role and database cost joins, so [`OWNERS`] has them.
+const SESSIONS: &str = r#"SELECT a.pid, CASE WHEN a.state = 'idle' THEN a.state_change END AS idle_since,
   (a.state <> 'idle' OR a.state_change > clock_timestamp() - interval '3 s')
+    AND strpos(lower(a.query COLLATE "C"), 'synchronous_commit') > 0
     AND a.query ~* 'synchronous_commit["'']?\s*(=|to\s|,)\s*[''"]?(off|local|remote_write|false|no|0)\M'
     AND a.query !~* '\malter\s+(role|user|database|system)\M'
     AND a.query !~* '\mcreate\s+(or|function|procedure)\M' AS says
+  FROM pg_stat_get_activity(NULL) a
+  WHERE a.backend_type = 'client backend' AND NOT starts_with(pg_get_userbyid(a.usesysid), 'regent_')"#;
+const OWNERS: &str = r"SELECT a.pid, a.usename::text AS role, coalesce(a.datname::text, '') AS db,
+  coalesce(r.rolsuper, true) AS by_signal
   FROM pg_stat_activity a LEFT JOIN pg_roles r ON r.oid = a.usesysid
-  WHERE a.backend_type = 'client backend' AND a.usename NOT LIKE 'regent\_%'"#;
+  WHERE a.backend_type = 'client backend' AND a.usename NOT LIKE 'regent\_%'";
+
+/// The sessions of clients if all are idle, each with the end of its last statement.
+type Idle = Option<Vec<(i32, SystemTime)>>;
+
+/// How the processes of a server are looked into.
+pub(crate) struct Eyes {
+    address: VariableAddress,
+    /// The sessions before the last look, if that found no lowered one. Only a statement changes the
+    /// variable: an idle session does not even reload.
+    clean: Idle,
+}
 
 /// How long it may take to find and try the variable, once for each start of the server.
 const LEARN: Duration = Duration::from_secs(2);
@@ -70,19 +87,20 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// The processes of the server with a level below `on`, by their own pids.
-async fn levels(pg: &Postgres, postmaster: i32) -> Result<Vec<(i32, i32)>, String> {
+async fn levels(pg: &Postgres, postmaster: i32, idle: Idle) -> Result<Vec<(i32, i32)>, String> {
     let mut held = pg.eyes.lock().await;
-    let known = match *held {
-        Some(known) if known.is_of(postmaster) => known,
-        _ => {
-            *held = None;
-            *held.insert(learn(pg, postmaster).await?)
-        }
+    if held.as_ref().is_some_and(|eyes| idle.is_some() && eyes.clean == idle) {
+        return Ok(Vec::new());
+    }
+    let known = match held.take() {
+        Some(eyes) if eyes.address.is_of(postmaster) => eyes.address,
+        _ => learn(pg, postmaster).await?,
     };
-    drop(held);
-    blocking(move || {
+    let eyes = held.insert(Eyes { address: known, clean: None });
+    let (levels, is_whole) = blocking(move || {
+        let all = children(postmaster)?;
         let mut levels = Vec::new();
-        for pid in children(postmaster)? {
+        for &pid in &all {
             // The inner pid costs more to read than the level, and is seldom needed.
             if let Some(level) = level_of(&known, pid)?.filter(|it| lowered_word(*it).is_some())
                 && let Some(process) = process(pid)
@@ -90,9 +108,12 @@ async fn levels(pg: &Postgres, postmaster: i32) -> Result<Vec<(i32, i32)>, Strin
                 levels.push((process.inside, level));
             }
         }
-        Ok(levels)
+        // A process that ends while the kernel makes the list may hide another one.
+        Ok((levels, children(postmaster)? == all))
     })
-    .await
+    .await?;
+    eyes.clean = idle.filter(|_| is_whole && levels.is_empty());
+    Ok(levels)
 }
 
 /// The word of a level below `on`.
@@ -111,21 +132,32 @@ pub(crate) async fn look(
     postmaster: Option<i32>,
     by: Instant,
 ) -> Result<Lowered, SqlError> {
+    let link = pg.monitor(by).await?;
+    let (mut idle, mut saying) = (Vec::new(), Vec::new());
+    for row in &link.rows_again("read the sessions", SESSIONS, by).await? {
+        let pid: i32 = get(row, "pid")?;
+        idle.push(get::<Option<SystemTime>>(row, "idle_since")?.map(|since| (pid, since)));
+        if get::<Option<bool>>(row, "says")? == Some(true) {
+            saying.push(pid);
+        }
+    }
     let levels = match postmaster {
-        Some(pid) => levels(pg, pid).await,
+        Some(pid) => levels(pg, pid, idle.into_iter().collect()).await,
         None => Err("the pid of its first process is not known".to_owned()),
     };
-    // Read after the levels: a process that has ended meanwhile has no session any more.
-    let rows = pg.monitor(by).await?.rows_again("look at the sessions", SESSIONS, by).await?;
     let (levels, unseen) = match levels {
         Ok(levels) => (levels, None),
         Err(why) => (Vec::new(), Some(why)),
     };
     let mut sessions = Vec::new();
-    for row in &rows {
+    if levels.is_empty() && saying.is_empty() {
+        return Ok(Lowered { sessions, unseen });
+    }
+    // Read after the levels: a process that has ended meanwhile has no session any more.
+    for row in &link.rows_again("read the owners of sessions", OWNERS, by).await? {
         let pid: i32 = get(row, "pid")?;
         let level = levels.iter().find(|(inside, _)| *inside == pid).map(|(_, level)| *level);
-        let says = get::<Option<bool>>(row, "says")?.unwrap_or(false);
+        let says = saying.contains(&pid);
         let lowered = level.and_then(lowered_word);
         let Some(value) = lowered.or(says.then_some("lower, as its statement says")) else {
             continue;
@@ -154,7 +186,7 @@ pub(crate) async fn shut_out(
     admission::put(pg, admission::Doors::Open(refused)).await?;
     postmaster.reload().await.map_err(ChangeError::Signal)?;
     let link = pg.monitor(by).await?;
-    let all = link.rows("look at the sessions", SESSIONS, by).await?;
+    let all = link.rows_again("read the owners of sessions", OWNERS, by).await?;
     for row in &all {
         let (role, database) = (get::<String>(row, "role")?, get::<String>(row, "db")?);
         let pid: i32 = get(row, "pid")?;

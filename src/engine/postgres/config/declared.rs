@@ -104,21 +104,21 @@ pub(crate) async fn pending(
     let sql = "SELECT name, coalesce(setting, '') AS setting, coalesce(unit, '') AS unit,
       source = 'command line' AS is_fixed
       FROM pg_settings WHERE pending_restart ORDER BY name";
-    let rows = link.rows("read what waits for a restart", sql, by).await?;
+    let rows = link.rows_of_settings("read what waits for a restart", sql, by).await?;
     let mut all = Vec::new();
-    for row in rows {
-        let name: String = get(&row, "name")?;
+    for row in rows.iter() {
+        let name: String = get(row, "name")?;
         // Each start gives addresses and the like on the command line. It does so for the settings that a
         // standby demands only as long as that is needed.
-        if get::<bool>(&row, "is_fixed")? && !standby_minimums::is_demanded(&name) {
+        if get::<bool>(row, "is_fixed")? && !standby_minimums::is_demanded(&name) {
             continue;
         }
         let dir = &pg.options.data_dir;
         let then = trial_start::setting(pg.programs(), dir, None, &name).await?.unwrap_or_default();
-        let now = get::<String>(&row, "setting")?;
+        let now = get::<String>(row, "setting")?;
         let lowers = standby_minimums::is_demanded(&name)
             && matches!((now.parse::<u64>(), then.parse::<u64>()), (Ok(now), Ok(then)) if then < now);
-        all.push(Pending { name, now, then, unit: get(&row, "unit")?, lowers });
+        all.push(Pending { name, now, then, unit: get(row, "unit")?, lowers });
     }
     // The command line keeps what the last start gave there, whatever the files say.
     all.retain(|one| one.now != one.then);

@@ -62,7 +62,8 @@ impl Postgres {
     /// When the server does not answer, or a file cannot be read.
     pub async fn overridden(&self) -> Result<Vec<(String, String)>, SqlError> {
         let by = Instant::now() + WITHIN;
-        let rows = self.monitor(by).await?.rows_again("read the settings", IN_FORCE, by).await?;
+        let rows =
+            self.monitor(by).await?.rows_of_settings("read the settings", IN_FORCE, by).await?;
         let (asked, removed, managed) = self
             .disk(|options, programs| {
                 let managed = Managed::load(&options.data_dir, programs.owner)?;
@@ -71,7 +72,7 @@ impl Postgres {
             .await?;
         let declared = self.options.declared.now().parameters;
         let mut found = Vec::new();
-        for row in &rows {
+        for row in rows.iter() {
             let (name, setting, unit): (&str, &str, &str) =
                 (get(row, "name")?, get(row, "setting")?, get(row, "unit")?);
             let differs = |value: &&String| !means(value, setting, unit);

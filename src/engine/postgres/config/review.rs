@@ -56,15 +56,15 @@ fn print(path: &Path) -> Option<(i64, i64, u64)> {
 /// What is wrong with the configuration of a directory with data; without data nothing is wrong
 /// yet. What has not changed is not looked at again, unless `anew`.
 pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskError> {
-    if !pg.disk(|options, _| Ok(has_data(options))).await? {
-        return Ok(Review::default());
-    }
+    let mut last = pg.reviewed.lock().await;
+    let prints = pg.disk(|options, _| {
+        Ok(has_data(options).then(|| files(options).iter().map(|it| print(it)).collect::<Vec<_>>()))
+    });
+    let Some(prints) = prints.await? else { return Ok(Review::default()) };
     // A start listens at the last addresses of these names.
     for listen in pg.options.listen.iter().filter(|it| *it != "*") {
         regent_names::learn(&format!("{listen}:0"));
     }
-    let mut last = pg.reviewed.lock().await;
-    let prints = pg.disk(|o, _| Ok(files(o).iter().map(|it| print(it)).collect())).await?;
     let runs = pg.monitor(Instant::now() + QUESTIONS).await.is_ok();
     let is_known = !anew && last.files == prints && (last.ran || !runs);
     if let Some((at, found)) = last.found.as_ref().filter(|_| is_known)

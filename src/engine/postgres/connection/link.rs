@@ -4,7 +4,6 @@
 //! It depends on no default that a site may have changed for the server, the database or the role:
 //! what its answers rest on it sets itself, before its first statement ([`SETTINGS`]).
 
-use std::collections::HashMap;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +15,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::config::SslMode;
 use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::tls::MakeTlsConnect;
-use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket, Statement};
+use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 
+use super::repeated::Repeated;
 use crate::error::{ChangeError, SqlError};
 use crate::orders::{Secret, Source};
 use crate::postgres::auth::passfile;
@@ -80,7 +80,7 @@ pub(crate) type Warning = (String, String);
 pub(crate) struct Link {
     client: Client,
     warnings: Arc<Mutex<Vec<Warning>>>,
-    prepared: Mutex<HashMap<&'static str, Statement>>,
+    repeated: Repeated,
     driver: AbortHandle,
     /// It says goodbye: PostgreSQL 18 logs an error for each TLS session that just ends.
     is_polite: bool,
@@ -253,9 +253,9 @@ impl Link {
                 }
             }
         });
-        let prepared = Mutex::default();
+        let repeated = Repeated::default();
         let driver = driver.abort_handle();
-        Ok(Self { client, warnings, prepared, driver, is_polite: false })
+        Ok(Self { client, warnings, repeated, driver, is_polite: false })
     }
 
     /// For `COPY`, and for answers that do not fit into memory.
@@ -293,19 +293,7 @@ impl Link {
         sql: &'static str,
         by: Instant,
     ) -> Result<Vec<Row>, SqlError> {
-        let ask = async {
-            let known = self.prepared.lock().get(sql).cloned();
-            let statement = match known {
-                Some(statement) => statement,
-                None => {
-                    let fresh = self.client.prepare(sql).await?;
-                    self.prepared.lock().insert(sql, fresh.clone());
-                    fresh
-                }
-            };
-            self.client.query(&statement, &[]).await
-        };
-        timeout_at(by, ask)
+        timeout_at(by, self.repeated.rows(&self.client, what, sql))
             .await
             .map_err(|_| SqlError::TimedOut(what))?
             .map_err(|source| SqlError::Statement { what, source })
@@ -319,6 +307,20 @@ impl Link {
         by: Instant,
     ) -> Result<Row, SqlError> {
         self.rows_again(what, sql, by).await?.pop().ok_or(SqlError::Hidden(what))
+    }
+
+    /// All rows of a question whose answer only a reload changes. Each scan of `pg_settings` formats all
+    /// settings, so the answer is kept until then.
+    pub(crate) async fn rows_of_settings(
+        &self,
+        what: &'static str,
+        sql: &'static str,
+        by: Instant,
+    ) -> Result<Arc<[Row]>, SqlError> {
+        timeout_at(by, self.repeated.settings(&self.client, what, sql))
+            .await
+            .map_err(|_| SqlError::TimedOut(what))?
+            .map_err(|source| SqlError::Statement { what, source })
     }
 
     /// The one row of a question.

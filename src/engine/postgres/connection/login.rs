@@ -12,8 +12,8 @@ use crate::scarce::could_not_ask;
 
 /// Logs in and asks something.
 pub(crate) async fn probe(options: &Options, by: Instant) -> Result<Login, SqlError> {
-    const ASK: &str =
-        "SELECT pg_catalog.current_setting('default_transaction_read_only') AS read_only";
+    // A `SELECT` would make the new process load the catalogs that the planner needs.
+    const ASK: &str = "SHOW default_transaction_read_only";
     let began = Instant::now();
     let config = match link::config(options, AGENT, For::Login) {
         Ok(config) => config,
@@ -30,7 +30,7 @@ pub(crate) async fn probe(options: &Options, by: Instant) -> Result<Login, SqlEr
     };
     let link = Link::connect(&config, by).await?;
     let row = link.row("ask anything", ASK, by).await?;
-    let read_only = get::<String>(&row, "read_only")? == "on";
+    let read_only = get::<String>(&row, "default_transaction_read_only")? == "on";
     Ok(Login { took: began.elapsed(), read_only })
 }
 

@@ -7,3 +7,4 @@ pub(super) mod observe;
 pub(super) mod persistent;
 pub(super) mod ping;
 pub mod probe_table;
+mod repeated;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use regent_core::id::{Epoch, Revision};
 use regent_core::role::{Lsn, Position};
 use tokio::time::Instant;
+use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::PgLsn;
 
@@ -17,38 +18,42 @@ use crate::postgres::wal::pg_wal;
 /// The longest wait for a file system to say how much room it has.
 const FILE_SYSTEM: Duration = Duration::from_millis(50);
 /// Its answer counts for so long: each question wakes another thread.
-const ROOM_COUNTS: Duration = Duration::from_secs(1);
+const ROOM_COUNTS: Duration = Duration::from_secs(10);
 /// Values of `synchronous_commit` under which an acknowledged commit may be lost (S2).
 const TOO_LOW: [&str; 6] = ["off", "local", "remote_write", "false", "no", "0"];
 
-// A function that fails on the other kind of server is kept away from it by CASE.
-const FACTS: &str = "SELECT pg_is_in_recovery() AS in_recovery,
-  CASE WHEN pg_is_in_recovery() THEN NULL ELSE pg_current_wal_flush_lsn() END AS flushed,
-  CASE WHEN pg_is_in_recovery() THEN NULL
-    ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS wal_timeline,
-  pg_last_wal_receive_lsn() AS received, pg_last_wal_replay_lsn() AS replayed,
-  CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
-  current_setting('synchronous_standby_names') AS names,
-  current_setting('synchronous_commit') AS sync_commit,
-  (SELECT system_identifier FROM pg_control_system()) AS system,
-  greatest(c.timeline_id, r.min_recovery_end_timeline) AS control_timeline,
-  (SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend'
-     AND usename NOT LIKE 'regent\\_%') AS clients
-  FROM pg_control_checkpoint() c, pg_control_recovery() r";
+/// One row for each sender, and at least one. A statement costs mostly its transaction and the setup of its
+/// plan. So this is a single one, and it calls the functions behind those views that join catalogs.
+///
+/// The outer joins fix the order of reading. The receiver's head must be read after the replayed position,
+/// or a busy standby could seem to be ahead of its sender.
+/// `CASE` keeps a function from the kind of server on which it fails.
+const FACTS: &str = "SELECT * FROM (SELECT pg_is_in_recovery() AS in_recovery,
+    CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_flush_lsn() END AS flushed,
+    CASE WHEN pg_is_in_recovery() THEN to_hex(greatest((pg_control_checkpoint()).timeline_id,
+        (pg_control_recovery()).min_recovery_end_timeline))
+      ELSE left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
+    pg_last_wal_receive_lsn() AS received, pg_last_wal_replay_lsn() AS replayed,
+    CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() ELSE false END AS paused,
+    current_setting('synchronous_standby_names') AS names,
+    current_setting('synchronous_commit') AS sync_commit,
+    (pg_control_system()).system_identifier AS system,
+    cardinality(ARRAY(SELECT pid FROM pg_stat_get_activity(NULL) WHERE backend_type = 'client backend'
+      AND NOT starts_with(pg_get_userbyid(usesysid), 'regent_'))) AS clients,
+    EXISTS (SELECT FROM pg_db_role_setting
+      WHERE setconfig::text ILIKE '%synchronous_commit=%') AS has_overrides) facts
+  LEFT JOIN (SELECT pid AS receiver, status, sender_host, sender_port, received_tli,
+    date_part('epoch', clock_timestamp() - last_msg_receipt_time) AS silence,
+    latest_end_lsn AS head FROM pg_stat_wal_receiver) receiver ON true
+  LEFT JOIN (SELECT w.pid, pg_get_userbyid(usesysid) AS usename, application_name,
+    host(client_addr) AS address, w.state, sync_state, flush_lsn,
+    date_part('epoch', clock_timestamp() - backend_start) AS age
+    FROM pg_stat_get_wal_senders() w, pg_stat_get_activity(w.pid)) senders ON true
+  LEFT JOIN (SELECT array_agg(slot_name) AS slots, array_agg(active_pid) AS holders,
+    array_agg(restart_lsn) AS restarts FROM pg_replication_slots) slots ON true";
+/// A statement of its own: the table may be missing, and its snapshot must be newer than the position.
 const EPOCH: &str = "SELECT incarnation, revision FROM regent.epoch
   ORDER BY incarnation DESC, revision DESC LIMIT 1";
-const RECEIVER: &str = "SELECT pid, status, sender_host, sender_port, received_tli,
-  extract(epoch FROM clock_timestamp() - last_msg_receipt_time)::float8 AS age,
-  latest_end_lsn AS head FROM pg_stat_wal_receiver";
-const SENDERS: &str = "SELECT pid, usename::text AS usename, application_name,
-  host(client_addr) AS address, state, sync_state, flush_lsn,
-  extract(epoch FROM clock_timestamp() - backend_start)::float8 AS age,
-  (SELECT min(slot_name::text) FROM pg_replication_slots WHERE active_pid = pid) AS slot
-  FROM pg_stat_replication";
-const SLOTS: &str = "SELECT slot_name::text AS slot_name, active,
-  pg_wal_lsn_diff(CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn()
-    ELSE pg_current_wal_lsn() END, restart_lsn)::float8 AS retained
-  FROM pg_replication_slots";
 const OVERRIDES: &str = "SELECT coalesce(r.rolname::text, '') AS role,
   coalesce(d.datname::text, '') AS database, split_part(c, '=', 2) AS value
   FROM pg_db_role_setting s CROSS JOIN LATERAL unnest(s.setconfig) AS c
@@ -80,24 +85,25 @@ pub(crate) async fn epoch(link: &Link, by: Instant) -> Result<Epoch, SqlError> {
     Ok(Epoch { incarnation: part("incarnation")?, revision: Revision(part("revision")?) })
 }
 
-fn receiver(row: &tokio_postgres::Row) -> Result<Receiver, SqlError> {
+fn receiver(row: &Row, pid: i32) -> Result<Receiver, SqlError> {
     Ok(Receiver {
-        pid: get(row, "pid")?,
+        pid,
         status: get(row, "status")?,
         host: get::<Option<String>>(row, "sender_host")?.unwrap_or_default(),
         port: get::<Option<i32>>(row, "sender_port")?.and_then(|p| p.try_into().ok()).unwrap_or(0),
-        last_message_age: get::<Option<f64>>(row, "age")?.map(age),
+        last_message_age: get::<Option<f64>>(row, "silence")?.map(age),
         timeline: get::<Option<i32>>(row, "received_tli")?.map_or(0, i32::unsigned_abs),
         head: get::<Option<PgLsn>>(row, "head")?.map(lsn),
     })
 }
 
-fn sender(row: &tokio_postgres::Row) -> Result<Sender, SqlError> {
+fn sender(row: &Row, pid: i32, slots: &[(Slot, Option<i32>)]) -> Result<Sender, SqlError> {
+    let held = slots.iter().filter(|(_, holder)| *holder == Some(pid));
     Ok(Sender {
-        pid: get(row, "pid")?,
+        pid,
         user: get(row, "usename")?,
         name: get(row, "application_name")?,
-        slot: get(row, "slot")?,
+        slot: held.map(|(slot, _)| &slot.name).min().cloned(),
         address: get(row, "address")?,
         // Null for a role without the right to see it: that must not read as "no stream".
         state: get(row, "state")?,
@@ -107,14 +113,28 @@ fn sender(row: &tokio_postgres::Row) -> Result<Sender, SqlError> {
     })
 }
 
-fn slot(row: &tokio_postgres::Row) -> Result<Slot, SqlError> {
-    // Positions are below 2^53 in any cluster's life, so the float is exact.
-    let retained = get::<Option<f64>>(row, "retained")?;
-    Ok(Slot {
-        name: get(row, "slot_name")?,
-        active: get(row, "active")?,
-        retained_bytes: retained.map(|bytes| bytes.max(0.0) as u64),
-    })
+/// The slots of a server that has replayed or flushed up to `end`, each with the process that holds it.
+fn slots(row: &Row, end: Lsn) -> Result<Vec<(Slot, Option<i32>)>, SqlError> {
+    let Some(names) = get::<Option<Vec<String>>>(row, "slots")? else { return Ok(Vec::new()) };
+    let holders: Vec<Option<i32>> = get(row, "holders")?;
+    let restarts: Vec<Option<PgLsn>> = get(row, "restarts")?;
+    let all = names.into_iter().zip(holders).zip(restarts).map(|((name, holder), restart)| {
+        let retained_bytes = restart.map(|from| end.0.saturating_sub(from.into()));
+        (Slot { name, active: holder.is_some(), retained_bytes }, holder)
+    });
+    Ok(all.collect())
+}
+
+/// The roles and databases that lower `synchronous_commit`.
+async fn overrides(link: &Link, by: Instant) -> Result<Vec<Override>, SqlError> {
+    let mut all = Vec::new();
+    for row in &link.rows_again("read the overrides", OVERRIDES, by).await? {
+        let value: String = get(row, "value")?;
+        if TOO_LOW.contains(&value.to_ascii_lowercase().as_str()) {
+            all.push(Override { role: get(row, "role")?, database: get(row, "database")?, value });
+        }
+    }
+    Ok(all)
 }
 
 /// The room on the disk of the data; 0 if the file system does not answer, which the server may still do.
@@ -158,54 +178,42 @@ pub(crate) async fn facts(pg: &Postgres, by: Instant) -> Result<Observation, Sql
 
 /// Asks everything at once.
 async fn observe(link: &Link, disk_free_bytes: u64, by: Instant) -> Result<Observation, SqlError> {
-    let (facts, epoch, receivers, senders, slots, overrides) = tokio::join!(
-        link.row_again("read the state", FACTS, by),
-        epoch(link, by),
-        link.rows_again("read the receiver", RECEIVER, by),
-        link.rows_again("read the senders", SENDERS, by),
-        link.rows_again("read the slots", SLOTS, by),
-        link.rows_again("read the overrides", OVERRIDES, by),
-    );
-    let facts = facts?;
-    let receiver = receivers?.first().map(receiver).transpose()?;
-    let in_recovery: bool = get(&facts, "in_recovery")?;
-    let position = |column| get::<Option<PgLsn>>(&facts, column).map(|at| at.map_or(Lsn(0), lsn));
-    let (received, replayed) = (position("received")?, position("replayed")?);
-    let control: i32 = get(&facts, "control_timeline")?;
-    let wal_timeline = get::<Option<String>>(&facts, "wal_timeline")?;
-    let timeline = match (&receiver, wal_timeline) {
-        // Right after a promotion the control file still has the old one.
-        (_, Some(hex)) => u32::from_str_radix(&hex, 16).unwrap_or(control.unsigned_abs()),
-        (Some(r), None) => r.timeline.max(control.unsigned_abs()),
-        (None, None) => control.unsigned_abs(),
-    };
-    let end = if in_recovery { received.max(replayed) } else { position("flushed")? };
-    let overrides: Result<Vec<_>, SqlError> = overrides?
-        .iter()
-        .map(|row| {
-            Ok(Override {
-                role: get(row, "role")?,
-                database: get(row, "database")?,
-                value: get(row, "value")?,
-            })
-        })
-        .collect();
+    let (rows, epoch) =
+        tokio::join!(biased; link.rows_again("read the state", FACTS, by), epoch(link, by));
+    let rows = rows?;
+    let facts = rows.first().ok_or(SqlError::Hidden("read the state"))?;
+    let receiver =
+        get::<Option<i32>>(facts, "receiver")?.map(|pid| receiver(facts, pid)).transpose()?;
+    let in_recovery: bool = get(facts, "in_recovery")?;
+    let position = |column| get::<Option<PgLsn>>(facts, column).map(|at| at.map_or(Lsn(0), lsn));
+    let replayed = position(if in_recovery { "replayed" } else { "flushed" })?;
+    let end = if in_recovery { position("received")?.max(replayed) } else { replayed };
+    // A primary's is that of its WAL: right after a promotion the control file still has the old one.
+    let timeline = u32::from_str_radix(get(facts, "timeline")?, 16)
+        .map_err(|_| SqlError::Hidden("timeline"))?
+        .max(receiver.as_ref().map_or(0, |it| it.timeline));
+    let slots = slots(facts, replayed)?;
+    let mut senders = Vec::new();
+    for row in &rows {
+        if let Some(pid) = get(row, "pid")? {
+            senders.push(sender(row, pid, &slots)?);
+        }
+    }
+    let has_overrides: bool = get(facts, "has_overrides")?;
+    let overrides = if has_overrides { overrides(link, by).await? } else { Vec::new() };
     Ok(Observation {
         in_recovery,
         position: Position { epoch: epoch?, end, timeline },
-        replayed: if in_recovery { replayed } else { end },
-        system_identifier: get::<i64>(&facts, "system")?.cast_unsigned(),
+        replayed,
+        system_identifier: get::<i64>(facts, "system")?.cast_unsigned(),
         receiver,
-        senders: senders?.iter().map(sender).collect::<Result<_, _>>()?,
-        slots: slots?.iter().map(slot).collect::<Result<_, _>>()?,
-        sync_names: get(&facts, "names")?,
-        sync_commit: get(&facts, "sync_commit")?,
-        overrides: overrides?
-            .into_iter()
-            .filter(|o| TOO_LOW.contains(&o.value.to_ascii_lowercase().as_str()))
-            .collect(),
-        client_count: get::<i64>(&facts, "clients")?.try_into().unwrap_or(u32::MAX),
-        replay_paused: get(&facts, "paused")?,
+        senders,
+        slots: slots.into_iter().map(|(slot, _)| slot).collect(),
+        sync_names: get(facts, "names")?,
+        sync_commit: get(facts, "sync_commit")?,
+        overrides,
+        client_count: get::<i32>(facts, "clients")?.unsigned_abs(),
+        replay_paused: get(facts, "paused")?,
         disk_free_bytes,
     })
 }

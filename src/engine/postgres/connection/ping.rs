@@ -1,4 +1,4 @@
-//! Whether a server answers at an address, asked without a session and without a line in its log.
+//! Whether a server answers at an address, asked without a line in its log.
 //!
 //! A connection alone proves nothing: a host accepts it in its kernel, even if its processes are
 //! frozen. So the agent asks whether the server encrypts with GSSAPI, and waits for the one byte of the
@@ -6,10 +6,21 @@
 //!
 //! The question for TLS would do too, but the server logs a failure unless a whole handshake follows. That
 //! handshake doubles the cost of a knock for both sides.
+//!
+//! Each knock costs the server a process. A ping uses a session that stays open instead.
 
 use std::io;
+use std::time::Duration;
 
+use async_trait::async_trait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::Instant;
+
+use super::link::Link;
+use crate::capability::Ping;
+use crate::error::SqlError;
+use crate::orders::Source;
+use crate::postgres::instance::Postgres;
 
 /// The message `GSSENCRequest`: its length, and the code 80877104.
 const GSSENC_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
@@ -19,4 +30,35 @@ pub(crate) async fn knock(address: &str) -> io::Result<()> {
     let mut stream = regent_names::connect(address).await?;
     stream.write_all(&GSSENC_REQUEST).await?;
     stream.read_u8().await.map(drop)
+}
+
+impl Postgres {
+    /// See [`crate::Probes::open_ping`].
+    pub async fn open_ping(
+        &self,
+        address: &str,
+        within: Duration,
+    ) -> Result<Box<dyn Ping>, SqlError> {
+        // Otherwise the session of a lost host would keep its connection slot for two hours.
+        const ENDS: &str = "SELECT set_config('tcp_keepalives_idle', '5', false), \
+            set_config('tcp_keepalives_interval', '1', false), \
+            set_config('tcp_user_timeout', '10000', false)";
+        let (host, port) = address.rsplit_once(':').unwrap_or_default();
+        let source = Source {
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port: port.parse().unwrap_or_default(),
+        };
+        let by = Instant::now() + within;
+        let link = Link::reach(&self.options, &source, within, by).await?;
+        link.row("limit the session for pings", ENDS, by).await?;
+        Ok(Box::new(link))
+    }
+}
+
+#[async_trait]
+impl Ping for Link {
+    /// Sends the protocol's `Sync`, which is no statement.
+    async fn answers(&self) -> bool {
+        self.client().check_connection().await.is_ok()
+    }
 }

@@ -53,11 +53,12 @@ impl Postgres {
             return false;
         }
         let (sql, by) = (
-            "SELECT FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'",
+            "SELECT pid FROM pg_stat_activity WHERE wait_event = 'RecoveryApplyDelay'",
             Instant::now() + within,
         );
-        let rows =
-            async { self.monitor(by).await?.rows("ask whether replay is delayed", sql, by).await };
+        let rows = async {
+            self.monitor(by).await?.rows_again("ask whether replay is delayed", sql, by).await
+        };
         rows.await.is_ok_and(|rows| !rows.is_empty())
     }
 }

@@ -56,14 +56,24 @@ struct Seen {
     from: Option<Lsn>,
 }
 
-/// The slots of a server, and whether it is a standby.
+const SLOTS: &str = "SELECT r.in_recovery, s.slot_name::text AS slot_name,
+    s.slot_type = 'physical' AS is_physical, s.active,
+    coalesce(s.wal_status = 'lost', false) AS is_lost, s.restart_lsn
+  FROM (SELECT pg_is_in_recovery() AS in_recovery) r LEFT JOIN pg_replication_slots s ON true";
+
+/// The slots of this server, and whether it is a standby.
+async fn look_here(link: &Link, by: Instant) -> Result<(bool, Vec<Seen>), SqlError> {
+    read(link.rows_again("read the slots", SLOTS, by).await?)
+}
+
+/// The same of another server, in one round trip.
 async fn look(link: &Link, by: Instant) -> Result<(bool, Vec<Seen>), SqlError> {
-    let sql = "SELECT r.in_recovery, s.slot_name::text AS slot_name,
-        s.slot_type = 'physical' AS is_physical, s.active,
-        coalesce(s.wal_status = 'lost', false) AS is_lost, s.restart_lsn
-      FROM (SELECT pg_is_in_recovery() AS in_recovery) r LEFT JOIN pg_replication_slots s ON true";
+    read(link.rows("read the slots", SLOTS, by).await?)
+}
+
+fn read(rows: Vec<tokio_postgres::Row>) -> Result<(bool, Vec<Seen>), SqlError> {
     let (mut in_recovery, mut slots) = (false, Vec::new());
-    for row in link.rows("read the slots", sql, by).await? {
+    for row in rows {
         in_recovery = get(&row, "in_recovery")?;
         let Some(name) = get::<Option<String>>(&row, "slot_name")? else { continue };
         let from = get::<Option<PgLsn>>(&row, "restart_lsn")?.map(lsn);
@@ -106,7 +116,7 @@ pub(crate) async fn ensure(
 ) -> Result<(), ChangeError> {
     let wanted: BTreeSet<_> = instances.iter().map(|instance| slot_name(instance)).collect();
     let link = pg.slots.link(&pg.options, by).await?;
-    let (in_recovery, seen) = look(&link, by).await?;
+    let (in_recovery, seen) = look_here(&link, by).await?;
     let slots: Vec<_> = seen.into_iter().map(|it| it.slot).collect();
     let recorded = pg.disk(|options, _| recorded(options)).await?;
     // An earlier release kept no record. It surely made those slots that are wanted now.
@@ -183,7 +193,7 @@ pub(crate) async fn hand_over(
     by: Instant,
 ) -> Result<Vec<String>, ChangeError> {
     let link = pg.slots.link(&pg.options, by).await?;
-    let (in_recovery, seen) = look(&link, by).await?;
+    let (in_recovery, seen) = look_here(&link, by).await?;
     // Without a record it is not known yet which slots are Regent's.
     let Some(made) = pg.disk(|options, _| recorded(options)).await? else { return Ok(Vec::new()) };
     let has_logical = in_recovery && seen.iter().any(|it| !it.slot.is_physical);

@@ -7,6 +7,7 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 
+use regent_names::Threads;
 use rustix::fs::{fstatvfs, statvfs};
 use tokio::sync::oneshot;
 
@@ -17,6 +18,8 @@ use crate::postgres::pgdata::durable::Owner;
 /// In `pg_wal`, which may lie on a disk of its own. PostgreSQL and its programs pass over names there that
 /// are no segments.
 pub(crate) const FILE: &str = "regent.disk";
+
+static THREADS: Threads = Threads::new("disk");
 
 /// Writes and syncs the file, and returns the room that is left. This runs in a thread of its own,
 /// which may hang as long as the disk does. The end of this process does not wait for that thread.
@@ -39,8 +42,7 @@ pub(crate) async fn touch(options: &Options, owner: Owner) -> Result<u64, DiskEr
             let _ = tx.send(free());
         }
     };
-    let thread = std::thread::Builder::new().name("disk".to_owned());
-    thread.spawn(work).map_err(failed(path.clone()))?;
+    THREADS.run(work).map_err(failed(path.clone()))?;
     rx.await.unwrap_or_else(|_| Err(io::ErrorKind::Interrupted.into())).map_err(failed(path))
 }
 

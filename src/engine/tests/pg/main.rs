@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod adopt;
+mod audit;
 mod copies;
 mod declared;
 mod disk;

@@ -1,0 +1,32 @@
+//! What the agent's repeated queries write to the log of a site that logs all statements.
+
+use regent_engine::Engine;
+
+use crate::rig::{LONG, Rig};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_look_is_logged_in_short_and_the_settings_are_scanned_only_after_a_reload() {
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    let admin = primary.admin(&rig).await;
+    assert!(primary.pg.pending(LONG).await.unwrap().is_empty());
+    for change in ["log_statement = 'all'", "max_files_per_process = 777"] {
+        admin.batch_execute(&format!("ALTER SYSTEM SET {change}")).await.unwrap();
+    }
+    admin.batch_execute("SELECT pg_reload_conf()").await.unwrap();
+    let look = async || {
+        primary.pg.observe(LONG).await.unwrap();
+        primary.pg.pending(LONG).await.unwrap().len()
+    };
+    tokio::time::timeout(LONG, async { while look().await == 0 {} }).await.unwrap();
+
+    let before = primary.log().len();
+    for _ in 0..5 {
+        assert_eq!(look().await, 1);
+    }
+    let log = primary.log().split_off(before);
+    assert_eq!(log.matches("EXECUTE read_the_state").count(), 5, "{log}");
+    assert!(!log.contains("SELECT"), "{log}");
+    // The reload may have come in the middle of the last look before these.
+    assert!(log.matches("EXECUTE read_what_waits").count() <= 1, "{log}");
+}
