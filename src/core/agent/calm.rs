@@ -1,35 +1,111 @@
-//! How seldom an agent speaks while nothing happens. What a node spends on an agent follows the number of
-//! packets, and hardly their size.
+//! How seldom an agent probes and reports while nothing happens (protocol.md Q).
 //!
 //! ```text
-//!             0         290       580       870 ms
-//!   primary   report    report    report    report
-//!             renewal   renewal   renewal   renewal      each column is one packet
-//!   standby   report    report    report    report
-//!             renewal             renewal
+//!   beat               0         290       580       870       1160 ms
+//!   calm, any role     report    report    report    report    report
+//!   resting primary    report              report              report     each with a renewal
+//!   resting standby    report                                  report     each with a renewal
+//!                      ping      ping      ping      ping      ping       to the primary's server
 //! ```
-//! No failure is noticed later for it. News are reported at once, and the leader counts the same silence.
+//! A resting agent reports news and doubts at once. So the leader may take its silence for "no change".
 
 use crate::decide::roles::verdict::SILENT_AFTER;
+use crate::lease::holder::Pace;
 use crate::role::Order;
 use crate::time::Micros;
 
-/// An agent is calm after this long without news.
+/// An agent is calm after this long without news, and rests after this long without a doubt.
 pub const CALM_AFTER: Micros = Micros::from_ms(2_000);
 
 /// A little less than the default interval of renewals, so that each renewal finds a report to go with.
-const LONGEST: Micros = Micros::from_ms(290);
+pub const BEAT: Micros = Micros::from_ms(290);
+/// Between two reports of a resting primary whose certificates can stand in for its lease.
+pub const PRIMARY_REST: Micros = Micros(2 * BEAT.0);
+/// Between two reports of a resting standby.
+pub const STANDBY_REST: Micros = Micros(4 * BEAT.0);
+/// Between two test commits, and between two logins, of a resting primary: 27,100 of each a day.
+pub const TEST_EVERY: Micros = Micros(11 * BEAT.0);
+/// A report and its renewal wait so long for a query of the server that is late.
+pub const GRACE: Micros = Micros::from_ms(60);
+/// Q2: a standby reports a ping that the primary has not answered within this time.
+pub const PING_WITHIN: Micros = Micros::from_ms(120);
+/// Q3: a resting agent must answer the leader's call within this time.
+pub const CALL_WITHIN: Micros = Micros::from_ms(180);
+/// The nodes may hold the renewal of a resting agent back for so long, to put more of them into one entry.
+pub const RENEWAL_WAITS: Micros = Micros::from_ms(100);
+/// Q5: a renewal is late when the newest acknowledged one was sent so long ago.
+pub const RENEWAL_LATE: Micros = Micros::from_ms(850);
 
-// The leader hears of an agent in time although one of its reports is a whole interval late.
-const _: () = assert!(2 * LONGEST.0 <= SILENT_AFTER.0);
+// The leader hears of a calm agent in time although one of its reports is a whole interval late.
+const _: () = assert!(2 * BEAT.0 <= SILENT_AFTER.0);
+// A silent primary is found as early as if each agent reported at each beat.
+const _: () = assert!(BEAT.0 + PING_WITHIN.0 + CALL_WITHIN.0 <= SILENT_AFTER.0);
+const _: () = assert!(PRIMARY_REST.0 + GRACE.0 + RENEWAL_WAITS.0 < RENEWAL_LATE.0);
+
+/// How often an agent probes and reports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Tempo {
+    /// At its configured interval: it has had news lately.
+    #[default]
+    Busy,
+    /// At each beat.
+    Calm,
+    /// It reports at this interval, and its probes start no process.
+    Rest(Micros),
+}
+
+impl Tempo {
+    /// The tempo at these times after the last news and the last doubt. `rest_ms` is that of the instruction.
+    pub fn of(since_news: Micros, since_doubt: Micros, rest_ms: u64) -> Self {
+        if since_news < CALM_AFTER {
+            Self::Busy
+        } else if since_doubt < CALM_AFTER || rest_ms == 0 {
+            Self::Calm
+        } else {
+            Self::Rest(Micros::from_ms(rest_ms).clamp(BEAT, STANDBY_REST))
+        }
+    }
+
+    /// The interval of a resting agent's reports.
+    pub const fn rest(self) -> Option<Micros> {
+        match self {
+            Self::Rest(every) => Some(every),
+            Self::Busy | Self::Calm => None,
+        }
+    }
+
+    /// The value of [`crate::role::observe::Observation::rest_ms`].
+    pub fn rest_ms(self) -> u64 {
+        self.rest().map_or(0, Micros::as_ms)
+    }
+
+    /// Between two reports of an agent that is configured to report each `every`.
+    pub const fn report_every(self, every: Micros) -> Micros {
+        match self {
+            Self::Busy => every,
+            Self::Calm => interval(every),
+            Self::Rest(every) => every,
+        }
+    }
+
+    /// The pace of renewals, for an agent that renews at `awake` unless it leaves out beats.
+    pub fn pace(self, awake: Pace) -> Pace {
+        match (self, awake) {
+            (Self::Rest(every), Pace::Usual | Pace::Idle) if every > BEAT => {
+                Pace::Seldom(every.saturating_add(GRACE))
+            }
+            _ => awake,
+        }
+    }
+}
 
 /// The interval of a calm agent that otherwise reports each `every`.
 pub const fn interval(every: Micros) -> Micros {
     let slower = every.0.saturating_add(every.0 / 2);
-    if every.0 >= LONGEST.0 {
+    if every.0 >= BEAT.0 {
         every
-    } else if slower > LONGEST.0 {
-        LONGEST
+    } else if slower > BEAT.0 {
+        BEAT
     } else {
         Micros(slower)
     }

@@ -108,6 +108,25 @@ impl Conditions {
         self.held.get(&kind).map(|(since, _)| *since)
     }
 
+    /// Whether a probe is late, or a condition holds whose course the leader must follow closely.
+    pub fn is_acute(&self) -> bool {
+        use ConditionKind as Kind;
+        const ACUTE: [Kind; 8] = [
+            Kind::WritesRefused,
+            Kind::DiskStalled,
+            Kind::DiskFull,
+            Kind::LoginsSlow,
+            Kind::ForeignStream,
+            Kind::ReplayPaused,
+            Kind::ReplayDelayed,
+            Kind::HostStops,
+        ];
+        self.write.is_some()
+            || matches!(self.commit, Commit::Waits(..))
+            || self.is_shut_out()
+            || ACUTE.iter().any(|kind| self.has(*kind))
+    }
+
     /// Whether the server lives and lets the agent open no session.
     pub fn is_shut_out(&self) -> bool {
         self.has(ConditionKind::LoginRefused) || self.has(ConditionKind::ConnectionsFull)
@@ -255,8 +274,11 @@ impl Conditions {
     /// Since when the disk has finished no write.
     fn stalled_since(&self) -> Option<Reading> {
         let since = match (&self.commit, self.write) {
-            (Commit::Waits(since, Cause::Disk(_)), _)
-            | (Commit::Waits(since, Cause::Unknown), Some(_)) => Some(*since),
+            // A resting agent begins a commit only when its write is late.
+            (Commit::Waits(since, Cause::Disk(_) | Cause::Unknown), Some(write)) => {
+                Some(if write.is_before(*since) { write } else { *since })
+            }
+            (Commit::Waits(since, Cause::Disk(_)), None) => Some(*since),
             // They need that disk, and are what matters.
             (Commit::Returned, _) => None,
             (_, write) => write,

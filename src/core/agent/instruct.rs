@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::calm::{BEAT, GRACE, PRIMARY_REST, RENEWAL_WAITS, STANDBY_REST};
 use super::messages::{InstructedSettings, Instruction};
 use crate::cutover::CutoverOrder;
 use crate::decide::roles::expected;
@@ -9,6 +10,7 @@ use crate::effect::Change;
 use crate::id::{Incarnation, InstanceName, Revision, ServiceName, SessionId};
 use crate::reason;
 use crate::site::SiteOrder;
+use crate::spec::{CoordinatorLoss, Mode, ServiceSpec};
 use crate::state::State;
 use crate::state::annex::Annex;
 use crate::state::cutover::row::Cutover;
@@ -18,7 +20,9 @@ use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
 use crate::state::upkeep::Upkeep;
 use crate::state::verification::Verifications;
-use crate::state::version::ANNEX_LEVEL;
+use crate::state::version::{ANNEX_LEVEL, REST_LEVEL};
+use crate::time::Micros;
+use crate::timing::{Timing, TtlAsk};
 use crate::verify::VerifyOrder;
 
 /// The rows of one service.
@@ -32,6 +36,8 @@ pub struct Rows {
     pub role: Option<Arc<ServiceRole>>,
     /// The level of the cluster.
     pub feature_level: u32,
+    /// The timing of the cluster.
+    pub timing: Option<Timing>,
     /// Its newest operation.
     pub operation: Option<(Revision, Arc<Operation>)>,
     /// Its settings, and the work on its instances.
@@ -62,6 +68,7 @@ impl Rows {
             service: state.services().get(service).cloned(),
             role,
             feature_level: state.cluster().feature_level,
+            timing: Some(state.cluster().timing),
             operation,
             site: state.site_order(service),
             cutover: state.cutovers().get(service).cloned(),
@@ -161,11 +168,48 @@ pub fn instruction(
         site: rows.site.clone(),
         verify: verify_order(rows, &service.spec.name, role).filter(|_| holds),
         differs: difference(rows, &service.spec.name, instance, holds),
+        rest_ms: rest(rows, &service.spec, role, holds).map_or(0, Micros::as_ms),
         fault: rows
             .drill
             .as_ref()
             .filter(|_| role.fence.is_none())
             .and_then(|row| row.fault_for(instance, role.epoch)),
+    })
+}
+
+/// Q1: the time between two reports of a resting agent; `None`: it must not rest.
+fn rest(rows: &Rows, spec: &ServiceSpec, role: &ServiceRole, is_primary: bool) -> Option<Micros> {
+    /// The agents' default. A certificate covers the difference to a larger one.
+    const FENCE_BUDGET_MS: u64 = 250;
+    let is_busy = role.fence.is_some()
+        || role.promoted.is_none()
+        || rows.operation.as_ref().is_some_and(|(_, row)| row.phase.is_before_fence())
+        || rows.upkeep.as_ref().is_some_and(|row| row.work.is_some())
+        || rows.cutover.as_ref().is_some_and(|row| row.stops_writes());
+    if is_busy || rows.feature_level < REST_LEVEL {
+        return None;
+    }
+    let policy = &spec.policy;
+    // C6 must hold for the longer interval too.
+    let ask = TtlAsk {
+        ttl_ms: policy.ttl_ms,
+        renew_interval_ms: PRIMARY_REST.saturating_add(GRACE).as_ms(),
+        fence_budget_ms: FENCE_BUDGET_MS + RENEWAL_WAITS.as_ms(),
+    };
+    let fits = rows.timing.is_some_and(|timing| timing.allows(&ask));
+    // The answer to a call does not come from another region in time.
+    let is_near = rows.timing.is_some_and(|timing| timing.round_ms <= Timing::LAN.round_ms)
+        && spec.instances.windows(2).all(|two| two[0].locality.region == two[1].locality.region);
+    // Without certificates, the watermarks in the renewals bound the loss, and the lease is the only right.
+    let certifies = policy.mode == Mode::Quorum
+        && policy.on_coordinator_loss == CoordinatorLoss::Hold
+        && role.set.as_ref().is_some_and(|set| !set.is_degraded());
+    // The lease must outlast each pause of the host that the policy wants to sit out.
+    let has_room = 2 * policy.detection.silent_host_ms <= policy.ttl_ms;
+    Some(match (fits && is_near && rows.site.is_none(), is_primary) {
+        (true, false) => STANDBY_REST,
+        (true, true) if certifies && has_room => PRIMARY_REST,
+        _ => BEAT,
     })
 }
 

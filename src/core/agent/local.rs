@@ -589,11 +589,7 @@ impl Local {
             conditions: self.conditions.list(now),
             worked: self.worked,
             lowers: self.lowers,
-            struck: Revision(0),
-            lacks_site_slot: false,
-            restorable: None,
-            discarded: None,
-            gauges: Default::default(),
+            ..Observation::default()
         }
     }
 }

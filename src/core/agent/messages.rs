@@ -99,6 +99,8 @@ pub struct Instruction {
     pub verify: Option<VerifyOrder>,
     /// The known difference of this instance's data, and its repair.
     pub differs: Option<String>,
+    /// Q1: the time between two reports while the agent rests; 0: it must not rest.
+    pub rest_ms: u64,
 }
 
 /// What an agent is told of the settings.
@@ -138,7 +140,7 @@ impl Instruction {
         settings.map_or(&[], |settings| &settings.clone_sources)
     }
 
-    /// The instances whose silence matters to `me`: the primary and its upstream. Each probe costs the other
+    /// The instances whose silence matters to `me`: the primary and its upstream. A probe can cost the other
     /// host a process, so the agent probes no others.
     pub fn neighbours(&self, me: &InstanceName) -> impl Iterator<Item = &InstanceSpec> {
         let upstream = self.upstream().map(|one| &one.name);

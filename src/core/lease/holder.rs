@@ -93,6 +93,8 @@ pub enum Pace {
     /// Less than half as often, for a session that holds nothing and expects no grant. If such a session
     /// expires, its client only has to open another one.
     Idle,
+    /// With each report of a resting agent, and after this long at the latest.
+    Seldom(Micros),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -199,12 +201,13 @@ impl HolderClock {
             _ if self.hurry => Micros(interval.0 / 8),
             Pace::Soon => Micros(interval.0 / 8),
             Pace::Idle => Micros(interval.0 * 9 / 4),
+            Pace::Seldom(wait) => wait.min(Micros::from_ms(self.of.ttl_ms / 2)),
             Pace::Usual | Pace::Rest(_) => interval,
         };
         let due = self.last_sent.map_or(self.latest, |at| at.plus(wait));
         match self.pace {
             Pace::Rest(until) => Some(until.later(due)),
-            Pace::Usual | Pace::Soon | Pace::Idle => Some(due),
+            Pace::Usual | Pace::Soon | Pace::Idle | Pace::Seldom(_) => Some(due),
         }
     }
 
@@ -213,10 +216,10 @@ impl HolderClock {
     }
 
     /// The client sends another message at `now`. A renewal that is due within half an interval becomes
-    /// due at once, so that both share a packet. Returns whether it did.
+    /// due at once, so that both share a packet. At [`Pace::Seldom`] each one does. Returns whether it did.
     pub fn send_along(&mut self, now: Reading) -> bool {
         let soon = now.plus(Micros(self.interval().0 / 2));
-        let goes = self.due_at().is_some_and(|due| due.is_before(soon));
+        let goes = self.due_at().is_some_and(|due| self.is_seldom() || due.is_before(soon));
         self.is_due |= goes;
         goes
     }
@@ -224,6 +227,11 @@ impl HolderClock {
     /// Whether it renews at [`Pace::Idle`].
     pub fn is_idle(&self) -> bool {
         self.pace == Pace::Idle
+    }
+
+    /// Whether it renews at [`Pace::Seldom`].
+    pub fn is_seldom(&self) -> bool {
+        matches!(self.pace, Pace::Seldom(_))
     }
 
     /// Renews at this pace from now on. Returns whether that is another one.

@@ -41,7 +41,7 @@ impl Run {
     }
 }
 
-/// What an agent reports, every 200 to 290 ms by default and at once when it changes.
+/// What an agent reports, at the interval of its tempo and at once when it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Observation {
     /// What runs.
@@ -104,6 +104,8 @@ pub struct Observation {
     pub discarded: Option<Discarded>,
     /// Measurements for `regent doctor`.
     pub gauges: Gauges,
+    /// The agent rests, and its next report is due after this long; 0: it does not rest.
+    pub rest_ms: u64,
 }
 
 /// Measurements that no decision reads. `None`: unknown, or the agent is of an older release.
@@ -232,9 +234,8 @@ impl Observation {
         fn streams(seen: &Observation) -> impl Iterator<Item = &InstanceName> {
             seen.senders.iter().filter(|one| one.streams).map(|one| &one.to)
         }
-        // A neighbour whose host says that no database listens.
-        fn refused(seen: &Observation) -> impl Iterator<Item = &InstanceName> {
-            seen.sights.iter().filter(|sight| sight.refused).map(|sight| &sight.instance)
+        fn failed(seen: &Observation) -> impl Iterator<Item = (&InstanceName, bool)> {
+            seen.sights.iter().filter(|it| it.has_failed()).map(|it| (&it.instance, it.refused))
         }
         fn conditions(seen: &Observation) -> impl Iterator<Item = ConditionKind> {
             seen.conditions.iter().map(|condition| condition.kind)
@@ -249,7 +250,8 @@ impl Observation {
             || done(self) != done(before)
             || from(self) != from(before)
             || !streams(self).eq(streams(before))
-            || !refused(self).eq(refused(before))
+            || !failed(self).eq(failed(before))
+            || self.rest_ms != before.rest_ms
             || !conditions(self).eq(conditions(before))
             || self.tampered.is_empty() != before.tampered.is_empty()
     }
@@ -262,6 +264,13 @@ impl Observation {
     /// Whether it is a delayed standby that waits. Neither its lag nor a missing stream is a fault then.
     pub fn is_delayed(&self) -> bool {
         self.run == Run::Standby && self.condition(ConditionKind::ReplayDelayed).is_some()
+    }
+}
+
+impl Sight {
+    /// Whether the newest attempt got no answer from a server.
+    pub fn has_failed(&self) -> bool {
+        self.refused || self.answered_ms.is_none_or(|ms| self.tried_ms < ms)
     }
 }
 

@@ -115,6 +115,9 @@ pub const MEASURES_LEVEL: u32 = 18;
 /// From this level on, the log keeps alerts and the outbox of their notifications.
 pub const ALERTS_LEVEL: u32 = 18;
 
+/// Agents may rest, because each node can call them. No entry changes.
+pub const REST_LEVEL: u32 = 18;
+
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(

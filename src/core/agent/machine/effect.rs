@@ -1,6 +1,7 @@
 //! The effects that the [machine](super) asks of its shell.
 
 use super::ServerEnd;
+use crate::agent::calm::Tempo;
 use crate::agent::messages::Ask;
 use crate::agent::right::Arm;
 use crate::agent::streams::StreamNames;
@@ -75,8 +76,13 @@ pub enum Effect {
     Certify(Option<Revision>),
     /// Make a checkpoint for this switchover, or stop making one.
     Checkpoint(Option<Revision>),
-    /// Whether the probes may slow down.
-    Calm(bool),
+    /// Probe at another tempo.
+    Tempo {
+        /// The tempo.
+        tempo: Tempo,
+        /// Test commits may be seldom (Q5).
+        commits_seldom: bool,
+    },
 }
 
 /// Tells apart the steps of one start of the agent.

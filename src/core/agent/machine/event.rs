@@ -49,6 +49,8 @@ pub enum Event {
     AskRefused,
     /// A node sent an instruction.
     Instructed(Box<Instruction>),
+    /// The leader asks for a report at once (Q3).
+    Called,
     /// The fencer says that no process of the server is left.
     ServerEnded(ServerEnd),
     /// The fencer saw the postmaster crash, and kills the other processes.

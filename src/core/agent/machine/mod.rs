@@ -19,6 +19,7 @@
 //! | `work` | when a step begins, is aborted, or is tried again |
 //! | `senses` | the consequences of probes, and of the fencer's news |
 //! | `halt` | cutovers, and the shutdown of the host |
+//! | `tempo` | when the agent rests, and when it wakes |
 //! | `outbox` | asks, observations, the page for health checks, the next turn |
 
 mod effect;
@@ -30,6 +31,7 @@ mod orders;
 mod outbox;
 mod rights;
 mod senses;
+mod tempo;
 #[cfg(test)]
 mod tests;
 mod work;
@@ -77,6 +79,7 @@ pub struct Machine {
     lease: rights::Lease,
     work: work::Work,
     outbox: outbox::Outbox,
+    rhythm: tempo::Rhythm,
     cutover: halt::Cutover,
     drill: orders::Drill,
     foreign_streams: super::streams::ForeignStreams,
@@ -100,6 +103,7 @@ impl Machine {
             notes: notes::Notes::default(),
             lease: rights::Lease::new(facts.fencer.number),
             outbox: outbox::Outbox::new(facts.now),
+            rhythm: tempo::Rhythm::default(),
             cutover: halt::Cutover::default(),
             drill: orders::Drill::default(),
             foreign_streams: Default::default(),
@@ -136,6 +140,8 @@ impl Machine {
             }
             Event::AskRefused => self.outbox.has_said_end = false,
             Event::Instructed(told) => self.instructed(told),
+            Event::Called if self.tempo().rest().is_some() => self.outbox.hurry(),
+            Event::Called => {}
             Event::ServerEnded(end) => self.server_ended(end),
             Event::ServerCrashed { at } => self.server_crashed(at),
             Event::HostStops => self.host_stops(),
@@ -174,6 +180,7 @@ impl Machine {
         self.reload();
         self.say_end();
         self.publish();
+        self.set_tempo();
         self.observe();
         self.plan_turn();
     }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use super::tempo::CALM_TICK;
 use super::{Effect, Machine, Topic};
 use crate::agent::Naming;
-use crate::agent::calm::{self, CALM_AFTER};
+use crate::agent::calm::{self, BEAT, GRACE, Tempo};
 use crate::agent::messages::Ask;
-use crate::agent::right::CLOSE_LEAD;
 use crate::agent::steady::Steady;
 use crate::id::{Epoch, SessionId};
 use crate::role::condition::ConditionKind;
@@ -21,8 +21,6 @@ const ASK_AGAIN: Micros = Micros::from_ms(2_000);
 const LOOK_IS_LATE: Micros = Micros::from_ms(10);
 /// The time between two turns while something happens.
 const TICK: Micros = Micros::from_ms(20);
-/// A calm agent turns for its next observation, and at least this often.
-const CALM_TICK: Micros = Micros::from_ms(300);
 /// With one of these conditions a standby takes no reads.
 const NO_READS: [ConditionKind; 3] =
     [ConditionKind::ReplayPaused, ConditionKind::ReplayDelayed, ConditionKind::ApplicationRefused];
@@ -95,7 +93,8 @@ pub(super) struct Outbox {
     asked: BTreeMap<Topic, (Ask, Reading)>,
     ask_count: u64,
     observed: Option<Reading>,
-    is_calm: bool,
+    /// The rest that the last observation has announced.
+    announced: Option<Micros>,
     steady: Steady,
     page: Page,
 }
@@ -114,6 +113,10 @@ impl Outbox {
     /// The next turn sends an observation.
     pub fn hurry(&mut self) {
         self.observed = None;
+    }
+
+    pub fn has_news(&self) -> bool {
+        self.observed.is_none()
     }
 
     pub fn asked(&self, topic: Topic) -> Option<&Ask> {
@@ -216,17 +219,13 @@ impl Machine {
     /// Sends an observation, when it is time or something has happened.
     pub(super) fn observe(&mut self) {
         let (now, has_looked) = (self.now(), std::mem::take(&mut self.outbox.has_looked));
-        let (usual, calm) = (self.setup.report_every, calm::interval(self.setup.report_every));
-        let every = match (self.outbox.is_calm, has_looked) {
-            // The leader counts the time of a stall, and decides within the rest of the lease.
-            _ if self.lease.rests => Micros(usual.0 / 4),
-            // The observation of a calm agent follows the query of each beat, or else the turn's own timer.
-            (true, true) => Micros(calm.0 * 7 / 8),
-            (true, false) => calm.saturating_add(LOOK_IS_LATE),
-            (false, _) => usual,
-        };
-        if !self.outbox.is_attached || self.outbox.observed.is_some_and(|at| now.since(at) < every)
-        {
+        let every = self.report_after(has_looked);
+        let is_early = self.outbox.observed.is_some_and(|at| now.since(at) < every);
+        // The leader would take the old look of a standby that has just woken for a new one.
+        let awaits_look = self.local.run() == Run::Standby
+            && now.since(self.rhythm.woke) < TICK
+            && now.since(self.local.sampled) > BEAT;
+        if !self.outbox.is_attached || is_early || awaits_look {
             return;
         }
         let mut seen = self.local.observation(&self.view, &self.book, now);
@@ -238,7 +237,25 @@ impl Machine {
         if self.outbox.observed.replace(now).is_none() {
             self.outbox.eventful = now;
         }
-        self.emit(Effect::Observe { seen: Box::new(seen), with_renewal: self.outbox.is_calm });
+        let tempo = self.tempo();
+        (seen.rest_ms, self.outbox.announced) = (tempo.rest_ms(), tempo.rest());
+        self.emit(Effect::Observe { seen: Box::new(seen), with_renewal: tempo != Tempo::Busy });
+    }
+
+    /// The time from one observation to the next. Unless the agent is busy, an observation follows a query of
+    /// the server, or else the turn's own timer.
+    fn report_after(&self, has_looked: bool) -> Micros {
+        let (usual, calm) = (self.setup.report_every, calm::interval(self.setup.report_every));
+        let is_young = |since| self.now().since(since) < calm::CALM_AFTER;
+        let stalls = self.local.serves() && self.local.failing.is_some_and(is_young);
+        match (self.tempo(), self.outbox.announced) {
+            // The leader reads the time of a stall from the observations.
+            _ if self.lease.rests || stalls => Micros(usual.0 / 4),
+            (Tempo::Busy, _) => usual,
+            _ if has_looked => Micros(calm.0 * 7 / 8),
+            (_, Some(rest)) if rest > BEAT => rest.saturating_add(GRACE),
+            _ => calm.saturating_add(LOOK_IS_LATE),
+        }
     }
 
     pub(super) fn publish(&mut self) {
@@ -283,19 +300,12 @@ impl Machine {
         self.outbox.page = Page { summary, naming, renewed_until, position, lag_bytes };
     }
 
-    /// A calm agent sleeps until its next observation, unless its right could end meanwhile.
+    /// A calm agent sleeps until its next observation. A primary's agent also watches its right.
     pub(super) fn plan_turn(&mut self) {
-        let now = self.now();
-        let is_calm = now.since(self.outbox.eventful) >= CALM_AFTER
-            && self.outbox.is_attached
-            && !self.lease.rests
-            && !self.facts.is_disk_stalled
-            && (!self.leads() || self.lease.naming.holds(now.plus(CLOSE_LEAD).plus(CALM_TICK)));
-        if std::mem::replace(&mut self.outbox.is_calm, is_calm) != is_calm {
-            self.emit(Effect::Calm(is_calm));
-        }
-        let every = calm::interval(self.setup.report_every).saturating_add(LOOK_IS_LATE);
-        let until_due = |at| every.saturating_sub(now.since(at)).min(CALM_TICK);
-        self.emit(Effect::Sleep(self.outbox.observed.filter(|_| is_calm).map_or(TICK, until_due)));
+        let (now, every) = (self.now(), self.report_after(false));
+        let most = if self.leads() || self.tempo() == Tempo::Calm { CALM_TICK } else { every };
+        let until_due = |at| every.saturating_sub(now.since(at)).min(most);
+        let observed = self.outbox.observed.filter(|_| self.tempo() != Tempo::Busy);
+        self.emit(Effect::Sleep(observed.map_or(TICK, until_due)));
     }
 }

@@ -21,7 +21,9 @@ impl Machine {
                     self.seen(asked, *seen, &foreign);
                 }
             }
-            Sense::Unseen(why) if runs && self.local.seen.is_some() => self.local.problem = why,
+            Sense::Unseen(why) if runs && self.local.seen.is_some() => {
+                (self.local.problem, self.rhythm.doubted) = (why, now);
+            }
             Sense::LoggedIn { took } if runs => self.local.answered(took.as_ms()),
             Sense::LoginFailed { why, works, tried } if runs => {
                 self.local.unanswered(why, works, now.minus(tried), now);
@@ -59,6 +61,7 @@ impl Machine {
     fn seen(&mut self, asked: Reading, seen: Seen, foreign: &[(Stream, InstanceName)]) {
         let (now, streamed) = (self.now(), self.local.streams());
         self.server_answered();
+        self.judge_senders(&seen);
         self.local.observed(asked, seen, now);
         self.end_foreign_streams(foreign);
         if self.work.busy.is_none() && self.local.judge_names(now) {

@@ -2,7 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::agent::{Done, Found, Naming, Seen};
+use crate::agent::calm::{PRIMARY_REST, Tempo};
+use crate::agent::{Cause, Done, Feeling, Found, Naming, Seen};
 use crate::drill::Fault;
 use crate::id::{Epoch, Incarnation, RenewalNumber};
 use crate::lease::holder::{Standing, VoidReason};
@@ -55,6 +56,7 @@ fn told(revision: u64, order: Order) -> Box<Instruction> {
         repeat_start: false,
         verify: None,
         differs: None,
+        rest_ms: 0,
     })
 }
 
@@ -322,4 +324,63 @@ fn a_drill_causes_its_fault_once_and_not_from_the_first_instruction() {
         bench.on(Event::Instructed(told)).iter().any(|it| matches!(it, Effect::KillPostmaster))
     };
     assert_eq!([kills(10, 10), kills(11, 11), kills(12, 11)], [false, true, false]);
+}
+
+/// A primary that has had only good results for 3 s, and whose lease lasts long.
+fn resting() -> Bench {
+    let mut bench = Bench::serving();
+    bench.on(Event::Instructed(Box::new(Instruction { rest_ms: 580, ..*told(10, lead()) })));
+    bench.on(Event::Sensed(Sense::LoggedIn { took: Micros(1) }));
+    let (sent, set) = (bench.facts.now, Some(MARK));
+    bench.on(Event::Sensed(Sense::Committed { sent, set, has_returned: true }));
+    for number in 2..32 {
+        bench.pass(100);
+        bench.renew(number);
+    }
+    let until = bench.facts.now.plus(Micros::from_ms(2_700));
+    bench.facts.session.as_mut().unwrap().deadline = Some((RenewalNumber(32), until));
+    assert_eq!(bench.machine.tempo(), Tempo::Rest(PRIMARY_REST));
+    bench
+}
+
+#[test]
+fn a_call_and_each_doubt_end_a_rest_with_a_report() {
+    let felt = |feeling| Event::Sensed(Sense::Felt(feeling));
+    let lately = Reading::at_us(3_800_000);
+    for event in [
+        Event::Called,
+        Event::Instructed(told(10, lead())),
+        Event::Sensed(Sense::Unseen("late".into())),
+        Event::Sensed(Sense::LoginFailed { why: "late".into(), works: true, tried: Micros(1) }),
+        Event::Sensed(Sense::Committed { sent: lately, set: None, has_returned: false }),
+        felt(Feeling::Writes(lately)),
+        felt(Feeling::Waits(lately, Cause::Standbys)),
+    ] {
+        let mut bench = resting();
+        let is_awake =
+            |it: &Effect| matches!(it, Effect::Observe { seen, .. } if seen.rest_ms == 0);
+        assert!(bench.on(event.clone()).iter().any(is_awake), "{event:?}");
+        assert!(!bench.machine.commits_seldom(), "{event:?}");
+    }
+    let mut alone = resting();
+    alone.look();
+    assert_eq!(alone.machine.tempo(), Tempo::Busy, "no standby streams");
+}
+
+#[test]
+fn a_late_renewal_hurries_the_certificates_and_not_the_reports() {
+    let mut bench = resting();
+    bench.pass(849);
+    assert!(bench.machine.commits_seldom());
+    bench.pass(1);
+    assert!(!bench.machine.commits_seldom());
+    assert_eq!(bench.machine.tempo(), Tempo::Rest(PRIMARY_REST));
+}
+
+#[test]
+fn a_resting_primary_that_crashes_leaves_the_leader_a_beat_before_it_restarts() {
+    let mut bench = resting();
+    bench.on(ended(1));
+    assert_eq!(begun(&bench.renew(33)), [""; 0]);
+    assert_eq!(begun(&bench.pass(290)).len(), 1);
 }

@@ -216,6 +216,12 @@ impl Machine {
 
     /// The server has ended, and no step, deadline or operator has asked for that.
     pub(super) fn server_died(&mut self) {
+        // An agent that wakes renews at once. Its restart would overtake the leader's call, and clients would
+        // wait for a crash recovery instead of a failover.
+        let may_rest = self.instruction().is_some_and(|told| told.rest_ms > 0);
+        if may_rest && self.leads() && self.local.seen.is_some() {
+            self.work.not_before = Some(self.now().plus(crate::agent::calm::BEAT));
+        }
         if self.local.seen.is_none() {
             self.work.failed_start_count = self.work.failed_start_count.saturating_add(1);
         }
