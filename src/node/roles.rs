@@ -16,15 +16,17 @@ use regent_core::decide::Roles;
 use regent_core::decide::roles::View;
 use regent_core::id::ServiceName;
 use regent_core::reply::Reply;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use crate::context::NodeContext;
 
-/// Between two looks while there are roles: time alone decides some things (a silence, a deadline).
+/// Between two looks unless all services rest: time alone decides some things (a silence, a deadline).
 const LOOK: Duration = Duration::from_millis(20);
 /// A service whose proposal was rejected or lost rests for this long: the same one again would fare
 /// no better, and must not fill the log.
 const REST: Duration = Duration::from_millis(100);
+/// With more services than this, the leader pauses after each look.
+const MANY: usize = 50;
 /// How often a leader that has not caught up tries again.
 const CATCH_UP_AGAIN: Duration = Duration::from_millis(20);
 
@@ -41,6 +43,15 @@ impl UnderWay {
         let now = Instant::now();
         self.resting.retain(|_, until| *until > now);
         !self.busy.contains(service) && !self.resting.contains_key(service)
+    }
+
+    /// Drives the proposals for this long.
+    async fn go_on(&mut self, time: Duration) {
+        let until = Instant::now() + time;
+        while let Ok(Some((service, well))) = timeout_at(until, self.work.next()).await {
+            self.done(service, well);
+        }
+        tokio::time::sleep_until(until).await;
     }
 
     /// A service's proposals are done; whether all took effect.
@@ -82,15 +93,20 @@ impl NodeContext {
 
     async fn lead_roles(self: Arc<Self>, term: u64, roles: &mut Roles) {
         let mut under_way = UnderWay::default();
-        let mut looks = tokio::time::interval(LOOK);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             // No agent of any service was ever started: nothing can be due.
-            let idle = self.state.read().roles().is_empty() && under_way.busy.is_empty();
+            let count = self.state.read().roles().len();
+            let idle = count == 0 && under_way.busy.is_empty();
             if !idle {
+                let began = Instant::now();
                 let commands = self.look(roles, Some(term));
                 self.begin(&mut under_way, commands);
+                // When hundreds of services change, each look must serve many of their events.
+                if count > MANY {
+                    under_way.go_on(LOOK.min(4 * began.elapsed())).await;
+                }
             }
+            let rest = Duration::from_micros(roles.next_look(self.clock.now()).0);
             tokio::select! {
                 () = self.service_rows.roles_changed() => {
                     let state = self.state.read();
@@ -98,7 +114,7 @@ impl NodeContext {
                 }
                 () = self.observations.changed(), if !idle => {}
                 Some((service, well)) = under_way.work.next() => under_way.done(service, well),
-                _ = looks.tick(), if !idle => {}
+                () = tokio::time::sleep(rest.max(LOOK)), if !idle => {}
             }
         }
     }
@@ -113,6 +129,9 @@ impl NodeContext {
             let (skew, now) = (self.comparison.skew(), self.clock.now());
             roles.decide(&View { state: &state, facts: &facts, term, skew, now, wall })
         };
+        if !decision.calls.is_empty() {
+            self.call_agents(&decision.calls);
+        }
         self.reports.count(roles.verdicts());
         for line in self.reports.take(decision.report, wall) {
             tracing::info!(acted = line.acted, "{line}");

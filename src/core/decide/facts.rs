@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use super::roles::verdict::SILENT_AFTER;
+use crate::agent::calm::{BEAT, CALL_WITHIN, STANDBY_REST};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::role::observe::Observation;
 use crate::time::{Micros, Reading};
@@ -16,6 +18,8 @@ pub struct Fact {
     pub heard: Reading,
     /// Since when its agent's stream is gone; `None`: it is there.
     pub lost: Option<Reading>,
+    /// When the leader first called the agent after that report.
+    pub called: Option<Reading>,
 }
 
 /// What is known of all.
@@ -33,6 +37,22 @@ struct Known {
     instances: BTreeMap<InstanceName, Fact>,
     /// The count of [`Facts::news`] at its last news.
     news: u64,
+}
+
+impl Known {
+    /// A primary reports how far its standbys have flushed. Without that, a resting standby would seem to lag
+    /// by the age of its report.
+    fn advance_standbys(&mut self, primary: &InstanceName, seen: &Observation) {
+        for sender in seen.senders.iter().filter(|it| it.streams) {
+            let Some(Fact { observation: own, .. }) = self.instances.get_mut(&sender.to) else {
+                continue;
+            };
+            let follows = own.receiver.as_ref().is_some_and(|it| it.from.as_ref() == Some(primary));
+            if let Some(position) = own.position.as_mut().filter(|_| follows && own.rest_ms > 0) {
+                position.end = position.end.max(sender.flushed);
+            }
+        }
+    }
 }
 
 /// The routers that follow the routes of a service, at any node.
@@ -69,17 +89,19 @@ impl Facts {
     ) {
         let heard = now.minus(age);
         let known = self.rows.entry(service.clone()).or_default();
+        known.advance_standbys(instance, &observation);
         let is_news = match known.instances.get_mut(instance) {
             Some(fact) if fact.heard.since(heard) > Micros(0) => false,
             Some(fact) => {
                 // What a relay still had from before the break does not undo it.
                 let lost = fact.lost.filter(|at| at.since(heard) > Micros(0));
                 let is_news = observation.is_news(&fact.observation) || lost != fact.lost;
-                *fact = Fact { observation, heard, lost };
+                let called = fact.called.filter(|at| heard.is_before(*at));
+                *fact = Fact { observation, heard, lost, called };
                 is_news
             }
             None => {
-                let fact = Fact { observation, heard, lost: None };
+                let fact = Fact { observation, heard, lost: None, called: None };
                 known.instances.insert(instance.clone(), fact);
                 true
             }
@@ -87,6 +109,14 @@ impl Facts {
         if is_news {
             self.news += 1;
             known.news = self.news;
+        }
+    }
+
+    /// The leader calls the agents of a service (Q3).
+    pub fn called(&mut self, service: &ServiceName, now: Reading) {
+        let known = self.rows.get_mut(service).into_iter();
+        for fact in known.flat_map(|known| known.instances.values_mut()) {
+            fact.called.get_or_insert(now);
         }
     }
 
@@ -152,6 +182,22 @@ impl Fact {
     /// How long ago it was heard.
     pub fn age(&self, now: Reading) -> Micros {
         now.since(self.heard)
+    }
+
+    /// The age above which the agent is silent. A rest adds to it, until the agent misses a call (Q3).
+    pub fn silent_after(&self) -> Micros {
+        let rest = Micros::from_ms(self.observation.rest_ms.min(STANDBY_REST.as_ms()));
+        if rest <= BEAT {
+            return SILENT_AFTER;
+        }
+        let longest = rest.saturating_add(SILENT_AFTER);
+        let answer = self.called.map(|at| at.since(self.heard).saturating_add(CALL_WITHIN));
+        answer.unwrap_or(longest).clamp(SILENT_AFTER, longest)
+    }
+
+    /// Whether the report only counts because its agent rests.
+    pub fn is_presumed(&self, now: Reading) -> bool {
+        self.lost.is_none() && SILENT_AFTER < self.age(now) && self.age(now) <= self.silent_after()
     }
 }
 

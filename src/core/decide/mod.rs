@@ -26,6 +26,7 @@ pub mod voters;
 use std::fmt;
 
 use crate::command::Command;
+use crate::id::ServiceName;
 
 pub use expiry::Expiry;
 pub use facts::Facts;
@@ -38,6 +39,8 @@ pub struct Decision {
     pub commands: Vec<Command>,
     /// For logs, and for the question why nothing happened.
     pub report: Vec<Line>,
+    /// The services whose resting agents must report at once. The caller tells [`Facts::called`].
+    pub calls: Vec<ServiceName>,
 }
 
 /// One line of a report.

@@ -99,6 +99,12 @@ impl ObservationStore {
         true
     }
 
+    /// The leader calls the agents of these services.
+    pub fn called(&self, services: &[ServiceName], now: Reading) {
+        let mut inner = self.inner.lock();
+        services.iter().for_each(|service| inner.facts.called(service, now));
+    }
+
     /// A service was changed or removed: facts of instances that are no longer declared are
     /// dropped.
     pub fn service_changed(&self, state: &State, service: &ServiceName) {

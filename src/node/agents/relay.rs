@@ -5,11 +5,12 @@
 //! sent again at once: a new leader knows nothing. Its age is counted from when it reached this
 //! node; the time on the way to the leader is not known and makes it look younger by that much.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use regent_core::agent::calm::BEAT;
 use regent_core::decide::Facts;
 use regent_core::id::{InstanceName, NodeId, ServiceName};
 use regent_core::role::Lsn;
@@ -19,7 +20,7 @@ use regent_core::time::Reading;
 use regent_raft::api::ConsensusStatus;
 use regent_rpc::clock::Clock;
 use regent_rpc::convert::observe::observation_out;
-use regent_rpc::pb::raft::{AgentFact, ObserveFactsRequest};
+use regent_rpc::pb::raft::{AgentFact, ObserveFactsRequest, WakeRequest};
 use tokio::sync::{Notify, watch};
 
 use super::observations::Fact;
@@ -27,6 +28,8 @@ use crate::context::NodeContext;
 
 /// What is not urgent waits this long for more: a tenth of the interval at which agents speak.
 const TOGETHER: Duration = Duration::from_millis(20);
+/// The same for the reports of agents that leave out beats.
+const TOGETHER_AT_REST: Duration = Duration::from_millis(80);
 /// Facts in one message: some hundred KiB usually, 6 MiB if every agent says as much as it may.
 pub const MAX_FACTS: usize = 256;
 /// Longest wait for the leader to take a batch; the next try carries what is newest then.
@@ -42,6 +45,8 @@ pub struct Relay {
     inner: Mutex<Inner>,
     /// There is something to send.
     waiting: Notify,
+    /// There is something of an agent that reports at each beat.
+    soon: Notify,
     /// There is something that must not wait for more.
     urgent: Notify,
 }
@@ -49,6 +54,9 @@ pub struct Relay {
 #[derive(Default)]
 struct Inner {
     rows: BTreeMap<Key, Row>,
+    /// The unsent rows, with the longest wait first. In the order of names, the last agents of a busy node
+    /// would look silent.
+    queue: VecDeque<Key>,
     streams: u64,
 }
 
@@ -58,8 +66,15 @@ struct Row {
     heard: Reading,
     lost: bool,
     unsent: bool,
-    /// When it was last taken to be sent.
-    taken: Reading,
+    call: Arc<Notify>,
+}
+
+impl Row {
+    fn enqueue(&mut self, key: &Key, queue: &mut VecDeque<Key>) {
+        if !std::mem::replace(&mut self.unsent, true) {
+            queue.push_back(key.clone());
+        }
+    }
 }
 
 /// One agent's stream; its end is told to the leader when this is dropped.
@@ -68,6 +83,7 @@ pub struct Attached {
     clock: Arc<dyn Clock>,
     key: Key,
     stream: u64,
+    call: Arc<Notify>,
 }
 
 impl Relay {
@@ -81,7 +97,7 @@ impl Relay {
         let mut inner = self.inner.lock();
         inner.streams += 1;
         let (stream, key) = (inner.streams, (service.clone(), instance.clone()));
-        let heard = clock.now();
+        let (heard, call) = (clock.now(), Arc::new(Notify::new()));
         // What an earlier stream of the same agent said is of no use any more.
         let row = Row {
             stream,
@@ -89,10 +105,10 @@ impl Relay {
             heard,
             lost: false,
             unsent: false,
-            taken: Reading::default(),
+            call: call.clone(),
         };
         inner.rows.insert(key.clone(), row);
-        Attached { relay: self.clone(), clock, key, stream }
+        Attached { relay: self.clone(), clock, key, stream, call }
     }
 
     /// Agents attached, or gone and not told yet.
@@ -114,14 +130,30 @@ impl Relay {
 
     /// Everything is to be sent (again).
     fn repeat_all(&self) {
-        for row in self.inner.lock().rows.values_mut() {
-            row.unsent = row.observation.is_some() || row.lost;
+        let Inner { rows, queue, .. } = &mut *self.inner.lock();
+        for (key, row) in rows.iter_mut().filter(|(_, row)| row.observation.is_some()) {
+            row.enqueue(key, queue);
         }
     }
 
-    fn tell(&self, urgent: bool) {
+    /// Asks the resting agents of these services for a report. An agent of an older release never rests, and
+    /// would not understand the question.
+    pub fn call(&self, services: &[String]) {
+        let services: BTreeSet<&str> = services.iter().map(String::as_str).collect();
+        for ((service, _), row) in &self.inner.lock().rows {
+            let rests = row.observation.as_ref().is_some_and(|seen| seen.rest_ms > 0);
+            if rests && services.contains(service.as_str()) {
+                row.call.notify_one();
+            }
+        }
+    }
+
+    fn tell(&self, is_urgent: bool, may_wait: bool) {
         self.waiting.notify_one();
-        if urgent {
+        if is_urgent || !may_wait {
+            self.soon.notify_one();
+        }
+        if is_urgent {
             self.urgent.notify_one();
         }
     }
@@ -129,41 +161,39 @@ impl Relay {
     /// Returns when there is something to send and it has waited for more.
     async fn due(&self) {
         self.waiting.notified().await;
-        let _ = tokio::time::timeout(TOGETHER, self.urgent.notified()).await;
+        if tokio::time::timeout(TOGETHER_AT_REST, self.soon.notified()).await.is_ok() {
+            let _ = tokio::time::timeout(TOGETHER, self.urgent.notified()).await;
+        }
     }
 
     /// What is to be sent, up to a message full; it counts as sent.
     fn take(&self, now: Reading) -> Vec<Fact> {
-        let mut inner = self.inner.lock();
-        let mut unsent: Vec<_> = inner.rows.iter_mut().filter(|(_, row)| row.unsent).collect();
-        // The longest wait goes first. In the order of names, the last agents of a busy node would look
-        // silent.
-        unsent.sort_by_key(|(_, row)| row.taken.boottime_us);
-        unsent
-            .into_iter()
-            .take(MAX_FACTS)
-            .map(|((service, instance), row)| {
-                (row.unsent, row.taken) = (false, now);
-                Fact {
-                    service: service.clone(),
-                    instance: instance.clone(),
-                    stream: row.stream,
-                    age: now.since(row.heard),
-                    observation: row.observation.clone(),
-                    lost: row.lost,
-                }
+        let Inner { rows, queue, .. } = &mut *self.inner.lock();
+        let fact = |key: Key| {
+            let row = rows.get_mut(&key).filter(|row| row.unsent)?;
+            row.unsent = false;
+            Some(Fact {
+                service: key.0,
+                instance: key.1,
+                stream: row.stream,
+                age: now.since(row.heard),
+                observation: row.observation.clone(),
+                lost: row.lost,
             })
-            .collect()
+        };
+        std::iter::from_fn(|| queue.pop_front()).filter_map(fact).take(MAX_FACTS).collect()
     }
 
     /// The leader has taken these facts, or not.
     fn settle(&self, sent: &[Key], taken: bool) {
-        let mut inner = self.inner.lock();
+        let Inner { rows, queue, .. } = &mut *self.inner.lock();
         for key in sent {
-            let Some(row) = inner.rows.get_mut(key) else { continue };
-            row.unsent |= !taken;
+            let Some(row) = rows.get_mut(key) else { continue };
+            if !taken {
+                row.enqueue(key, queue);
+            }
             if row.lost && !row.unsent {
-                inner.rows.remove(key);
+                rows.remove(key);
             }
         }
     }
@@ -172,35 +202,33 @@ impl Relay {
 impl Attached {
     /// The agent said what it sees.
     pub fn observed(&self, seen: Observation) {
-        let now = self.clock.now();
-        let urgent = {
-            let mut inner = self.relay.inner.lock();
-            let Some(row) = inner.rows.get_mut(&self.key).filter(|r| r.stream == self.stream)
-            else {
-                return;
-            };
-            let urgent = row.observation.as_ref().is_none_or(|before| seen.is_news(before));
-            (row.observation, row.heard, row.unsent) = (Some(seen), now, true);
-            urgent
-        };
-        self.relay.tell(urgent);
+        let (now, may_wait) = (self.clock.now(), seen.rest_ms > BEAT.as_ms());
+        let Inner { rows, queue, .. } = &mut *self.relay.inner.lock();
+        let Some(row) = rows.get_mut(&self.key).filter(|r| r.stream == self.stream) else { return };
+        let is_urgent = row.observation.as_ref().is_none_or(|before| seen.is_news(before));
+        (row.observation, row.heard) = (Some(seen), now);
+        row.enqueue(&self.key, queue);
+        self.relay.tell(is_urgent, may_wait);
+    }
+
+    /// Returns when the leader calls the agent.
+    pub async fn called(&self) {
+        self.call.notified().await;
     }
 }
 
 impl Drop for Attached {
     fn drop(&mut self) {
-        let mut inner = self.relay.inner.lock();
-        let Some(row) = inner.rows.get_mut(&self.key).filter(|r| r.stream == self.stream) else {
-            return;
-        };
+        let Inner { rows, queue, .. } = &mut *self.relay.inner.lock();
+        let Some(row) = rows.get_mut(&self.key).filter(|r| r.stream == self.stream) else { return };
         if row.observation.is_none() {
             // The leader has never heard of this stream.
-            inner.rows.remove(&self.key);
+            rows.remove(&self.key);
             return;
         }
-        (row.lost, row.unsent) = (true, true);
-        drop(inner);
-        self.relay.tell(true);
+        row.lost = true;
+        row.enqueue(&self.key, queue);
+        self.relay.tell(true, false);
     }
 }
 
@@ -271,6 +299,22 @@ impl NodeContext {
                     break;
                 }
             }
+        }
+    }
+
+    /// Q3: calls the resting agents of these services, at all nodes. The decider repeats a call that is lost.
+    pub fn call_agents(&self, services: &[ServiceName]) {
+        self.observations.called(services, self.clock.now());
+        let services: Vec<String> = services.iter().map(ToString::to_string).collect();
+        self.relay.call(&services);
+        let status = self.leadership.status();
+        for (id, member, _) in status.members.iter().filter(|(id, ..)| *id != self.node) {
+            let Ok(mut client) = self.peers.peer(*id, &member.address) else { continue };
+            let request =
+                self.peers.request(WakeRequest { services: services.clone() }, SEND_TIMEOUT);
+            tokio::spawn(async move {
+                let _ = tokio::time::timeout(SEND_TIMEOUT, client.wake(request)).await;
+            });
         }
     }
 

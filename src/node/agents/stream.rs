@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use parking_lot::RwLock;
 use regent_core::authz::Principal;
@@ -211,8 +211,14 @@ impl Serving {
                     None => None,
                 }
             };
+            let accepted = self.accepted.as_ref();
+            let called = OptionFuture::from(accepted.map(|it| it.attached.called()));
             let stepped = tokio::select! {
                 Some(question) = question => self.question(question).await,
+                Some(()) = called => {
+                    let message = v1::coordinator_message::Message::Call(v1::ReportNow {});
+                    self.send(v1::CoordinatorMessage { message: Some(message) }).await
+                }
                 done = done => {
                     under_way = None;
                     self.answer(done).await

@@ -90,7 +90,7 @@ fn fact(run: Run) -> Fact {
     let receiver = Some(Receiver { from: None, streams: true, silent_ms: 0 });
     let probe = Probe::Answered(1);
     let observation = Observation { run, receiver, probe, ..Observation::default() };
-    Fact { observation, heard: Reading::at_us(0), lost: None }
+    Fact { observation, heard: Reading::at_us(0), lost: None, called: None }
 }
 
 /// Standby b is well for long enough to take reads.

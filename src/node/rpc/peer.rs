@@ -21,7 +21,7 @@ use regent_rpc::pb::raft::{
     CheckSettingsResponse, CompareRequest, CompareResponse, FitnessRequest, FitnessResponse,
     HelloRequest, HelloResponse, KeysRequest, ObserveFactsRequest, ObserveFactsResponse,
     ReadIndexRequest, ReadIndexResponse, RenewRequest, RenewResponse, RoutersRequest,
-    RoutersResponse,
+    RoutersResponse, WakeRequest, WakeResponse,
 };
 use regent_rpc::pb::v1::{AnswerBatch, CallBatch, VerifyKeys};
 use tonic::{Request, Response, Status, Streaming};
@@ -153,6 +153,12 @@ impl PeerService for PeerHandler {
             }
             Err(RenewError::Unknown(why)) => Err(status::outcome_unknown(why)),
         }
+    }
+
+    async fn wake(&self, request: Request<WakeRequest>) -> Result<Response<WakeResponse>, Status> {
+        self.0.authorize_node(&request)?;
+        self.0.relay.call(&request.into_inner().services);
+        Ok(Response::new(WakeResponse {}))
     }
 
     async fn observe(

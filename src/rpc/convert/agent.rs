@@ -107,6 +107,8 @@ pub enum FromCoordinator {
     Check(SettingsCheck),
     /// Asks for the keys of this verification.
     Keys(Revision),
+    /// Asks a resting agent for a report at once.
+    Call,
 }
 
 impl RefusedAsk {
@@ -311,6 +313,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
             .map(|(of, it)| (of.to_string(), it.clone()))
             .collect(),
         repeat_start: told.repeat_start,
+        rest_ms: told.rest_ms,
         restore_history: history.map(|it| it.to_string()).unwrap_or_default(),
         verify: told.verify.as_ref().map(verify::order_out),
         differs: told.differs.clone().unwrap_or_default(),
@@ -332,6 +335,7 @@ pub fn coordinator_in(message: v1::CoordinatorMessage) -> Result<FromCoordinator
         }
         Some(M::Check(check)) => Ok(FromCoordinator::Check(upkeep::check_in(check))),
         Some(M::Keys(question)) => Ok(FromCoordinator::Keys(Revision(question.id))),
+        Some(M::Call(_)) => Ok(FromCoordinator::Call),
         Some(M::Instruction(told)) => {
             let told = instruction_in(told).map_err(|invalid| invalid.within("instruction"))?;
             Ok(FromCoordinator::Instruction(Box::new(told)))
@@ -401,6 +405,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
             .map_err(|_| Invalid::new("cutover", "it cannot be read", "run a newer agent"))?,
         stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,
         repeat_start: told.repeat_start,
+        rest_ms: told.rest_ms,
         verify: told.verify.map(verify::order_in).transpose()?,
         differs: Some(told.differs).filter(|it| !it.is_empty()),
         site: site

@@ -233,6 +233,7 @@ pub fn renewal_out(full: &FullRenewal) -> v1::Renewal {
         acked: renewal.acked.0,
         known_grant: renewal.known_grant.0,
         report: full.report.as_deref().map(report_out),
+        may_wait: false,
     }
 }
 

@@ -84,6 +84,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         lacks_site_slot: seen.lacks_site_slot,
         restorable: seen.restorable.as_ref().map(restorable_out),
         discarded: seen.discarded.as_ref().map(discarded_out),
+        rest_ms: seen.rest_ms,
         commit_us: seen.gauges.commit_us,
         least_free_bytes: seen.gauges.least_free_bytes,
     }
@@ -222,6 +223,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         lacks_site_slot: seen.lacks_site_slot,
         restorable: seen.restorable.map(restorable_in),
         discarded: seen.discarded.map(discarded_in).transpose()?,
+        rest_ms: seen.rest_ms,
         gauges: Gauges { commit_us: seen.commit_us, least_free_bytes: seen.least_free_bytes },
     })
 }

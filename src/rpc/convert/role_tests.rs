@@ -195,6 +195,7 @@ fn observation() -> impl Strategy<Value = Observation> {
         worked: Revision(texts.3[1]),
         struck: Revision(texts.3[0]),
         lacks_site_slot: texts.3[0] % 2 == 0,
+        rest_ms: texts.3[1],
         gauges: Gauges { commit_us: Some(texts.3[2]), least_free_bytes: Some(texts.3[3]) },
         discarded: (texts.3[0] % 3 == 1).then(|| regent_core::role::observe::Discarded {
             fork: regent_core::role::Lsn(7),
@@ -319,6 +320,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 .into_iter()
                 .collect(),
             repeat_start: flags[1],
+            rest_ms: 580 * u64::from(flags[0]),
             fault: flags[3].then_some((
                 Revision(4),
                 if flags[0] { Fault::Kill } else { Fault::Cut { seconds: 3 } },
@@ -356,7 +358,7 @@ proptest! {
             FromCoordinator::Answer(number, outcome) => answer_out(*number, outcome, 3),
             FromCoordinator::Instruction(told) => instruction_out(told, 3),
             FromCoordinator::Check(check) => question_out(check),
-            FromCoordinator::Keys(_) => unreachable!("the strategy makes none"),
+            FromCoordinator::Keys(_) | FromCoordinator::Call => unreachable!("the strategy makes none"),
         };
         let wire = v1::CoordinatorMessage::decode(wire.encode_to_vec().as_slice()).unwrap();
         prop_assert_eq!(coordinator_in(wire).unwrap(), said);

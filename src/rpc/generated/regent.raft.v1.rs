@@ -154,6 +154,13 @@ pub struct ObserveFactsRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ObserveFactsResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WakeRequest {
+    #[prost(string, repeated, tag = "1")]
+    pub services: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WakeResponse {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentFact {
     #[prost(string, tag = "1")]
@@ -1045,6 +1052,28 @@ pub mod peer_service_client {
                 .insert(GrpcMethod::new("regent.raft.v1.PeerService", "Observe"));
             self.inner.unary(req, path, codec).await
         }
+        /// The leader asks the resting agents at the answering node for a report.
+        pub async fn wake(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WakeRequest>,
+        ) -> std::result::Result<tonic::Response<super::WakeResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.raft.v1.PeerService/Wake",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("regent.raft.v1.PeerService", "Wake"));
+            self.inner.unary(req, path, codec).await
+        }
         /// What the leader says about the instances as targets of routes. The stream begins with
         /// everything, and then sends what changes.
         pub async fn fitness(
@@ -1234,6 +1263,11 @@ pub mod peer_service_server {
             tonic::Response<super::ObserveFactsResponse>,
             tonic::Status,
         >;
+        /// The leader asks the resting agents at the answering node for a report.
+        async fn wake(
+            &self,
+            request: tonic::Request<super::WakeRequest>,
+        ) -> std::result::Result<tonic::Response<super::WakeResponse>, tonic::Status>;
         /// Server streaming response type for the Fitness method.
         type FitnessStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::FitnessResponse, tonic::Status>,
@@ -1606,6 +1640,49 @@ pub mod peer_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ObserveSvc(inner);
+                        let codec = crate::codec::SmallCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/regent.raft.v1.PeerService/Wake" => {
+                    #[allow(non_camel_case_types)]
+                    struct WakeSvc<T: PeerService>(pub Arc<T>);
+                    impl<T: PeerService> tonic::server::UnaryService<super::WakeRequest>
+                    for WakeSvc<T> {
+                        type Response = super::WakeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WakeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PeerService>::wake(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WakeSvc(inner);
                         let codec = crate::codec::SmallCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -2692,6 +2692,9 @@ pub struct Observation {
     /// The room on the fuller one of the disks of data and WAL. Absent: unknown.
     #[prost(uint64, optional, tag = "33")]
     pub least_free_bytes: ::core::option::Option<u64>,
+    /// The agent rests, and its next observation is due after this long. 0: it does not rest.
+    #[prost(uint64, tag = "34")]
+    pub rest_ms: u64,
 }
 /// Nested message and enum types in `Observation`.
 pub mod observation {
@@ -2841,7 +2844,7 @@ pub struct Sight {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CoordinatorMessage {
-    #[prost(oneof = "coordinator_message::Message", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "coordinator_message::Message", tags = "1, 2, 3, 4, 5")]
     pub message: ::core::option::Option<coordinator_message::Message>,
 }
 /// Nested message and enum types in `CoordinatorMessage`.
@@ -2858,8 +2861,14 @@ pub mod coordinator_message {
         /// Asks for the keys of a verification that this agent has run.
         #[prost(message, tag = "4")]
         Keys(super::VerifyKeys),
+        /// Only for an agent whose last observation says that it rests.
+        #[prost(message, tag = "5")]
+        Call(super::ReportNow),
     }
 }
+/// The agent must end its rest, and send an observation.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReportNow {}
 /// Asks whether PostgreSQL would take these settings. Nothing is changed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettingsCheck {
@@ -3029,6 +3038,9 @@ pub struct Instruction {
     /// The known difference of this instance's data, and its repair. Empty: none.
     #[prost(string, tag = "26")]
     pub differs: ::prost::alloc::string::String,
+    /// The time between two reports while the agent rests. 0: it must not rest.
+    #[prost(uint64, tag = "27")]
+    pub rest_ms: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrillFault {
@@ -3634,6 +3646,10 @@ pub struct Renewal {
     /// What the holder of a service's role reports. All other clients leave it unset.
     #[prost(message, optional, tag = "6")]
     pub report: ::core::option::Option<HolderReport>,
+    /// The nodes may hold this renewal back for up to 100 ms, to put more renewals into one entry.
+    /// Resting agents set it. The ttl of the session must leave room for that wait.
+    #[prost(bool, tag = "7")]
+    pub may_wait: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct KeepAliveResponse {

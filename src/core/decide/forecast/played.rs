@@ -63,7 +63,7 @@ impl<'p> Played<'p> {
     }
 
     fn first_report(&self, one: &InstanceSpec, seen: &Observation) -> Observation {
-        let (mut seen, marks) = (seen.clone(), self.health.marks());
+        let (mut seen, marks) = (Observation { rest_ms: 0, ..seen.clone() }, self.health.marks());
         let head = marks
             .last()
             .map(|mark| mark.at)

@@ -2,9 +2,11 @@
 //!
 //! A service rests if its last look found nothing to do and nothing that lasts. Its rest ends with each
 //! change of its rows, with each word of an agent that says something new, and in time to notice an agent
-//! that falls silent. So a rest delays none of these, and all else by at most [`LONGEST`].
+//! that falls silent. So a rest delays none of these, and all else by at most [`LONGEST`], or by a second
+//! while its agents rest too.
 
-use super::verdict::{SILENT_AFTER, Verdict};
+use super::sets::SYNC_MEMBER_TIMEOUT;
+use super::verdict::{Verdict, is_fresh};
 use super::{Action, Look, Memory, View};
 use crate::id::{Revision, ServiceName};
 use crate::role::observe::{Observation, Probe};
@@ -14,9 +16,8 @@ use crate::time::{Micros, Reading};
 
 /// The longest rest.
 const LONGEST: Micros = Micros::from_ms(200);
-/// A walreceiver hears its sender at least each 300 ms, with each of the primary's own commits. After this
-/// long without a word it may be cut off.
-const RECEIVER_HEARS_MS: u64 = 450;
+/// The same while all agents rest.
+const LONGEST_OF_RESTING: Micros = Micros::from_ms(1_000);
 
 /// What a look saw: all that changes without time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,9 +47,7 @@ impl Seen {
 
 /// Whether an agent reports trouble that grows into a verdict by lasting.
 fn has_trouble(seen: &Observation) -> bool {
-    matches!(seen.probe, Probe::Failed { .. })
-        || seen.receiver.as_ref().is_some_and(|one| one.silent_ms > RECEIVER_HEARS_MS)
-        || !seen.conditions.is_empty()
+    seen.rest_ms == 0 && (matches!(seen.probe, Probe::Failed { .. }) || !seen.conditions.is_empty())
 }
 
 /// A rest.
@@ -59,6 +58,12 @@ pub(super) struct Rest {
     length: Micros,
 }
 
+impl Rest {
+    pub(super) fn left(self, now: Reading) -> Micros {
+        self.length.saturating_sub(now.since(self.since))
+    }
+}
+
 impl Memory {
     /// Whether the service rests, if `seen` is how it is now.
     pub(super) fn rests(&self, seen: Seen, now: Reading) -> bool {
@@ -66,11 +71,11 @@ impl Memory {
     }
 
     /// Whether nothing lasts that time alone would change.
-    fn is_calm(&self) -> bool {
+    fn is_calm(&self, now: Reading) -> bool {
         let lasts = [self.stopped, self.between, self.isolated, self.stuck];
         self.found == Some(Verdict::Healthy)
             && lasts.iter().all(Option::is_none)
-            && self.absent.is_empty()
+            && self.absent.values().all(|since| now.since(*since) >= SYNC_MEMBER_TIMEOUT)
             && self.broken.is_empty()
     }
 }
@@ -79,16 +84,17 @@ impl Look<'_> {
     /// How long the service may rest after this look; `None`: not at all.
     pub(super) fn rest(&self, found: &Action, seen: Seen) -> Option<Rest> {
         let now = self.view.now;
-        if !matches!(found, Action::Fine) || !self.memory.is_calm() {
+        if !matches!(found, Action::Fine) || !self.memory.is_calm(now) {
             return None;
         }
-        if self.view.facts.all_of(self.name).any(|fact| has_trouble(&fact.observation)) {
+        let heard = || self.view.facts.all_of(self.name).filter(|fact| is_fresh(fact, now));
+        if heard().any(|fact| has_trouble(&fact.observation)) {
             return None;
         }
         // One microsecond after it is silent, it is noticed.
-        let silent = |age: Micros| Micros((SILENT_AFTER.0 + 1).saturating_sub(age.0));
-        let first = self.view.facts.all_of(self.name).map(|fact| silent(fact.age(now))).min();
-        let length = first.unwrap_or(Micros(0)).min(LONGEST);
+        let first = heard().map(|it| it.silent_after().0 + 1 - it.age(now).0).min();
+        let all_rest = heard().all(|fact| fact.observation.rest_ms > 0);
+        let length = Micros(first?).min(if all_rest { LONGEST_OF_RESTING } else { LONGEST });
         Some(Rest { seen, since: now, length })
     }
 }

@@ -23,6 +23,7 @@
 
 mod abroad;
 mod ask;
+mod call;
 mod calm;
 mod candidates;
 mod close;
@@ -71,7 +72,7 @@ const PROPOSE_AGAIN: Micros = Micros::from_ms(500);
 /// How often memories of services that are gone are dropped.
 const TIDY_EACH: Micros = Micros::from_ms(1_000);
 /// A leader looks at facts only after it has collected them for this long: relays repeat theirs at
-/// once, an agent reports each 290 ms at least, and one whose node went with the old leader has had the whole
+/// once, an agent reports when it attaches, and one whose node went with the old leader has had the whole
 /// election to come back. Silence means something by then; and it is never enough by itself, another
 /// instance has to miss the primary as well.
 pub const FACTS_AFTER: Micros = Micros::from_ms(300);
@@ -110,6 +111,8 @@ pub struct Roles {
 struct Memory {
     /// The service needs no look until this is over.
     rest: Option<calm::Rest>,
+    /// When its agents were last called.
+    called: Option<Reading>,
     /// The row's revision and instant of the last proposal.
     proposed: Option<(Revision, Reading)>,
     /// Since when the row has been as it is.
@@ -250,6 +253,12 @@ impl Roles {
 }
 
 impl Roles {
+    /// The time until the next look is due, unless rows or facts change.
+    pub fn next_look(&self, now: Reading) -> Micros {
+        let left = |memory: &Memory| memory.rest.map_or(Micros(0), |rest| rest.left(now));
+        self.services.values().map(left).min().unwrap_or(Micros(0))
+    }
+
     /// What the last look found of each primary.
     pub fn verdicts(&self) -> impl Iterator<Item = verdict::Verdict> + '_ {
         self.services.values().filter_map(|memory| memory.found)
@@ -263,7 +272,14 @@ impl Look<'_> {
             self.memory.row = Some((self.role.changed, now));
         }
         let verdict = self.verdict();
-        self.memory.rest = self.rest(&verdict, seen);
+        let has_doubt = self.has_doubt();
+        self.memory.rest = self.rest(&verdict, seen).filter(|_| !has_doubt);
+        if has_doubt && self.calls() {
+            decision.calls.push(self.name.clone());
+        }
+        if has_doubt && self.awaits_answer(&verdict) {
+            return;
+        }
         let was_waiting = self.memory.is_waiting;
         if !matches!(verdict, Action::Do(..)) {
             self.memory.is_waiting = matches!(verdict, Action::Wait(_));

@@ -12,7 +12,7 @@ use crate::spec::{Mode, TooFewSync};
 use crate::time::Micros;
 
 /// How long a member may be away before the set is changed without it (protocol.md D).
-const SYNC_MEMBER_TIMEOUT: Micros = Micros::from_ms(1_000);
+pub(super) const SYNC_MEMBER_TIMEOUT: Micros = Micros::from_ms(1_000);
 
 impl Look<'_> {
     pub(super) fn sets(&mut self) -> Action {

@@ -7,6 +7,7 @@ mod answers;
 mod approvals;
 mod barred;
 mod bench;
+mod calls;
 mod calm;
 mod cutovers;
 mod doctor;

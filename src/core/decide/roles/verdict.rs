@@ -9,6 +9,7 @@
 
 use std::fmt;
 
+use crate::agent::calm::BEAT;
 use crate::decide::facts::{Fact, Facts};
 use crate::id::{InstanceName, ServiceName};
 use crate::reason;
@@ -24,8 +25,8 @@ use crate::time::{Micros, Reading};
 pub const SILENT_AFTER: Micros = Micros::from_ms(600);
 /// A connection that broke is not reopened within this long: its agent is gone, not reconnecting.
 const LOST_AFTER: Micros = Micros::from_ms(60);
-/// A walreceiver that heard nothing for this long does not stream, whatever it says: a dead host
-/// sends no FIN, a live sender answers at least every half of its timeout.
+/// A walreceiver that heard nothing for this long does not speak for its sender, whatever it says: a dead
+/// host sends no FIN.
 const RECEIVER_SILENT_MS: u64 = 900;
 /// A neighbour that did not answer for this long does not see us either. A calm agent tries its
 /// neighbours and reports each 290 ms, so a living one looks up to 580 ms old. Where that is exceeded, its
@@ -34,7 +35,7 @@ const SIGHT_SILENT_MS: u64 = 600;
 /// An agent looks at its walreceiver this often at least, so a reported silence may be too short by this
 /// much.
 const LOOK_MS: u64 = 300;
-/// Own commits are begun each 300 ms.
+/// An agent whose logins fail begins an own commit each 300 ms.
 const COMMITTED_WITHIN_MS: u64 = 1_000;
 
 /// What is the matter with a primary.
@@ -167,11 +168,11 @@ impl Finding {
 
 /// Whether an agent has been heard lately enough for its words to count.
 pub fn is_fresh(fact: &Fact, now: Reading) -> bool {
-    fact.lost.is_none() && fact.age(now) <= SILENT_AFTER
+    fact.lost.is_none() && fact.age(now) <= fact.silent_after()
 }
 
 fn is_gone(fact: &Fact, now: Reading) -> bool {
-    fact.age(now) > SILENT_AFTER || fact.lost.is_some_and(|at| now.since(at) >= LOST_AFTER)
+    fact.age(now) > fact.silent_after() || fact.lost.is_some_and(|at| now.since(at) >= LOST_AFTER)
 }
 
 /// What the facts say of `primary`.
@@ -382,8 +383,10 @@ enum Vote {
 }
 
 fn vote(fact: &Fact, primary: &InstanceName, now: Reading) -> Vote {
-    let age_ms = fact.age(now).as_ms();
     let seen = &fact.observation;
+    // Q2: a resting standby would have reported a late ping.
+    let vouches = seen.rest_ms > BEAT.as_ms() && fact.called.is_none();
+    let age_ms = if vouches { 0 } else { fact.age(now).as_ms() };
     let receiver = seen.receiver.as_ref().filter(|one| one.from.as_ref() == Some(primary));
     let streams = receiver.map_or(Vote::Abstains, |receiver| {
         if !receiver.streams || receiver.silent_ms >= RECEIVER_SILENT_MS {
@@ -412,6 +415,10 @@ fn vote(fact: &Fact, primary: &InstanceName, now: Reading) -> Vote {
         Some(ms) if streams == Vote::Sees && is_newer_than(ms) => Vote::Sees,
         // Tried and not answered weighs more than a walreceiver that has not noticed yet.
         Some(ms) if sight.tried_ms < ms => Vote::Misses,
+        // The last attempt was answered, and the stream of an idle primary is silent for a second at a time.
+        Some(_) if streams == Vote::Misses && receiver.is_some_and(|it| it.streams) => {
+            Vote::Abstains
+        }
         Some(_) => streams,
     }
 }

@@ -87,8 +87,9 @@ impl Summaries {
             if writes == Writes::Ok || self.has_heard_all {
                 memory.period = Some(memory.period_with(writes, &evidence));
             }
-            if let (Writes::Ok, Some(age_ms)) = (writes, evidence.commit_age_ms()) {
-                memory.committed_at = Some(WallMs(view.wall.0.saturating_sub(age_ms)));
+            if let (Writes::Ok, Some(age_ms)) = (writes, evidence.well_age_ms()) {
+                memory.committed_at =
+                    memory.committed_at.max(Some(WallMs(view.wall.0.saturating_sub(age_ms))));
             }
             evidence.sample_wal(&mut memory.wal);
             evidence.sample_replay(&mut memory.replay);

@@ -11,8 +11,9 @@ use crate::role::observe::{Observation, Run};
 use crate::spec::InstanceSpec;
 use crate::state::role::row::ServiceRole;
 
-/// A test commit counts for this long after it has returned. The agent begins about ten in that time.
-pub const COMMIT_WITHIN_MS: u64 = 3_000;
+/// A test commit counts for this long after it has returned. A resting agent begins one each 3.2 s, and its
+/// report may take 0.7 s more.
+pub const COMMIT_WITHIN_MS: u64 = 4_500;
 
 /// Conditions of a primary that keep clients from writing.
 const BLOCK: [ConditionKind; 4] = [
@@ -82,10 +83,20 @@ impl Evidence<'_> {
     }
 
     /// The time since the primary's last test commit returned; `None`: it failed, or there was none.
-    pub fn commit_age_ms(&self) -> Option<u64> {
+    fn commit_age_ms(&self) -> Option<u64> {
         let fact = self.fact(&self.holder()?.name)?;
         let commit = fact.observation.canary.as_ref().filter(|it| it.returned == Some(true))?;
         Some(commit.age_ms.saturating_add(fact.age(self.view.now).as_ms()))
+    }
+
+    /// The age of the moment from which an outage would count. The last test commit of a resting agent would
+    /// add seconds to each switchover, so its last report without a doubt counts.
+    pub fn well_age_ms(&self) -> Option<u64> {
+        let fact = self.fact(&self.holder()?.name)?;
+        match fact.observation.rest_ms {
+            0 => self.commit_age_ms(),
+            _ => Some(fact.age(self.view.now).as_ms()),
+        }
     }
 
     fn of_reporting(
@@ -108,7 +119,7 @@ impl Evidence<'_> {
             Some(super::problems::condition(primary, found))
         };
         // A busy disk is called stalled after half a second, while commits may still return.
-        let is_quick = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS / 2);
+        let is_quick = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS / 3);
         let stalled = first_of(&[ConditionKind::DiskStalled]).filter(|_| !is_quick);
         let blocked = stalled.or_else(|| first_of(&BLOCK));
         if commits && is_open && blocked.is_none() {

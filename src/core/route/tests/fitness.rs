@@ -23,7 +23,7 @@ fn at(ms: u64) -> Reading {
 
 /// Looks at `seen`, said at this moment.
 fn look(judge: &mut Judge, seen: &Observation, ms: u64) -> bool {
-    let fact = Fact { observation: seen.clone(), heard: at(ms), lost: None };
+    let fact = Fact { observation: seen.clone(), heard: at(ms), lost: None, called: None };
     judge.look(Some(&fact), None, at(ms));
     judge.fitness().is_some_and(|fitness| fitness.reads)
 }
@@ -101,9 +101,14 @@ fn a_lag_between_the_bounds_changes_nothing() {
 fn what_is_not_known_any_more_stays_as_it_was() {
     let mut judge = counted();
     assert!(!judge.look(None, None, at(100_000)));
-    let old = Fact { observation: standby(u64::MAX), heard: at(1_000), lost: None };
+    let old = Fact { observation: standby(u64::MAX), heard: at(1_000), lost: None, called: None };
     assert!(!judge.look(Some(&old), None, at(1_000 + FRESH.as_ms() + 1)));
-    let lost = Fact { observation: standby(u64::MAX), heard: at(9_000), lost: Some(at(9_000)) };
+    let lost = Fact {
+        observation: standby(u64::MAX),
+        heard: at(9_000),
+        lost: Some(at(9_000)),
+        called: None,
+    };
     assert!(!judge.look(Some(&lost), None, at(9_000)));
     assert!(judge.fitness().unwrap().reads);
     // A new leader goes on from what was said before it.
@@ -133,7 +138,7 @@ fn a_lag_is_told_in_powers_of_two_so_that_few_of_its_changes_are_news() {
     let mut judge = counted();
     let mut news = 0;
     for lag in (0..10_000_000_u64).step_by(1_000) {
-        let fact = Fact { observation: standby(lag), heard: at(1_000), lost: None };
+        let fact = Fact { observation: standby(lag), heard: at(1_000), lost: None, called: None };
         news += u32::from(judge.look(Some(&fact), None, at(1_000)));
     }
     assert_eq!((judge.fitness().unwrap().lag_bytes, news), (16 << 20, 8));
@@ -147,7 +152,7 @@ fn wal_that_has_not_even_arrived_counts_as_lag() {
     let mut judge = counted();
     let end = |end| Position { epoch: Epoch::NONE, end: Lsn(end), timeline: 1 };
     let stalled = Observation { position: Some(end(1 << 20)), ..standby(0) };
-    let fact = |ms| Fact { observation: stalled.clone(), heard: at(ms), lost: None };
+    let fact = |ms| Fact { observation: stalled.clone(), heard: at(ms), lost: None, called: None };
     for ms in [2_000, 4_000] {
         judge.look(Some(&fact(ms)), Some(Lsn(309 << 20)), at(ms));
     }

@@ -112,7 +112,7 @@ fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
 #[test]
 fn only_a_recent_commit_of_an_open_primary_counts() {
     let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
-    it.bench.says("a", |seen| seen.canary.as_mut().unwrap().age_ms = 3_001);
+    it.bench.says("a", |seen| seen.canary.as_mut().unwrap().age_ms = 4_501);
     assert_eq!(codes(&it.now()), ["health_no_commit"]);
     it.bench.says("a", |seen| seen.senders.clear());
     assert_eq!((it.now().writes, codes(&it.now())), (Writes::Down, vec!["health_lacks_standbys"]));

@@ -1,0 +1,98 @@
+//! Resting agents (protocol.md Q): who may rest, when the leader calls, and what it waits for.
+
+use super::bench::*;
+use crate::agent::instruct::{Rows, instruction};
+use crate::id::SessionId;
+use crate::role::observe::{Observation, Run, Sight};
+use crate::spec::Mode;
+use crate::state::version::{FEATURE_LEVEL, REST_LEVEL};
+
+/// All agents have said 700 ms ago that they rest.
+fn resting() -> Bench {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    for (who, rest_ms) in [("a", 580), ("b", 1_160), ("c", 1_160)] {
+        bench.says(who, |seen| seen.rest_ms = rest_ms);
+    }
+    bench.proposals();
+    bench.now += 700;
+    bench
+}
+
+fn misses(seen: &mut Observation) {
+    let instance = name("a");
+    seen.sights = vec![Sight { instance, answered_ms: Some(600), refused: false, tried_ms: 120 }];
+    seen.rest_ms = 0;
+}
+
+/// Looks after `ms`; returns whether the leader calls.
+fn look(bench: &mut Bench, ms: u64) -> bool {
+    bench.now += ms;
+    let calls = !bench.decide().calls.is_empty();
+    if calls {
+        bench.facts.called(&service(), at(bench.now));
+    }
+    calls
+}
+
+#[test]
+fn silence_alone_wakes_no_agent_and_starts_no_failover() {
+    let mut bench = resting();
+    assert!((0..100).all(|_| !look(&mut bench, 20)));
+    assert_eq!(bench.proposals(), [""; 0]);
+}
+
+#[test]
+fn a_primary_that_a_standby_misses_is_fenced_only_if_it_misses_the_call_too() {
+    for answers in [true, false] {
+        let mut bench = resting();
+        bench.says("b", misses);
+        assert!(look(&mut bench, 0));
+        assert!(look(&mut bench, 180), "the call is repeated");
+        assert_eq!(bench.proposals(), [""; 0]);
+        bench.says("c", misses);
+        if answers {
+            bench.says("a", |seen| seen.rest_ms = 0);
+        }
+        look(&mut bench, 1);
+        assert_eq!(bench.proposals() == ["OpenFence"], !answers);
+    }
+}
+
+#[test]
+fn no_fence_counts_on_a_standby_that_is_only_presumed_alive() {
+    let mut bench = resting();
+    bench.says("a", |seen| (seen.run, seen.rest_ms) = (Run::Down, 0));
+    bench.says("b", misses);
+    assert!(look(&mut bench, 0));
+    assert_eq!(bench.proposals(), [""; 0]);
+    bench.says("c", misses);
+    look(&mut bench, 1);
+    assert_eq!(bench.proposals(), ["OpenFence"]);
+}
+
+#[test]
+fn a_resting_standby_is_as_far_as_its_primary_says() {
+    let mut bench = resting();
+    bench.says("c", |seen| seen.rest_ms = 0);
+    bench.says("a", |seen| seen.senders.iter_mut().for_each(|it| it.flushed.0 = 1 << 40));
+    let end = |who| bench.facts.of(&service(), &name(who)).unwrap().observation.position.unwrap();
+    assert_eq!([end("b").end.0 == 1 << 40, end("c").end.0 == 1 << 40], [true, false]);
+}
+
+#[test]
+fn agents_leave_out_beats_only_where_calls_and_leases_allow_it() {
+    let allowed = |bench: &Bench| {
+        let rows = Rows::of(&bench.state, &service());
+        ["a", "b"].map(|who| instruction(&rows, &name(who), SessionId(0)).unwrap().rest_ms)
+    };
+    let of = |spec, level| allowed(&Bench::established_at(spec, level));
+    assert_eq!(of(spec(Mode::Quorum), FEATURE_LEVEL), [580, 1_160]);
+    assert_eq!(of(spec(Mode::Quorum), REST_LEVEL - 1), [0, 0]);
+    assert_eq!(of(spec(Mode::Lease), FEATURE_LEVEL), [290, 1_160]);
+    let mut short = spec(Mode::Quorum);
+    short.policy.ttl_ms = 2_500;
+    assert_eq!(of(short, FEATURE_LEVEL), [290, 290]);
+    let mut fenced = Bench::established_at(spec(Mode::Quorum), FEATURE_LEVEL);
+    fenced.switchover(None);
+    assert_eq!(allowed(&fenced), [0, 0]);
+}
