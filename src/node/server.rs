@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use regent_core::authz::Role;
 use regent_rpc::limits::{
-    KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_AGENT_MESSAGE_BYTES, MAX_ANSWER_BYTES,
-    MAX_CARRIED_BYTES, MAX_HEADER_BYTES,
+    AGENT_KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_AGENT_MESSAGE_BYTES,
+    MAX_ANSWER_BYTES, MAX_CARRIED_BYTES, MAX_HEADER_BYTES,
 };
 use regent_rpc::pb::FILE_DESCRIPTOR_SET;
 use regent_rpc::pb::raft::peer_service_server::PeerServiceServer;
@@ -28,7 +30,9 @@ use regent_rpc::pb::v1::verify_service_server::{self, VerifyServiceServer};
 use regent_rpc::pb::v1::window_service_server::{self, WindowServiceServer};
 use regent_rpc::tls::{AcceptLimits, Shares};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic_health::pb::health_server::{Health, HealthServer};
 
@@ -95,7 +99,7 @@ pub async fn serve(
     context: Arc<NodeContext>,
     health: HealthServer<impl Health>,
     listener: TcpListener,
-    mut stop: watch::Receiver<bool>,
+    stop: watch::Receiver<bool>,
 ) -> Result<(), tonic::transport::Error> {
     let limits = context.config.limits;
     let connections = context.budget.connections;
@@ -105,8 +109,47 @@ pub async fn serve(
     if limits.max_connections_per_client > 0 {
         shares.one_client = limits.max_connections_per_client as usize;
     }
-    let incoming = context.tls.incoming_shared(listener, accept, shares);
-    let most = limits.max_request_bytes as usize;
+    let mut incoming = std::pin::pin!(context.tls.incoming_shared(listener, accept, shares));
+    let (routes, gate) = (routes(&context, health), GateLayer::new(context.clone()));
+    // A tonic server pings all its connections at one interval, so agents get a server of their own.
+    let server = |keepalive| {
+        // The places of the port bound this queue.
+        let (to, connections) = mpsc::unbounded_channel();
+        let mut stop = stop.clone();
+        let serving = Server::builder()
+            .max_concurrent_streams(limits.max_streams_per_connection)
+            .initial_stream_window_size(WINDOW_BYTES)
+            .initial_connection_window_size(WINDOW_BYTES)
+            .http2_keepalive_interval(Some(keepalive))
+            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+            .http2_max_header_list_size(MAX_HEADER_BYTES)
+            .layer(DetailsLayer)
+            .layer(gate.clone())
+            .add_routes(routes.clone())
+            .serve_with_incoming_shutdown(UnboundedReceiverStream::new(connections), async move {
+                let _ = stop.wait_for(|stop| *stop).await;
+            });
+        (to, serving)
+    };
+    let (to_agents, agents) = server(AGENT_KEEPALIVE_INTERVAL);
+    let (to_others, others) = server(KEEPALIVE_INTERVAL);
+    let mut serving = std::pin::pin!(futures::future::try_join(agents, others));
+    loop {
+        tokio::select! {
+            served = &mut serving => return served.map(drop),
+            Some(accepted) = incoming.next() => {
+                let peer = accepted.as_ref().ok().and_then(|it| it.peer().principal.as_ref().ok());
+                let is_agent = peer.is_some_and(|peer| peer.role == Role::Agent);
+                // A server that has stopped takes no more connections.
+                let _ = if is_agent { &to_agents } else { &to_others }.send(accepted);
+            }
+        }
+    }
+}
+
+/// Every service, with the bounds of its messages.
+fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Routes {
+    let most = context.config.limits.max_request_bytes as usize;
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
@@ -185,17 +228,7 @@ pub async fn serve(
     let peer = PeerServiceServer::new(PeerHandler(context.clone()))
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let gate = GateLayer::new(context.clone());
-    Server::builder()
-        .max_concurrent_streams(limits.max_streams_per_connection)
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .http2_max_header_list_size(MAX_HEADER_BYTES)
-        .layer(DetailsLayer)
-        .layer(gate)
-        .add_service(raft)
+    Routes::new(raft)
         .add_service(peer)
         .add_service(Calls::of(election, Pace::Frequent, context.metrics.clone()))
         .add_service(Calls::of(carried, Pace::Frequent, context.metrics.clone()))
@@ -217,8 +250,4 @@ pub async fn serve(
         .add_service(health)
         .add_service(reflection)
         .add_service(old_reflection)
-        .serve_with_incoming_shutdown(incoming, async move {
-            let _ = stop.wait_for(|stop| *stop).await;
-        })
-        .await
 }

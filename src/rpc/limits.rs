@@ -34,5 +34,9 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// And gives the connection up when there is no answer for this long: without it a silently
 /// dropped peer would hold a stream until the kernel's timeout of minutes.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// [`KEEPALIVE_INTERVAL`] on an agent's connections. An agent compares clocks over each of them more often,
+/// so a sound one gets no ping. No failover waits for it: the leader goes by the age of reports, and the
+/// agent by unanswered renewals and unacknowledged packets.
+pub const AGENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(12);
 /// Longest wait for a TCP connection and its TLS handshake when dialling.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);

@@ -23,10 +23,11 @@ use regent_core::state::State;
 use regent_core::time::Reading;
 use regent_rpc::clock::Clock;
 use regent_rpc::pb::v1;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 
 use super::stream::{Answered, Cell, KeepAliveStream};
-use super::{Named, RenewError, RenewalSink, fate_of_older, half_tick, merge_sorted};
+use super::tick::{Tick, Urgency, until_common};
+use super::{RenewError, RenewalSink, fate_of_older, half_tick, merge_sorted};
 use crate::duties::Duties;
 use crate::http::metrics::{Kind, Metrics};
 
@@ -90,9 +91,7 @@ pub(super) struct Shared {
     parts: KeeperParts,
     config: KeeperConfig,
     queue: Mutex<Vec<Batch>>,
-    arrived: Notify,
-    named: Named,
-    hurry: Arc<Notify>,
+    tick: Arc<Tick>,
 }
 
 /// Renewals that came together on one stream.
@@ -163,14 +162,8 @@ impl Answers {
 impl Keeper {
     /// Starts the loop on the current tokio runtime.
     pub fn start(config: KeeperConfig, parts: KeeperParts, duties: &Duties) -> Self {
-        let shared = Arc::new(Shared {
-            parts,
-            config,
-            queue: Mutex::default(),
-            arrived: Notify::new(),
-            named: Named::default(),
-            hurry: Arc::default(),
-        });
+        let shared =
+            Arc::new(Shared { parts, config, queue: Mutex::default(), tick: Arc::default() });
         duties.spawn("renewals", run(Arc::downgrade(&shared)));
         Self { shared }
     }
@@ -186,17 +179,21 @@ impl Keeper {
     }
 }
 
+impl Drop for Shared {
+    /// Wakes the loop, which then ends.
+    fn drop(&mut self) {
+        self.tick.queued(Urgency::AtOnce);
+    }
+}
+
 impl Shared {
     /// Takes renewals from a stream.
-    pub(super) fn take(&self, cell: &Arc<Cell>, renewals: Vec<FullRenewal>) {
+    pub(super) fn take(&self, cell: &Arc<Cell>, renewals: Vec<FullRenewal>, asked: Urgency) {
         let received = self.now();
         self.count_waiting(renewals.len());
-        let is_new = self.named.is_new(&renewals);
+        let urgency = self.tick.urgency(&renewals, asked);
         self.queue.lock().push(Batch { cell: cell.clone(), received, renewals });
-        self.arrived.notify_one();
-        if is_new {
-            self.hurry.notify_one();
-        }
+        self.tick.queued(urgency);
     }
 
     pub(super) fn now(&self) -> Reading {
@@ -388,17 +385,9 @@ impl Shared {
 /// The tick. It holds the keeper weakly while it waits, so that dropping the last handle ends it.
 async fn run(keeper: std::sync::Weak<Shared>) {
     let under_way = Arc::new(Semaphore::new(MAX_BATCHES_UNDER_WAY));
-    loop {
-        let Some(shared) = keeper.upgrade() else { return };
-        let (window, hurry) = (shared.config.window, shared.hurry.clone());
-        // A second's poll is only for noticing that the keeper is gone; it costs nothing.
-        let waited =
-            tokio::time::timeout(Duration::from_secs(1), shared.arrived.notified()).await.is_ok();
-        drop(shared);
-        if !waited {
-            continue;
-        }
-        let _ = tokio::time::timeout(window, hurry.notified()).await;
+    let timing = |it: Arc<Shared>| (it.tick.clone(), it.config.window, it.parts.clock.clone());
+    while let Some((tick, window, clock)) = keeper.upgrade().map(timing) {
+        tick.due(window, || until_common(clock.wall(), window)).await;
         let Some(shared) = keeper.upgrade() else { return };
         let (cells, flights) = shared.judge();
         if flights.is_empty() {
@@ -413,7 +402,7 @@ async fn run(keeper: std::sync::Weak<Shared>) {
                 drop(permit);
                 if again {
                     tokio::time::sleep(RETRY).await;
-                    shared.arrived.notify_one();
+                    shared.tick.queued(Urgency::Usual);
                 }
             });
         }

@@ -11,9 +11,10 @@ use parking_lot::Mutex;
 use regent_core::command::FullRenewal;
 use regent_core::limits::MAX_RENEWALS_PER_ENTRY;
 use regent_core::reply::RenewalOutcome;
-use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 
-use super::{Named, RenewError, fate_of_older, merge_sorted};
+use super::tick::{Tick, Urgency};
+use super::{RenewError, fate_of_older, merge_sorted};
 use crate::duties::Duties;
 use crate::http::metrics::Metrics;
 
@@ -52,9 +53,7 @@ struct Shared {
     window: Duration,
     metrics: Arc<Metrics>,
     queue: Mutex<(Vec<Waiting>, usize)>,
-    arrived: Notify,
-    named: Named,
-    hurry: Arc<Notify>,
+    tick: Arc<Tick>,
 }
 
 impl Merger {
@@ -66,8 +65,7 @@ impl Merger {
         duties: &Duties,
     ) -> Self {
         let queue = Mutex::default();
-        let (arrived, named, hurry) = (Notify::new(), Named::default(), Arc::default());
-        let shared = Arc::new(Shared { proposer, window, metrics, queue, arrived, named, hurry });
+        let shared = Arc::new(Shared { proposer, window, metrics, queue, tick: Arc::default() });
         duties.spawn("merged renewals", run(Arc::downgrade(&shared)));
         Self { shared }
     }
@@ -82,7 +80,7 @@ impl Merger {
             return Ok(Vec::new());
         }
         let (answer, answered) = oneshot::channel();
-        let is_new = self.shared.named.is_new(&renewals);
+        let urgency = self.shared.tick.urgency(&renewals, Urgency::Usual);
         {
             let mut queue = self.shared.queue.lock();
             if queue.1 + renewals.len() > MAX_WAITING {
@@ -91,10 +89,7 @@ impl Merger {
             queue.1 += renewals.len();
             queue.0.push(Waiting { renewals, until: Instant::now() + deadline, answer });
         }
-        self.shared.arrived.notify_one();
-        if is_new {
-            self.shared.hurry.notify_one();
-        }
+        self.shared.tick.queued(urgency);
         let gone = || Err(RenewError::Unknown("the merger stopped".into()));
         answered.await.unwrap_or_else(|_| gone())
     }
@@ -102,16 +97,8 @@ impl Merger {
 
 async fn run(merger: Weak<Shared>) {
     let under_way = Arc::new(Semaphore::new(MAX_ENTRIES_UNDER_WAY));
-    loop {
-        let Some(shared) = merger.upgrade() else { return };
-        let (window, hurry) = (shared.window, shared.hurry.clone());
-        let waited =
-            tokio::time::timeout(Duration::from_secs(1), shared.arrived.notified()).await.is_ok();
-        drop(shared);
-        if !waited {
-            continue;
-        }
-        let _ = tokio::time::timeout(window, hurry.notified()).await;
+    while let Some((tick, window)) = merger.upgrade().map(|it| (it.tick.clone(), it.window)) {
+        tick.due(window, || window).await;
         let Ok(permit) = under_way.clone().acquire_owned().await else { return };
         let Some(shared) = merger.upgrade() else { return };
         let waiting = {
@@ -135,6 +122,13 @@ struct Merged {
     of: Place,
     /// Where the renewals came from that it stands for.
     older: Vec<Place>,
+}
+
+impl Drop for Shared {
+    /// Wakes the loop, which then ends.
+    fn drop(&mut self) {
+        self.tick.queued(Urgency::AtOnce);
+    }
 }
 
 impl Shared {

@@ -24,6 +24,7 @@ use regent_rpc::convert::election::{renewals, renewed_out};
 use regent_rpc::pb::v1;
 
 use super::keeper::Shared;
+use super::tick::Urgency;
 use crate::http::metrics::Kind;
 
 /// Unanswered renewals of one stream: two ticks of a client with 100,000 sessions, and then some.
@@ -186,7 +187,9 @@ impl<S> KeepAliveStream<S> {
         }
         if !renewals.is_empty() {
             self.cell.inner.lock().pending += renewals.len();
-            self.keeper.take(&self.cell, renewals);
+            let may_wait = message.renewals.iter().all(|renewal| renewal.may_wait);
+            let asked = if may_wait { Urgency::MayWait } else { Urgency::Usual };
+            self.keeper.take(&self.cell, renewals, asked);
         }
         Ok(())
     }
@@ -263,5 +266,32 @@ impl<S> Drop for KeepAliveStream<S> {
         let metrics = self.keeper.metrics();
         metrics.renewals_waiting.dec_by(i64::try_from(lost).unwrap_or(i64::MAX));
         metrics.keepalive_streams.dec();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::agent::calm::{PRIMARY_REST, RENEWAL_LATE, RENEWAL_WAITS};
+
+    use super::*;
+
+    /// The gate forgets after two intervals of silence, so only the usual pace is sure to close it (C5).
+    #[test]
+    fn a_resting_primary_that_hears_nothing_is_held_back_once_it_renews_at_the_usual_pace() {
+        let (mut gate, heard) = (Gate::new(3_000, 300), RenewalNumber(1));
+        gate.ack_sent(heard, Reading::at_us(0));
+        let seldom = PRIMARY_REST.0 + RENEWAL_WAITS.0;
+        let usual = (1..20).map(|count| RENEWAL_LATE.0 + count * 300_000);
+        let mut passed = Vec::new();
+        for (number, us) in (2..).zip(std::iter::once(seldom).chain(usual)) {
+            let now = Reading::at_us(us);
+            if gate.judge(heard, now, now) == Verdict::Pass {
+                gate.ack_sent(RenewalNumber(number), now);
+                passed.push(number);
+            } else {
+                gate.resend_sent(now);
+            }
+        }
+        assert_eq!(passed, [2, 3]);
     }
 }

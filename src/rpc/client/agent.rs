@@ -177,7 +177,10 @@ impl AgentSender {
     }
 
     fn send(&self, message: FromAgent) -> Result<(), StreamBroken> {
-        self.tx.try_send(agent_out(&message)).map_err(|_| StreamBroken)
+        let place = self.tx.clone().try_reserve_owned().map_err(|_| StreamBroken)?;
+        // All messages take the same way, so that none overtakes another.
+        self.client.keeper().say(place, agent_out(&message));
+        Ok(())
     }
 
     /// Whether the stream is gone.

@@ -11,10 +11,12 @@
 
 use std::collections::HashMap;
 
+use regent_core::agent::calm::STANDBY_REST;
 use regent_core::id::{NodeId, Nonce};
 use regent_core::lease::Skew;
 use regent_core::lease::holder::VoidReason;
 use regent_core::lease::skew::{Exchange, SkewVerdict};
+use regent_core::limits::{PAUSE_MARGIN_MS, RHO_PPM};
 use regent_core::time::{Micros, Reading};
 
 use crate::clock::Clock;
@@ -25,19 +27,34 @@ const LEAST_INTERVAL: Micros = Micros::from_ms(1_000);
 /// Rounds per ttl: a pause is found while most of the lease is still to come, and the questions
 /// are few beside the renewals.
 const ROUNDS_PER_TTL: u64 = 4;
-/// The same for a client that holds nothing. It is below the idle time after which both ends of a connection
-/// would ping each other.
+/// The same for a client that holds nothing.
 const IDLE_INTERVAL: Micros = Micros::from_ms(1_500);
+/// The same for a resting standby. It begins a round when it wakes, which it does before it takes a grant.
+const REST_INTERVAL: Micros = Micros::from_ms(9_000);
+// A rate within rho must not add up to a jump between two rounds, even if the second one is late.
+const _: () = assert!(
+    (REST_INTERVAL.0 + 2 * STANDBY_REST.0) / 1_000 * RHO_PPM <= PAUSE_MARGIN_MS * 1_000_000
+);
 /// A round waits so long for renewals whose packet it can share.
 const WAITS: Micros = Micros::from_ms(400);
+
+/// How much a client depends on its clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Activity {
+    /// It holds a lease, or may get one at any time.
+    MayHold,
+    /// Its only session idles.
+    Idles,
+    /// It is the resting agent of a standby.
+    Rests,
+}
 
 /// What the keeper does when a round may begin.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Moment {
     /// The shortest ttl of its sessions.
     pub ttl_ms: u64,
-    /// Its only session idles.
-    pub is_idle: bool,
+    pub activity: Activity,
     /// It has just sent renewals.
     pub has_sent: bool,
 }
@@ -54,6 +71,8 @@ pub(super) struct Clocks {
     asked: HashMap<u64, (u64, Reading)>,
     /// Found wrong by itself, without any node.
     changed: bool,
+    /// The activity at the keeper's last turn.
+    activity: Activity,
 }
 
 impl Clocks {
@@ -66,7 +85,13 @@ impl Clocks {
             last_round: None,
             asked: HashMap::new(),
             changed: false,
+            activity: Activity::MayHold,
         }
+    }
+
+    /// Whether a rest ends with `activity`. A round is then due at once.
+    pub fn wakes(&self, activity: Activity) -> bool {
+        self.activity == Activity::Rests && activity != Activity::Rests
     }
 
     /// Begins a round if one is due; its number, for [`Clocks::ask`].
@@ -75,7 +100,15 @@ impl Clocks {
         let back = now.boottime_us < self.latest.boottime_us || now.raw_us < self.latest.raw_us;
         self.changed |= back;
         self.latest = now;
-        let least = if moment.is_idle { IDLE_INTERVAL } else { LEAST_INTERVAL };
+        if self.wakes(moment.activity) {
+            self.last_round = None;
+        }
+        self.activity = moment.activity;
+        let least = match moment.activity {
+            Activity::MayHold => LEAST_INTERVAL,
+            Activity::Idles => IDLE_INTERVAL,
+            Activity::Rests => REST_INTERVAL,
+        };
         let interval = least.max(Micros::from_ms(moment.ttl_ms / ROUNDS_PER_TTL));
         let interval = if moment.has_sent { interval } else { Micros(interval.0 + WAITS.0) };
         if self.last_round.is_some_and(|last| now.since(last) < interval) {

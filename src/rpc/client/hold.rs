@@ -107,11 +107,11 @@ impl SessionLease {
         }
     }
 
-    /// The agent is about to report. A renewal that is nearly due leaves now, in the same packet.
+    /// The agent is about to report. A renewal that is nearly due leaves with that report.
     pub fn send_along(&self) {
         let goes = self.session.kept().clock().send_along(self.session.now());
         if goes {
-            self.session.hurry();
+            self.session.hurry_along();
         }
     }
 

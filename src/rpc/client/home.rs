@@ -1,13 +1,15 @@
 //! Which node an agent speaks to: a near one that answers, and that reaches a majority.
 //!
 //! Orders, receipts and renewals of a role change follow each other, so each detour over a far node adds to
-//! the outage. Nothing here asks a node anything while that node is near and commits the agent's renewals.
+//! the outage. While that node is near and commits the agent's renewals, nothing here has a timer, and only
+//! an agent that wakes asks it anything.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use regent_core::agent::calm::PING_WITHIN;
 use regent_core::id::ServiceName;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status};
@@ -21,6 +23,10 @@ use crate::pb::v1::topology_service_client::TopologyServiceClient;
 /// A node is left when it answers nothing for so long. Until its agents speak to another one, they neither
 /// hear of a fence nor count as witnesses.
 pub(super) const SILENT_AFTER: Duration = Duration::from_millis(600);
+/// The same for a standby that wakes. If its node fell silent together with the primary, the standby has
+/// spent a part of that time on its ping.
+const SILENT_AFTER_REST: Duration =
+    SILENT_AFTER.saturating_sub(Duration::from_micros(PING_WITHIN.0));
 /// How long the node of the agent's stream may differ from the node that commits its renewals. A
 /// node that is cut off from the others still talks to its agents, but nothing that they say
 /// reaches the leader. Renewals leave such a node within a third of a second. After `APART` the
@@ -60,6 +66,10 @@ pub(super) async fn watch(client: Client, at: usize, service: ServiceName) -> &'
     let Some(node) = nodes.all().get(at).cloned() else { return "the node is not known" };
     tokio::select! {
         why = fails(&client, at, &node, &service) => why,
+        () = fails_after_rest(&client, at, &node, &service) => {
+            nodes.leave(at);
+            "it does not answer"
+        }
         near = finds_nearer(&client, at, &node, &service) => {
             nodes.follow(&near.address);
             "another node is nearer"
@@ -70,9 +80,18 @@ pub(super) async fn watch(client: Client, at: usize, service: ServiceName) -> &'
 /// Returns when the node is frozen, or cut off from the other nodes.
 async fn fails(client: &Client, at: usize, node: &Node, service: &ServiceName) -> &'static str {
     let nodes = &client.inner.nodes;
-    let mut since = None;
+    let mut since: Option<Instant> = None;
     loop {
-        let is_doubted = timeout(ASK_AGAIN, nodes.doubted()).await.is_ok();
+        let again = async {
+            if since.is_none() {
+                nodes.apart(at).await;
+            }
+            tokio::time::sleep(ASK_AGAIN).await;
+        };
+        let is_doubted = tokio::select! {
+            () = nodes.doubted() => true,
+            () = again => false,
+        };
         if !is_doubted && !nodes.renews_elsewhere(at) {
             since = None;
             continue;
@@ -88,6 +107,26 @@ async fn fails(client: &Client, at: usize, node: &Node, service: &ServiceName) -
                 return "it does not reach a majority of the nodes";
             }
             since = None;
+        }
+    }
+}
+
+/// Returns when the node does not answer an agent that wakes, and the next node does. If both are slow, many
+/// agents have woken at once, and new streams would add to that load.
+async fn fails_after_rest(client: &Client, at: usize, node: &Node, service: &ServiceName) {
+    loop {
+        client.inner.nodes.woken().await;
+        let (all, late) = (client.inner.nodes.all(), Instant::now() + SILENT_AFTER_REST);
+        let next_answers = async {
+            tokio::time::sleep(SILENT_AFTER_REST * 3 / 4).await;
+            let answer = timeout_at(late, read(&all[(at + 1) % all.len()], service, ANY_AGE)).await;
+            tokio::time::sleep_until(late).await;
+            matches!(answer, Ok(Ok(())))
+        };
+        tokio::select! {
+            biased;
+            _ = read(node, service, ANY_AGE) => {}
+            true = next_answers => return,
         }
     }
 }

@@ -9,12 +9,15 @@
 //! transmissions, and the code that acts asks them itself.
 //! Only *committed* answers are signs of life: a node that is cut off may answer "send again" for ever.
 
+mod slots;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use regent_core::agent::calm::{RENEWAL_WAITS, STANDBY_REST};
 use regent_core::command::FullRenewal;
 use regent_core::id::{RenewalNumber, SessionId};
 use regent_core::lease::HolderClock;
@@ -24,13 +27,12 @@ use regent_core::time::{Micros, Reading};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::clocks::{Clocks, Moment};
+use super::clocks::{Activity, Clocks, Moment};
 use super::kept::Kept;
 use super::lease::void_text;
-use super::nodes::{Node, Nodes};
+use super::nodes::Nodes;
 use crate::backoff::Backoff;
 use crate::clock::Clock;
 use crate::convert::election::{renewal_out, renewed_in};
@@ -43,11 +45,11 @@ const SILENT_AT_MOST: Duration = Duration::from_millis(300);
 const TOGETHER: Micros = Micros::from_ms(2);
 /// The keeper looks at its sessions at least this often: tokio's timers stop in a suspend.
 const LOOK_AGAIN: Duration = Duration::from_millis(350);
+/// The same at rest: after the next renewal, so that this timer never wakes a resting agent.
+const LOOK_AGAIN_AT_REST: Duration = Duration::from_micros(2 * STANDBY_REST.0);
 /// Renewals return to the node of the agent's stream this long after they have left a node. By then the
 /// stream has left a node that is of no use.
 const HOME_AFTER: Duration = Duration::from_secs(5);
-/// A node whose stream broke gets another one after this.
-const REOPEN_AFTER: Duration = Duration::from_millis(250);
 /// Messages waiting for a stream. A full queue is a dead stream.
 const QUEUE: usize = 256;
 
@@ -56,19 +58,23 @@ enum Order {
     /// Renew this session sooner than planned.
     Hurry(SessionId),
     Forget(SessionId),
+    /// Put a message on the agent's stream, and hurry this session.
+    Say(mpsc::OwnedPermit<v1::AgentMessage>, Box<v1::AgentMessage>, Option<SessionId>),
 }
 
 /// Handle on the task; ends it when dropped.
 pub(super) struct Keeper {
     orders: mpsc::UnboundedSender<Order>,
     task: JoinHandle<()>,
+    /// The session whose renewal goes with the agent's next message.
+    along: parking_lot::Mutex<Option<SessionId>>,
 }
 
 impl Keeper {
     pub fn start(nodes: Arc<Nodes>, clock: Arc<dyn Clock>, spares: usize) -> Self {
         let (orders, inbox) = mpsc::unbounded_channel();
         let task = tokio::spawn(Task::new(nodes, clock, spares).run(inbox));
-        Self { orders, task }
+        Self { orders, task, along: parking_lot::Mutex::default() }
     }
 
     /// Renews this session from now on.
@@ -78,6 +84,17 @@ impl Keeper {
 
     pub fn hurry(&self, session: SessionId) {
         let _ = self.orders.send(Order::Hurry(session));
+    }
+
+    /// Hurries the session with the agent's next message. Without one, it is renewed as planned.
+    pub fn hurry_along(&self, session: SessionId) {
+        *self.along.lock() = Some(session);
+    }
+
+    /// Sends a message of the agent. The keeper's task hands it to the connection in the same turn as the
+    /// renewal, so that one write takes both. From two threads they would race.
+    pub fn say(&self, place: mpsc::OwnedPermit<v1::AgentMessage>, message: v1::AgentMessage) {
+        let _ = self.orders.send(Order::Say(place, Box::new(message), self.along.lock().take()));
     }
 
     pub fn forget(&self, session: SessionId) {
@@ -217,6 +234,12 @@ impl Task {
                 self.plan(session);
             }
             Order::Hurry(session) => self.plan(session),
+            Order::Say(place, message, along) => {
+                place.send(*message);
+                if let Some(session) = along {
+                    self.plan(session);
+                }
+            }
             Order::Forget(session) => {
                 self.let_go(session);
             }
@@ -258,11 +281,13 @@ impl Task {
         let limit = now.plus(TOGETHER).boottime_us;
         let mut batch = Vec::new();
         while let Some(Reverse((at, session))) = self.plan.peek().copied() {
-            if at > limit {
+            let is_valid = self.sessions.get(&session).is_some_and(|entry| entry.planned_us == at);
+            // A left-over goes before its time, or it would wake this task for nothing.
+            if is_valid && at > limit {
                 break;
             }
             self.plan.pop();
-            if self.sessions.get(&session).is_some_and(|entry| entry.planned_us == at) {
+            if is_valid {
                 batch.extend(self.next(session, now));
                 self.plan(session);
             }
@@ -272,46 +297,26 @@ impl Task {
         is_due
     }
 
-    /// Makes the node of the agent's stream the one in use: it is near, and reports and renewals then share
-    /// their packets.
-    fn go_home(&mut self) {
-        let Some((at, home)) = self.nodes.home() else { return };
-        let is_there = self.slots.first().is_none_or(|slot| slot.address == home.address);
-        if is_there || self.silent_at.is_some() || Instant::now() < self.stays_until {
-            return;
-        }
-        match self.slots.iter().position(|slot| slot.address == home.address) {
-            Some(place) if self.slots[place].has_answered => {
-                self.slots.swap(0, place);
-                self.at = at;
-            }
-            Some(_) => {}
-            None => {
-                let slot = self.open(&home);
-                self.slots.push(slot);
-                self.stays_until = Instant::now() + REOPEN_AFTER;
-            }
-        }
-    }
-
     /// A new renewal of a session. `now` was read before: nothing of it can have left yet (C1).
-    fn next(&mut self, session: SessionId, now: Reading) -> Option<FullRenewal> {
+    fn next(&mut self, session: SessionId, now: Reading) -> Option<v1::Renewal> {
         let entry = self.sessions.get_mut(&session)?;
         let mut clock = entry.kept.clock();
         clock.due_at()?;
+        // A repetition has waited already.
+        let may_wait = clock.is_seldom() && !entry.waiting;
         entry.waiting = true;
         let renewal = clock.next(now);
         let report = entry.kept.reports().sent(renewal.number, now).map(Box::new);
-        Some(FullRenewal { renewal, report })
+        Some(v1::Renewal { may_wait, ..renewal_out(&FullRenewal { renewal, report }) })
     }
 
-    fn send(&mut self, batch: Vec<FullRenewal>) {
+    fn send(&mut self, batch: Vec<v1::Renewal>) {
         if batch.is_empty() {
             return;
         }
         self.open_slots();
         for part in batch.chunks(MAX_RENEWALS_PER_MESSAGE) {
-            let renewals = part.iter().map(renewal_out).collect();
+            let renewals = part.to_vec();
             let sent = self.slots.first().is_some_and(|slot| {
                 slot.tx.try_send(v1::KeepAliveRequest { renewals, probe: 0 }).is_ok()
             });
@@ -320,7 +325,8 @@ impl Task {
                 break;
             }
         }
-        let silent = self.silent_after();
+        let held_us = if batch.iter().all(|it| it.may_wait) { RENEWAL_WAITS.0 } else { 0 };
+        let silent = self.silent_after() + Duration::from_micros(held_us);
         self.silent_at.get_or_insert_with(|| Instant::now() + silent);
     }
 
@@ -412,9 +418,15 @@ impl Task {
     /// Asks every node of the keep-alive for its clock, when it is time (C9).
     fn compare_clocks(&mut self, has_sent: bool) {
         let Some(ttl_ms) = self.ttls.keys().next().copied() else { return };
-        let is_idle = self.sessions.len() == 1
-            && self.sessions.values().all(|entry| entry.kept.clock().is_idle());
-        let moment = Moment { ttl_ms, is_idle, has_sent };
+        let activity = match self.only_session() {
+            Some(kept) if kept.clock().is_idle() => Activity::Idles,
+            Some(kept) if kept.grant().0 == 0 && kept.clock().is_seldom() => Activity::Rests,
+            _ => Activity::MayHold,
+        };
+        if self.clocks.wakes(activity) {
+            self.nodes.wake();
+        }
+        let moment = Moment { ttl_ms, activity, has_sent };
         let Some(round) = self.clocks.begin_round(self.clock.as_ref(), moment) else { return };
         self.judge_clock();
         self.open_slots();
@@ -425,6 +437,11 @@ impl Task {
                 self.clocks.ask(slot.id, round, now);
             }
         }
+    }
+
+    fn only_session(&self) -> Option<&Kept> {
+        let only = (self.sessions.len() == 1).then(|| self.sessions.values().next())??;
+        Some(&only.kept)
     }
 
     fn judge_clock(&mut self) {
@@ -493,56 +510,9 @@ impl Task {
         self.send(batch);
     }
 
-    fn drop_slot(&mut self, at: usize) {
-        let slot = self.slots.remove(at);
-        self.clocks.forget(slot.id);
-        self.broken.insert(slot.address.clone(), Instant::now() + REOPEN_AFTER);
-    }
-
-    /// Until when no node is to be tried, if that is so of all of them.
-    fn all_broken(&self) -> Option<Instant> {
-        let nodes = self.nodes.all();
-        let until = |node: &Arc<Node>| self.broken.get(&node.address).copied();
-        // One that may be tried again has no time, and none is the least of all.
-        let until = nodes.iter().map(|node| until(node).filter(|it| *it > Instant::now())).min();
-        until.flatten().filter(|_| self.slots.is_empty())
-    }
-
-    /// Makes sure that there is a stream in use, and spares.
-    fn open_slots(&mut self) {
-        let nodes = self.nodes.all();
-        let now = Instant::now();
-        self.broken.retain(|_, until| *until > now);
-        // C9 asks a majority.
-        let want = (1 + self.spares).max(nodes.len() / 2 + 1).min(nodes.len());
-        for step in 0..nodes.len() {
-            if self.slots.len() >= want {
-                return;
-            }
-            let node = &nodes[(self.at + step) % nodes.len()];
-            let open = self.slots.iter().any(|slot| slot.address == node.address);
-            if !open && !self.broken.contains_key(&node.address) {
-                let slot = self.open(node);
-                self.slots.push(slot);
-            }
-        }
-        if self.slots.is_empty() {
-            // All broke a moment ago: better one of them than none.
-            let slot = self.open(&nodes[self.at % nodes.len()]);
-            self.slots.push(slot);
-        }
-    }
-
-    fn open(&mut self, node: &Arc<Node>) -> Slot {
-        self.next_slot += 1;
-        let id = self.next_slot;
-        let (tx, rx) = mpsc::channel(QUEUE);
-        let reader = tokio::spawn(read_stream(id, Arc::clone(node), rx, self.events.clone()));
-        Slot { address: node.address.clone(), id, tx, reader, has_answered: false }
-    }
-
     fn wake_at(&self) -> Instant {
-        let mut wait = LOOK_AGAIN;
+        let rests = self.only_session().is_some_and(|kept| kept.clock().is_seldom());
+        let mut wait = if rests { LOOK_AGAIN_AT_REST } else { LOOK_AGAIN };
         if let Some(Reverse((at, _))) = self.plan.peek() {
             let now_us = self.clock.now().boottime_us;
             wait = wait.min(Duration::from_micros(at.saturating_sub(now_us)));
@@ -560,31 +530,4 @@ const fn answer_number(answer: Answer) -> Option<RenewalNumber> {
         Answer::Outcome(RenewalOutcome::SessionGone | RenewalOutcome::NonceStale)
         | Answer::Resend => None,
     }
-}
-
-async fn read_stream(
-    id: u64,
-    node: Arc<Node>,
-    rx: mpsc::Receiver<v1::KeepAliveRequest>,
-    events: mpsc::Sender<Event>,
-) {
-    let opened = super::election::api(&node.calls).keep_alive(ReceiverStream::new(rx)).await;
-    let end = match opened {
-        Ok(response) => {
-            let mut answers = response.into_inner();
-            loop {
-                match answers.message().await {
-                    Ok(Some(message)) => {
-                        if events.send(Event::Answers(id, message)).await.is_err() {
-                            return;
-                        }
-                    }
-                    Ok(None) => break None,
-                    Err(status) => break Some(status),
-                }
-            }
-        }
-        Err(status) => Some(status),
-    };
-    let _ = events.send(Event::Closed(id, end)).await;
 }

@@ -208,6 +208,11 @@ impl Session {
         self.inner.client.keeper().hurry(self.inner.session);
     }
 
+    /// The same, with the next message of the agent's stream.
+    pub(super) fn hurry_along(&self) {
+        self.inner.client.keeper().hurry_along(self.inner.session);
+    }
+
     /// Why it is over, if it is.
     pub fn over(&self) -> Option<VoidReason> {
         self.inner.kept.clock().void_reason()

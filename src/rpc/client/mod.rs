@@ -150,7 +150,9 @@ impl Client {
     /// [`OpenError`].
     pub fn of_agent(endpoints: &[String], tls: Arc<Tls>) -> Result<Self, OpenError> {
         let clock = Arc::new(SystemClock);
-        Self::open(endpoints, tls, ClientOptions::default(), clock, Some(home::SILENT_AFTER))
+        let mut options = ClientOptions::default();
+        options.channel.keepalive_interval = crate::limits::AGENT_KEEPALIVE_INTERVAL;
+        Self::open(endpoints, tls, options, clock, Some(home::SILENT_AFTER))
     }
 
     fn open(

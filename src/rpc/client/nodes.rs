@@ -38,6 +38,10 @@ pub(super) struct Nodes {
     home: AtomicUsize,
     /// Renewals have left that node.
     doubts: Notify,
+    /// `renewing` has changed.
+    moves: Notify,
+    /// A standby's agent has ended its rest.
+    wakes: Notify,
     tls: Arc<Tls>,
     options: ChannelOptions,
     /// How long data may stay unacknowledged.
@@ -64,7 +68,8 @@ impl Nodes {
         let current = AtomicUsize::new(rand::random_range(0..list.len()));
         let (renewing, home) = (AtomicUsize::new(NOBODY), AtomicUsize::new(NOBODY));
         let (list, doubts) = (RwLock::new(list), Notify::new());
-        Ok(Self { list, current, renewing, home, doubts, tls, options, patience })
+        let (moves, wakes) = (Notify::new(), Notify::new());
+        Ok(Self { list, current, renewing, home, doubts, moves, wakes, tls, options, patience })
     }
 
     fn read(&self) -> std::sync::RwLockReadGuard<'_, Vec<Arc<Node>>> {
@@ -108,9 +113,28 @@ impl Nodes {
 
     /// A renewal was committed through the node at `address`: it reaches a majority.
     pub fn renewed(&self, address: &str) {
-        if let Some(at) = self.read().iter().position(|node| node.address == address) {
-            self.renewing.store(at, Ordering::Relaxed);
+        if let Some(at) = self.read().iter().position(|node| node.address == address)
+            && self.renewing.swap(at, Ordering::Relaxed) != at
+        {
+            self.moves.notify_one();
         }
+    }
+
+    /// Returns when renewals are committed through another node than the one at `at`.
+    pub async fn apart(&self, at: usize) {
+        while !self.renews_elsewhere(at) {
+            self.moves.notified().await;
+        }
+    }
+
+    /// A standby's agent has ended its rest.
+    pub fn wake(&self) {
+        self.wakes.notify_waiters();
+    }
+
+    /// Returns at the next [`Nodes::wake`].
+    pub async fn woken(&self) {
+        self.wakes.notified().await;
     }
 
     /// Whether renewals are committed through another node than the one at `at`.

@@ -5,7 +5,8 @@ use std::time::Duration;
 use regent_core::id::ElectionName;
 use regent_core::lease::holder::VoidReason;
 
-use super::fake::{Fake, Mode};
+use super::fake::{Fake, Mode, TestClock};
+use crate::client::clocks::{Activity, Clocks, Moment};
 use crate::client::{CampaignOptions, ClientOptions, Lease, LeaseError, Session, SessionOptions};
 use crate::clock::Clock;
 use crate::testing::eventually;
@@ -390,4 +391,23 @@ async fn renewals_move_to_the_node_of_the_agents_stream_and_tell_when_they_leave
     tokio::time::timeout(Duration::from_secs(30), renews_at_home).await.unwrap();
     fake.state().modes[home] = Mode::Frozen;
     tokio::time::timeout(Duration::from_secs(30), nodes.doubted()).await.unwrap();
+}
+
+#[test]
+fn a_resting_standby_compares_clocks_seldom_and_at_once_when_it_wakes() {
+    let clock = TestClock::default();
+    clock.stop();
+    let mut clocks = Clocks::new(&clock);
+    for (after_ms, activity, begins) in [
+        (0, Activity::MayHold, true),
+        (1_000, Activity::MayHold, true),
+        (8_000, Activity::Rests, false),
+        (1_000, Activity::Rests, true),
+        (1, Activity::Idles, true),
+        (1, Activity::MayHold, false),
+    ] {
+        clock.advance(after_ms * 1_000);
+        let round = clocks.begin_round(&clock, Moment { ttl_ms: 3_000, activity, has_sent: true });
+        assert_eq!(round.is_some(), begins, "{activity:?} after {after_ms} ms");
+    }
 }

@@ -1,0 +1,108 @@
+//! When a batch of renewals leaves. The most urgent renewal decides, and takes the others along.
+//!
+//! | renewal | its batch leaves |
+//! |---|---|
+//! | names a new grant, whose holder waits for the answer (C8) | at once |
+//! | of a resting agent | at the next [common instant](until_common) |
+//! | any other | after half a commit tick |
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use regent_core::agent::calm::RENEWAL_WAITS;
+use regent_core::command::FullRenewal;
+use regent_core::time::WallMs;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+/// How soon a renewal must leave.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Urgency {
+    MayWait,
+    Usual,
+    AtOnce,
+}
+
+/// Times the batches of one queue. It has no timer while the queue is empty.
+#[derive(Debug, Default)]
+pub(super) struct Tick {
+    /// The highest grant that any renewal has named here.
+    named: AtomicU64,
+    arrived: Notify,
+    usual: Notify,
+    at_once: Notify,
+}
+
+impl Tick {
+    /// The urgency of `renewals`, whose client has asked for `asked`.
+    pub fn urgency(&self, renewals: &[FullRenewal], asked: Urgency) -> Urgency {
+        let newest = renewals.iter().map(|full| full.renewal.known_grant.0).max().unwrap_or(0);
+        let is_new = self.named.fetch_max(newest, Ordering::Relaxed) < newest;
+        if is_new { Urgency::AtOnce } else { asked }
+    }
+
+    /// Renewals have been put into the queue.
+    pub fn queued(&self, urgency: Urgency) {
+        if urgency >= Urgency::AtOnce {
+            self.at_once.notify_one();
+        }
+        if urgency >= Urgency::Usual {
+            self.usual.notify_one();
+        }
+        self.arrived.notify_one();
+    }
+
+    /// Returns when the caller must take the whole queue. `longest` is asked when the first renewal is there.
+    pub async fn due(&self, window: Duration, longest: impl FnOnce() -> Duration) {
+        self.arrived.notified().await;
+        let usual = async {
+            self.usual.notified().await;
+            let _ = timeout(window, self.at_once.notified()).await;
+        };
+        let _ = timeout(longest(), usual).await;
+        // Signals that are left belong to renewals of this batch, and must not hurry the next one.
+        for signal in [&self.arrived, &self.usual, &self.at_once] {
+            signal.notified().now_or_never();
+        }
+    }
+}
+
+/// The time until the next instant at which all nodes send the renewals that may wait. Their batches then
+/// meet in the merger's `window`, and become one entry. A wrong wall clock only costs entries: this wait and
+/// that window always stay within [`RENEWAL_WAITS`], or within one commit tick if that is longer.
+pub(super) fn until_common(now: WallMs, window: Duration) -> Duration {
+    let period = Duration::from_micros(RENEWAL_WAITS.0).saturating_sub(window).max(window);
+    let period_ms = u64::try_from(period.as_millis()).unwrap_or(u64::MAX).max(1);
+    Duration::from_millis(period_ms - now.0 % period_ms)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+    const MS: fn(u64) -> Duration = Duration::from_millis;
+
+    #[test]
+    fn all_nodes_send_at_the_same_instant_and_leave_the_merger_its_window() {
+        for now in 900..990 {
+            assert_eq!(MS(now) + until_common(WallMs(now), MS(10)), MS(990));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_usual_renewal_ends_the_wait_of_its_own_batch_and_of_no_later_one() {
+        let tick = Tick::default();
+        for _ in 0..2 {
+            tick.queued(Urgency::MayWait);
+            let mut due = std::pin::pin!(tick.due(MS(1), || HOUR));
+            assert!(timeout(MS(30), &mut due).await.is_err());
+            tick.queued(Urgency::Usual);
+            tick.queued(Urgency::Usual);
+            assert!(timeout(MS(60_000), due).await.is_ok());
+        }
+        tick.queued(Urgency::MayWait);
+        assert!(timeout(MS(60_000), tick.due(HOUR, || MS(1))).await.is_ok());
+    }
+}
