@@ -11,6 +11,7 @@ use regent_engine::{Archiver, ServerProcess};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::beat::Beat;
 use crate::cutover::Situation;
 use crate::report::Report;
 use crate::step_error::failed;
@@ -34,6 +35,7 @@ pub(crate) async fn keep(
     engine: Arc<dyn Archiver>,
     server: Arc<dyn ServerProcess>,
     has_program: bool,
+    beat: Beat,
     mut situation: watch::Receiver<Situation>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -47,7 +49,7 @@ pub(crate) async fn keep(
                     if has_program {
                         prepare(&*engine, &*server, tell).await;
                     }
-                    watch_archive(&*engine, has_program, &reports, tell).await;
+                    watch_archive(&*engine, has_program, &beat, &reports, tell).await;
                 }
                 // The primary may have changed since the restore, and only this host has that WAL.
                 Some(_) if has_program => archive_kept(&*engine, tell).await,
@@ -93,6 +95,7 @@ async fn prepare(engine: &dyn Archiver, server: &dyn ServerProcess, tell: impl F
 async fn watch_archive(
     engine: &dyn Archiver,
     has_program: bool,
+    beat: &Beat,
     reports: &mpsc::UnboundedSender<Report>,
     tell: impl Fn(Option<String>),
 ) {
@@ -102,7 +105,7 @@ async fn watch_archive(
             if let Ok(trouble) = engine.archive_trouble().await {
                 tell(trouble.or_else(|| unlisted.lock().clone()).or_else(|| kept.lock().clone()));
             }
-            sleep(LOOK).await;
+            beat.pause(LOOK).await;
         }
     };
     let (gap, gaps) = watch::channel(false);
@@ -110,7 +113,7 @@ async fn watch_archive(
         if has_program {
             tokio::join!(
                 archive_kept(engine, |why| *kept.lock() = why),
-                survey(engine, reports, &unlisted, gap),
+                survey(engine, beat, reports, &unlisted, gap),
                 close_gaps(engine, gaps)
             );
         }
@@ -148,6 +151,7 @@ async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
 /// Reports what the archive can restore, and its gap. `unlisted` gets the reason why it cannot be listed.
 async fn survey(
     engine: &dyn Archiver,
+    beat: &Beat,
     reports: &mpsc::UnboundedSender<Report>,
     unlisted: &Mutex<Option<String>>,
     has_gap: watch::Sender<bool>,
@@ -172,7 +176,7 @@ async fn survey(
             let _ = reports.send(Report::Restorable(Some(found.restorable)));
         }
         while Instant::now() < next && engine.last_backup().await == backup {
-            sleep(NOTICE).await;
+            beat.pause(NOTICE).await;
         }
     }
 }
@@ -200,13 +204,16 @@ async fn close_gaps(engine: &dyn Archiver, mut has_gap: watch::Receiver<bool>) {
 /// Reports a standby that reads the archive, and ends that when the standby streams.
 pub(crate) async fn watch_restores(
     engine: Arc<dyn Archiver>,
+    beat: Beat,
     situation: watch::Receiver<Situation>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     const WHY: &str = "the primary has removed WAL that this standby needs, so the standby waits for \
         restore_command; if the archive lacks that WAL too, use `regent reinit`";
     loop {
-        tokio::time::sleep(SETTLE).await;
+        // Only a standby that does not stream begins to read the archive.
+        let is_idle = situation.borrow().serves_as.is_some();
+        beat.pause_for(SETTLE, if is_idle { LOOK } else { SETTLE }).await;
         let streams = situation.borrow().serves_as.is_some();
         if let Ok(reads) = engine.reads_archive(streams).await {
             let detail = reads.then(|| WHY.to_owned());

@@ -1,13 +1,17 @@
 //! The common beat of the agent's senses. Waking a process costs more than most looks do, so all of them
 //! look at the same instants.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use regent_core::agent::calm;
+use regent_core::agent::calm::{self, Tempo};
 use regent_core::time::Micros;
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// A time of the core, for a timer.
+pub const fn duration(time: Micros) -> Duration {
+    Duration::from_micros(time.0)
+}
 
 /// The beat; clones share it.
 #[derive(Clone, Debug)]
@@ -15,25 +19,63 @@ pub struct Beat {
     origin: Instant,
     every: Duration,
     calm: Duration,
-    is_calm: Arc<AtomicBool>,
+    /// The tempo, and whether test commits may be seldom.
+    tempo: watch::Sender<(Tempo, bool)>,
 }
 
 impl Beat {
     /// A beat of `every`, which slows down while the agent is calm.
     pub fn new(every: Duration) -> Self {
-        let micros = Micros(u64::try_from(every.as_micros()).unwrap_or(u64::MAX));
-        let calm = Duration::from_micros(calm::interval(micros).0);
-        Self { origin: Instant::now(), every, calm, is_calm: Arc::default() }
+        let calm = duration(calm::interval(crate::local::micros(every)));
+        Self { origin: Instant::now(), every, calm, tempo: watch::Sender::default() }
+    }
+
+    /// The same beat at the instants of the other agents of `service`, as far as the wall clocks agree. Their
+    /// renewals then share an entry of the log. Other services have other instants, so a fleet has no bursts.
+    pub fn shared_with(self, service: &str) -> Self {
+        let mix = |sum: u64, byte| (sum ^ u64::from(byte)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let wall = crate::local::micros(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
+        let phase = wall.0.wrapping_add(service.bytes().fold(0, mix) >> 32) % calm::STANDBY_REST.0;
+        let origin = Instant::now().checked_sub(Duration::from_micros(phase));
+        Self { origin: origin.unwrap_or(self.origin), ..self }
     }
 
     /// The loop says whether anything happens.
-    pub fn set_calm(&self, is_calm: bool) {
-        self.is_calm.store(is_calm, Ordering::Relaxed);
+    pub fn set(&self, tempo: Tempo, commits_seldom: bool) {
+        self.tempo.send_replace((tempo, commits_seldom));
     }
 
-    /// What the loop said last.
+    /// Whether the agent is calm or rests.
     pub fn is_calm(&self) -> bool {
-        self.is_calm.load(Ordering::Relaxed)
+        self.tempo.borrow().0 != Tempo::Busy
+    }
+
+    /// The time between two reports, if the agent rests.
+    pub fn rest(&self) -> Option<Duration> {
+        self.tempo.borrow().0.rest().map(duration)
+    }
+
+    /// Returns when the agent does not rest.
+    pub async fn awake(&self) {
+        let _ = self.tempo.subscribe().wait_for(|(tempo, _)| tempo.rest().is_none()).await;
+    }
+
+    /// Returns when test commits must be frequent.
+    pub async fn commits_hurry(&self) {
+        let _ = self.tempo.subscribe().wait_for(|(_, seldom)| !seldom).await;
+    }
+
+    /// Waits until the last beat within `about`.
+    pub async fn pause(&self, about: Duration) {
+        sleep_until(self.within(about)).await;
+    }
+
+    /// Waits for `awake`, and then on up to `resting` as long as the agent rests.
+    pub async fn pause_for(&self, awake: Duration, resting: Duration) {
+        let (least, most) = (self.within(awake), self.within(resting));
+        if timeout_at(most, self.awake()).await.is_ok() {
+            sleep_until(least).await;
+        }
     }
 
     /// The time between two beats while something happens.
@@ -51,12 +93,19 @@ impl Beat {
         self.within(self.period())
     }
 
+    /// The beat of the next report.
+    pub fn next_report(&self) -> Instant {
+        let every = self.rest().unwrap_or(self.period());
+        self.last_before(Instant::now() + every, every)
+    }
+
     /// The last beat within `most` from now. If the beat is slower than that, the end of `most`.
     pub fn within(&self, most: Duration) -> Instant {
         let (end, period) = (Instant::now() + most, self.period());
-        if period > most {
-            return end;
-        }
+        if period > most { end } else { self.last_before(end, period) }
+    }
+
+    fn last_before(&self, end: Instant, period: Duration) -> Instant {
         let beyond = (end - self.origin).as_nanos() % period.as_nanos().max(1);
         end - Duration::from_nanos(u64::try_from(beyond).unwrap_or(0))
     }
@@ -71,8 +120,8 @@ mod tests {
     #[test]
     fn senses_of_different_intervals_meet_on_the_beat_and_none_waits_longer_than_it_may() {
         let beat = Beat::new(MS(200));
-        for (is_calm, period) in [(false, 200), (true, 290)] {
-            beat.set_calm(is_calm);
+        for (tempo, period) in [(Tempo::Busy, 200), (Tempo::Calm, 290)] {
+            beat.set(tempo, false);
             for most in [MS(period), MS(300), MS(1_000)] {
                 let before = Instant::now();
                 let at = beat.within(most);

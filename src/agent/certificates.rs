@@ -10,6 +10,7 @@ use regent_engine::{Served, Settings};
 use regent_rpc::tls::{Tls, expiry_of_der, expiry_of_file};
 use tokio::sync::mpsc;
 
+use crate::beat::Beat;
 use crate::guard::Guard;
 use crate::report::Report;
 
@@ -21,6 +22,7 @@ pub async fn watch(
     tls: Arc<Tls>,
     (engine, guard): (Arc<dyn Settings>, Guard),
     configured: Option<PathBuf>,
+    beat: Beat,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     let mut served: Option<Served> = None;
@@ -49,6 +51,6 @@ pub async fn watch(
         let found = looked.await.unwrap_or_default();
         let detail = (!found.is_empty()).then(|| format!("{}: renew it in time", found.join("; ")));
         let _ = reports.send(Report::Condition(ConditionKind::CertificateExpires, detail));
-        tokio::time::sleep(EVERY).await;
+        beat.pause(EVERY).await;
     }
 }

@@ -8,17 +8,22 @@ use regent_core::role::condition::ConditionKind;
 use regent_engine::Probes;
 use tokio::sync::mpsc;
 
+use crate::beat::Beat;
 use crate::report::Report;
 
 const LOOK: Duration = Duration::from_secs(1);
 /// Replay also works between its waits. After so many looks without a wait, the standby is not delayed.
-const LOOKS: u32 = 10;
+const LOOKS: u32 = 12;
 
 /// Reports the condition while the agent runs.
-pub(crate) async fn watch(engine: Arc<dyn Probes>, reports: mpsc::UnboundedSender<Report>) {
+pub(crate) async fn watch(
+    engine: Arc<dyn Probes>,
+    beat: Beat,
+    reports: mpsc::UnboundedSender<Report>,
+) {
     let mut left = 0_u32;
     loop {
-        tokio::time::sleep(LOOK).await;
+        beat.pause(LOOK).await;
         let (was, delay) = (left, engine.waits_for_delay(LOOK).await);
         left = if delay { LOOKS } else { left.saturating_sub(1) };
         if delay || (was, left) == (1, 0) {

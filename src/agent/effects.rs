@@ -68,7 +68,7 @@ impl Agent {
             Effect::LookAtNeighbours => self.sights.hurry(),
             Effect::Certify(set) => _ = self.tasks.canary.send_replace(set),
             Effect::Checkpoint(operation) => _ = self.tasks.prepare.send_replace(operation),
-            Effect::Calm(is_calm) => self.tasks.beat.set_calm(is_calm),
+            Effect::Tempo { tempo, commits_seldom } => self.tasks.beat.set(tempo, commits_seldom),
         }
         None
     }

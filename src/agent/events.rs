@@ -54,6 +54,7 @@ impl Agent {
                 Event::Tick
             }
             Heard::Instruction(told) => Event::Instructed(told),
+            Heard::Call => Event::Called,
             Heard::Renewed => Event::Tick,
         }
     }

@@ -32,7 +32,7 @@ use crate::silence::Silence;
 /// How long the end of everything may take to be seen before it is reported as not seen.
 const END_WITHIN: Duration = Duration::from_secs(10);
 /// Pause of the listening thread between two looks whether it is still wanted.
-const LISTEN: Duration = Duration::from_millis(500);
+const LISTEN: Duration = Duration::from_secs(60);
 
 /// Why the fencer did not do what was asked.
 #[derive(Debug, thiserror::Error)]

@@ -10,14 +10,15 @@ use regent_engine::{Health, Probes, Source};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
+use crate::beat::Beat;
 use crate::report::Report;
 
 /// Between two looks whether a database, a role's setting or a file has changed.
 const LOOK: Duration = Duration::from_secs(5);
 /// Between two runs over all databases, while all is well and while it is not.
 const DATABASES: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(30)];
-/// The same for the service's own check.
-const CHECK: [Duration; 2] = [Duration::from_secs(60), LOOK];
+/// The same for the service's own check. One that fails runs at each look.
+const CHECK: [Duration; 2] = [Duration::from_secs(60), Duration::ZERO];
 /// A new primary first serves the clients that come back. A check that fails is repeated after this time too.
 const SETTLE: Duration = Duration::from_secs(1);
 
@@ -33,6 +34,7 @@ pub(crate) struct Wanted {
 
 struct Checker {
     engine: Arc<dyn Probes>,
+    beat: Beat,
     reports: mpsc::UnboundedSender<Report>,
     health: Health,
     /// The inputs of the last run over the databases, and when it ended.
@@ -107,7 +109,7 @@ impl Checker {
                 checked = Some(Instant::now());
             }
             self.report(is_primary);
-            sleep(LOOK).await;
+            self.beat.pause(LOOK).await;
         }
     }
 }
@@ -115,11 +117,13 @@ impl Checker {
 /// Checks while the agent runs. A check that is under way ends when the instance changes its state.
 pub(crate) async fn watch(
     engine: Arc<dyn Probes>,
+    beat: Beat,
     mut wanted: watch::Receiver<Option<Wanted>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     let mut checker = Checker {
         engine,
+        beat,
         reports,
         health: Health::default(),
         ran: None,

@@ -46,6 +46,8 @@ pub enum Heard {
     Check(SettingsCheck),
     /// A question for the keys of this verification.
     Keys(Revision),
+    /// The leader asks for a report at once.
+    Call,
     /// A renewal was acknowledged, or something else became of the session.
     Renewed,
     /// The stream broke.
@@ -231,6 +233,7 @@ async fn attach(
                     }
                     Ok(Some(FromCoordinator::Check(check))) => heard.send(Heard::Check(check)).await,
                     Ok(Some(FromCoordinator::Keys(id))) => heard.send(Heard::Keys(id)).await,
+                    Ok(Some(FromCoordinator::Call)) => heard.send(Heard::Call).await,
                     Ok(None) => return Err("the node ended the stream".to_owned().into()),
                     Err(error) => return Err(error.into()),
                 };

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::agent::Feeling;
+use regent_core::agent::calm::TEST_EVERY;
 use regent_core::id::Revision;
 use regent_core::role::condition::ConditionKind;
 use regent_engine::{Answer, Login, Probes, SqlError, could_not_ask};
@@ -14,8 +15,9 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::beat::Beat;
+use crate::beat::{Beat, duration};
 use crate::guard::Guard;
+use crate::postmaster::{Glance, glance};
 use crate::report::{NoLogin, Report};
 
 /// A login that takes longer is reported as missing, and the second attempt begins.
@@ -30,6 +32,8 @@ const SLOW: Duration = Duration::from_millis(700);
 const WELL_AFTER: Duration = Duration::from_secs(3);
 /// A standby is tried so many times less often, as each login costs it a process.
 const STANDBY: u32 = 5;
+/// Between two logins of a resting standby.
+const RESTING_STANDBY: Duration = Duration::from_secs(20);
 
 /// How often a process has been put to sleep or aside: one that is frozen, or that waits for a dead
 /// disk, adds nothing to that, however many knock.
@@ -142,17 +146,45 @@ impl Prober {
     }
 }
 
-/// Logs in at the agent's short interval on a primary, even when the agent is calm: only this sense notices a
+/// Watches the postmaster of a resting agent at each beat, and returns when a login is due (Q2).
+async fn rest(
+    beat: &Beat,
+    pid: Option<i32>,
+    last: &mut Option<Glance>,
+    look: &Notify,
+    is_primary: bool,
+) {
+    let due = beat.within(if is_primary { duration(TEST_EVERY) } else { RESTING_STANDBY });
+    let each = if is_primary { beat.period() } else { beat.every() * STANDBY };
+    while timeout_at(beat.within(each), beat.awake()).await.is_err() {
+        let Some(now) = pid.and_then(glance) else { return };
+        let before = last.replace(now).unwrap_or(now);
+        // The child may be the sender of a standby, or of a foreign stream (D18).
+        if is_primary && now.child_count != before.child_count {
+            look.notify_one();
+        }
+        if !now.listens || now.child_count > before.child_count || due <= Instant::now() {
+            return;
+        }
+    }
+    // A standby that wakes may be about to be promoted.
+    if !is_primary {
+        tokio::time::sleep(each).await;
+    }
+}
+
+/// Logs in at the agent's short interval on a primary, unless the agent rests: only this sense notices a
 /// frozen server.
 pub async fn probe(
     engine: Arc<dyn Probes>,
     guard: Guard,
     beat: Beat,
     mut leads: watch::Receiver<Option<Revision>>,
+    look: Arc<Notify>,
     suspect: Arc<Notify>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
-    let (every, mut is_scarce) = (beat.every(), false);
+    let (every, mut is_scarce, mut glanced) = (beat.every(), false, None);
     let mut prober = Prober { engine, every, suspect, reports: reports.clone(), slow: None };
     while !reports.is_closed() {
         let tell = |report| drop(reports.send(report));
@@ -164,6 +196,7 @@ pub async fn probe(
         }
         let was_scarce = std::mem::take(&mut is_scarce);
         let mut hurries = leads.borrow_and_update().is_some();
+        let rests = outcome.is_ok() && beat.rest().is_some();
         match outcome {
             Ok(login) => {
                 tell(Report::Felt(Feeling::LoggedIn { read_only: login.read_only && hurries }));
@@ -195,8 +228,10 @@ pub async fn probe(
         let next = if hurries { Instant::now() + every } else { beat.within(every * STANDBY) };
         // An instance that becomes primary is looked at soon, but not while its clients wait for the
         // promotion.
-        if let Ok(Ok(())) = timeout_at(next, leads.changed()).await {
-            tokio::time::sleep(every).await;
+        tokio::select! {
+            () = rest(&beat, pid, &mut glanced, &look, hurries), if rests => {}
+            () = tokio::time::sleep_until(next), if !rests => glanced = None,
+            Ok(()) = leads.changed() => tokio::time::sleep(every).await,
         }
     }
 }

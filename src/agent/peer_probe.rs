@@ -1,5 +1,7 @@
 //! What this host sees of the other instances by trying to reach them: a connection to the
 //! database's port, opened, answered and closed. Evidence for the verdict about a silent primary.
+//!
+//! A resting agent pings over an open session instead, and reports a late answer at once (protocol.md Q2).
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -7,17 +9,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use regent_core::agent::calm::PING_WITHIN;
 use regent_core::id::InstanceName;
 use regent_core::role::observe::Sight;
-use regent_engine::{Database, Probes, could_not_ask};
+use regent_engine::{Database, Ping, Probes, SqlError, could_not_ask};
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
-use tokio::time::timeout_at;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::{timeout, timeout_at};
 
-use crate::beat::Beat;
+use crate::beat::{Beat, duration};
 
 /// An address that does not answer within this is not there.
 const ANSWER_WITHIN: Duration = Duration::from_millis(250);
+/// The time that the login for pings may take, and the pause after one that has failed.
+const OPEN_WITHIN: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 struct Seen {
@@ -119,6 +124,38 @@ impl Drop for Sights {
     }
 }
 
+/// The session for pings, which is open only while the agent rests.
+#[derive(Default)]
+struct Held {
+    session: Option<Box<dyn Ping>>,
+    opening: JoinSet<Result<Box<dyn Ping>, SqlError>>,
+    failed: Option<Instant>,
+}
+
+impl Held {
+    fn tend(&mut self, engine: &Arc<dyn Probes>, address: &str) {
+        match self.opening.try_join_next() {
+            Some(Ok(Ok(session))) => (self.session, self.failed) = (Some(session), None),
+            Some(Ok(Err(error))) => {
+                if self.failed.is_none() {
+                    tracing::info!(
+                        %error,
+                        address,
+                        "cannot open a session for pings; probing the primary with new connections"
+                    );
+                }
+                self.failed = Some(Instant::now());
+            }
+            Some(Err(_)) | None => {}
+        }
+        let is_due = self.failed.is_none_or(|at| at.elapsed() >= OPEN_WITHIN);
+        if is_due && self.session.is_none() && self.opening.is_empty() {
+            let (engine, address) = (Arc::clone(engine), address.to_owned());
+            self.opening.spawn(async move { engine.open_ping(&address, OPEN_WITHIN).await });
+        }
+    }
+}
+
 async fn look(
     engine: Arc<dyn Probes>,
     seen: Arc<Mutex<BTreeMap<InstanceName, Seen>>>,
@@ -130,26 +167,48 @@ async fn look(
 ) {
     // Two agents begin to look at a new primary while it is being promoted, and each look costs it a process.
     let _ = tokio::time::timeout(beat.every(), hurry.notified()).await;
-    loop {
-        let (tried, again) = (Instant::now(), beat.next());
-        let outcome = tokio::time::timeout(ANSWER_WITHIN, engine.knock(&address)).await;
-        // Then nothing was seen, which says nothing of the neighbour.
-        if matches!(&outcome, Ok(Err(error)) if could_not_ask(error)) {
-            tokio::time::sleep(beat.every()).await;
-            continue;
-        }
+    let record = |tried, has_answered: bool, refused| {
         let last = seen.lock().get(&name).cloned();
         let before = last.as_ref().and_then(|last| last.answered);
-        let (answered, refused) = match outcome {
-            Ok(Ok(())) => (Some(Instant::now()), false),
-            Ok(Err(error)) => (before, error.kind() == ErrorKind::ConnectionRefused),
-            Err(_) => (before, false),
-        };
-        let found = Seen { answered, refused, tried };
+        let found = Seen { answered: has_answered.then(Instant::now).or(before), refused, tried };
+        seen.lock().insert(name.clone(), found.clone());
         if last.is_some_and(|last| last.kind() != found.kind()) {
             news.notify_one();
         }
-        seen.lock().insert(name.clone(), found);
+    };
+    let mut held = Held::default();
+    loop {
+        let (tried, again) = (Instant::now(), beat.next());
+        match beat.rest() {
+            Some(_) => held.tend(&engine, &address),
+            None => held = Held { failed: held.failed, ..Held::default() },
+        }
+        let pinged = match &held.session {
+            Some(session) => timeout(duration(PING_WITHIN), session.answers()).await.ok(),
+            None => Some(false),
+        };
+        if pinged.is_none() {
+            record(tried, false, false);
+        }
+        let late = held.session.take_if(|_| pinged != Some(true));
+        let answer = async {
+            if pinged == Some(true) {
+                return Ok(());
+            }
+            // A busy server may answer the late ping sooner than a new connection.
+            let late = async { late.as_ref()?.answers().await.then_some(()) };
+            tokio::select! {
+                Some(()) = late => Ok(()),
+                knocked = engine.knock(&address) => knocked,
+            }
+        };
+        match timeout(ANSWER_WITHIN, answer).await {
+            Ok(Ok(())) => record(tried, true, false),
+            // Then nothing was seen, which says nothing of the neighbour.
+            Ok(Err(error)) if could_not_ask(&error) => {}
+            Ok(Err(error)) => record(tried, false, error.kind() == ErrorKind::ConnectionRefused),
+            Err(_) => record(tried, false, false),
+        }
         let _ = timeout_at(again, hurry.notified()).await;
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_core::agent::calm::TEST_EVERY;
 use regent_core::agent::{Cause, Feeling};
 use regent_core::id::Revision;
 use regent_core::role::observe::Gauges;
@@ -13,7 +14,7 @@ use tokio::net::unix::pipe;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::beat::Beat;
+use crate::beat::{Beat, duration};
 use crate::guard::Guard;
 use crate::report::Report;
 
@@ -31,8 +32,8 @@ pub fn measure(gauges: &mut Gauges, report: &Report) {
     }
 }
 
-/// The engine's facts: at each beat, and whenever a look is asked for. `pauses` says whether replay may be
-/// paused.
+/// The engine's facts: before each report, and whenever a look is asked for. `pauses` says whether replay may
+/// be paused.
 ///
 /// A standby is the first to notice that its primary is gone, by the end of its walreceiver. While that
 /// streams, the kernel tells of its end. At all other times a standby is looked at more often.
@@ -47,8 +48,6 @@ pub async fn observe(
     const WITHIN: Duration = Duration::from_millis(500);
     /// Looks in a row, unasked and at a stream that flows, before the kernel takes over.
     const CALM_AFTER: u64 = 20;
-    /// The primary commits each 300 ms.
-    const HEARS_WITHIN: Duration = Duration::from_millis(450);
     let fast = Duration::from_millis(10);
     let standby = beat.every().min(Duration::from_millis(50));
     let (mut next, mut calm, mut end) = (beat.next(), 0, None::<pipe::Receiver>);
@@ -56,17 +55,15 @@ pub async fn observe(
         let ended = async { end.as_ref()?.readable().await.ok() };
         calm = tokio::select! {
             () = sleep_until(next) => calm + 1,
-            () = look.notified() => 0,
+            () = look.notified() => beat.rest().map_or(0, |_| calm + 1),
             Some(()) = ended => 0,
         };
         let asked = regent_fencer::clock::now();
         let seen = engine.observe(WITHIN).await;
         let receiver = seen.as_ref().ok().and_then(|seen| seen.receiver.as_ref());
-        match receiver.filter(|it| {
-            calm > 0 && it.status == "streaming" && it.last_message_age < Some(HEARS_WITHIN)
-        }) {
+        match receiver.filter(|it| calm > 0 && it.status == "streaming") {
             None => (calm, end) = (0, None),
-            Some(receiver) if calm == CALM_AFTER => {
+            Some(receiver) if end.is_none() && calm % CALM_AFTER == 0 => {
                 if let Some(postmaster) = guard.postmaster_pid().await {
                     end = crate::children::end_of(postmaster, receiver.pid).await;
                 }
@@ -77,7 +74,7 @@ pub async fn observe(
         next = match &seen {
             Err(_) => Instant::now() + fast,
             Ok(seen) if seen.in_recovery && end.is_none() => Instant::now() + standby,
-            Ok(_) => beat.next(),
+            Ok(_) => beat.next_report(),
         };
         let may_pause = seen.as_ref().map_or(true, |seen| seen.replay_paused);
         pauses.send_if_modified(|said| std::mem::replace(said, may_pause) != may_pause);
@@ -137,7 +134,10 @@ pub async fn certify(
         if reports.send(Report::Canary(begun, set, outcome.is_ok())).is_err() {
             return;
         }
-        sleep_until(if beat.is_calm() { beat.within(EVERY) } else { Instant::now() + EVERY }).await;
+        let soon = if beat.is_calm() { beat.within(EVERY) } else { Instant::now() + EVERY };
+        if timeout_at(beat.within(duration(TEST_EVERY)), beat.commits_hurry()).await.is_ok() {
+            sleep_until(soon).await;
+        }
     }
 }
 
@@ -167,18 +167,21 @@ async fn explain(
 }
 
 /// Small writes to the disk of the WAL, while the server runs: now and then, and at once when another
-/// sense is in doubt.
+/// sense is in doubt. A primary writes at each beat, because its test commits may be seldom.
 pub async fn touch(
     engine: Arc<dyn Database>,
     guard: Guard,
     beat: Beat,
+    leads: watch::Receiver<Option<Revision>>,
     suspect: Arc<Notify>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     const EVERY: Duration = Duration::from_millis(1_000);
     const LATE: Duration = Duration::from_millis(200);
     loop {
-        let _ = timeout_at(beat.within(EVERY), suspect.notified()).await;
+        let is_primary = leads.borrow().is_some();
+        let next = if is_primary { beat.next() } else { beat.within(EVERY) };
+        let _ = timeout_at(next, suspect.notified()).await;
         if !guard.is_running() {
             continue;
         }
@@ -223,6 +226,6 @@ pub async fn sessions(
         {
             return;
         }
-        sleep_until(beat.next()).await;
+        sleep_until(beat.next_report()).await;
     }
 }

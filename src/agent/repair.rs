@@ -14,6 +14,7 @@ use regent_files::{Atomic, Flush};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
+use crate::beat::Beat;
 use crate::config::AgentConfig;
 use crate::guard::Guard;
 use crate::report::Report;
@@ -24,6 +25,8 @@ const REQUEST: &str = "admit";
 /// Empty: the role is admitted. Otherwise it says why not.
 const ANSWER: &str = "admit.answer";
 const LOOK: Duration = Duration::from_secs(1);
+/// A resting agent whose instance is no closed primary would only refuse the request.
+const LOOK_AT_REST: Duration = Duration::from_secs(5);
 const ANSWERS_WITHIN: Duration = Duration::from_secs(15);
 /// A forgotten admission ends by itself. Sessions that are open go on.
 const LASTS: Duration = Duration::from_secs(3_600);
@@ -63,6 +66,7 @@ pub async fn admit(config: &AgentConfig, role: &str) -> Result<(), String> {
 pub(crate) async fn serve(
     state_dir: PathBuf,
     (engine, guard): (Arc<dyn Settings>, Guard),
+    beat: Beat,
     page: Arc<Mutex<Page>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
@@ -70,13 +74,14 @@ pub(crate) async fn serve(
         |detail| drop(reports.send(Report::Condition(ConditionKind::RepairAdmitted, detail)));
     // An earlier start of the agent may have left a rule.
     let mut until = Some(Instant::now());
+    let mut is_closed = false;
     loop {
-        sleep(LOOK).await;
+        beat.pause_for(LOOK, if is_closed || until.is_some() { LOOK } else { LOOK_AT_REST }).await;
         let (run, open) = {
             let page = page.lock();
             (page.published.run, page.published.open)
         };
-        let is_closed = run == "primary" && !open;
+        is_closed = run == "primary" && !open;
         if until.is_some_and(|at| !is_closed || at <= Instant::now())
             && engine.admit(None, &guard).await.is_ok()
         {

@@ -6,26 +6,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use regent_core::agent::Naming;
 use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
 
+use crate::beat::{Beat, duration};
 use crate::config::AgentConfig;
 use crate::status::Page;
 
-/// The right to write also ends by the clock alone, so the page is read at this interval.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// A new agent needs a moment to find that its server is the primary. It denies nothing for this long, so
 /// that a restart takes no address away.
 const STARTING: Duration = Duration::from_secs(2);
 /// Between a call that failed and the next one.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Calls the hook for as long as the agent runs.
-pub async fn run(config: AgentConfig, page: Arc<Mutex<Page>>) {
+/// Calls the hook for as long as the agent runs. `changed` tells of each change of the page.
+pub async fn run(config: AgentConfig, page: Arc<Mutex<Page>>, changed: Arc<Notify>, beat: Beat) {
     let hooks = &config.hooks;
     let writes = || {
         let told = page.lock().at(regent_fencer::clock::now());
         told.open && told.run == "primary"
+    };
+    // The right to write also ends by the clock alone.
+    // Timers do not count a suspend, so the beat bounds them.
+    let news = |writes: bool| {
+        let (naming, now) = (page.lock().naming, regent_fencer::clock::now());
+        let mut at = beat.next();
+        if let Naming::Until(until) = naming
+            && writes
+        {
+            at = at.min(Instant::now() + duration(until.since(now)));
+        }
+        timeout_at(at, changed.notified())
     };
     let call = |writes: bool| {
         let facts = json!({
@@ -39,18 +52,20 @@ pub async fn run(config: AgentConfig, page: Arc<Mutex<Page>>) {
         async move { regent_rpc::hook::run(&hooks.role, &facts, timeout).await.map(drop) }
     };
     let repeat = (hooks.repeat_ms > 0).then(|| Duration::from_millis(hooks.repeat_ms));
-    follow(writes, call, repeat).await;
+    follow(writes, news, call, repeat).await;
 }
 
-async fn follow<Call: Future<Output = Result<(), String>>>(
+/// `news` gets the last value of `writes`, and ends when that may have changed.
+async fn follow<News: Future, Call: Future<Output = Result<(), String>>>(
     writes: impl Fn() -> bool,
+    news: impl Fn(bool) -> News,
     call: impl Fn(bool) -> Call,
     repeat: Option<Duration>,
 ) {
-    let writes = &writes;
+    let (writes, news) = (&writes, &news);
     let change_from = |told: bool| async move {
         while writes() == told {
-            sleep(LOOK_EVERY).await;
+            news(told).await;
         }
     };
     let _ = tokio::time::timeout(STARTING, change_from(false)).await;
@@ -91,6 +106,8 @@ mod tests {
     use std::cell::RefCell;
     use std::ops::Range;
 
+    use tokio::time::sleep;
+
     use super::*;
 
     /// The calls that ended within 8 s, each with its beginning in tenths of a second.
@@ -107,7 +124,8 @@ mod tests {
             outcome
         };
         let writes = || writing_ms.contains(&start.elapsed().as_millis());
-        let all = follow(writes, call, repeat_ms.map(Duration::from_millis));
+        let news = |_| sleep(Duration::from_millis(20));
+        let all = follow(writes, news, call, repeat_ms.map(Duration::from_millis));
         tokio::time::timeout(Duration::from_secs(8), all).await.expect_err("it never ends");
         ended.into_inner()
     }

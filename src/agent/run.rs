@@ -26,6 +26,9 @@ use crate::tasks::Tasks;
 
 /// After this time the orderly stop of a standby, at the shutdown of its host, ends in a kill.
 const STOP_WITHIN: Duration = Duration::from_secs(30);
+/// The agent of a resting primary wakes for this long before it exits. So its next start has nearly a whole
+/// lease to take over.
+const LAST_RENEWAL: Duration = Duration::from_millis(100);
 
 /// The machine, and the means to carry out its effects.
 pub(crate) struct Agent {
@@ -75,10 +78,16 @@ impl Agent {
     ) -> Result<(), StartError> {
         let tick = tokio::time::sleep(Duration::ZERO);
         tokio::pin!(stop, tick);
+        let mut ends = None;
         while let Some(wake) = self.wake {
             tick.as_mut().reset(wake);
             let event = tokio::select! {
-                () = &mut stop => {
+                () = &mut stop, if ends.is_none() => {
+                    let rests = self.machine.leads() && self.machine.commits_seldom();
+                    ends = Some(Instant::now() + if rests { LAST_RENEWAL } else { Duration::ZERO });
+                    Event::Called
+                }
+                Some(()) = async move { tokio::time::sleep_until(ends?).await; Some(()) } => {
                     // The next start of the agent takes the lease over.
                     if let Some(session) = self.link.session.as_ref().filter(|_| self.machine.leads()) {
                         session.abandon();

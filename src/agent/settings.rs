@@ -22,6 +22,8 @@ const LOOK: Duration = Duration::from_millis(200);
 const WITHIN: Duration = Duration::from_millis(500);
 /// Whether files have changed is looked at this often at least, and at most twice as often.
 const FILES: Duration = Duration::from_secs(2);
+/// The same while the agent rests.
+const FILES_AT_REST: Duration = Duration::from_secs(5);
 /// Another standby needs about a second, and longer where it has much to replay.
 const TURN: Duration = Duration::from_secs(30);
 /// How long an orderly stop of a standby may take before it is ended.
@@ -41,8 +43,7 @@ pub async fn watch(
     let (mut told, mut problem) = (None, String::new());
     loop {
         let may_pause = *is_paused.borrow_and_update();
-        let seen = engine.replay(WITHIN).await.ok();
-        let goes_on = !may_pause && seen == Some(Replay::GoesOn);
+        let seen = if may_pause { engine.replay(WITHIN).await.ok() } else { Some(Replay::GoesOn) };
         // What it runs with, and what it lacks, is another matter after a restart.
         let changed = seen.as_ref().is_some_and(|seen| *seen != replay);
         let is_time = changed || reviewed.is_none_or(|at| at.elapsed() >= FILES / 2);
@@ -73,12 +74,13 @@ pub async fn watch(
             }
             told = Some(now);
         }
-        if !goes_on {
+        if may_pause {
             tokio::time::sleep(LOOK).await;
-        } else if let Ok(Err(_)) =
-            tokio::time::timeout_at(beat.within(FILES), is_paused.changed()).await
-        {
-            return;
+            continue;
+        }
+        tokio::select! {
+            () = beat.pause_for(FILES, FILES_AT_REST) => {}
+            changed = is_paused.changed() => if changed.is_err() { return },
         }
     }
 }

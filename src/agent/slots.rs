@@ -18,6 +18,8 @@ use crate::report::Report;
 
 /// Between two looks; one is a small question in a session that is open.
 const EVERY: Duration = Duration::from_secs(1);
+/// Between two looks at the slots while the agent rests and the last look found nothing wrong.
+const AT_REST: Duration = Duration::from_secs(10);
 /// After the upstream could not do what was asked of it; twice as long each time. At first soon, for what a
 /// slot needs there may go with the next checkpoint.
 const HURRY: Duration = Duration::from_millis(100);
@@ -77,22 +79,46 @@ pub async fn keep(
             );
         }
         said = problem;
+        let is_well = said.is_empty() && defect.is_none() && asks.not_before.is_none();
         let next = beat.within(EVERY);
         let next = asks.not_before.map_or(next, |at| next.min(at.into()));
-        match tokio::time::timeout_at(next, wanted.changed()).await {
-            Ok(Ok(())) => {
+        let pause = async {
+            tokio::time::sleep_until(next).await;
+            if is_well && now.is_some() {
+                rest(engine.as_ref(), &beat).await;
+            }
+        };
+        tokio::select! {
+            () = pause => {}
+            changed = wanted.changed() => {
+                if changed.is_err() {
+                    return;
+                }
                 let has_upstream = wanted.borrow().as_ref().is_some_and(|it| it.upstream.is_some());
                 let not_before = has_upstream.then(|| Instant::now() + PROMOTES);
                 asks = Asks { not_before, ..Asks::default() };
             }
-            Ok(Err(_)) => return,
-            Err(_) => {}
         }
     }
 }
 
+/// Only keeps the sessions open while the agent rests. That asks the server nothing as long as they are.
+async fn rest(engine: &dyn Database, beat: &Beat) {
+    let until = Instant::now() + (AT_REST - 2 * EVERY);
+    while beat.rest().is_some()
+        && Instant::now() < until
+        && engine.stay_connected(WITHIN).await.is_ok()
+    {
+        beat.pause(EVERY).await;
+    }
+}
+
 /// Copies the logical slots of the primary to a standby until the agent ends, where PostgreSQL does not.
-pub async fn copy(engine: Arc<dyn Database>, mut wanted: watch::Receiver<Option<Wanted>>) {
+pub async fn copy(
+    engine: Arc<dyn Database>,
+    beat: Beat,
+    mut wanted: watch::Receiver<Option<Wanted>>,
+) {
     let mut said = String::new();
     loop {
         let now = wanted.borrow_and_update().clone();
@@ -120,7 +146,8 @@ pub async fn copy(engine: Arc<dyn Database>, mut wanted: watch::Receiver<Option<
             );
         }
         said = problem;
-        if let Ok(Err(_)) = tokio::time::timeout(COPY_EVERY, wanted.changed()).await {
+        if let Ok(Err(_)) = tokio::time::timeout_at(beat.within(COPY_EVERY), wanted.changed()).await
+        {
             return;
         }
     }

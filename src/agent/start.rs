@@ -114,7 +114,8 @@ async fn assemble(
     let (settings, declared) = watch::channel(None);
     let (pauses, is_paused) = watch::channel(true);
     let look = Arc::new(Notify::new());
-    let beat = Beat::new(Duration::from_millis(config.report_interval_ms));
+    let beat = Beat::new(Duration::from_millis(config.report_interval_ms))
+        .shared_with(config.service.as_str());
     // The metrics name the service before a node has answered.
     let roster = Roster { service: config.service.to_string(), ..Roster::default() };
     let page = Arc::new(Mutex::new(Page { roster, ..Page::default() }));
@@ -142,6 +143,7 @@ async fn assemble(
         guard.clone(),
         beat.clone(),
         wanted.clone(),
+        Arc::clone(&look),
         Arc::clone(&suspect),
         reports.clone(),
     ));
@@ -164,41 +166,60 @@ async fn assemble(
     tasks.spawn(settings::watch(engine.clone(), beat.clone(), is_paused, reports.clone()));
     let server = (engine.clone() as Arc<dyn regent_engine::Settings>, guard.clone());
     let configured = config.postgres.tls.as_ref().map(|files| files.cert.clone());
-    tasks.spawn(certificates::watch(tls, server.clone(), configured, reports.clone()));
+    tasks.spawn(certificates::watch(
+        tls,
+        server.clone(),
+        configured,
+        beat.clone(),
+        reports.clone(),
+    ));
     let (health, checked) = watch::channel(None);
-    tasks.spawn(crate::health::watch(engine.clone(), checked, reports.clone()));
+    tasks.spawn(crate::health::watch(engine.clone(), beat.clone(), checked, reports.clone()));
     let doubts = Arc::clone(&suspect);
     tasks.spawn(probes::certify(engine.clone(), beat.clone(), wanted, doubts, reports.clone()));
     tasks.spawn(probes::touch(
         engine.clone(),
         guard.clone(),
         beat.clone(),
+        canary.subscribe(),
         suspect,
         reports.clone(),
     ));
     tasks.spawn(prepare::checkpoint(engine.clone(), announced, reports.clone()));
-    tasks.spawn(crate::slots::copy(engine.clone(), looked_after.clone()));
+    tasks.spawn(crate::slots::copy(engine.clone(), beat.clone(), looked_after.clone()));
     tasks.spawn(crate::slots::keep(engine.clone(), beat.clone(), looked_after, reports.clone()));
     let log = config.postgres.data_dir.with_extension("log");
     let member =
         Arc::new(Member::new(Box::new(site), config.service.clone(), log.clone(), reports.clone()));
     tasks.spawn(Arc::clone(&member).work());
     let state_dir = config.state_dir.clone();
-    tasks.spawn(crate::repair::serve(state_dir, server, Arc::clone(&page), reports.clone()));
+    tasks.spawn(crate::repair::serve(
+        state_dir,
+        server,
+        beat.clone(),
+        Arc::clone(&page),
+        reports.clone(),
+    ));
     let verifications = crate::verify::Verifications::default();
     tasks.spawn(verifications.work(postgres.clone(), reports.clone()));
-    let cutovers = cutovers(&config, postgres, &guard, &reports, &mut tasks);
+    let cutovers = cutovers(&config, postgres, &guard, &beat, &reports, &mut tasks);
+    let status = Status::new(Arc::clone(&page), config.state_dir.join("status.json"));
     if !config.hooks.role.is_empty() {
-        tasks.spawn(crate::role_hook::run(config.clone(), Arc::clone(&page)));
+        let changed = Arc::clone(&status.changed);
+        tasks.spawn(crate::role_hook::run(
+            config.clone(),
+            Arc::clone(&page),
+            changed,
+            beat.clone(),
+        ));
     }
-    let port = Arc::clone(&page);
     let address = config.http.address.clone();
     let listener = tokio::net::TcpListener::bind(&address)
         .await
         .map_err(|source| StartError::Http { address: address.clone(), source })?;
     let bound = listener.local_addr().map_err(|source| StartError::Http { address, source })?;
     tasks.spawn(async move {
-        if let Err(error) = http::serve(listener, port).await {
+        if let Err(error) = http::serve(listener, page).await {
             tracing::error!(%error, "the HTTP server failed; health checks get no answer");
         }
     });
@@ -233,7 +254,7 @@ async fn assemble(
         notes,
         sights: Sights::default(),
         gauges: Default::default(),
-        status: Status::new(page, config.state_dir.join("status.json")),
+        status,
         tasks: Tasks {
             beat,
             look,
@@ -264,6 +285,7 @@ fn cutovers(
     config: &AgentConfig,
     postgres: Arc<Postgres>,
     guard: &Guard,
+    beat: &Beat,
     reports: &mpsc::UnboundedSender<Report>,
     tasks: &mut tokio::task::JoinSet<()>,
 ) -> Cutovers {
@@ -273,17 +295,19 @@ fn cutovers(
         postgres.clone(),
         Arc::new(guard.clone()),
         has_program,
+        beat.clone(),
         heard.clone(),
         reports.clone(),
     ));
     if config.postgres.restore_command.is_some() {
         tasks.spawn(crate::backups::watch_restores(
             postgres.clone(),
+            beat.clone(),
             heard.clone(),
             reports.clone(),
         ));
     }
-    tasks.spawn(crate::delay::watch(postgres.clone(), reports.clone()));
+    tasks.spawn(crate::delay::watch(postgres.clone(), beat.clone(), reports.clone()));
     let outcome = Arc::default();
     let worker = Worker {
         staging: Box::new(Staging::new(

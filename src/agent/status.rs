@@ -12,8 +12,9 @@ use regent_core::agent::machine::{self, Machine};
 use regent_core::id::InstanceName;
 use regent_core::time::Reading;
 use regent_files::{Atomic, Flush};
+use regent_names::Threads;
 use serde::Serialize;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::guard::Guard;
 use crate::roster::Roster;
@@ -157,12 +158,16 @@ impl Page {
 }
 
 /// `status.json` follows the position of the WAL this slowly, because that changes with each commit.
-const POSITION_WRITTEN: Duration = Duration::from_secs(1);
+const POSITION_WRITTEN: Duration = Duration::from_secs(10);
+
+static THREADS: Threads = Threads::new("status");
 
 /// Keeps the page and the file up to date.
 pub struct Status {
     /// The page.
     pub page: Arc<Mutex<Page>>,
+    /// Wakes the role hook when the page has changed.
+    pub changed: Arc<Notify>,
     file: StatusFile,
     /// The machine's page that was published last.
     known: Option<machine::Page>,
@@ -173,7 +178,8 @@ pub struct Status {
 impl Status {
     /// Publishes to `page`, and to the file at `path`.
     pub fn new(page: Arc<Mutex<Page>>, path: PathBuf) -> Self {
-        Self { page, file: StatusFile { path, next: Arc::default() }, known: None, unwritten: None }
+        let file = StatusFile { path, next: Arc::default() };
+        Self { page, changed: Arc::default(), file, known: None, unwritten: None }
     }
 
     /// After each turn of the machine.
@@ -189,6 +195,7 @@ impl Status {
             (page.published, page.naming, page.renewed_until) =
                 (published, now.naming, now.renewed_until);
             self.known = Some(now.clone());
+            self.changed.notify_one();
         }
         if self.unwritten.take_if(|since| is_news || since.elapsed() >= POSITION_WRITTEN).is_some()
         {
@@ -237,8 +244,8 @@ impl StatusFile {
                     let _ = done.send(write(&path, &file));
                 };
                 // Its end is heard of, too, when it could not begin.
-                let begun = std::thread::Builder::new().name("status".to_owned()).spawn(work);
-                if let (Ok(_), Ok(Err(error))) = (begun, written.await) {
+                let begun = THREADS.run(work);
+                if let (Ok(()), Ok(Err(error))) = (begun, written.await) {
                     tracing::debug!(%error, "status.json was not written");
                 }
             }

@@ -1,0 +1,56 @@
+//! What `/proc` shows of the postmaster. Unlike a login, a look there starts no process and writes no log.
+
+use std::fs::read_to_string;
+
+/// One look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Glance {
+    /// The postmaster waits for connections. A frozen one does not, nor one that waits for a disk or a pipe.
+    pub listens: bool,
+    /// Each login that hangs leaves one more child.
+    pub child_count: usize,
+}
+
+/// `None`: `/proc` does not show the process.
+pub(crate) fn glance(pid: i32) -> Option<Glance> {
+    let place = read_to_string(format!("/proc/{pid}/wchan")).unwrap_or_default();
+    let listens = match place.trim() {
+        // The process runs, or the kernel does not name the function in which it sleeps.
+        "" | "0" => {
+            let stat = read_to_string(format!("/proc/{pid}/stat")).ok()?;
+            stat.rsplit_once(") ")?.1.starts_with('S')
+        }
+        place => place.contains("poll") || place.contains("select"),
+    };
+    Some(Glance { listens, child_count: crate::children::pids(pid).len() })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::process::Command;
+    use std::time::Duration;
+
+    use rustix::process::{Pid, Signal, kill_process};
+
+    use super::*;
+
+    #[test]
+    fn a_process_listens_while_it_waits_in_select_and_not_while_it_is_frozen() {
+        let waits = ["-e", "select(undef, undef, undef, 600)"];
+        let mut child = Command::new("perl").args(waits).spawn().unwrap();
+        let pid = child.id().cast_signed();
+        let comes_to = |listens| {
+            (0..3_000).any(|_| {
+                std::thread::sleep(Duration::from_millis(10));
+                glance(pid) == Some(Glance { listens, child_count: 0 })
+            })
+        };
+        let listened = comes_to(true);
+        kill_process(Pid::from_raw(pid).unwrap(), Signal::STOP).unwrap();
+        let froze = comes_to(false);
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert_eq!((listened, froze, glance(pid)), (true, true, None));
+    }
+}
