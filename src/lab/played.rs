@@ -4,86 +4,35 @@
 //! a failover itself.
 //!
 //! They share one WAL, so each of them holds all of it.
+//! They report and renew at the [`Tempo`] of real agents.
 
-use std::collections::BTreeSet;
+mod senses;
+mod shared;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use regent_core::agent::calm;
-use regent_core::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
+use regent_core::agent::calm::{self, RENEWAL_LATE, Tempo};
+use regent_core::id::{InstanceName, Nonce, Revision, ServiceName};
 use regent_core::lease::holder::Pace;
-use regent_core::role::observe::{Canary, Observation, Probe, Receiver, Run, Sender, Sight};
+use regent_core::role::observe::{Observation, Sight};
 use regent_core::role::{
-    AgentStart, Armed, DataIdentity, DirectiveNumber, HolderInstant, HolderReport, Lsn,
-    MachineBoot, Order, Position, Proof, Receipt,
+    AgentStart, Armed, DataIdentity, DirectiveNumber, HolderInstant, HolderReport, MachineBoot,
+    Order, Proof, Receipt,
 };
-use regent_core::time::Micros;
+use regent_core::state::version::FEATURE_LEVEL;
+use regent_core::time::{Micros, Reading};
 use regent_rpc::client::{AgentSender, AgentStream, Client, Session, SessionLease, SessionOptions};
+use regent_rpc::clock::{Clock as _, SystemClock};
 use regent_rpc::convert::agent::{Ask, FromCoordinator, HELLO, Hello, Instruction, Outcome};
-use tokio::sync::watch;
+use tokio::time::Instant;
 
-/// How often each of them says what it sees: as often as a calm agent does by default.
-const TICK: Duration = Duration::from_micros(calm::interval(Micros::from_ms(200)).0);
+use senses::Senses;
+pub use shared::Shared;
+
 /// Before a session or a stream is opened again.
 const PAUSE: Duration = Duration::from_millis(20);
-
-/// The WAL of all instances.
-#[derive(Debug)]
-struct Wal {
-    at: Position,
-    /// Where the newest epoch began.
-    switch: Lsn,
-}
-
-/// What all instances of a service have in common.
-#[derive(Debug)]
-pub struct Shared {
-    wal: Mutex<Wal>,
-    /// Instances whose hosts are lost.
-    gone: watch::Sender<BTreeSet<InstanceName>>,
-}
-
-impl Shared {
-    /// A service that has never had a primary.
-    pub fn new() -> Arc<Self> {
-        let at = Position { epoch: Epoch::NONE, end: Lsn(100), timeline: 1 };
-        Arc::new(Self {
-            wal: Mutex::new(Wal { at, switch: Lsn(0) }),
-            gone: watch::Sender::default(),
-        })
-    }
-
-    /// The others see no more of `name`. The caller ends the task that plays it.
-    pub fn lose(&self, name: &InstanceName) {
-        self.gone.send_if_modified(|gone| gone.insert(name.clone()));
-    }
-
-    /// The others see `name` again.
-    pub fn find(&self, name: &InstanceName) {
-        self.gone.send_if_modified(|gone| gone.remove(name));
-    }
-
-    fn has_lost(&self, name: &InstanceName) -> bool {
-        self.gone.borrow().contains(name)
-    }
-
-    fn at(&self) -> Position {
-        self.wal.lock().at
-    }
-
-    /// An instance is primary under `epoch`. Returns where the timeline of this epoch began.
-    fn led(&self, epoch: Epoch, timeline: u32) -> Lsn {
-        let mut wal = self.wal.lock();
-        if wal.at.epoch < epoch {
-            wal.switch = wal.at.end;
-            wal.at = Position { epoch, end: Lsn(wal.at.end.0 + 1), timeline };
-        }
-        wal.switch
-    }
-}
 
 /// One of them.
 #[derive(Clone, Debug)]
@@ -119,6 +68,7 @@ pub async fn play(client: Client, service: ServiceName, one: Instance, shared: A
     let (mut boot, mut seen) = (0, DirectiveNumber::default());
     let mut session: Option<Silent> = None;
     loop {
+        shared.heard_again(&one.name).await;
         // What a session holds outlives a stream: a node that is gone takes nothing from it.
         if session.as_ref().is_none_or(|open| open.0.over().is_some()) {
             one.leads.store(false, Ordering::SeqCst);
@@ -129,15 +79,22 @@ pub async fn play(client: Client, service: ServiceName, one: Instance, shared: A
             tokio::time::sleep(PAUSE).await;
             continue;
         };
+        let now = SystemClock.now();
         let life = Life {
             one: &one,
             service: &service,
             shared: &shared,
             boot: &mut boot,
             seen: &mut seen,
-            told: None,
             asked: 0,
             open: None,
+            has_repeated_start: false,
+            mark: Revision(0),
+            senses: Senses::new(now),
+            said: None,
+            due: now,
+            eventful: now,
+            doubted: now,
         };
         life.run(&client, session).await;
         tokio::time::sleep(PAUSE).await;
@@ -152,18 +109,84 @@ struct Life<'a> {
     boot: &'a mut u64,
     /// The highest directive that it obeyed: what a start has to know of.
     seen: &'a mut DirectiveNumber,
-    told: Option<Instruction>,
     asked: u64,
     /// The newest request, until its answer. Each repetition would be an entry of a log that is slow already.
     open: Option<Ask>,
+    has_repeated_start: bool,
+    /// The grant that its renewals name.
+    mark: Revision,
+    senses: Senses,
+    /// The last report; `None`: the next one is news.
+    said: Option<Observation>,
+    /// When the next report is due.
+    due: Reading,
+    /// When it last had news.
+    eventful: Reading,
+    /// When it last had a doubt.
+    doubted: Reading,
 }
 
 impl Life<'_> {
     /// Ends when the session is over, or the stream broke.
     async fn run(mut self, client: &Client, session: &Session) -> Option<()> {
         let hold = session.hold();
-        let start = AgentStart {
-            session: session.id(),
+        let start = self.start(&hold);
+        let (service, instance) = (self.service.clone(), self.one.name.clone());
+        let hello = Hello {
+            service,
+            instance,
+            start,
+            checks_settings: false,
+            knows_sites: false,
+            feature_level: FEATURE_LEVEL,
+        };
+        let mut stream = AgentStream::connect(client, hello, Duration::from_secs(1)).await.ok()?;
+        let (mut changes, mut losses) = (hold.subscribe(), self.shared.losses());
+        let (mut told, mut next_turn) = (None, Instant::now());
+        loop {
+            // Most turns are for the acknowledgement of a renewal, which changes nothing that it sees.
+            let mut looks = true;
+            tokio::select! {
+                heard = stream.receiver.next() => match heard.ok()?? {
+                    FromCoordinator::Answer(HELLO, Outcome::Accepted { boot, .. }) => *self.boot = boot,
+                    FromCoordinator::Answer(HELLO, _) => return None,
+                    FromCoordinator::Answer(to, _) if to == self.asked => {
+                        self.open = None;
+                        continue;
+                    }
+                    FromCoordinator::Call if self.senses.tempo.rest().is_some() => self.said = None,
+                    FromCoordinator::Instruction(new) => told = Some(new),
+                    _ => {}
+                },
+                changed = changes.changed() => {
+                    changed.ok()?;
+                    looks = next_turn <= Instant::now();
+                }
+                changed = losses.changed() => {
+                    changed.ok()?;
+                    self.senses.hosts_changed();
+                }
+                () = tokio::time::sleep_until(next_turn), if told.is_some() => {}
+            }
+            if self.shared.is_silent(&self.one.name) {
+                // The stream and the connections stay open, and carry nothing.
+                hold.abandon();
+                self.one.leads.store(false, Ordering::SeqCst);
+                self.shared.heard_again(&self.one.name).await;
+            }
+            if hold.over().is_some() {
+                return None;
+            }
+            if let Some(told) = &told {
+                let wait = self.turn(told, &hold, &stream.sender, looks)?;
+                next_turn = Instant::now() + Duration::from_micros(wait.0);
+            }
+        }
+    }
+
+    fn start(&self, hold: &SessionLease) -> AgentStart {
+        AgentStart {
+            session: hold.id(),
             nonce: Nonce(self.one.disk),
             boot: *self.boot,
             disk: self.one.disk,
@@ -177,77 +200,81 @@ impl Life<'_> {
             }),
             fencer: Armed::Armed,
             run: Nonce(0),
-        };
-        let (service, instance) = (self.service.clone(), self.one.name.clone());
-        let hello = Hello {
-            service,
-            instance,
-            start,
-            checks_settings: false,
-            knows_sites: false,
-            feature_level: 0,
-        };
-        let mut stream = AgentStream::connect(client, hello, Duration::from_secs(1)).await.ok()?;
-        let (mut changes, mut losses) = (hold.subscribe(), self.shared.gone.subscribe());
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut said = None;
-        loop {
-            tokio::select! {
-                heard = stream.receiver.next() => match heard.ok()?? {
-                    FromCoordinator::Answer(HELLO, Outcome::Accepted { boot, mark, .. }) => {
-                        *self.boot = boot;
-                        hold.granted(mark);
-                    }
-                    FromCoordinator::Answer(HELLO, _) => return None,
-                    FromCoordinator::Answer(to, _) if to == self.asked => {
-                        self.open = None;
-                        continue;
-                    }
-                    FromCoordinator::Answer(..) | FromCoordinator::Check(_) => continue,
-                    FromCoordinator::Keys(_) => continue,
-                    FromCoordinator::Instruction(told) => self.told = Some(*told),
-                },
-                changed = changes.changed() => changed.ok()?,
-                // An agent notices at once that the stream from a killed host has ended.
-                changed = losses.changed() => changed.ok()?,
-                _ = tick.tick() => {
-                    hold.send_along();
-                    said = None;
-                }
-            }
-            if hold.over().is_some() {
-                return None;
-            }
-            if let Some(told) = self.told.take() {
-                self.obey(&told, &hold, &stream.sender)?;
-                // As an agent does: at its interval, and when something has changed.
-                let seen = self.sees(&told);
-                if said.as_ref() != Some(&seen) {
-                    stream.sender.observe(said.insert(seen).clone()).ok()?;
-                }
-                self.told = Some(told);
-            }
         }
+    }
+
+    /// Obeys, and reports if it is time or there is news. Returns the time until the next turn.
+    fn turn(
+        &mut self,
+        told: &Instruction,
+        hold: &SessionLease,
+        to: &AgentSender,
+        looks: bool,
+    ) -> Option<Micros> {
+        let (now, led) = (SystemClock.now(), self.one.leads());
+        self.obey(told, hold, to)?;
+        let leads = self.one.leads();
+        let report = if looks || led != leads { self.look(told, now) } else { None };
+        let renewed = leads.then(|| hold.facts(told.mark).renewed_at).flatten();
+        let late = renewed.map(|sent| sent.plus(RENEWAL_LATE));
+        let idles = calm::idles(&told.directive.order) && !told.expected;
+        let (tempo, awake) = (self.senses.tempo, if idles { Pace::Idle } else { Pace::Usual });
+        let is_late = late.is_some_and(|late| !now.is_before(late));
+        hold.set_pace(if is_late { awake } else { tempo.pace(awake) });
+        if let Some(seen) = report {
+            if tempo != Tempo::Busy {
+                hold.send_along();
+            }
+            to.observe(seen).ok()?;
+        }
+        let missed = told.holder.as_ref().and_then(|it| self.senses.misses_at(self.shared, it));
+        let timers = [late, missed].into_iter().flatten().filter(|at| now.is_before(*at));
+        timers.chain([self.due]).map(|at| at.since(now)).min()
+    }
+
+    /// Sets the tempo by what it sees. Returns the report, if one is due.
+    fn look(&mut self, told: &Instruction, now: Reading) -> Option<Observation> {
+        let mut seen = self.senses.look(self.one, self.shared, told, now);
+        let follows = matches!(told.directive.order, Order::Follow { .. });
+        if !(follows || self.one.leads()) || seen.sights.iter().any(Sight::has_failed) {
+            self.doubted = now;
+        }
+        let tempo = Tempo::of(now.since(self.eventful), now.since(self.doubted), told.rest_ms);
+        let wakes = self.senses.tempo.rest().is_some() && tempo.rest().is_none();
+        if wakes || self.said.as_ref().is_none_or(|it| seen.is_news(it) || seen.seen != it.seen) {
+            (self.senses.tempo, self.eventful) = (Tempo::Busy, now);
+        } else if now.is_before(self.due) {
+            return None;
+        } else {
+            self.senses.tempo = tempo;
+        }
+        (seen.rest_ms, self.due) = (self.senses.tempo.rest_ms(), self.senses.next_report(now));
+        self.shared.set_resting(&self.one.name, seen.rest_ms > 0);
+        Some(self.said.insert(seen).clone())
     }
 
     fn obey(&mut self, told: &Instruction, hold: &SessionLease, to: &AgentSender) -> Option<()> {
         *self.seen = told.directive.number();
-        hold.set_pace(if calm::idles(&told.directive.order) { Pace::Idle } else { Pace::Usual });
+        if told.repeat_start && !std::mem::replace(&mut self.has_repeated_start, true) {
+            (self.asked, self.open) = (self.asked + 1, None);
+            to.ask(self.asked, Ask::Start(Box::new(self.start(hold)))).ok()?;
+        }
         let mut leads = false;
         let ask = match &told.directive.order {
             Order::Lead { set } => {
-                hold.granted(told.mark);
                 hold.carry(Some(HolderReport {
                     armed: Armed::Armed,
                     boot: MachineBoot(self.one.disk),
                     sent: HolderInstant(0),
-                    watermark: None,
+                    watermark: self.shared.watermark(told.epoch),
                     pause: None,
                     policy: told.policy,
                     set: Some(set.revision),
                     hold_limit_ms: 0,
                 }));
+                if std::mem::replace(&mut self.mark, told.mark) != told.mark {
+                    hold.granted(told.mark);
+                }
                 leads = told.mark > Revision(0) && hold.is_held(told.mark);
                 let epoch = told.epoch;
                 match leads {
@@ -273,6 +300,9 @@ impl Life<'_> {
             Order::Wait | Order::Follow { .. } | Order::Quarantined => None,
         };
         self.one.leads.store(leads, Ordering::SeqCst);
+        if leads && told.routes_open {
+            self.shared.set_routed(&self.one.name);
+        }
         if let Some(ask) = ask.filter(|ask| self.open.as_ref() != Some(ask)) {
             self.open = Some(ask.clone());
             self.asked += 1;
@@ -293,47 +323,5 @@ impl Life<'_> {
             is_proven: true,
         };
         Ask::Receipt(Box::new(receipt), None)
-    }
-
-    fn sees(&self, told: &Instruction) -> Observation {
-        let others = || told.spec.instances.iter().map(|one| one.name.clone());
-        let others = || others().filter(|name| *name != self.one.name);
-        let (at, leads) = (self.shared.at(), self.one.leads());
-        let mut seen = Observation {
-            position: Some(at),
-            probe: Probe::Answered(1),
-            seen: told.directive.number(),
-            check: self.one.check.clone(),
-            sights: others()
-                .map(|instance| Sight {
-                    refused: self.shared.has_lost(&instance),
-                    instance,
-                    answered_ms: Some(0),
-                    tried_ms: 0,
-                })
-                .collect(),
-            ..Observation::default()
-        };
-        match &told.directive.order {
-            Order::Lead { set } => {
-                seen.run = if leads { Run::Primary } else { Run::Standby };
-                seen.canary = Some(Canary { age_ms: 0, returned: Some(true) });
-                seen.set_in_force = Some(set.revision);
-                seen.covered = Some(set.revision);
-                seen.prepared = told.prepare;
-                seen.serving = told.epoch;
-                let streams = |to| Sender { to, streams: true, is_sync: true, flushed: at.end };
-                let here = others().filter(|name| !self.shared.has_lost(name));
-                seen.senders = here.map(streams).collect();
-            }
-            Order::Resign { .. } | Order::Stop { .. } => seen.run = Run::Down,
-            _ => {
-                seen.run = Run::Standby;
-                let from = told.holder.clone();
-                let streams = !from.as_ref().is_some_and(|from| self.shared.has_lost(from));
-                seen.receiver = Some(Receiver { from, streams, silent_ms: 0 });
-            }
-        }
-        seen
     }
 }

@@ -220,6 +220,7 @@ impl Stream {
                 acked: slot.acked,
                 known_grant: slot.kept.grant,
                 report: None,
+                may_wait: false,
             });
         }
         (!renewals.is_empty()).then_some(v1::KeepAliveRequest { renewals, probe: 0 })

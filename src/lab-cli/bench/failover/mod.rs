@@ -61,6 +61,9 @@ pub struct Args {
     /// How long a fault that can be taken back lasts (freeze, coordinators, cuts)
     #[arg(long, default_value = "5s", value_parser = crate::duration::parse)]
     pub hold: Duration,
+    /// Wait this long before each fault, and up to half more at random, so that the agents rest
+    #[arg(long, value_name = "TIME", value_parser = crate::duration::parse)]
+    pub undisturbed: Option<Duration>,
 }
 
 /// How the client finds the primary.

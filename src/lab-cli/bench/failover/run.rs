@@ -14,7 +14,7 @@ use super::side::{LONGEST, Side, SideReport, ms, span};
 use crate::error::{CliError, Context as _, Outcome};
 use crate::lab::{Operator, from_lab};
 
-/// Writes go on for so long before the fault.
+/// Writes go on for so long before the fault, without `--undisturbed`.
 const WARM: Duration = Duration::from_secs(1);
 /// And after the first acknowledgement, before anything is mended: a second silence may follow.
 const SETTLED: Duration = Duration::from_secs(2);
@@ -107,7 +107,7 @@ pub async fn once(lab: &mut Lab, args: &Args, to_region: Option<&str>) -> Outcom
     if args.fault.wants_prober() {
         probed.create(&access, LONGEST).await.or_internal(|| "cannot make a table".to_owned())?;
     }
-    warm(&writer).await?;
+    warm(&writer, args.undisturbed).await?;
 
     let fault = Instant::now();
     match to_region {
@@ -220,12 +220,14 @@ fn most_often(ledger: &Ledger) -> Option<String> {
     most.map(|(why, count)| format!("{why} ({count} times)"))
 }
 
-async fn warm(writer: &Writer) -> Outcome {
+async fn warm(writer: &Writer, undisturbed: Option<Duration>) -> Outcome {
     let begun = Instant::now();
     writer.acked_since(begun, LONGEST).await.ok_or_else(|| {
         CliError::unreachable("cannot measure").because("no row was acknowledged before the fault")
     })?;
-    tokio::time::sleep(WARM).await;
+    // After a fixed wait, each fault would strike at the same phase of the agents' timers.
+    let wait = undisturbed.map_or(WARM, |least| least.mul_f64(1.0 + rand::random::<f64>() / 2.0));
+    tokio::time::sleep(wait).await;
     Ok(())
 }
 

@@ -13,18 +13,30 @@ use regent_core::id::ServiceName;
 use regent_lab::Lab;
 use regent_lab::played::{Instance, Shared, play};
 use regent_rpc::client::Client;
+use regent_rpc::convert::common::Freshness;
 use regent_rpc::pki;
 use regent_rpc::tls::{Tls, TlsFiles};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::super::declared::spec;
+use super::super::report::{Latencies, latencies, note};
 use crate::connect::from_call;
 use crate::error::{CliError, Context as _, Outcome};
 
 /// Agents of a service.
 pub const AGENTS: usize = 3;
 /// Services that begin together.
-const AT_ONCE: usize = 8;
+const AT_ONCE: usize = 16;
+/// Between the starts of two services. Their handshakes and first reports must leave two cores enough time
+/// for the renewals of all others.
+const START_EVERY: Duration = Duration::from_millis(20);
+/// No service starts while more agents than this are awake. An agent that is awake sends five times the
+/// packets, and on an overloaded machine agents change their node and never come to rest.
+const MOST_AWAKE: usize = 150;
+/// The zone that falls silent. It has the last name, so no earlier failover has moved a primary there.
+const ZONE: usize = AGENTS - 1;
+/// How long the services outside that zone are watched at least: until their sync sets have changed.
+const AFTERMATH: Duration = Duration::from_secs(5);
 /// How long a service may take to get a primary.
 const SERVES_WITHIN: Duration = Duration::from_secs(60);
 /// After a failover the lost instance comes back, and has so long until the next one.
@@ -58,19 +70,35 @@ impl Played {
     }
 }
 
+/// What followed the silence of a zone.
+pub struct ZoneLoss {
+    /// The primaries that were in it.
+    pub primaries: usize,
+    /// For each one that was replaced: the time until the route to its successor was open.
+    pub gaps: Latencies,
+    /// The services that changed or lost a primary outside the zone.
+    pub disturbed: usize,
+}
+
 /// All of them.
 pub struct Crew {
     /// What their names begin with: another run has other services.
     what: String,
     services: BTreeMap<usize, Played>,
     tasks: JoinSet<()>,
+    killed_count: usize,
 }
 
 impl Crew {
     /// No service yet.
     pub fn new() -> Self {
         let run: u32 = rand::random();
-        Self { what: format!("fleet-{run:08x}"), services: BTreeMap::new(), tasks: JoinSet::new() }
+        Self {
+            what: format!("fleet-{run:08x}"),
+            services: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            killed_count: 0,
+        }
     }
 
     /// Declares services until there are `size`, and waits until each has a primary.
@@ -85,19 +113,23 @@ impl Crew {
         let what = &self.what;
         let mut begun = futures::stream::iter(missing)
             .map(|at| async move {
-                let spec = spec(what, at, 0)?;
+                let mut spec = spec(what, at, 0)?;
+                // Each zone gets a third of the primaries.
+                spec.instances[at % AGENTS].priority += 1;
                 let declared = client.apply_service(&spec, Expect::Any, false).await;
                 declared.map_err(|error| from_call("declare a service", &error))?;
-                let agent = |instance: &regent_core::id::InstanceName| {
-                    agent(lab, &format!("{}/{instance}", spec.name))
-                };
                 let instances: Vec<_> = spec.instances.iter().map(|one| one.name.clone()).collect();
-                let clients = instances.iter().map(agent).collect::<Outcome<Vec<_>>>()?;
+                let agents = instances.iter().map(|one| agent(lab, format!("{}/{one}", spec.name)));
+                let clients = futures::future::try_join_all(agents).await?;
                 Outcome::Ok((at, spec.name, instances, clients))
             })
-            .buffered(AT_ONCE);
+            .buffered(AT_ONCE / 4);
+        let mut starts = tokio::time::interval(START_EVERY);
+        starts.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while let Some((at, name, instances, clients)) = begun.try_next().await? {
-            let shared = Shared::new();
+            starts.tick().await;
+            self.settle().await;
+            let shared = Shared::writing();
             let mut played = Played { name, shared, instances: Vec::new() };
             for (disk, (instance, client)) in (1..).zip(instances.into_iter().zip(clients)) {
                 let one = Instance {
@@ -124,6 +156,48 @@ impl Crew {
         Ok(())
     }
 
+    /// Waits until few agents are awake, for a second at most. Nodes of an older release let none rest.
+    async fn settle(&self) {
+        let least = (self.services.len() * AGENTS).saturating_sub(MOST_AWAKE);
+        let until = Instant::now() + Duration::from_secs(1);
+        while (1..least).contains(&self.resting_count()) && Instant::now() < until {
+            tokio::time::sleep(START_EVERY).await;
+        }
+    }
+
+    /// How many agents rest.
+    pub fn resting_count(&self) -> usize {
+        self.services.values().map(|played| played.shared.resting_count()).sum()
+    }
+
+    /// The number of the newest log entry; `None`: no node has told it.
+    pub async fn revision(&self, client: &Client) -> Option<u64> {
+        let name = &self.services.get(&0)?.name;
+        Some(client.get_service(name, Freshness::Linearizable).await.ok()?.stamp?.revision)
+    }
+
+    /// Silences all instances of one zone for good, and waits until its primaries are replaced.
+    pub async fn silence_a_zone(&self) -> ZoneLoss {
+        let all = self.services.values().map(|it| (it, it.shared.routed()));
+        let (mut waiting, others): (Vec<_>, Vec<_>) =
+            all.partition(|(it, _)| it.primary() == Some(ZONE));
+        let (primaries, mut gaps, begun) = (waiting.len(), latencies(), Instant::now());
+        for played in self.services.values() {
+            played.shared.silence(&played.instances[ZONE].0.name);
+        }
+        while !waiting.is_empty() && begun.elapsed() < SERVES_WITHIN {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+            for _ in waiting.extract_if(.., |(it, former)| it.shared.routed() != *former) {
+                note(&mut gaps, begun.elapsed());
+            }
+        }
+        tokio::time::sleep(AFTERMATH.saturating_sub(begun.elapsed())).await;
+        let disturbed = others
+            .iter()
+            .filter(|(it, former)| it.primary().is_none() || it.shared.routed() != *former);
+        ZoneLoss { primaries, gaps, disturbed: disturbed.count() }
+    }
+
     /// Ends all agents, and removes the services.
     pub async fn dismiss(mut self, client: &Client) -> Outcome {
         self.tasks.shutdown().await;
@@ -137,8 +211,10 @@ impl Crew {
     }
 
     /// Loses the host of a primary. Returns how long it took until another instance takes writes.
-    pub async fn lose_a_primary(&mut self, round: usize) -> Outcome<Duration> {
-        let at = round * 7 % self.services.len().max(1);
+    pub async fn lose_a_primary(&mut self) -> Outcome<Duration> {
+        let mut outside = (0..self.services.len()).filter(|at| at % AGENTS != ZONE).cycle();
+        let at = outside.nth(self.killed_count).unwrap_or(0);
+        self.killed_count += 1;
         let Some(played) = self.services.get_mut(&at) else { return Ok(Duration::ZERO) };
         let Some(lost) = played.primary() else {
             let what = format!("service {} has lost its primary by itself", played.name);
@@ -159,10 +235,11 @@ impl Crew {
 }
 
 /// An agent's own connections, with a certificate of its own.
-fn agent(lab: &Lab, name: &str) -> Outcome<Client> {
-    let request = pki::Request { force: true, ..pki::Request::new(Role::Agent, name) };
-    let files = pki::issue(&lab.pki_dir(), &request)
-        .or_internal(|| format!("cannot issue a certificate to {name}"))?;
+async fn agent(lab: &Lab, name: String) -> Outcome<Client> {
+    let request = pki::Request { force: true, ..pki::Request::new(Role::Agent, &name) };
+    let (dir, failed) = (lab.pki_dir(), || format!("cannot issue a certificate to {name}"));
+    let issued = tokio::task::spawn_blocking(move || pki::issue(&dir, &request)).await;
+    let files = issued.or_internal(failed)?.or_internal(failed)?;
     let tls = Tls::load(TlsFiles {
         cert: files.cert,
         key: files.key,

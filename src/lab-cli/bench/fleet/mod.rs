@@ -1,5 +1,5 @@
 //! `bench fleet`: many services at once, each with three played agents. It measures what they cost the
-//! nodes while nothing happens, and how long a lost primary is away.
+//! nodes while nothing happens, how long a lost primary is away, and how long those of a silent zone are.
 //!
 //! The agents are played in this process: they speak the real protocol over connections of their own, and
 //! have no database. So the figures are those of the nodes alone.
@@ -9,7 +9,10 @@ mod crew;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use indicatif::ProgressBar;
+use regent_lab::Lab;
 use regent_lab::process::Usage;
+use regent_rpc::client::Client;
 use serde_json::{Value, json};
 
 use super::report::{Latencies, latencies, ms, note};
@@ -19,10 +22,10 @@ use crate::context::Context;
 use crate::error::{CliError, Outcome};
 use crate::render::progress;
 use crate::render::table::Table;
-use crew::Crew;
+use crew::{Crew, ZoneLoss};
 
-/// Files that are open at once, at most: each agent has a connection with every node.
-const FILES: u64 = 65_536;
+/// Open files beside the connection of each agent with each node.
+const SPARE_FILES: usize = 256;
 /// What begins together is over after this long, and the fleet rests.
 const CALM: Duration = Duration::from_secs(5);
 
@@ -31,9 +34,10 @@ const CALM: Duration = Duration::from_secs(5);
 #[command(after_help = "\
 Example: the figures of docs/performance.md
   regent lab up --dir /tmp/lab --nodes-only
-  regent bench fleet --dir /tmp/lab --services 33,333,1000 --seconds 20 --failovers 20 -o json
+  regent bench fleet --dir /tmp/lab --services 100,300,1000 --seconds 20 --failovers 20 -o json
 
-Each service has three agents. The services are removed at the end.
+Each service has three agents, each in its own zone. After the last row, the zone with a third of
+the primaries falls silent. The services are removed at the end.
 ")]
 pub struct Args {
     /// A lab without databases
@@ -59,6 +63,9 @@ struct Row {
     before: Vec<(u64, Usage)>,
     after: Vec<(u64, Usage)>,
     gaps: Latencies,
+    /// The agents that rested at the end of the measurement.
+    resting: usize,
+    entries_per_s: Option<f64>,
 }
 
 impl Row {
@@ -78,6 +85,8 @@ impl Row {
             "agents": self.services * crew::AGENTS,
             "up_in_ms": self.up_in.as_millis() as u64,
             "idle_cpu_ms_per_s": self.cost(),
+            "resting_agents": self.resting,
+            "idle_entries_per_s": self.entries_per_s,
             "failovers": self.gaps.len(),
             "p50_ms": self.gap(0.5),
             "max_ms": self.gap(1.0),
@@ -86,9 +95,117 @@ impl Row {
     }
 }
 
+/// A measurement under way.
+struct Fleet<'a> {
+    context: &'a Context,
+    target: &'a Target,
+    lab: &'a Lab,
+    client: Client,
+    bar: ProgressBar,
+    crew: Crew,
+}
+
+impl Fleet<'_> {
+    fn say(&self, text: &str) {
+        self.bar.suspend(|| self.context.out.note(text));
+    }
+
+    async fn row(&mut self, services: usize, length: Duration, failovers: usize) -> Outcome<Row> {
+        let files = services * crew::AGENTS * self.lab.nodes.len() + SPARE_FILES;
+        // A connection that is replaced stays open for a moment.
+        let limit = regent_rpc::files::raise_limit(2 * files as u64);
+        if limit < files {
+            let why =
+                format!("{services} services need {files} open files, and `ulimit -Hn` is {limit}");
+            return Err(CliError::unreachable("cannot measure this fleet").because(why));
+        }
+        let begun = Instant::now();
+        self.crew.grow_to(services, self.lab, &self.client, &self.bar).await?;
+        let up_in = begun.elapsed();
+        self.say(&format!("{services} services are up after {up_in:.1?}; measuring them at rest"));
+        tokio::time::sleep(CALM).await;
+        let first = self.crew.revision(&self.client).await;
+        let (before, begun) = (self.target.usage(), Instant::now());
+        tokio::time::sleep(length).await;
+        let (after, seconds) = (self.target.usage(), begun.elapsed().as_secs_f64());
+        let entries = first.zip(self.crew.revision(&self.client).await);
+        let entries_per_s =
+            entries.map(|(first, last)| (last.saturating_sub(first) as f64 / seconds).round());
+        let (resting, mut gaps) = (self.crew.resting_count(), latencies());
+        for _ in 0..failovers {
+            note(&mut gaps, self.crew.lose_a_primary().await?);
+        }
+        Ok(Row { services, up_in, seconds, before, after, gaps, resting, entries_per_s })
+    }
+}
+
+impl ZoneLoss {
+    fn unreplaced(&self) -> u64 {
+        self.primaries as u64 - self.gaps.len()
+    }
+
+    /// The time until that share of the primaries was replaced, in milliseconds, if all of them were.
+    fn gap(&self, quantile: f64) -> Option<f64> {
+        (self.primaries > 0 && self.unreplaced() == 0)
+            .then(|| ms(self.gaps.value_at_quantile(quantile)))
+    }
+
+    fn to_json(&self) -> Value {
+        json!({
+            "primaries": self.primaries,
+            "replaced": self.gaps.len(),
+            "p50_ms": self.gap(0.5),
+            "max_ms": self.gap(1.0),
+            "others_disturbed": self.disturbed,
+        })
+    }
+
+    fn to_text(&self) -> String {
+        let times = self.gap(0.5).zip(self.gap(1.0));
+        let times = times.map(|(half, all)| format!(", half in {half:.0} ms, all in {all:.0} ms"));
+        format!(
+            "\nsilent zone: {} of {} primaries replaced{}; {} other services lost their primary\n",
+            self.gaps.len(),
+            self.primaries,
+            times.unwrap_or_default(),
+            self.disturbed
+        )
+    }
+}
+
+fn table(rows: &[Row]) -> String {
+    let mut table = Table::new([
+        "services",
+        "agents",
+        "resting",
+        "cpu ms/s",
+        "entries/s",
+        "MiB a node",
+        "failover p50",
+        "max",
+    ]);
+    for row in rows {
+        let most = row.after.iter().map(|(_, usage)| usage.rss_kib).max().unwrap_or(0);
+        let gap = |quantile| match row.gaps.is_empty() {
+            true => "-".to_owned(),
+            false => format!("{} ms", row.gap(quantile).round()),
+        };
+        table.row([
+            row.services.to_string(),
+            (row.services * crew::AGENTS).to_string(),
+            row.resting.to_string(),
+            row.cost().to_string(),
+            row.entries_per_s.map_or_else(|| "unknown".to_owned(), |count| count.to_string()),
+            (most / 1_024).to_string(),
+            gap(0.5),
+            gap(1.0),
+        ]);
+    }
+    table.to_string()
+}
+
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
-    regent_rpc::files::raise_limit(FILES);
     let common = Common {
         clients: 0,
         seconds: args.seconds,
@@ -107,49 +224,32 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let largest = sizes.last().copied().unwrap_or(0);
     let client = declared::client(context, lab)?;
     let bar = progress::count(context.out, "services", largest as u64);
-    let mut crew = Crew::new();
+    let mut fleet = Fleet { context, target: &target, lab, client, bar, crew: Crew::new() };
     let mut rows = Vec::new();
     let measured = async {
         for size in sizes {
-            let begun = Instant::now();
-            crew.grow_to(size, lab, &client, &bar).await?;
-            let up_in = begun.elapsed();
-            tokio::time::sleep(CALM).await;
-            let (before, begun) = (target.usage(), Instant::now());
-            tokio::time::sleep(common.measured()).await;
-            let (after, seconds) = (target.usage(), begun.elapsed().as_secs_f64());
-            let mut gaps = latencies();
-            for round in 0..args.failovers {
-                note(&mut gaps, crew.lose_a_primary(round).await?);
-            }
-            rows.push(Row { services: size, up_in, seconds, before, after, gaps });
+            rows.push(fleet.row(size, common.measured(), args.failovers).await?);
         }
-        Outcome::Ok(())
+        fleet.say("a zone falls silent");
+        Outcome::Ok(fleet.crew.silence_a_zone().await)
     };
     // A fleet that is too large for the machine must not cost the rows of the smaller ones.
     let measured = measured.await;
-    bar.finish_and_clear();
+    fleet.bar.finish_and_clear();
+    let zone = measured.as_ref().ok();
     context.out.value(
-        || json!({ "bench": "fleet", "rows": rows.iter().map(Row::to_json).collect::<Vec<_>>() }),
         || {
-            let head = ["services", "agents", "cpu ms/s", "MiB a node", "failover p50", "max"];
-            let mut table = Table::new(head);
-            for row in &rows {
-                let most = row.after.iter().map(|(_, usage)| usage.rss_kib).max().unwrap_or(0);
-                table.row([
-                    row.services.to_string(),
-                    (row.services * crew::AGENTS).to_string(),
-                    row.cost().to_string(),
-                    (most / 1_024).to_string(),
-                    format!("{} ms", row.gap(0.5).round()),
-                    format!("{} ms", row.gap(1.0).round()),
-                ]);
-            }
-            table.to_string()
+            let rows: Vec<_> = rows.iter().map(Row::to_json).collect();
+            json!({ "bench": "fleet", "rows": rows, "zone": zone.map(ZoneLoss::to_json) })
         },
+        || table(&rows) + zone.map(ZoneLoss::to_text).unwrap_or_default().as_str(),
     );
-    measured.map_err(|error| {
-        error.hint("the machine may be too small: try fewer services in a new lab")
-    })?;
-    crew.dismiss(&client).await
+    let hint = "the machine, or the nodes' limits.max_connections, may be too small: \
+                try fewer services in a new lab";
+    match measured.map_err(|error| error.hint(hint))?.unreplaced() {
+        0 => fleet.crew.dismiss(&fleet.client).await,
+        left => {
+            Err(CliError::unreachable(format!("{left} primaries were not replaced")).hint(hint))
+        }
+    }
 }
