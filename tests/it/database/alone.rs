@@ -41,6 +41,7 @@ async fn adopted(what: &str, mode: Mode) {
     let primary = rig.redundant().await;
     let (epoch, postmaster) = (rig.role().await.epoch, rig.postmaster(primary).await);
     let load = Load::start(&rig).await;
+    rig.resting().await;
     let operations = rig.operations().await.len();
 
     let fault = Instant::now();

@@ -26,6 +26,7 @@ async fn without_coordinators_a_quorum_primary_goes_on_for_as_long_as_its_standb
     let (epoch, postmaster) = (rig.role().await.epoch, rig.postmaster(primary).await);
     let load = Load::start(&rig).await;
 
+    rig.resting().await;
     let fault = Instant::now();
     // A majority ends first: the node that is left answers, but can promise nothing. Later it ends too.
     kill_coordinators(&rig, 1..=2);

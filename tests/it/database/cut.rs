@@ -96,6 +96,7 @@ async fn a_host_whose_packets_stop_is_replaced_and_loses_no_row() {
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
+    rig.resting().await;
     let fault = cut(&rig, rig.name(old).as_str(), &[]);
     rig.kill_host(old);
     let first = load.resumed(fault, Some(old)).await;
@@ -331,6 +332,7 @@ async fn while_the_nodes_cannot_reach_each_other_writes_go_on() {
     let primary = rig.redundant().await;
     let epoch = rig.role().await.epoch;
     let load = Load::start(&rig).await;
+    rig.resting().await;
 
     let leader = rig.cluster.leader().await;
     let others: Vec<String> =

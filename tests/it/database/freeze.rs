@@ -15,6 +15,7 @@ async fn a_frozen_primary_is_replaced_and_a_fresh_connection_writes_again() {
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
 
+    rig.resting().await;
     let fault = Instant::now();
     // Repeats until no process runs: the first one may have started another while the list was read.
     until("all of PostgreSQL to be frozen", async || {
@@ -41,6 +42,7 @@ async fn a_primary_whose_first_process_is_frozen_is_replaced_though_its_sessions
     let load = Load::start(&rig).await;
     rig.declare(|policy| policy.detection.no_login_ms = 3_000).await;
     let first = rig.postmaster(old).await;
+    rig.resting().await;
     let fault = Instant::now();
     first.signal(Fault::Freeze).unwrap();
     let next = load.resumed(fault, Some(old)).await;

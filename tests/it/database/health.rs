@@ -20,6 +20,7 @@ async fn slow_logins_are_a_condition_and_only_no_login_at_all_is_a_failover() {
     let rig = dba::up("slow-logins").await;
     let old = rig.redundant().await;
     let load = Load::start(&rig).await;
+    rig.resting().await;
     rig.declare(|policy| policy.detection.no_login_ms = 4_000).await;
     let operations = rig.operations().await.len();
 

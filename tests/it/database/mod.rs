@@ -63,6 +63,7 @@ mod recovery;
 mod regions;
 mod release;
 mod reports;
+mod rest;
 pub mod rig;
 mod routes;
 mod scarce;

@@ -339,6 +339,16 @@ impl Rig {
         roles.unwrap().roles.swap_remove(0)
     }
 
+    /// Waits until all agents rest, as they do before most real faults.
+    pub async fn resting(&self) {
+        let rest_ms = |it: v1::InstanceView| Some(it.fact?.observation?.rest_ms);
+        until("all agents to rest", async || {
+            let told = self.operator.explain(&Self::service()).await;
+            told.is_ok_and(|told| told.instances.into_iter().all(|it| rest_ms(it) > Some(0)))
+        })
+        .await;
+    }
+
     /// Declares the service with another policy, and waits for nothing.
     pub async fn declare(&self, change: impl FnOnce(&mut Policy)) {
         self.declare_all(|spec| change(&mut spec.policy)).await;

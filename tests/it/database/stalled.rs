@@ -104,6 +104,7 @@ async fn stall(what: &str, mode: Mode) {
     load.progress(200).await;
     assert_eq!(rig.operations().await.len(), before, "a short stall is no reason");
 
+    rig.resting().await;
     let fault = Instant::now();
     disk.freeze();
     let next = load.resumed(fault, Some(old)).await;

@@ -284,7 +284,7 @@ impl World {
             Effect::Certify(set) => self.certify(i, set),
             Effect::Checkpoint(operation) => self.want_checkpoint(i, operation),
             // The models of steps and probes ask the machine for its state.
-            Effect::Abort | Effect::Reconfigure | Effect::Calm(_) => {}
+            Effect::Abort | Effect::Reconfigure | Effect::Tempo { .. } => {}
             Effect::Exit
             | Effect::CutLink(_)
             | Effect::KillPostmaster

@@ -345,6 +345,10 @@ impl World {
             for line in decision.report {
                 self.say(|| format!("leader: {line}"));
             }
+            if !decision.calls.is_empty() {
+                self.coord.facts.called(&service_name(), now);
+                self.call_agents();
+            }
             decided = decision.commands;
         }
         for command in commands.drain(..) {

@@ -42,6 +42,8 @@ mod proofs;
 mod readers;
 mod regions;
 mod replaced;
+#[cfg(test)]
+mod rest;
 mod routes;
 mod senses;
 mod steps;

@@ -1,6 +1,7 @@
 //! What a simulated agent feels without being asked: looks at its server, fresh connections, own
 //! commits (`src/agent/probes.rs`, `peer_probe.rs`).
 
+use regent_core::agent::calm::{PING_WITHIN, TEST_EVERY};
 use regent_core::agent::machine::{Event, Sense};
 use regent_core::agent::{Found, Seen, SeenReceiver};
 use regent_core::id::Revision;
@@ -32,7 +33,13 @@ pub(super) fn found(dir: &Dir) -> Found {
 
 impl World {
     pub(super) fn observes(&mut self, i: usize) {
+        let now = self.hosts[i].machine.read(self.now);
+        let machine = &self.agent(i).machine;
+        let since = now.since(machine.local().sampled).0;
+        // The kernel tells a resting agent of the end of its walreceiver.
+        let rests = machine.tempo().rest().is_some_and(|rest| since + 60 * MS < rest.0);
         let seen = self.look_at_server(i);
+        let is_same = seen.as_ref().is_some_and(|(_, it)| !it.in_recovery || it.receiver.is_some());
         let running = self.agent(i).machine.local().running;
         let pause = match &seen {
             None if running => 12 * MS,
@@ -41,7 +48,7 @@ impl World {
         };
         let place = self.agent_place(i);
         self.later(pause, place, move |world| world.observes(i));
-        self.deliver(i, seen);
+        self.deliver(i, seen.filter(|_| !(rests && is_same)));
     }
 
     /// A look is wanted now.
@@ -131,7 +138,10 @@ impl World {
             sights.insert(other, Tried { answered, refused, tried: now });
         }
         if is_news {
-            self.drive(i, Event::Sensed(Sense::NeighbourChanged));
+            // A resting agent reports a ping when it is late.
+            let wait = self.agent(i).machine.tempo().rest().map_or(0, |_| PING_WITHIN.0);
+            let news = Event::Sensed(Sense::NeighbourChanged);
+            self.later(wait, self.agent_place(i), move |world| world.drive(i, news));
         }
     }
 
@@ -143,17 +153,26 @@ impl World {
         }
     }
 
+    /// Waits for the next own commit. The last one began at `since`.
+    fn certifies_again(&mut self, i: usize, since: Time) {
+        self.later(PROBE_EVERY, self.agent_place(i), move |world| {
+            match world.agent(i).machine.commits_seldom() && world.now < since + TEST_EVERY.0 {
+                true => world.certifies_again(i, since),
+                false => world.certifies(i),
+            }
+        });
+    }
+
     /// Own commits while there is a set to certify.
     fn certifies(&mut self, i: usize) {
         let Some(set) = self.agent(i).canary else {
             self.agent(i).certifying = false;
             return;
         };
-        let (sent, since, place) =
-            (self.hosts[i].machine.read(self.now), self.now, self.agent_place(i));
+        let (sent, since) = (self.hosts[i].machine.read(self.now), self.now);
         let returned = move |world: &mut World, has_returned: bool| {
             let same = world.agent(i).canary.filter(|now| *now == set);
-            world.later(300 * MS, place, move |world| world.certifies(i));
+            world.certifies_again(i, since);
             world.drive(i, Event::Sensed(Sense::Committed { sent, set: same, has_returned }));
             if has_returned && world.agent(i).machine.right().certificate == Some((sent, set)) {
                 world.pages.certified(i, since);

@@ -94,6 +94,16 @@ impl World {
         });
     }
 
+    /// The leader's call reaches the agents at each node that it reaches.
+    pub fn call_agents(&mut self) {
+        let leader = End::Node(self.coord.leader);
+        let is_reached = |n| self.is_node_awake(n) && self.net.joins(leader, End::Node(n));
+        let open = self.coord.streams.open.iter().filter(|(_, it)| is_reached(it.node));
+        for id in open.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.down(id, Event::Called);
+        }
+    }
+
     fn up(&mut self, id: u64, act: impl FnOnce(&mut Self) + 'static) {
         let delay = self.delay();
         let Some(stream) = self.coord.streams.open.get_mut(&id) else { return };

@@ -1,12 +1,12 @@
 //! Judges the leader's health summary: it must not say "takes writes" for long while no commit returns.
 
 use regent_core::decide::roles::View;
-use regent_core::decide::summary::{COMMIT_WITHIN_MS, Summaries, Writes};
+use regent_core::decide::summary::{Summaries, Writes};
 
 use crate::agents::machine::{MS, SECOND, Time};
 
-/// A report may be on its way for this long, and the leader counts its age from its arrival.
-const IN_TRANSIT: Time = 2 * SECOND;
+/// The summary may be wrong for this long, with the time that a report is on its way.
+const WRONG_FOR: Time = 5 * SECOND;
 
 /// The leader's summaries, beside what has really happened.
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl SummaryJudge {
             return None;
         }
         let wrong = now - self.committed_at.max(*self.claimed_at.get_or_insert(now));
-        (wrong > COMMIT_WITHIN_MS * MS + IN_TRANSIT).then(|| {
+        (wrong > WRONG_FOR).then(|| {
             format!("the summary has said \"takes writes\" for {} ms without a commit", wrong / MS)
         })
     }
