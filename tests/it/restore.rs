@@ -172,6 +172,7 @@ impl Left {
         assert_eq!(why.code(), tonic::Code::OutOfRange, "{why}");
 
         let renewal = v1::Renewal {
+            may_wait: false,
             session: self.session,
             nonce: self.nonce,
             number: 1,
