@@ -52,7 +52,7 @@ pub fn says(cluster: &Cluster, (role, name): (Role, &str), line: &str, wanted: &
     let Output { stdout, stderr, .. } = person(cluster, role, name, line).output().unwrap();
     let said = String::from_utf8([stdout, stderr].concat()).unwrap();
     println!("{name}$ regent {line}\n{said}");
-    assert!(said.contains(wanted), "{wanted:?} is missing");
+    assert!(crate::cluster::has_words(&said, wanted), "{wanted:?} is missing");
 }
 
 /// A mail program and a power switch that write into files beside them.

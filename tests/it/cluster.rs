@@ -247,3 +247,9 @@ pub async fn marks(client: &Client, prefix: &str) -> Vec<String> {
     let all = client.list_elections(prefix, Freshness::Linearizable).await.unwrap();
     all.elections.into_iter().map(|e| e.name).collect()
 }
+
+/// Whether a screen has these words in a row. Where a table wraps them depends on its other cells.
+pub fn has_words(screen: &str, wanted: &str) -> bool {
+    let flat = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    flat(screen).contains(&flat(wanted))
+}

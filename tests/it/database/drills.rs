@@ -73,7 +73,7 @@ fn says(rig: &Rig, line: &str, wanted: &str) {
     let out = rig.cluster.verb(&line.split(' ').collect::<Vec<_>>());
     let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
     println!("$ regent {line}\n{said}");
-    assert!(said.contains(wanted), "{wanted:?} is missing");
+    assert!(crate::cluster::has_words(&said, wanted), "{wanted:?} is missing");
 }
 
 fn metrics(rig: &Rig) -> String {
