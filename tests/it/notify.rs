@@ -12,6 +12,13 @@ async fn with_inbox(what: &str, nodes: u64) -> (Cluster, Inbox) {
     let (mut cluster, inbox) = (Cluster::up(what, nodes).await, Inbox::new(|_| 200));
     let receiver = webhook("hook", &inbox.url, &cluster.lab.dir);
     cluster.configure(&format!("notify.receivers = [{receiver}]")).await;
+    // A receiver hears of no failover from before the leader has added it.
+    until("the receiver in the outbox", async || {
+        let said = cluster.verb(&["notify", "status", "-o", "json"]).stdout;
+        let said = String::from_utf8_lossy(&said);
+        said.contains("\"hook\"") && !said.contains("not in the outbox yet")
+    })
+    .await;
     (cluster, inbox)
 }
 
