@@ -184,7 +184,7 @@ fn rest(rows: &Rows, spec: &ServiceSpec, role: &ServiceRole, is_primary: bool) -
     let is_busy = role.fence.is_some()
         || role.promoted.is_none()
         || rows.operation.as_ref().is_some_and(|(_, row)| row.phase.is_before_fence())
-        || rows.upkeep.as_ref().is_some_and(|row| row.work.is_some())
+        || rows.upkeep.as_ref().is_some_and(|row| row.open_work().is_some())
         || rows.cutover.as_ref().is_some_and(|row| row.stops_writes());
     if is_busy || rows.feature_level < REST_LEVEL {
         return None;

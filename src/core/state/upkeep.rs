@@ -37,6 +37,13 @@ pub struct Upkeep {
     pub work: Option<Work>,
 }
 
+impl Upkeep {
+    /// The work that goes on. The row also keeps work that has ended.
+    pub fn open_work(&self) -> Option<&Work> {
+        self.work.as_ref().filter(|work| work.end.is_none())
+    }
+}
+
 /// One piece of work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 pub struct Work {
@@ -168,7 +175,7 @@ pub(super) fn begin(
     }
     super::cutover::none_open(draft.rows(), name)?;
     let mut row = row(draft, name);
-    if let Some(open) = row.work.as_ref().filter(|work| work.end.is_none()) {
+    if let Some(open) = row.open_work() {
         let by = reason!(work_under_way, kind = open.kind.name(), id = open.id);
         let (what, name) = ("service".to_owned(), name.to_string());
         return Err(Rejection::InUse { what, name, by });

@@ -26,7 +26,7 @@ const DECIDED_AFTER: Micros = Micros::from_ms(1_500);
 impl Look<'_> {
     pub(super) fn upkeep(&mut self) -> Action {
         let row = self.view.state.upkeep().get(self.name);
-        let open = row.and_then(|row| row.work.as_ref()).filter(|work| work.end.is_none());
+        let open = row.and_then(|row| row.open_work());
         let Some(work) = open else { return Action::Fine };
         let done: BTreeSet<_> =
             work.left().filter(|name| self.is_done(work, name)).cloned().collect();

@@ -2,7 +2,9 @@
 
 use super::bench::*;
 use crate::agent::instruct::{Rows, instruction};
+use crate::command::{Command, WorkCommand};
 use crate::id::SessionId;
+use crate::role::WorkKind;
 use crate::role::observe::{Observation, Run, Sight};
 use crate::spec::Mode;
 use crate::state::version::{FEATURE_LEVEL, REST_LEVEL};
@@ -79,12 +81,27 @@ fn a_resting_standby_is_as_far_as_its_primary_says() {
     assert_eq!([end("b").end.0 == 1 << 40, end("c").end.0 == 1 << 40], [true, false]);
 }
 
+fn allowed(bench: &Bench) -> [u64; 2] {
+    let rows = Rows::of(&bench.state, &service());
+    ["a", "b"].map(|who| instruction(&rows, &name(who), SessionId(0)).unwrap().rest_ms)
+}
+
+#[test]
+fn agents_may_rest_again_after_work_and_after_a_switchover() {
+    let mut bench = Bench::established_at(spec(Mode::Quorum), FEATURE_LEVEL);
+    let begin =
+        WorkCommand::Begin { kind: WorkKind::Reload, instances: [].into(), reason: "why".into() };
+    let work = bench.apply(Command::Work(service(), begin)).revision().unwrap();
+    assert_eq!(allowed(&bench), [0, 0]);
+    bench.apply(Command::Work(service(), WorkCommand::End { work, reason: "why".into() }));
+    assert_eq!(allowed(&bench), [580, 1_160]);
+    bench.switchover(Some("b"));
+    bench.quiesce();
+    assert_eq!(allowed(&bench), [1_160, 580]);
+}
+
 #[test]
 fn agents_leave_out_beats_only_where_calls_and_leases_allow_it() {
-    let allowed = |bench: &Bench| {
-        let rows = Rows::of(&bench.state, &service());
-        ["a", "b"].map(|who| instruction(&rows, &name(who), SessionId(0)).unwrap().rest_ms)
-    };
     let of = |spec, level| allowed(&Bench::established_at(spec, level));
     assert_eq!(of(spec(Mode::Quorum), FEATURE_LEVEL), [580, 1_160]);
     assert_eq!(of(spec(Mode::Quorum), REST_LEVEL - 1), [0, 0]);
