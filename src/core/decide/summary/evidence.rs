@@ -3,6 +3,8 @@
 use crate::decide::facts::Fact;
 use crate::decide::roles::View;
 use crate::id::InstanceName;
+use crate::reason;
+use crate::reason::Reason;
 use crate::role::observe::Observation;
 use crate::spec::{InstanceSpec, ServiceSpec};
 use crate::state::role::row::{Operation, ServiceRole};
@@ -38,6 +40,13 @@ impl<'a> Evidence<'a> {
 
     pub fn report(&self, instance: &InstanceName) -> Option<&'a Observation> {
         self.fact(instance).map(|fact| &fact.observation)
+    }
+
+    /// The quarantine of an instance that does not report. It explains the silence: the host may be well.
+    pub fn silent_quarantine(&self, instance: &InstanceName) -> Option<Reason> {
+        let row = self.role?.instances.get(instance).filter(|_| self.report(instance).is_none())?;
+        let why = row.quarantined.as_ref()?;
+        Some(reason!(health_instance_quarantined, instance, why))
     }
 
     pub fn primary_report(&self) -> Option<&'a Observation> {

@@ -142,12 +142,16 @@ impl Evidence<'_> {
     }
 
     fn standbys(&self, summary: &ServiceSummary) -> Vec<Problem> {
+        let (service, mut found) = (&self.spec.name, Vec::new());
         let (mut silent, mut idle, mut lagging) = (Vec::new(), Vec::new(), Vec::new());
         for it in summary.instances.iter().filter(|it| Some(&it.name) != summary.primary.as_ref()) {
             let bytes =
                 it.lag.map_or(0, |lag| lag.bytes).saturating_add(it.replay_bytes.unwrap_or(0));
             match it.state {
-                InstanceState::Silent => silent.push(&it.name),
+                InstanceState::Silent => match self.silent_quarantine(&it.name) {
+                    Some(what) => found.push(warning(what, reason!(next_explain, service))),
+                    None => silent.push(&it.name),
+                },
                 InstanceState::Streaming if bytes >= LAGGING_BYTES => lagging.push(&it.name),
                 InstanceState::Streaming | InstanceState::Delayed => {}
                 // That follows from the outage.
@@ -157,7 +161,6 @@ impl Evidence<'_> {
                 }
             }
         }
-        let (service, mut found) = (&self.spec.name, Vec::new());
         if !silent.is_empty() {
             let next = reason!(next_check_hosts, instances = silent);
             found.push(warning(reason!(health_silent, instances = silent), next));

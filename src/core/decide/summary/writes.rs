@@ -38,6 +38,16 @@ fn unknown(what: Reason, next: Reason) -> Answer {
 impl Evidence<'_> {
     /// The answer, with its cause unless it is yes.
     pub fn writes(&self) -> Answer {
+        let (writes, cause) = self.by_reports();
+        let quarantine = self.holder().and_then(|it| self.silent_quarantine(&it.name));
+        let cause = cause.map(|cause| match quarantine {
+            Some(what) => Problem { what, next: self.explain_unless_replaced(), ..cause },
+            None => cause,
+        });
+        (writes, cause)
+    }
+
+    fn by_reports(&self) -> Answer {
         let service = &self.spec.name;
         let Some(role) = self.role else {
             return unknown(reason!(health_no_agent), reason!(next_start_agents));

@@ -152,7 +152,8 @@ impl Bench {
         }));
     }
 
-    pub fn start(&mut self, who: &'static str, disk: u64) {
+    /// Asks for a start with a new session, and adds no agent to the bench.
+    pub fn present(&mut self, who: &str, disk: u64) -> (Reply, SessionId, Position) {
         let by = Principal::new(Role::Agent, format!("s/{who}"));
         let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,
@@ -185,6 +186,11 @@ impl Bench {
             &by,
             Command::Role(service(), RoleCommand::AcceptStart { instance, start, level: None }),
         );
+        (reply, session, wal)
+    }
+
+    pub fn start(&mut self, who: &'static str, disk: u64) {
+        let (reply, session, wal) = self.present(who, disk);
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
         let on_disk = if who == "a" { OnDisk::Primary } else { OnDisk::Standby(None) };
         let world = World {

@@ -11,6 +11,7 @@ use crate::decide::summary::{
     Exposure, InstanceState, ServiceSummary, Severity, Summaries, Writes,
 };
 use crate::lease::skew::SkewVerdict;
+use crate::reply::Reply;
 use crate::role::Lsn;
 use crate::role::observe::Discarded;
 use crate::spec::{Mode, SyncScope};
@@ -130,6 +131,21 @@ fn a_silent_agent_makes_writes_and_lags_unknown() {
     assert_eq!(codes(&found), ["health_agent_silent"]);
     it.bench.decide_for(&[], 2_500);
     assert_eq!((it.now().writes, it.now().severity()), (Writes::Unknown, Severity::Critical));
+}
+
+#[test]
+fn a_quarantine_is_named_instead_of_a_silent_host() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    for (who, disk, fresh, count) in [("c", 98, &["a", "b"][..], 1), ("a", 99, &[][..], 2)] {
+        let (reply, ..) = it.bench.present(who, disk);
+        assert!(matches!(reply, Reply::StartQuarantined { .. }), "{reply:?}");
+        it.bench.decide_for(fresh, 2_500);
+        let found = it.now();
+        let named = codes(&found).into_iter().filter(|it| *it == "health_instance_quarantined");
+        assert_eq!(named.count(), count, "{found:?}");
+        let first = found.problems[0].what.to_string();
+        assert!(first.starts_with(&format!("{who} is quarantined")), "{first}");
+    }
 }
 
 #[test]
