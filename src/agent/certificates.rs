@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{Served, Settings, bundle_digest};
+use regent_engine::{Served, Settings};
 use regent_rpc::tls::{Tls, expiry_of_der, expiry_of_file};
 use tokio::sync::mpsc;
 
@@ -25,10 +25,12 @@ pub async fn watch(
     (engine, guard): (Arc<dyn Settings>, Guard),
     configured: Option<PathBuf>,
     beat: Beat,
+    page: Arc<Mutex<Page>>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     let mut served: Option<Served> = None;
     while !reports.is_closed() {
+        page.lock().bundle = Some(tls.bundle_sha256());
         if !guard.is_running() {
             served = None;
         } else if let Ok(now) = engine.served(served.as_ref(), &guard).await {
@@ -53,22 +55,6 @@ pub async fn watch(
         let found = looked.await.unwrap_or_default();
         let detail = (!found.is_empty()).then(|| format!("{}: renew it in time", found.join("; ")));
         let _ = reports.send(Report::Condition(ConditionKind::CertificateExpires, detail));
-        beat.pause(EVERY).await;
-    }
-}
-
-/// Publishes which authorities the agent has loaded. A file is in force if it is the same before and after a
-/// good reload.
-pub async fn watch_bundle(tls: Arc<Tls>, ca: PathBuf, beat: Beat, page: Arc<Mutex<Page>>) {
-    let mut seen = bundle_digest(&ca);
-    loop {
-        let (tls, ca, is_new) = (Arc::clone(&tls), ca.clone(), seen != page.lock().bundle);
-        let look = move || (is_new && tls.reload().is_ok(), bundle_digest(&ca));
-        let (is_loaded, now) = tokio::task::spawn_blocking(look).await.unwrap_or_default();
-        if is_loaded && now == seen {
-            page.lock().bundle = seen;
-        }
-        seen = now;
         beat.pause(EVERY).await;
     }
 }

@@ -179,13 +179,12 @@ async fn assemble(
     if let Some(source) = config.postgres.passfile_source.clone() {
         tasks.spawn(crate::postgres::passfile::follow(postgres.clone(), source, beat.clone()));
     }
-    let ca = config.tls.ca.clone();
-    tasks.spawn(certificates::watch_bundle(tls.clone(), ca, beat.clone(), page.clone()));
     tasks.spawn(certificates::watch(
         tls,
         server.clone(),
         configured,
         beat.clone(),
+        page.clone(),
         reports.clone(),
     ));
     let (health, checked) = watch::channel(None);

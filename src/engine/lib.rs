@@ -49,5 +49,4 @@ pub use orders::{
     DeclaredSettings, MemberName, NotAMemberName, Secret, Secrets, Source, StartAs, StartCommand,
     SyncNames, Upstream,
 };
-pub use postgres::bundle_digest;
 pub use scarce::could_not_ask;

@@ -1,15 +1,12 @@
 //! Figures that are read rather than counted: filled in before each scrape, or, where that would
 //! take long, kept by a task of their own.
 
-mod bundle;
 mod drills;
 mod notifications;
 mod operations;
 mod pairs;
 mod roles;
 mod services;
-
-pub(crate) use bundle::watch_bundle;
 
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
@@ -22,7 +19,7 @@ use tokio::time::MissedTickBehavior;
 use crate::beat;
 use crate::context::NodeContext;
 use crate::http::Metrics;
-use crate::http::metrics::{Kind, show as show_count};
+use crate::http::metrics::{Bundle, Kind, show as show_count};
 use crate::routes::{Count, Writable};
 
 /// Elections looked at in one step of [`count_held`]: a fraction of a millisecond with the state
@@ -107,6 +104,11 @@ fn fill_tls(metrics: &Metrics, context: &NodeContext) {
     let expiry = context.tls.expires_in();
     metrics.certificate_leaf.set(expiry.leaf.as_secs_f64());
     metrics.certificate_ca.set(expiry.ca.as_secs_f64());
+    let bundle = Bundle { sha256: context.tls.bundle_sha256() };
+    if metrics.tls_bundle.get(&bundle).is_none() {
+        metrics.tls_bundle.clear();
+        metrics.tls_bundle.get_or_create(&bundle).set(1);
+    }
     let stats = context.tls.stats();
     metrics.connections.get_or_create(&Kind { kind: "grpc" }).set(gauge(stats.open()));
     let failed = metrics.tls_handshakes_failed.get_or_create_owned(&Kind { kind: "grpc" });

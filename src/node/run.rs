@@ -553,7 +553,6 @@ fn begin(context: &Arc<NodeContext>) {
     duties.spawn("leaders seen", crate::figures::watch_leaders(context.clone()));
     duties.spawn("elections held", crate::figures::count_held(context.clone()));
     duties.spawn("certificates", context.tls.clone().watch_files(WATCH_INTERVAL));
-    duties.spawn("bundle", crate::figures::watch_bundle(context.clone()));
     duties.spawn("history", context.history.clone().fill_forever(Arc::new(context.sources())));
     let compared = context.clone();
     duties.spawn("comparison", async move {

@@ -44,7 +44,7 @@ mod wal;
 pub use crate::capability::Served;
 pub use crate::orders::DeclaredSettings;
 pub use archive::Backup;
-pub use auth::ssl::{TlsFiles, bundle_digest};
+pub use auth::ssl::TlsFiles;
 pub use connection::{dsn, probe_table};
 pub use environment::Environment;
 pub use instance::Postgres;

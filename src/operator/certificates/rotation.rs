@@ -31,10 +31,9 @@ pub struct Rotation {
     pub step: Option<String>,
 }
 
-/// The line in `/metrics` of a process that has loaded this bundle.
-pub fn bundle_metric(bundle: &[u8]) -> String {
-    let hex: String = Sha256::digest(bundle).iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("regent_tls_bundle_info{{sha256=\"{hex}\"}} 1\n")
+/// The line in `/metrics` of a process that has loaded the bundle with this digest.
+pub fn bundle_metric(sha256: &str) -> String {
+    format!("regent_tls_bundle_info{{sha256=\"{sha256}\"}} 1\n")
 }
 
 pub async fn maintain(kube: &Kube, of: &Coordinator, about: &Value) -> Result<Rotation> {
@@ -154,7 +153,8 @@ async fn first_behind<'a>(
     if let Some(leaf) = leaves.iter().find(|it| Files::read(it).is_none_or(|it| it.ca != bundle)) {
         return Some(name(leaf));
     }
-    let line = bundle_metric(bundle.as_bytes());
+    let sha256: String = Sha256::digest(bundle).iter().map(|byte| format!("{byte:02x}")).collect();
+    let line = bundle_metric(&sha256);
     let answers = join_all(pods.iter().map(|pod| reports(pod, &line))).await;
     pods.iter().zip(answers).find(|it| !it.1).map(|it| name(it.0))
 }

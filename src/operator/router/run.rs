@@ -84,7 +84,7 @@ async fn route(args: Args) -> Result<()> {
     let router = Arc::new(Router { kube, name: args.identity, nodes: nodes.channels() });
     let (mut pods, mut slices) = (Listed::default(), Listed::default());
     let mut tasks = BTreeMap::<String, watch::Sender<Objects>>::new();
-    let mut health = Some(serve(args.health, tls, args.tls.join("ca.crt")));
+    let mut health = Some(serve(args.health, tls));
     loop {
         tokio::select! {
             Some(event) = pod_events.next() => pods.take(event),
@@ -127,12 +127,8 @@ fn by_database<'a>(
     all
 }
 
-async fn serve(address: SocketAddr, tls: Arc<Tls>, bundle: PathBuf) -> Result<()> {
-    // The file is read before the reload, so the router never reports a bundle that it has not loaded.
-    let metrics = move || {
-        let loaded = std::fs::read(&bundle).ok().filter(|_| tls.reload().is_ok());
-        std::future::ready(loaded.map(|it| certificates::bundle_metric(&it)).unwrap_or_default())
-    };
+async fn serve(address: SocketAddr, tls: Arc<Tls>) -> Result<()> {
+    let metrics = move || std::future::ready(certificates::bundle_metric(&tls.bundle_sha256()));
     let routes = axum::Router::new()
         .route("/readyz", axum::routing::get("ok\n"))
         .route("/metrics", axum::routing::get(metrics));

@@ -38,6 +38,8 @@ pub(super) struct Material {
     pub trust: Arc<str>,
     /// Seconds since 1970: the CA of the bundle that ends first.
     pub ca_not_after: i64,
+    /// The SHA-256 of the file of authorities, in hex.
+    pub ca_sha256: String,
     /// What the deny list said; `None` while its file has never been there.
     denied_text: Option<Vec<u8>>,
     /// Of the files' contents: tells whether a reload changed anything.
@@ -137,6 +139,7 @@ impl Material {
             principal,
             trust,
             ca_not_after,
+            ca_sha256: super::hex(&Sha256::digest(&ca_pem)),
             denied_text,
             digest,
         })

@@ -205,6 +205,11 @@ impl Tls {
         self.material.load().flaws(&self.files)
     }
 
+    /// The SHA-256 of the loaded file of authorities, in hex. A rotation waits until each process shows it.
+    pub fn bundle_sha256(&self) -> String {
+        self.material.load().ca_sha256.clone()
+    }
+
     /// Whether the deny list names this identity itself, and not only one of its certificates.
     pub fn denies_identity(&self, who: &Principal) -> bool {
         self.material.load().denies_identity(who)

@@ -10,7 +10,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, MakeTlsConnect, TlsConnect, TlsStream};
 use tokio_rustls::TlsConnector;
@@ -43,12 +42,6 @@ impl TlsFiles {
     pub(crate) fn connector(&self) -> Result<Secure, DiskError> {
         Secure::trusting(&self.ca)
     }
-}
-
-/// The SHA-256 of a file of authorities, in hex; `None`: the file cannot be read.
-pub fn bundle_digest(ca: &Path) -> Option<String> {
-    let sum = Sha256::digest(std::fs::read(ca).ok()?);
-    Some(sum.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 /// Makes sessions with servers that must prove their identity.
