@@ -31,6 +31,7 @@ APIS = {
     "coordinators": f"apis/{GROUP}/v1alpha1",
     "endpointslices": "apis/discovery.k8s.io/v1",
     "deployments": "apis/apps/v1",
+    "poddisruptionbudgets": "apis/policy/v1",
 }
 Object = dict[str, Any]
 T = TypeVar("T")

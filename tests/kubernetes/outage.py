@@ -80,6 +80,8 @@ def outage(kind: str, database: Database = ORDERS, may_lose: bool = False) -> It
         yield it
     it.figures |= {"rows": len(writers.acks), "longest_s": writers.gap()}
     same(writers.promotions(), 1, "promotions")
+    budget = kube.get("poddisruptionbudgets", f"{database.name}-primary")["status"]
+    same(budget["disruptionsAllowed"], 0, "evictions that the new primary's budget allows")
     last = database.status()["lastOperation"]
     same((last["kind"], last["from"], last["to"]), (kind, primary, database.primary()), "the last operation")
     expect(last["out"] and last["complete"], f"the status does not name both proofs: {last}")

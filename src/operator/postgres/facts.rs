@@ -9,7 +9,9 @@ use serde_json::Value;
 
 use super::pod::{INPUTS, REGENT_IMAGE, REPLACED_SIDECAR};
 use super::record::{Member, Record};
-use crate::object::{self, annotation, is_deleted, items, name, text};
+use crate::object::{
+    self, COORDINATOR_LABEL, POSTGRES_LABEL, annotation, is_deleted, items, label, name, text,
+};
 
 /// The objects of one service, and the workers of its pods.
 #[derive(Default)]
@@ -225,6 +227,14 @@ impl Pod {
             trouble: trouble(pod),
         }
     }
+}
+
+/// Whether this is a pod of the Coordinator itself that stops or starts on a worker.
+pub fn is_moving(pod: &Value, coordinator: &str) -> bool {
+    label(pod, COORDINATOR_LABEL) == coordinator
+        && label(pod, POSTGRES_LABEL).is_empty()
+        && !text(pod, "/spec/nodeName").is_empty()
+        && !object::is_ready(pod)
 }
 
 fn containers(pod: &Value) -> impl Iterator<Item = &Value> {

@@ -86,17 +86,20 @@ impl<'a> Owner<'a> {
     }
 
     /// The selectors are disjoint: a pod with two budgets cannot be evicted.
+    ///
+    /// Two pods have the primary's label for a moment, and Kubernetes does not count a budget again when a
+    /// pod loses a label. So `minAvailable: 1` would go on allowing the eviction of the new primary.
     pub fn budgets(self, needed_standbys: usize) -> [Value; 2] {
-        let budget = |ending, role, least, unhealthy| {
+        let budget = |ending, role, (limit, count): (&str, usize), unhealthy| {
             json!({ "metadata": self.metadata(&self.child(ending), "postgres"), "spec": {
-                "minAvailable": least,
+                limit: count,
                 "unhealthyPodEvictionPolicy": unhealthy,
                 "selector": { "matchLabels": { POSTGRES_LABEL: self.name(), ROLE_LABEL: role } },
             }})
         };
         [
-            budget("primary", "primary", 1, "IfHealthyBudget"),
-            budget("standbys", "standby", needed_standbys, "AlwaysAllow"),
+            budget("primary", "primary", ("maxUnavailable", 0), "IfHealthyBudget"),
+            budget("standbys", "standby", ("minAvailable", needed_standbys), "AlwaysAllow"),
         ]
     }
 

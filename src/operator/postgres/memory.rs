@@ -10,6 +10,11 @@ use super::plan::{Next, Step};
 
 /// Agents report new settings within a second or two, and their parent finds a new program as fast.
 const SETTLE: Duration = Duration::from_secs(4);
+/// A drain also evicts a node, maybe the leader, and a router. Clients would wait for both during a switchover.
+/// So the switchover begins when no such pod has moved for this long, which also frees kube-proxy.
+const EVICTIONS_END: Duration = Duration::from_secs(2);
+/// The drain may precede the end of the machine, and a cloud announces that only 30 s ahead.
+const EVICTIONS_AT_MOST: Duration = Duration::from_secs(10);
 /// The pause before a refused or fruitless request goes to the nodes again.
 pub const REPEAT_AFTER: Duration = Duration::from_secs(15);
 
@@ -30,6 +35,8 @@ impl Memories {
 #[derive(Default)]
 pub struct Memory {
     states: BTreeMap<String, (String, Instant)>,
+    /// When the drain of the primary's worker was first seen, and when a pod last moved.
+    drain: Option<(Instant, Instant)>,
     pub changed_at: Option<Instant>,
     pub declared: Option<Declared>,
     pub asked: Option<Asked>,
@@ -74,6 +81,15 @@ impl Memory {
         }
         let leads = |to: &str| to == nodes.role.holder && nodes.role.routes_open;
         self.asked.take_if(|it| matches!(&it.step, Step::Switchover { to, .. } if leads(to)));
+    }
+
+    /// Whether the switchover of a drain should wait. `pods_move`: a pod of the Coordinator stops or starts.
+    pub fn awaits_evictions(&mut self, all: &[Instance], pods_move: bool, now: Instant) -> bool {
+        let is_drained = all.iter().any(|it| it.is_primary && it.is_drained);
+        let (began, moved) = self.drain.unwrap_or((now, now));
+        let moved = if pods_move { now } else { moved };
+        self.drain = is_drained.then_some((began, moved));
+        is_drained && now < (began + EVICTIONS_AT_MOST).min(moved + EVICTIONS_END)
     }
 
     pub fn is_settling(&self) -> bool {

@@ -26,6 +26,8 @@ pub struct Facts<'a> {
     pub wanted_count: Option<usize>,
     /// The declaration, a restart or an agent has just changed, so reports may be about the time before.
     pub is_settling: bool,
+    /// A drain is still moving the Coordinator's pods.
+    pub awaits_evictions: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -190,9 +192,10 @@ impl Facts<'_> {
         let primary = self.primary().filter(|it| it.serves() && self.instances.len() > 1)?;
         if primary.is_drained {
             let reason = format!("the worker of the primary {} is being drained", primary.name);
+            let evictions = || format!("{reason}; the switchover follows the other evictions");
+            let wait = self.busy().or(self.awaits_evictions.then(evictions));
             return Some(
-                self.busy()
-                    .map_or_else(|| self.hand_over(primary, "DrainBlocked", reason), Next::Wait),
+                wait.map_or_else(|| self.hand_over(primary, "DrainBlocked", reason), Next::Wait),
             );
         }
         let drained = self.standbys().find(|it| it.is_drained && it.is_healthy())?;

@@ -10,7 +10,7 @@ use regent_rpc::convert::topology::applied_spec;
 use regent_rpc::convert::upkeep::settings_in;
 use serde_json::{Value, json};
 
-use super::facts::{Instance, Nodes, Objects, named};
+use super::facts::{Instance, Nodes, Objects, is_moving, named};
 use super::manifests::Owner;
 use super::memory::Memory;
 use super::plan::{self, Facts, Next};
@@ -181,12 +181,15 @@ impl Pass<'_> {
         let count = self.spec.instances.unsigned_abs() as usize;
         let may_scale =
             declared.has_resource || nodes.declared.is_none() || count > report.instances.len();
+        let pods = self.kube.cached(api::POD).await?;
+        let pods_move = pods.iter().any(|it| is_moving(it, &self.spec.coordinator));
         let open = plan::plan(&Facts {
             record: &self.record,
             instances: &report.instances,
             nodes,
             wanted_count: wanted.filter(|_| may_scale).map(|_| count),
             is_settling: memory.is_settling(),
+            awaits_evictions: memory.awaits_evictions(&report.instances, pods_move, Instant::now()),
         });
         let mut has_acted = false;
         for next in open {

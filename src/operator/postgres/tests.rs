@@ -1,5 +1,7 @@
 //! The pure parts, on a service whose primary is `db-1`. Each instance has a zone of its own.
 
+use std::time::{Duration, Instant};
+
 use regent_core::id::Locality;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -7,6 +9,7 @@ use serde_json::{Value, json};
 use super::declaration::{self, Declaration};
 use super::facts::{Instance, Nodes, Pod};
 use super::manifests::Owner;
+use super::memory::Memory;
 use super::plan::{self, Facts, Next, Step, UNTIL_ARMED};
 use super::record::{Record, Retired};
 use super::resource::Spec;
@@ -18,6 +21,7 @@ struct World {
     record: Record,
     instances: Vec<Instance>,
     nodes: Nodes,
+    awaits_evictions: bool,
 }
 
 fn spec(mut fields: Value) -> Spec {
@@ -54,7 +58,7 @@ impl World {
             declaration::candidates(wanted(&spec).ok().as_ref(), &instances, &nodes).remove(0).0,
         );
         (nodes.role.covered, nodes.health.writes) = (true, "ok".to_owned());
-        let mut world = Self { spec, record, instances, nodes };
+        let mut world = Self { spec, record, instances, nodes, awaits_evictions: false };
         world.promote("db-1");
         assert_eq!(world.plan(), []);
         world
@@ -68,9 +72,16 @@ impl World {
     }
 
     fn plan(&self) -> Vec<Next> {
-        let Self { record, instances, nodes, spec } = self;
+        let Self { record, instances, nodes, spec, awaits_evictions } = self;
         let wanted_count = Some(spec.instances as usize);
-        plan::plan(&Facts { record, instances, nodes, wanted_count, is_settling: false })
+        plan::plan(&Facts {
+            record,
+            instances,
+            nodes,
+            wanted_count,
+            is_settling: false,
+            awaits_evictions: *awaits_evictions,
+        })
     }
 
     fn step(&self) -> Option<Step> {
@@ -185,6 +196,23 @@ fn a_drain_moves_a_running_primary_to_a_worker_that_stays() {
     world.promote("db-1");
     world.instances[1].is_drained = true;
     assert!(world.stalls("DrainBlocked", "no standby"));
+}
+
+#[test]
+fn the_switchover_of_a_drain_follows_the_other_evictions_within_a_limit() {
+    // A cordon alone, a usual drain, and a pod that never ends.
+    for (moves_until_s, wanted_s) in [(0, 2), (3, 5), (60, 10)] {
+        let (mut world, mut memory, began) =
+            (World::new(json!({})), Memory::default(), Instant::now());
+        world.instances[0].is_drained = true;
+        let asked_s = (0..60).find(|s| {
+            let now = began + Duration::from_secs(*s);
+            world.awaits_evictions =
+                memory.awaits_evictions(&world.instances, *s <= moves_until_s, now);
+            world.step().is_some()
+        });
+        assert_eq!(asked_s, Some(wanted_s));
+    }
 }
 
 #[test]

@@ -93,6 +93,9 @@ def drain() -> Figures:
         kube.shell(f"kubectl drain {it.worker} --ignore-daemonsets --delete-emptydir-data --timeout 120s")
         it.ends()
         kube.patch("nodes", it.worker, {"unschedulable": None})
+    # An evicted primary switches over too, at its agent's request.
+    shown = kube.regent("operations show orders")
+    expect("being drained" in " ".join(shown.split()), f"the operator did not ask for the switchover: {shown}")
     expect_orderly_stop(it.primary)
     return it.figures
 
