@@ -46,6 +46,11 @@ def restore(claim: str, volume: str) -> None:
     wait("a pod on the copy", lambda: kube.get("pods", f"{claim}-0")["spec"]["nodeName"])
 
 
+def lacks_config(pod_uid: str) -> bool:
+    about = (it for it in kube.select("events").values() if it["involvedObject"].get("uid") == pod_uid)
+    return any(it["reason"] == "FailedMount" and '"config"' in it["message"] for it in about)
+
+
 @scenario()
 def snapshot_restored() -> Figures:
     """A standby returns on a snapshot while the operator is away. PostgreSQL never runs on it; its claim is kept."""
@@ -57,8 +62,9 @@ def snapshot_restored() -> Figures:
         writers.flow()
         with operator_away():
             restore(standby, copy)
-            # Time for the kubelet to start the pod with the old claim's configuration, if that still exists.
-            time.sleep(8)
+            # The old claim's configuration must have gone with that claim.
+            pod = kube.get("pods", f"{standby}-0")["metadata"]["uid"]
+            wait("the kubelet to miss the configuration", lambda: lacks_config(pod), 60)
 
         def is_over() -> bool:
             return standby not in ORDERS.pods() or control.stat().st_mtime_ns != written_at
