@@ -24,6 +24,14 @@ pub fn address(ip: &str) -> String {
     if ip.contains(':') { format!("[{ip}]:{PORT}") } else { format!("{ip}:{PORT}") }
 }
 
+/// Gives a passfile the application's password, which the agents need for `policy.check`.
+pub fn with_app_line(passfile: &str, owner: &str, password: &str) -> String {
+    let start = format!("*:*:*:{owner}:");
+    let others = passfile.lines().filter(|it| !it.starts_with(&start));
+    let own = start.clone() + &password.replace('\\', r"\\").replace(':', r"\:");
+    others.chain([own.as_str()]).flat_map(|line| [line, "\n"]).collect()
+}
+
 impl<'a> Owner<'a> {
     pub fn name(self) -> &'a str {
         object::name(self.0)
@@ -107,8 +115,7 @@ impl<'a> Owner<'a> {
         let app = generate();
         let own = ["agent", "replication", "rewind"]
             .map(|role| format!("*:*:*:regent_{role}:{}\n", generate()));
-        // The last line is for `policy.check`.
-        let passfile = format!("{}*:*:*:{}:{app}\n", own.concat(), record.bootstrap.owner);
+        let passfile = with_app_line(&own.concat(), &record.bootstrap.owner, &app);
         let mut metadata = self.kept_metadata(&self.child("passwords"));
         metadata["annotations"][record::ANNOTATION] = record.text().into();
         json!({ "metadata": metadata, "data": secret_data(&[("pgpass", &passfile), ("app", &app)]) })

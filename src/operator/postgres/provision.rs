@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::deletion::set_finalizer;
 use super::facts::{Nodes, named, trouble};
-use super::manifests::FINALIZER;
+use super::manifests::{FINALIZER, with_app_line};
 use super::plan::{Next, must_run, needed_standbys};
 use super::reconcile::{Pass, owned};
 use super::record::Member;
@@ -40,6 +40,20 @@ impl Pass<'_> {
         if let Some(ca) = bundle {
             let secret = self.owner.app_secret(&self.record, &self.app_password()?, &ips, &ca);
             self.kube.apply(api::SECRET, secret).await?;
+        }
+        self.update_passfile().await
+    }
+
+    /// A person who changes the application's password edits only the key `app`.
+    async fn update_passfile(&self) -> Result<()> {
+        let Some(present) = object::secret_text(&self.passwords, "pgpass") else { return Ok(()) };
+        let wanted = with_app_line(&present, &self.record.bootstrap.owner, &self.app_password()?);
+        if wanted != present {
+            let patch = json!({
+                "metadata": { "resourceVersion": self.passwords["metadata"]["resourceVersion"] },
+                "data": object::secret_data(&[("pgpass", &wanted)]),
+            });
+            self.kube.patch(api::SECRET, object::name(&self.passwords), patch).await?;
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::declaration::{self, Declaration};
 use super::facts::{Instance, Nodes, Pod};
-use super::manifests::Owner;
+use super::manifests::{Owner, with_app_line};
 use super::memory::Memory;
 use super::plan::{self, Facts, Next, Step, UNTIL_ARMED};
 use super::record::{Record, Retired};
@@ -333,6 +333,14 @@ fn a_quarantined_primary_is_not_ready_although_the_nodes_hear_nothing() {
     let report = Report { nodes: Some(nodes), instances, ..Report::default() };
     let ready = report.status(&spec).conditions.remove(0);
     assert_eq!((&*ready.status, &*ready.reason), ("False", "PrimaryQuarantined"));
+}
+
+#[test]
+fn a_new_password_replaces_only_the_applications_line() {
+    let old = "*:*:*:regent_agent:a\n*:*:*:app:old\n*:*:*:app2:b\n";
+    let new = with_app_line(old, "app", r"x:y\z");
+    assert_eq!(new, "*:*:*:regent_agent:a\n*:*:*:app2:b\n*:*:*:app:x\\:y\\\\z\n");
+    assert_eq!(with_app_line(&new, "app", r"x:y\z"), new);
 }
 
 #[test]

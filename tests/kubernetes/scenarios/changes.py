@@ -39,6 +39,19 @@ def settings() -> Figures:
 
 
 @scenario()
+def password() -> None:
+    """After the manual's change, the Secret logs in with the new password, and the old one is refused."""
+    old = kube.secret("orders-app")
+    manual.follow("The application's password")
+    new = kube.secret("orders-passwords")["app"]
+    expect(new != old["password"], "the password has not changed")
+    wait("a login with the new password", lambda: ORDERS.login()["password"] == new and ORDERS.one("SELECT 1"), 20)
+    wait("the agents' passfile", lambda: kube.secret("orders-passwords")["pgpass"].endswith(f":app:{new}\n"), 20)
+    said = shell(f"! psql '{old['uri']}' -c 'SELECT 1' 2>&1")
+    expect("password authentication failed" in said, said)
+
+
+@scenario()
 def storage() -> Figures:
     """Each claim asks for the new size, without a restart. The test's volumes cannot grow."""
     with undisturbed(ORDERS) as writers:
