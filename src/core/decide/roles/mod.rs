@@ -159,6 +159,8 @@ struct Memory {
     drain: Option<(Revision, Reading)>,
     /// When this leader first saw the work that is open.
     work: Option<(Revision, Reading)>,
+    /// A standby of the open restart that does not stream, and since when.
+    away: Option<(crate::id::InstanceName, Reading)>,
     /// When this leader first saw the last renewal of the primary.
     renewal: Option<(crate::command::Lapsed, Reading)>,
     /// When it first saw the newest call of the fence hook running, or ended.

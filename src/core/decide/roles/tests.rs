@@ -24,6 +24,7 @@ mod outs;
 mod plans;
 mod promotions;
 mod regions;
+mod restarts;
 mod rights;
 mod rounds;
 mod routers;

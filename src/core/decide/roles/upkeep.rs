@@ -5,6 +5,8 @@
 //! settings, and restarts as a standby. So clients miss it once, and only for a switchover. Where that is not
 //! possible it restarts in place. If a setting is lowered that standbys need at least as high, PostgreSQL
 //! demands another order: the primary restarts first, in place.
+//!
+//! While a standby does not come back, no instance has the turn: the cause may be a setting that all share.
 
 use std::collections::BTreeSet;
 
@@ -18,22 +20,37 @@ use crate::role::observe::{Observation, Run};
 use crate::role::{Turn, WorkKind};
 use crate::state::role::judge::electable;
 use crate::state::upkeep::Work;
-use crate::time::Micros;
+use crate::time::{Micros, Reading};
 
 /// How long the leader waits for reports of what new settings need, before the first restart.
 const DECIDED_AFTER: Micros = Micros::from_ms(1_500);
+/// A standby that is away for this long holds a restart up. Its agent keeps the others waiting for 60 s, and
+/// an agent that has asked for its turn waits for 30 s. So the sum must stay below 60 s.
+const HOLDS_UP_AFTER: Micros = Micros::from_ms(20_000);
 
 impl Look<'_> {
     pub(super) fn upkeep(&mut self) -> Action {
         let row = self.view.state.upkeep().get(self.name);
         let open = row.and_then(|row| row.open_work());
+        let away = self.memory.away.take();
         let Some(work) = open else { return Action::Fine };
+        let is_rolling = matches!(work.kind, WorkKind::Restart { .. }) && work.left().count() > 1;
+        let missing = is_rolling.then(|| self.missing_standby(work, away)).flatten();
         let done: BTreeSet<_> =
             work.left().filter(|name| self.is_done(work, name)).cloned().collect();
         if !done.is_empty() {
             let names: Vec<_> = done.iter().map(InstanceName::as_str).collect();
             let text = format!("{} {}: {} done", work.kind.name(), work.id, names.join(", "));
-            return self.advance(work, done, Turn::Standbys, text);
+            let turn = if missing.is_some() { Turn::Undecided } else { Turn::Standbys };
+            return self.advance(work, done, turn, text);
+        }
+        if let Some(name) = missing {
+            let text =
+                format!("restart {}: {name} is not back; restarting no other instance", work.id);
+            return match work.turn {
+                Turn::Undecided => Action::Wait(text),
+                _ => self.advance(work, BTreeSet::new(), Turn::Undecided, text),
+            };
         }
         match work.kind {
             WorkKind::Restart { in_place } => self.restart(work, in_place),
@@ -71,6 +88,27 @@ impl Look<'_> {
             );
         };
         Action::Wait(format!("the host of {holder} shuts down; no switchover: {why_not}"))
+    }
+
+    /// A standby of this restart whose starts fail, or that has not streamed for long.
+    fn missing_standby(
+        &mut self,
+        work: &Work,
+        before: Option<(InstanceName, Reading)>,
+    ) -> Option<InstanceName> {
+        let is_standby = |name: &&InstanceName| self.role.holder.as_ref() != Some(*name);
+        let away: Vec<_> =
+            work.left().filter(is_standby).filter(|name| !self.serves(name)).collect();
+        let fails = |name: &&InstanceName| {
+            let fact = self.view.facts.of(self.name, name);
+            fact.is_some_and(|it| it.observation.condition(ConditionKind::StartsFail).is_some())
+        };
+        let failing = away.iter().copied().find(fails).cloned();
+        let same = before.filter(|(name, _)| away.contains(&name));
+        let (name, since) =
+            same.or_else(|| Some((away.first().copied()?.clone(), self.view.now)))?;
+        self.memory.away = Some((name.clone(), since));
+        failing.or((self.view.now.since(since) >= HOLDS_UP_AFTER).then_some(name))
     }
 
     /// Agents report within a second what new settings need.
@@ -151,14 +189,20 @@ impl Look<'_> {
     /// Whether an instance reports that it is done with this work, and does its part again.
     fn is_done(&self, work: &Work, name: &InstanceName) -> bool {
         let Some(fact) = self.view.facts.of(self.name, name) else { return false };
-        let seen = &fact.observation;
-        let serves = match work.kind {
-            WorkKind::Reload => true,
-            _ if self.role.holder.as_ref() == Some(name) => seen.run == Run::Primary,
-            _ if seen.is_delayed() => true,
-            _ => seen.receiver.as_ref().is_some_and(|it| it.streams && it.from == self.role.holder),
-        };
-        is_fresh(fact, self.view.now) && seen.worked >= work.id && serves
+        is_fresh(fact, self.view.now)
+            && fact.observation.worked >= work.id
+            && (work.kind == WorkKind::Reload || self.serves(name))
+    }
+
+    /// Whether an instance reports that it does its part.
+    fn serves(&self, name: &InstanceName) -> bool {
+        let fact = self.view.facts.of(self.name, name).filter(|it| is_fresh(it, self.view.now));
+        let Some(seen) = fact.map(|it| &it.observation) else { return false };
+        if self.role.holder.as_ref() == Some(name) {
+            return seen.run == Run::Primary;
+        }
+        seen.is_delayed()
+            || seen.receiver.as_ref().is_some_and(|it| it.streams && it.from == self.role.holder)
     }
 
     /// Whether a standby streams that may be primary.
