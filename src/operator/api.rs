@@ -187,21 +187,22 @@ impl Kube {
             Some(present) => Some(present),
             None => self.get(kind, name(&wanted)).await?,
         };
-        if present.is_some_and(|it| !object::have_same_owner(&it, &wanted)) {
-            return Err(Error::other(format!(
-                "metadata.name: the {} {} belongs to something else; remove it, or use another name",
-                kind.kind,
-                name(&wanted)
-            )));
-        }
+        refuse_foreign(present, &wanted)?;
         let options = PatchParams::apply(OPERATOR).force();
         self.write(kind, self.path(kind).patch(name(&wanted), &options, &Patch::Apply(&wanted))?)
             .await
     }
 
+    /// A conflict with an object of another owner is an error that names the fix.
     pub async fn create(&self, kind: Kind, object: Value) -> Result<Value> {
-        let body = kind.typed(object).to_string().into_bytes();
-        self.write(kind, self.path(kind).create(&PostParams::default(), body)?).await
+        let object = kind.typed(object);
+        let request =
+            self.path(kind).create(&PostParams::default(), object.to_string().into_bytes())?;
+        let answer = self.write(kind, request).await;
+        if answer.as_ref().is_err_and(Error::is_conflict) && !name(&object).is_empty() {
+            refuse_foreign(self.get(kind, name(&object)).await?, &object)?;
+        }
+        answer
     }
 
     /// Fails with a conflict if the object's `resourceVersion` is old.
@@ -219,6 +220,17 @@ impl Kube {
             self.path(kind).patch(name, &PatchParams::default(), &Patch::Merge(&patch))?,
         )
         .await
+    }
+
+    /// Notes a Secret's version in an annotation of a pod. A change makes the kubelet update the files at once.
+    pub async fn hasten(&self, pod: &Value, annotation: &str, secret: &Value) {
+        let version = object::text(secret, "/metadata/resourceVersion");
+        if object::annotation(pod, annotation) != version {
+            let patch = json!({ "metadata": { "annotations": { annotation: version } } });
+            if let Err(error) = self.patch(POD, name(pod), patch).await {
+                tracing::debug!(%error, "cannot annotate a pod; its files follow within two minutes");
+            }
+        }
     }
 
     /// Deletes this object, and no later one of the same name.
@@ -299,6 +311,17 @@ impl Kube {
         }
         Ok(())
     }
+}
+
+fn refuse_foreign(present: Option<Value>, wanted: &Value) -> Result<()> {
+    if present.is_none_or(|it| object::have_same_owner(&it, wanted)) {
+        return Ok(());
+    }
+    Err(Error::other(format!(
+        "metadata.name: the {} {} belongs to something else; remove it, or use another name",
+        object::text(wanted, "/kind"),
+        name(wanted)
+    )))
 }
 
 fn found(answer: Result<Value>) -> Result<Option<Value>> {

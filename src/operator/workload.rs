@@ -6,7 +6,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::object::{ZONE_LABEL, items};
+use crate::object::{ZONE_LABEL, items, name, text};
 
 /// A volume of each pod.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -114,6 +114,14 @@ pub fn stateful_set(metadata: Value, selector: Value, template: Value) -> Value 
         "selector": { "matchLabels": selector },
         "template": template,
     }})
+}
+
+/// Why the API server refuses the pods of a Deployment, such as for a quota.
+pub fn refusal(deployment: &Value) -> Option<String> {
+    let is_failure = |it: &&Value| it["type"] == "ReplicaFailure" && it["status"] == "True";
+    let failure = items(deployment, "/status/conditions").iter().find(is_failure)?;
+    let (name, why) = (name(deployment), text(failure, "/message"));
+    Some(format!("{name} gets no pod: {why}; correct the namespace's quota, LimitRange or policy"))
 }
 
 /// With [`container_security`] it meets the standard `restricted`.

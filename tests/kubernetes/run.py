@@ -19,7 +19,7 @@ from report import Result, table
 from scenario import SCENARIOS
 
 # In the order in which they run.
-MODULES = "first_day chart failovers absences volumes changes fence certificates nodes last_day"
+MODULES = "first_day chart failovers absences volumes changes neighbours fence certificates nodes last_day"
 for module in MODULES.split():
     importlib.import_module(f"scenarios.{module}")
 

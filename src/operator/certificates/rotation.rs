@@ -17,8 +17,7 @@ use crate::coordinator::Coordinator;
 use crate::error::{Error, Result};
 use crate::object::{self, annotation, items, name, text};
 
-/// The annotation of a pod with the version of its Secret. A change makes the kubelet update the files
-/// at once.
+/// The annotation of a pod with the version of its Secret.
 const MOUNTED: &str = "regent.example.org/certificate";
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Enough for the metrics of a node with a thousand services.
@@ -132,13 +131,7 @@ async fn renew(kube: &Kube, of: &Coordinator, leaves: &[&Value]) -> Result<Vec<V
             continue;
         }
         // This is the version from before the renewal above, which the kubelet may not have seen yet.
-        let version = text(leaf, "/metadata/resourceVersion");
-        if annotation(pod, MOUNTED) != version {
-            let patch = json!({ "metadata": { "annotations": { MOUNTED: version } } });
-            if let Err(error) = kube.patch(POD, name(pod), patch).await {
-                tracing::debug!(%error, "cannot annotate a pod; its files follow within two minutes");
-            }
-        }
+        kube.hasten(pod, MOUNTED, leaf).await;
         running.push(pod.clone());
     }
     Ok(running)

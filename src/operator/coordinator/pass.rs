@@ -56,6 +56,9 @@ pub async fn reconcile(context: &Context, kube: &Kube, object: &Value) -> Result
     let deployments = kube.cached(crate::api::DEPLOYMENT).await?;
     let is_own = |it: &&Value| of.has(router::ROUTER, it) || of.has(users::CLI, it);
     outcome.deployments = deployments.iter().filter(is_own).cloned().collect();
+    if let Some(why) = outcome.deployments.iter().find_map(crate::workload::refusal) {
+        outcome.stall("PodsRefused", why);
+    }
 
     let conditions = status::conditions(&facts, &status, &outcome);
     kube.set_status(COORDINATOR, object, json!(status), &conditions).await?;

@@ -76,6 +76,7 @@ pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<
     for claim in &objects.claims {
         set_finalizer(kube, api::CLAIM, claim, false).await?;
     }
+    super::passwords::release(kube, owner).await?;
     context.memories.forget(uid(owner.0));
     set_finalizer(kube, api::POSTGRES, owner.0, false).await.map(drop)
 }

@@ -9,6 +9,7 @@ mod deletion;
 mod facts;
 mod manifests;
 mod memory;
+mod passwords;
 mod plan;
 mod pod;
 mod policy;

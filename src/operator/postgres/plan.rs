@@ -361,6 +361,12 @@ impl Facts<'_> {
     }
 
     fn failing(&self) -> Option<Next> {
+        let has_new_settings =
+            self.instances.iter().any(|it| it.condition("restart_pending").is_some());
+        let suspect = match has_new_settings {
+            true => "spec.postgresql.parameters: take the last change back if it causes this. ",
+            false => "",
+        };
         self.instances.iter().find_map(|it| {
             let said = |kind, reason, field: &str| {
                 Some(Next::Stall(reason, format!("{field}{}: {}", it.name, it.condition(kind)?)))
@@ -370,7 +376,7 @@ impl Facts<'_> {
                 && (is_silent || it.trouble().is_some() || it.pod.is_none())
                 && it.state_age_s >= PATIENCE_S;
             said("settings_differ", "Refused", "spec.postgresql: ")
-                .or_else(|| said("starts_fail", "InstanceFails", ""))
+                .or_else(|| said("starts_fail", "InstanceFails", suspect))
                 .or_else(|| is_failing.then(|| Next::Stall("InstanceFails", it.describe())))
         })
     }

@@ -12,6 +12,8 @@ use super::resource::Pooler;
 use crate::object::{annotation, digest, secret_data, without_nulls};
 use crate::workload::PodTemplate;
 
+/// The annotation of a pod with the version of the pooler's Secret.
+pub const MOUNTED: &str = "regent.example.org/users";
 const DATABASES: &str = "/run/regent/databases.ini";
 const MAX_SESSIONS: u32 = 1000;
 

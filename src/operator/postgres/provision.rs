@@ -104,8 +104,11 @@ impl Pass<'_> {
             };
             report.note(outcome);
         }
-        let outcome = self.pooler().await.map(|next| report.open.extend(next));
-        report.note(outcome);
+        // The pooler cannot start before the service is declared.
+        if nodes.declared.is_some() {
+            let outcome = self.pooler().await.map(|next| report.open.extend(next));
+            report.note(outcome);
+        }
     }
 
     pub async fn remove(&self, kinds: &[Kind], name: &str) -> Result<()> {
@@ -228,7 +231,11 @@ impl Pass<'_> {
             return Ok(None);
         };
         let secret = pooler::secret(owner, &self.service, &self.record, &self.app_password()?);
-        self.kube.apply(api::SECRET, secret).await?;
+        let secret = self.kube.apply(api::SECRET, secret).await?;
+        let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT) == "pooler");
+        for pod in pods.clone() {
+            self.kube.hasten(pod, pooler::MOUNTED, &secret).await;
+        }
         self.kube.apply(api::SERVICE, pooler::service(owner)).await?;
         let deployment =
             pooler::deployment(owner, &self.record, wanted, &self.link.endpoints, present);
@@ -238,10 +245,10 @@ impl Pass<'_> {
             && ["replicas", "updatedReplicas", "readyReplicas"]
                 .iter()
                 .all(|it| status[it] == wanted.instances);
-        let pods = self.objects.pods.iter().filter(|it| label(it, COMPONENT) == "pooler");
         let failure = pods
             .filter_map(trouble)
             .next()
+            .or_else(|| workload::refusal(&applied))
             .map(|why| Next::Stall("PoolerFails", format!("spec.pooler: {why}")));
         Ok(failure.or((!is_done).then(|| Next::Wait("the pooler's pods are not ready".to_owned()))))
     }

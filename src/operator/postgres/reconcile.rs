@@ -17,7 +17,7 @@ use super::plan::{self, Facts, Next};
 use super::record::{self, Record};
 use super::resource::Spec;
 use super::status::{self, Report};
-use super::{declaration, deletion};
+use super::{declaration, deletion, passwords};
 use crate::api::{self, Kind, Kube};
 use crate::controller::Context;
 use crate::coordinator::{self, Link};
@@ -85,6 +85,9 @@ async fn work(
     report: &mut Report,
 ) -> Result<()> {
     let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
+    let memory = context.memories.of(object::uid(owner.0));
+    let mut memory = memory.lock().await;
+    let passwords = passwords::hold(kube, owner, &mut memory).await?;
     let wanted = declaration::wanted(&service, spec);
     report.open.extend(wanted.clone().err().map(|why| Next::Stall("InvalidSpec", why)));
     if named(&kube.cached(api::COORDINATOR).await?, &spec.coordinator).is_none() {
@@ -101,12 +104,12 @@ async fn work(
     let objects = read_objects(kube, owner).await?;
     let nodes = read_nodes(&link.client, &service).await;
     let secret = owner.child("passwords");
-    let passwords = named(&kube.cached(api::SECRET).await?, &secret).cloned();
     let Some(passwords) = passwords else {
         if nodes?.declared.is_some() || !objects.claims.is_empty() {
             let why = format!(
-                "the service exists, and its Secret {secret} is missing; restore the Secret. For a new \
-                 database, delete the old claims and run `regent services delete {service}`"
+                "the service exists, and its Secret {secret} is missing; restore it with its labels and \
+                 annotations. For a new database, delete the old claims and run \
+                 `regent services delete {service}`"
             );
             return report.stop(Next::Stall("RecordMissing", why));
         }
@@ -119,7 +122,10 @@ async fn work(
     };
     let record: Record =
         serde_json::from_str(annotation(&passwords, record::ANNOTATION)).map_err(|error| {
-            Error::other(format!("cannot read the record on the Secret {secret}: {error}"))
+            let key = record::ANNOTATION;
+            Error::other(format!(
+                "the annotation {key} of the Secret {secret} is missing or damaged ({error}); restore it"
+            ))
         })?;
     if let Some(why) = record.mismatch(spec) {
         return report.stop(Next::Stall("InvalidSpec", why));
@@ -128,8 +134,6 @@ async fn work(
     let mut pass = Pass { kube, owner, spec, service, link, objects, passwords, record };
     report.note(pass.credentials().await);
     let nodes = nodes?;
-    let memory = context.memories.of(object::uid(owner.0));
-    let mut memory = memory.lock().await;
     report.instances = pass
         .record
         .active()

@@ -103,9 +103,12 @@ impl Report {
             "ok" => {
                 (Some(false), "NotRouted", format!("the Service -rw does not lead to {primary}"))
             }
+            _ if nodes.declared.is_none() => {
+                (Some(false), "NoPrimaryYet", "the service is not declared yet".to_owned())
+            }
             _ if !nodes.is_established => (Some(false), "NoPrimaryYet", nodes.problem()),
             "down" => (Some(false), "WritesDown", nodes.problem()),
-            // A quarantined agent sends no reports, so the nodes take its host for silent.
+            // A quarantined agent sends no reports, so the nodes do not know about writes.
             _ => {
                 match self.instances.iter().find(|it| it.is_primary && it.state == "quarantined") {
                     Some(it) => (Some(false), "PrimaryQuarantined", it.describe()),

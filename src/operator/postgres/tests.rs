@@ -281,6 +281,17 @@ fn a_restart_that_did_not_help_is_not_repeated() {
 }
 
 #[test]
+fn failed_starts_beside_a_pending_restart_name_the_settings() {
+    let mut world = World::new(json!({}));
+    world.instances[1].conditions = condition("starts_fail", "no memory");
+    assert!(
+        world.stalls("InstanceFails", "db-2: no memory") && !world.stalls("InstanceFails", "spec.")
+    );
+    world.instances[0].conditions = condition("restart_pending", "huge_pages");
+    assert!(world.stalls("InstanceFails", "spec.postgresql.parameters"));
+}
+
+#[test]
 fn a_wrong_resource_names_each_field_and_keeps_no_replacement_out() {
     let settings = json!({ "parameters": { "fsync": "off" } });
     let wrong = json!({ "policy": { "sync_standbys": 3 }, "postgresql": settings });

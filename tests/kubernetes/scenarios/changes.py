@@ -1,5 +1,7 @@
 """Day 2: changes of the resources, under writes."""
 
+import time
+
 import kube
 import manual
 from database import ORDERS, changed
@@ -35,6 +37,20 @@ def settings() -> Figures:
     with writing(ORDERS) as writers:
         manual.follow("Settings")
         same(ORDERS.everywhere("SHOW max_connections"), {"150"}, "max_connections when the wait ends")
+    return writers.figures()
+
+
+@scenario()
+def setting_that_cannot_start() -> Figures:
+    """A setting with which PostgreSQL cannot start stops one standby only, and a condition names it."""
+    parameters = {"postgresql": {"parameters": {"shared_buffers": "4000GB"}}}
+    with writing(ORDERS) as writers, changed("postgreses", "orders", parameters):
+        said = wait("Stalled", lambda: ORDERS.reports(Stalled=True), 40)["Stalled"]["message"]
+        expect("spec.postgresql.parameters" in said and "shared memory" in said, said)
+        # The failing standby's agent keeps the other one waiting for 60 s.
+        time.sleep(70)
+        writers.flow(within=5)
+        same(ORDERS.status()["ready"], "2/3", "instances that serve")
     return writers.figures()
 
 
@@ -110,13 +126,16 @@ def drain_blocked() -> Figures:
 
 @scenario()
 def pooler() -> None:
-    """The application logs in through PgBouncer, which follows a switchover."""
+    """The application logs in through PgBouncer, which follows a switchover and a new password."""
     query = "SELECT inet_server_addr() WHERE NOT pg_is_in_recovery()"
     with changed("postgreses", "orders", {"pooler": {"instances": 1}}):
         before = wait("a login at the pooler", lambda: ORDERS.one(query, "orders-pooler"), 90)
         ORDERS.settle()
         kube.regent("switchover orders --reason test --wait")
         expect(ORDERS.one(query, "orders-pooler") != before, "the pooler still leads to the old primary")
+        old = ORDERS.login()
+        manual.follow("The application's password")
+        wait("the new password", lambda: ORDERS.login() != old and ORDERS.one(query, "orders-pooler"), 25)
 
 
 @scenario()
