@@ -66,7 +66,10 @@ pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<
                 kube.delete(api::STATEFUL_SET, set).await?;
             }
         }
-        if !awaited.is_empty() {
+        // The lease outlasts the pod, and `regent services delete` is refused until it ends.
+        if !awaited.is_empty()
+            || may_wait && holds_lease(context, kube, owner).await.unwrap_or(false)
+        {
             return Ok(());
         }
         for config in owned(kube, owner, api::CONFIG_MAP).await? {
@@ -88,4 +91,10 @@ async fn pause(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<()> {
         .pause(&ServiceName::parse(owner.name()).map_err(Error::other)?, WHILE_DELETED)
         .await?;
     Ok(())
+}
+
+async fn holds_lease(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<bool> {
+    let link = coordinator::connect(context, kube, text(owner.0, "/spec/coordinator")).await?;
+    let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
+    Ok(link.client.explain(&service).await?.role.is_some_and(|it| it.holder_live))
 }

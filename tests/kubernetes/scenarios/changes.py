@@ -133,6 +133,7 @@ def pooler() -> None:
         ORDERS.settle()
         kube.regent("switchover orders --reason test --wait")
         expect(ORDERS.one(query, "orders-pooler") != before, "the pooler still leads to the old primary")
+        ORDERS.settle()
         old = ORDERS.login()
         manual.follow("The application's password")
         wait("the new password", lambda: ORDERS.login() != old and ORDERS.one(query, "orders-pooler"), 25)
