@@ -153,13 +153,13 @@ impl Bench {
     }
 
     /// Asks for a start with a new session, and adds no agent to the bench.
-    pub fn present(&mut self, who: &str, disk: u64) -> (Reply, SessionId, Position) {
+    pub fn present(&mut self, who: &str, disk: u64, nonce: Nonce) -> (Reply, SessionId, Position) {
         let by = Principal::new(Role::Agent, format!("s/{who}"));
         let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,
             renew_interval_ms: 300,
             fence_budget_ms: 250,
-            nonce: Nonce(disk),
+            nonce,
             label: who.into(),
         });
         let Reply::SessionOpened { session, .. } = self.apply_as(&by, open) else { panic!() };
@@ -173,7 +173,7 @@ impl Bench {
         };
         let start = AgentStart {
             session,
-            nonce: Nonce(disk),
+            nonce,
             boot: 0,
             disk,
             seen: Default::default(),
@@ -190,7 +190,7 @@ impl Bench {
     }
 
     pub fn start(&mut self, who: &'static str, disk: u64) {
-        let (reply, session, wal) = self.present(who, disk);
+        let (reply, session, wal) = self.present(who, disk, Nonce(disk));
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
         let on_disk = if who == "a" { OnDisk::Primary } else { OnDisk::Standby(None) };
         let world = World {

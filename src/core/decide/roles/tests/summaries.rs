@@ -10,6 +10,7 @@ use crate::decide::roles::View;
 use crate::decide::summary::{
     Exposure, InstanceState, ServiceSummary, Severity, Summaries, Writes,
 };
+use crate::id::Nonce;
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::Lsn;
@@ -136,8 +137,9 @@ fn a_silent_agent_makes_writes_and_lags_unknown() {
 #[test]
 fn a_quarantine_is_named_instead_of_a_silent_host() {
     let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
-    for (who, disk, fresh, count) in [("c", 98, &["a", "b"][..], 1), ("a", 99, &[][..], 2)] {
-        let (reply, ..) = it.bench.present(who, disk);
+    for (who, disk, fresh, count) in [("c", 3, &["a", "b"][..], 1), ("a", 1, &[][..], 2)] {
+        // The disk is from before the first start.
+        let (reply, ..) = it.bench.present(who, disk, Nonce(99));
         assert!(matches!(reply, Reply::StartQuarantined { .. }), "{reply:?}");
         it.bench.decide_for(fresh, 2_500);
         let found = it.now();
