@@ -3,10 +3,13 @@
 //! sled 0.34 is known to panic on some damaged files; callers must expect that (see [`guarded`]). Its
 //! `flush` hands bytes to the kernel and does not sync them, so [`Store::sync`] does.
 
+use std::cell::Cell;
 use std::fs::{self, File, TryLockError};
 use std::io;
+use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use regent_core::state::audit::AuditRecord;
@@ -68,14 +71,62 @@ pub(super) enum Found {
 
 pub(super) struct Store {
     dir: PathBuf,
-    db: sled::Db,
-    records: sled::Tree,
+    db: ClosesGuarded<sled::Db>,
+    records: ClosesGuarded<sled::Tree>,
+}
+
+/// A handle of sled's. The last one syncs the file when it is dropped, and panics if that fails.
+pub(super) struct ClosesGuarded<T>(pub(super) Option<T>);
+
+impl<T> Deref for ClosesGuarded<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        self.0.as_ref().expect("only the drop takes the handle")
+    }
+}
+
+impl<T> Drop for ClosesGuarded<T> {
+    fn drop(&mut self) {
+        let handle = self.0.take();
+        let closed = guarded(|| {
+            drop(handle);
+            Ok(())
+        });
+        if let Err(error) = closed {
+            tracing::warn!(%error, "the audit history's store did not close in order; going on");
+        }
+    }
+}
+
+thread_local! {
+    static IS_GUARDED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// A panic that becomes an error is logged as that error. Its usual report would look like a crash.
+fn report_only_unguarded_panics() {
+    static ONCE: Once = Once::new();
+    // The hook cannot change while a thread unwinds.
+    if !std::thread::panicking() {
+        ONCE.call_once(|| {
+            let usual = std::panic::take_hook();
+            std::panic::set_hook(Box::new(move |panic| {
+                if !IS_GUARDED.get() {
+                    usual(panic);
+                }
+            }));
+        });
+    }
 }
 
 /// Runs `f` and turns a panic of sled's into an error.
 pub(super) fn guarded<T>(f: impl FnOnce() -> Result<T, StoreError>) -> Result<T, StoreError> {
+    report_only_unguarded_panics();
+    let was_guarded = IS_GUARDED.replace(true);
     // Safe to go on after a panic: the store is thrown away then.
-    catch_unwind(AssertUnwindSafe(f)).unwrap_or_else(|panic| {
+    let outcome = catch_unwind(AssertUnwindSafe(f));
+    IS_GUARDED.set(was_guarded);
+    outcome.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(StoreError::Panic(text.unwrap_or("no message").to_owned()))
@@ -118,6 +169,7 @@ impl Store {
                 .mode(sled::Mode::LowSpace)
                 .flush_every_ms(None)
                 .open()?;
+            let db = ClosesGuarded(Some(db));
             match db.get(FORMAT_KEY)? {
                 Some(format) if format == FORMAT => {}
                 Some(_) => return Err(StoreError::Format),
@@ -125,7 +177,7 @@ impl Store {
                     db.insert(FORMAT_KEY, FORMAT)?;
                 }
             }
-            let records = db.open_tree("records")?;
+            let records = ClosesGuarded(Some(db.open_tree("records")?));
             Ok(Self { dir: dir.to_owned(), db, records })
         })
     }
@@ -169,7 +221,7 @@ impl Store {
     pub(super) fn scan(&self, mut seen: impl FnMut(u64, bool)) -> Result<(), StoreError> {
         guarded(|| {
             let mut before: Option<(u64, [u8; 32])> = None;
-            for entry in &self.records {
+            for entry in self.records.iter() {
                 let (key, bytes) = entry?;
                 let Ok(number) = <[u8; 8]>::try_from(key.as_ref()).map(u64::from_be_bytes) else {
                     continue;
