@@ -222,7 +222,7 @@ impl Kube {
         .await
     }
 
-    /// Notes a Secret's version in an annotation of a pod. A change makes the kubelet update the files at once.
+    /// Annotates a pod with a Secret's version. A change makes the kubelet update the files at once.
     pub async fn hasten(&self, pod: &Value, annotation: &str, secret: &Value) {
         let version = object::text(secret, "/metadata/resourceVersion");
         if object::annotation(pod, annotation) != version {

@@ -10,7 +10,7 @@ use super::plan::{Next, Step};
 
 /// Agents report new settings within a second or two, and their parent finds a new program as fast.
 const SETTLE: Duration = Duration::from_secs(4);
-/// A drain also evicts a node, maybe the leader, and a router. Clients would wait for both during a switchover.
+/// A drain also evicts a node, maybe the leader, and a router. That would slow a switchover.
 /// So the switchover begins when no such pod has moved for this long, which also frees kube-proxy.
 const EVICTIONS_END: Duration = Duration::from_secs(2);
 /// The drain may precede the end of the machine, and a cloud announces that only 30 s ahead.

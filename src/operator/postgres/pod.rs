@@ -127,8 +127,8 @@ fn containers(record: &Record, member: &Member) -> [Value; 3] {
     agent["env"] = json!([{ "name": "PGHOST", "value": "/run/regent" }]);
     agent["readinessProbe"] = probe("/readiness", 2, 3);
     agent["livenessProbe"] = probe("/liveness", 10, 12);
-    // A deletion changes the instance's Service, and kube-proxy then takes no change for a second. The primary
-    // serves on during that second, so `-rw` can follow its switchover at once.
+    // A deletion changes the instance's Service, and kube-proxy then takes no change for a second. The
+    // primary serves on during that second, so `-rw` can follow its switchover at once.
     for it in [&mut postgres, &mut agent] {
         it["lifecycle"] = json!({ "preStop": { "exec": { "command": ["sleep", "1"] } } });
     }
