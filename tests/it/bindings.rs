@@ -3,7 +3,7 @@
 use regent_core::authz::Role;
 
 use crate::approvals::{person, says};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, until};
 use crate::declarations::{file, well};
 
 const BOB: (Role, &str) = (Role::Operator, "bob");
@@ -78,7 +78,11 @@ async fn a_bound_identity_reads_and_changes_only_its_own_services_and_elections(
         "can apply theirs --identity operator/bob",
         "no: operator/bob has no right",
     );
-    says(&cluster, ROOT, "audit list", "outside its binding");
+    // A node records such refusals once a second.
+    until("a refused read in the audit chain", async || {
+        cluster.json(&["audit", "list"]).to_string().contains("outside its binding")
+    })
+    .await;
 
     says(&cluster, ROOT, "bindings remove operator/bob", "is removed");
     says(&cluster, BOB, "services list", "theirs");
