@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_core::authz::{Principal, Verb};
+use regent_core::authz::{Principal, Role, Verb};
 use regent_core::command::{ClusterCommand, Command, Refusal};
 use regent_core::limits::MAX_REFUSALS_PER_ENTRY;
 use tokio::time::Instant;
@@ -21,6 +21,8 @@ pub const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_WORDS_BYTES: usize = 200;
 /// How long one record may take; it is kept and tried again after that.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node without a quorum delays its stop by this much, if it has refusals to record.
+const LAST_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Kind {
@@ -34,6 +36,8 @@ struct Kind {
 #[derive(Default)]
 pub struct Refusals {
     kinds: Mutex<BTreeMap<Kind, u32>>,
+    /// Held during a flush, so that the last flush of a node waits for the one before it.
+    flushing: tokio::sync::Mutex<()>,
 }
 
 impl Refusals {
@@ -89,6 +93,7 @@ impl Refusals {
 
     /// Puts what was noted into the log. What could not be committed is kept for the next time.
     pub async fn flush(&self, context: &NodeContext, by: &Principal) {
+        let _flushing = self.flushing.lock().await;
         let refusals = self.take();
         if refusals.is_empty() {
             return;
@@ -99,6 +104,15 @@ impl Refusals {
         if let Err(error) = context.propose(by.clone(), None, &command, until).await {
             tracing::debug!(%error, "refused attempts could not be recorded yet");
             self.put_back(refusals);
+        }
+    }
+
+    /// The last flush of a node that stops in order.
+    pub(crate) async fn flush_last(&self, context: &NodeContext) {
+        let by = Principal::new(Role::Node, context.node.to_string());
+        let flushed = tokio::time::timeout(LAST_FLUSH_TIMEOUT, self.flush(context, &by)).await;
+        if flushed.is_err() || !self.kinds.lock().is_empty() {
+            tracing::warn!("the audit chain may lack the last refused attempts; stopping anyway");
         }
     }
 }

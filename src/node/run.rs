@@ -311,6 +311,7 @@ impl Node {
         while context.inflight.count() > 0 && Instant::now() < until {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
+        context.refusals.flush_last(&context).await;
         self.end(CUT_AFTER).await;
         tracing::info!("stopped");
     }

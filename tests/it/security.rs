@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use regent_core::command::Expect;
 use regent_core::id::Locality;
+use regent_lab::process::Fault;
 use regent_rpc::client::{CampaignOptions, Seen, Session, SessionOptions};
 use regent_rpc::convert::common::{Freshness, From};
 use regent_rpc::convert::election::ObserveScope;
@@ -31,6 +32,28 @@ async fn what_a_role_may_not_do_is_refused_and_kept_in_the_audit_chain() {
     .await;
     let out = cluster.verb(&["audit", "verify"]);
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_stops_in_order_records_its_last_refusals() {
+    let mut cluster = Cluster::up("last-refusals", 3).await;
+    for id in 1..=3 {
+        let (node, name) = (cluster.lab.node(id).unwrap(), format!("refused-at-{id}"));
+        let refused = cluster
+            .client_of("client", std::slice::from_ref(&node.grpc))
+            .put_election(&election(&name), &Locality::default(), Expect::Any)
+            .await
+            .expect_err("a client must not set preferences");
+        assert!(refused.to_string().contains("elections.write"), "{refused}");
+        cluster.signal(id, Fault::Terminate);
+        assert!(node.process.as_ref().unwrap().wait_gone(PATIENCE).await);
+        cluster.restart(id);
+        cluster.ready().await;
+        until(&name, async || {
+            String::from_utf8_lossy(&cluster.verb(&["audit", "list"]).stdout).contains(&name)
+        })
+        .await;
+    }
 }
 
 /// Files below `dir` that others than their owner can reach and read.
