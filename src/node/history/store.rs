@@ -76,7 +76,7 @@ pub(super) struct Store {
 }
 
 /// A handle of sled's. The last one syncs the file when it is dropped, and panics if that fails.
-pub(super) struct ClosesGuarded<T>(pub(super) Option<T>);
+struct ClosesGuarded<T>(Option<T>);
 
 impl<T> Deref for ClosesGuarded<T> {
     type Target = T;

@@ -368,17 +368,3 @@ fn a_read_beside_the_filling_of_a_gap_has_the_record_or_names_the_gap() {
         }
     }
 }
-
-#[test]
-fn a_store_that_panics_while_it_closes_does_not_end_the_thread() {
-    struct FailsToSync<'a>(&'a Mutex<bool>);
-    impl Drop for FailsToSync<'_> {
-        fn drop(&mut self) {
-            *self.0.lock() = true;
-            panic!("Input/output error");
-        }
-    }
-    let is_closed = Mutex::new(false);
-    drop(super::store::ClosesGuarded(Some(FailsToSync(&is_closed))));
-    assert!(*is_closed.lock());
-}

@@ -6,6 +6,7 @@ mod audit;
 mod carried;
 mod cluster;
 mod dns;
+mod failing_disk;
 pub(crate) mod figures;
 mod formats;
 mod lives;
