@@ -159,8 +159,8 @@ struct Memory {
     drain: Option<(Revision, Reading)>,
     /// When this leader first saw the work that is open.
     work: Option<(Revision, Reading)>,
-    /// A standby of the open restart that does not stream, and since when.
-    away: Option<(crate::id::InstanceName, Reading)>,
+    /// When this leader last saw each standby of the open restart stream.
+    streamed: BTreeMap<crate::id::InstanceName, Reading>,
     /// When this leader first saw the last renewal of the primary.
     renewal: Option<(crate::command::Lapsed, Reading)>,
     /// When it first saw the newest call of the fence hook running, or ended.
@@ -360,6 +360,7 @@ impl Look<'_> {
         self.memory.found = None;
         self.note_renewal();
         self.note_attempt();
+        self.note_streams();
         if let Some(action) = self.cutover() {
             return action;
         }
@@ -390,7 +391,11 @@ impl Look<'_> {
             |look| look.unprovable_hold(),
         ];
         let mut actions = steps.into_iter().map(|step| step(self));
-        actions.find(|action| !matches!(action, Action::Fine)).unwrap_or(Action::Fine)
+        match actions.find(|action| !matches!(action, Action::Fine)).unwrap_or(Action::Fine) {
+            // Agents go on with a restart while the leader waits for something else.
+            waits @ Action::Wait(_) => self.hold_restart_up().unwrap_or(waits),
+            action => action,
+        }
     }
 
     /// After a restore or a recovery the epoch is of a life that is over (G).

@@ -13,14 +13,15 @@ use std::collections::BTreeSet;
 use super::verdict::is_fresh;
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand, WorkCommand};
-use crate::id::InstanceName;
+use crate::id::{InstanceName, ServiceName};
 use crate::reason;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
 use crate::role::{Turn, WorkKind};
+use crate::state::State;
 use crate::state::role::judge::electable;
 use crate::state::upkeep::Work;
-use crate::time::{Micros, Reading};
+use crate::time::Micros;
 
 /// How long the leader waits for reports of what new settings need, before the first restart.
 const DECIDED_AFTER: Micros = Micros::from_ms(1_500);
@@ -28,29 +29,25 @@ const DECIDED_AFTER: Micros = Micros::from_ms(1_500);
 /// an agent that has asked for its turn waits for 30 s. So the sum must stay below 60 s.
 const HOLDS_UP_AFTER: Micros = Micros::from_ms(20_000);
 
+fn open_work<'s>(state: &'s State, service: &ServiceName) -> Option<&'s Work> {
+    state.upkeep().get(service)?.open_work()
+}
+
+fn held_up(work: &Work, standby: &InstanceName) -> String {
+    format!("restart {}: {standby} does not stream; restarting no other instance", work.id)
+}
+
 impl Look<'_> {
     pub(super) fn upkeep(&mut self) -> Action {
-        let row = self.view.state.upkeep().get(self.name);
-        let open = row.and_then(|row| row.open_work());
-        let away = self.memory.away.take();
-        let Some(work) = open else { return Action::Fine };
-        let is_rolling = matches!(work.kind, WorkKind::Restart { .. }) && work.left().count() > 1;
-        let missing = is_rolling.then(|| self.missing_standby(work, away)).flatten();
+        let Some(work) = open_work(self.view.state, self.name) else { return Action::Fine };
         let done: BTreeSet<_> =
             work.left().filter(|name| self.is_done(work, name)).cloned().collect();
         if !done.is_empty() {
             let names: Vec<_> = done.iter().map(InstanceName::as_str).collect();
             let text = format!("{} {}: {} done", work.kind.name(), work.id, names.join(", "));
-            let turn = if missing.is_some() { Turn::Undecided } else { Turn::Standbys };
+            let is_held_up = self.missing_standby(work).is_some();
+            let turn = if is_held_up { Turn::Undecided } else { Turn::Standbys };
             return self.advance(work, done, turn, text);
-        }
-        if let Some(name) = missing {
-            let text =
-                format!("restart {}: {name} is not back; restarting no other instance", work.id);
-            return match work.turn {
-                Turn::Undecided => Action::Wait(text),
-                _ => self.advance(work, BTreeSet::new(), Turn::Undecided, text),
-            };
         }
         match work.kind {
             WorkKind::Restart { in_place } => self.restart(work, in_place),
@@ -90,25 +87,41 @@ impl Look<'_> {
         Action::Wait(format!("the host of {holder} shuts down; no switchover: {why_not}"))
     }
 
-    /// A standby of this restart whose starts fail, or that has not streamed for long.
-    fn missing_standby(
-        &mut self,
-        work: &Work,
-        before: Option<(InstanceName, Reading)>,
-    ) -> Option<InstanceName> {
-        let is_standby = |name: &&InstanceName| self.role.holder.as_ref() != Some(*name);
-        let away: Vec<_> =
-            work.left().filter(is_standby).filter(|name| !self.serves(name)).collect();
-        let fails = |name: &&InstanceName| {
-            let fact = self.view.facts.of(self.name, name);
-            fact.is_some_and(|it| it.observation.condition(ConditionKind::StartsFail).is_some())
+    pub(super) fn note_streams(&mut self) {
+        let Some(work) = open_work(self.view.state, self.name) else {
+            return self.memory.streamed.clear();
         };
-        let failing = away.iter().copied().find(fails).cloned();
-        let same = before.filter(|(name, _)| away.contains(&name));
-        let (name, since) =
-            same.or_else(|| Some((away.first().copied()?.clone(), self.view.now)))?;
-        self.memory.away = Some((name.clone(), since));
-        failing.or((self.view.now.since(since) >= HOLDS_UP_AFTER).then_some(name))
+        for name in work.left() {
+            if self.serves(name) {
+                self.memory.streamed.insert(name.clone(), self.view.now);
+            }
+        }
+    }
+
+    /// Takes the turn from the standbys while one of them is missing.
+    pub(super) fn hold_restart_up(&self) -> Option<Action> {
+        let work = open_work(self.view.state, self.name)
+            .filter(|work| self.has_facts && work.turn == Turn::Standbys)?;
+        let text = held_up(work, self.missing_standby(work)?);
+        Some(self.advance(work, BTreeSet::new(), Turn::Undecided, text))
+    }
+
+    /// A standby of a rolling restart that does not stream, and is not just restarting. A new leader does not
+    /// know for how long a standby has been away, and takes it for missing.
+    fn missing_standby<'w>(&self, work: &'w Work) -> Option<&'w InstanceName> {
+        if !matches!(work.kind, WorkKind::Restart { .. }) || work.left().count() < 2 {
+            return None;
+        }
+        let is_restarting = |name: &InstanceName| {
+            let fact = self.view.facts.of(self.name, name);
+            let streamed_at = self.memory.streamed.get(name);
+            work.turn != Turn::Undecided
+                && fact
+                    .is_none_or(|it| it.observation.condition(ConditionKind::StartsFail).is_none())
+                && streamed_at.is_some_and(|at| self.view.now.since(*at) < HOLDS_UP_AFTER)
+        };
+        let mut standbys = work.left().filter(|name| self.role.holder.as_ref() != Some(*name));
+        standbys.find(|name| !self.serves(name) && !is_restarting(name))
     }
 
     /// Agents report within a second what new settings need.
@@ -130,6 +143,9 @@ impl Look<'_> {
                 "restart {}: waiting for the agents to check their settings",
                 work.id
             ));
+        }
+        if let Some(standby) = self.missing_standby(work) {
+            return Action::Wait(held_up(work, standby));
         }
         let holder = self.role.holder.as_ref().filter(|holder| work.left().any(|it| it == *holder));
         let Some(holder) = holder else {

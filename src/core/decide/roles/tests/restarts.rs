@@ -11,12 +11,16 @@ use crate::spec::Mode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
 
-fn restarting() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+fn begin(bench: &mut Bench) {
     let kind = WorkKind::Restart { in_place: false };
     let begin = WorkCommand::Begin { kind, instances: [].into(), reason: "why".into() };
     bench.apply(Command::Work(service(), begin));
     bench.decide_for(&ALL, 2_000);
+}
+
+fn restarting() -> Bench {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    begin(&mut bench);
     assert_eq!(told(&bench), ["b", "c"]);
     bench
 }
@@ -42,7 +46,7 @@ fn a_standby_whose_starts_fail_holds_the_restart_up_until_it_streams() {
         bench.decide_for(&ALL, ms);
         assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
     }
-    assert!(bench.lines.iter().any(|it| it.contains("b is not back")), "{:#?}", bench.lines);
+    assert!(bench.lines.iter().any(|it| it.contains("b does not stream")), "{:#?}", bench.lines);
     bench.says("b", |seen| *seen = well);
     bench.decide_for(&ALL, 1_000);
     assert_eq!(told(&bench), ["b", "c"]);
@@ -58,4 +62,53 @@ fn a_slow_or_silent_standby_holds_the_restart_up_before_its_agent_lets_the_next_
         bench.decide_for(fresh, 10_000);
         assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
     }
+}
+
+#[test]
+fn a_standby_that_runs_and_does_not_stream_holds_the_restart_up() {
+    let mut bench = restarting();
+    bench.says("b", |seen| seen.receiver = None);
+    bench.says("a", |seen| seen.senders.retain(|it| it.to != name("b")));
+    bench.decide_for(&ALL, 25_000);
+    assert!(bench.lines.iter().any(|it| it.contains("do not stream")), "{:#?}", bench.lines);
+    assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+}
+
+#[test]
+fn a_new_leader_holds_the_restart_up_until_it_has_seen_each_standby_stream() {
+    // The old leader ends before its hold, and after it.
+    for away_ms in [15_000, 25_000] {
+        let mut bench = restarting();
+        let well = bench.facts.of(&service(), &name("b")).unwrap().observation.clone();
+        bench.says("b", |seen| (seen.run, seen.receiver) = (Run::Starting, None));
+        bench.decide_for(&ALL, away_ms);
+        bench.roles = Default::default();
+        for _ in 0..10 {
+            bench.decide_for(&ALL, 3_000);
+            assert!(told(&bench).is_empty(), "{away_ms}: {:#?}", bench.lines);
+        }
+        bench.says("b", |seen| *seen = well);
+        bench.decide_for(&ALL, 2_000);
+        assert_eq!(told(&bench), ["b", "c"]);
+    }
+}
+
+#[test]
+fn no_standby_restarts_while_another_is_away_from_the_beginning() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.says("b", |seen| (seen.run, seen.receiver) = (Run::Down, None));
+    begin(&mut bench);
+    assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+}
+
+#[test]
+fn a_primary_that_restarts_first_keeps_its_turn_while_no_standby_streams() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.says("a", |seen| seen.lowers = true);
+    begin(&mut bench);
+    for standby in ["b", "c"] {
+        bench.says(standby, |seen| seen.receiver = None);
+    }
+    bench.decide_for(&ALL, 25_000);
+    assert_eq!(told(&bench), ["a"], "{:#?}", bench.lines);
 }
