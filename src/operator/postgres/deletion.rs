@@ -67,8 +67,12 @@ pub async fn finish(context: &Context, kube: &Kube, owner: Owner<'_>) -> Result<
             }
         }
         // The lease outlasts the pod, and `regent services delete` is refused until it ends.
+        let unknown = |error: Error| {
+            tracing::warn!(%error, "cannot read the primary's lease; not waiting for its end");
+            false
+        };
         if !awaited.is_empty()
-            || may_wait && holds_lease(context, kube, owner).await.unwrap_or(false)
+            || may_wait && holds_lease(context, kube, owner).await.unwrap_or_else(unknown)
         {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! Timers and recent answers of one service. Losing the timers only delays or repeats a step.
+//! Timers and recent answers of one service. Losing them only delays or repeats a step.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,8 +40,6 @@ pub struct Memory {
     pub changed_at: Option<Instant>,
     pub declared: Option<Declared>,
     pub asked: Option<Asked>,
-    /// The deleted Secret with the passwords, until it exists again.
-    pub passwords: Option<serde_json::Value>,
 }
 
 /// The last attempt to declare the service. Answers hide secrets, so a comparison cannot replace it.

@@ -1,58 +1,68 @@
 //! The Secret with the passwords and the record. Without it no pod starts again, and nothing else has its
-//! content. So while the resource exists, a finalizer holds a deleted Secret, and the operator makes it anew.
+//! content. So while the resource exists, a finalizer holds a deleted Secret, and the operator creates it again.
+//!
+//! Kubernetes frees the name only after the finalizer has gone. A second Secret has the content during that
+//! gap, so the operator may be killed after any request.
 
 use serde_json::{Value, json};
 
 use super::deletion::set_finalizer;
 use super::facts::named;
 use super::manifests::{FINALIZER, Owner};
-use super::memory::Memory;
+use super::status::Report;
 use crate::api::{Kube, SECRET};
 use crate::error::Result;
-use crate::object::{is_deleted, name};
+use crate::object::is_deleted;
 
 /// `None`: the Secret does not exist.
-pub async fn hold(kube: &Kube, owner: Owner<'_>, memory: &mut Memory) -> Result<Option<Value>> {
-    let secret_name = owner.child("passwords");
-    let present =
-        || async { kube.cached(SECRET).await.map(|all| named(&all, &secret_name).cloned()) };
-    match present().await? {
-        Some(secret) if is_deleted(&secret) => {
-            // The name is free only after the finalizer has gone. The copy outlasts a failed request.
-            memory.passwords = Some(copy(&secret));
-            set_finalizer(kube, SECRET, &secret, false).await?;
-            // Another finalizer may hold it.
-            if let Some(held) = present().await? {
-                return Ok(Some(held));
+pub async fn hold(kube: &Kube, owner: Owner<'_>, report: &mut Report) -> Result<Option<Value>> {
+    let (name, spare_name) = (owner.child("passwords"), owner.child("passwords-spare"));
+    if let Some(deleted) = find(kube, &name).await?.filter(is_deleted) {
+        // A quota can refuse the spare. The finalizer then stays, and pods can still read the Secret.
+        if let Err(error) = kube.apply(SECRET, copy(&deleted, &spare_name)).await {
+            report.note(Err(error));
+            return Ok(Some(deleted));
+        }
+        set_finalizer(kube, SECRET, &deleted, false).await?;
+    }
+    match (find(kube, &name).await?, find(kube, &spare_name).await?) {
+        // Another finalizer holds the Secret.
+        (Some(secret), _) if is_deleted(&secret) => {}
+        (Some(secret), spare) => {
+            set_finalizer(kube, SECRET, &secret, true).await?;
+            if let Some(spare) = spare {
+                kube.delete(SECRET, &spare).await?;
             }
         }
-        Some(secret) => {
-            memory.passwords = None;
-            set_finalizer(kube, SECRET, &secret, true).await?;
-            return present().await;
+        (None, Some(spare)) => {
+            let mut secret = copy(&spare, &name);
+            secret["metadata"]["finalizers"] = json!([FINALIZER]);
+            kube.create(SECRET, secret).await?;
+            kube.delete(SECRET, &spare).await?;
+            let message =
+                format!("the Secret {name} was deleted, and pods need it; created it again");
+            kube.event(owner.0, true, "SecretRestored", &message).await?;
         }
-        None => {}
+        (None, None) => {}
     }
-    let Some(copy) = memory.passwords.clone() else { return Ok(None) };
-    let secret = kube.create(SECRET, copy).await?;
-    let message =
-        format!("the Secret {secret_name} was deleted, and pods need it; created it again");
-    kube.event(owner.0, true, "SecretRestored", &message).await?;
-    Ok(Some(secret))
+    find(kube, &name).await
 }
 
 /// Lets people delete the Secret of a deleted resource.
 pub async fn release(kube: &Kube, owner: Owner<'_>) -> Result<()> {
-    match named(&kube.cached(SECRET).await?, &owner.child("passwords")) {
-        Some(secret) => set_finalizer(kube, SECRET, secret, false).await.map(drop),
+    match find(kube, &owner.child("passwords")).await? {
+        Some(secret) => set_finalizer(kube, SECRET, &secret, false).await.map(drop),
         None => Ok(()),
     }
 }
 
-fn copy(secret: &Value) -> Value {
+async fn find(kube: &Kube, name: &str) -> Result<Option<Value>> {
+    Ok(named(&kube.cached(SECRET).await?, name).cloned())
+}
+
+fn copy(secret: &Value, name: &str) -> Value {
     let old = &secret["metadata"];
-    json!({ "data": secret["data"], "metadata": {
-        "name": name(secret), "labels": old["labels"], "annotations": old["annotations"],
-        "finalizers": [FINALIZER],
-    }})
+    let metadata =
+        json!({ "name": name, "labels": old["labels"], "annotations": old["annotations"] });
+    json!({ "metadata": metadata, "data": secret["data"] })
 }

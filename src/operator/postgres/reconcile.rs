@@ -85,9 +85,7 @@ async fn work(
     report: &mut Report,
 ) -> Result<()> {
     let service = ServiceName::parse(owner.name()).map_err(Error::other)?;
-    let memory = context.memories.of(object::uid(owner.0));
-    let mut memory = memory.lock().await;
-    let passwords = passwords::hold(kube, owner, &mut memory).await?;
+    let passwords = passwords::hold(kube, owner, report).await?;
     let wanted = declaration::wanted(&service, spec);
     report.open.extend(wanted.clone().err().map(|why| Next::Stall("InvalidSpec", why)));
     if named(&kube.cached(api::COORDINATOR).await?, &spec.coordinator).is_none() {
@@ -134,6 +132,8 @@ async fn work(
     let mut pass = Pass { kube, owner, spec, service, link, objects, passwords, record };
     report.note(pass.credentials().await);
     let nodes = nodes?;
+    let memory = context.memories.of(object::uid(owner.0));
+    let mut memory = memory.lock().await;
     report.instances = pass
         .record
         .active()

@@ -1,5 +1,9 @@
 """What people and other objects of the namespace do to a database."""
 
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import kube
 from database import ORDERS, operator_away, temporary
 from kube import expect, same, shell, wait
@@ -20,6 +24,43 @@ def passwords_deleted() -> Figures:
         wait("a new Secret", lambda: kube.get("secrets", "orders-passwords")["metadata"]["uid"] != before, 40)
     same(kube.secret("orders-passwords"), content, "the passwords")
     return writers.figures()
+
+
+@contextmanager
+def creation_denied(secret: str) -> Iterator[None]:
+    """The API server refuses to create a Secret of this name."""
+    rule = {"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["secrets"]}
+    check = {"expression": f"object.metadata.name != '{secret}'", "message": "denied by the test"}
+    specs = {
+        "ValidatingAdmissionPolicy": {"matchConstraints": {"resourceRules": [rule]}, "validations": [check]},
+        "ValidatingAdmissionPolicyBinding": {"policyName": secret, "validationActions": ["Deny"]},
+    }
+    try:
+        for kind, spec in specs.items():
+            head = {"apiVersion": "admissionregistration.k8s.io/v1", "kind": kind, "metadata": {"name": secret}}
+            shell(f"kubectl create -f - <<'END'\n{json.dumps(head | {'spec': spec})}\nEND")
+        attempt = f"kubectl create secret generic {secret} --dry-run=server 2>&1 || true"
+        wait("the policy", lambda: check["message"] in shell(attempt), 30)
+        yield
+    finally:
+        shell(f"kubectl delete --ignore-not-found {','.join(specs)} {secret}")
+
+
+@scenario()
+def passwords_interrupted() -> None:
+    """Each request of the Secret's restoration fails for a while, and the operator ends between them."""
+    content = kube.secret("orders-passwords")
+    with creation_denied("orders-passwords"):
+        with creation_denied("orders-passwords-spare"):
+            kube.delete("secrets", "orders-passwords")
+            said = wait("Stalled", lambda: ORDERS.reports(Stalled=True), 40)["Stalled"]["message"]
+            expect("orders-passwords-spare" in said, said)
+            same(kube.secret("orders-passwords"), content, "the passwords without a spare")
+        wait("the end of the old Secret", lambda: "orders-passwords" not in kube.select("secrets"), 40)
+        with operator_away():
+            pass
+    same(wait("a new Secret", lambda: kube.secret("orders-passwords"), 60), content, "the passwords")
+    wait("the end of the spare", lambda: "orders-passwords-spare" not in kube.select("secrets"), 20)
 
 
 @scenario()
