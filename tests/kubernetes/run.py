@@ -93,7 +93,7 @@ def main() -> int:
     if asked.runs < 1:
         parser.error("--runs must be at least 1")
     if asked.list:
-        print(*(f"{name:24}{SCENARIOS[name].body.__doc__}" for name in asked.names), sep="\n")
+        print(*(f"{name:26} {SCENARIOS[name].body.__doc__}" for name in asked.names), sep="\n")
         return 0
     out = kube.ROOT / "target/kubernetes" / time.strftime("%Y%m%dT%H%M%S")
     out.mkdir(parents=True)

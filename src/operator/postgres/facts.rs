@@ -128,6 +128,8 @@ pub struct Instance {
     pub is_sync: bool,
     pub is_armed: Option<bool>,
     pub has_slow_fence: bool,
+    /// Its next start lowers a setting that standbys need at least as high, such as `max_connections`.
+    pub lowers: bool,
     pub conditions: Vec<v1::Condition>,
     pub problem: String,
 }
@@ -165,6 +167,7 @@ impl Instance {
                 .zip(row)
                 .map(|(deadline, row)| deadline && row.armed && !has_slow_fence),
             has_slow_fence,
+            lowers: seen.lowers,
             conditions: seen.conditions,
             problem: quarantine.unwrap_or(seen.problem),
         }

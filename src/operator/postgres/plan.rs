@@ -343,19 +343,30 @@ impl Facts<'_> {
         })
     }
 
-    /// At most one restart for each revision of the declaration. The nodes choose the order.
+    /// At most one rolling restart for each revision of the declaration. The nodes choose the order.
+    ///
+    /// A primary that lowers a setting restarts before its standbys. One standby therefore tries the
+    /// settings first: they may keep PostgreSQL from starting.
     fn restart(&self) -> Option<Next> {
-        let pending = self.instances.iter().filter(|it| it.condition("restart_pending").is_some());
-        let instances: Vec<_> = pending.map(|it| it.name.clone()).collect();
-        let first = instances.first()?;
-        let reason = format!("the settings of revision {} need a restart", self.nodes.revision);
-        let next = if self.nodes.work.as_ref().is_some_and(|it| it.reason == reason) {
+        let is_pending = |it: &Instance| it.condition("restart_pending").is_some();
+        let first = &self.instances.iter().find(|it| is_pending(it))?.name;
+        let settings = format!("the settings of revision {}", self.nodes.revision);
+        let (reason, trial) =
+            (format!("{settings} need a restart"), format!("a standby tries {settings}"));
+        let work = |reason: &str| self.nodes.work.as_ref().filter(|it| it.reason == reason);
+        let lowers = self.primary().is_some_and(|it| it.lowers);
+        let untried = self.standbys().next().filter(|_| lowers && work(&trial).is_none());
+        let next = if work(&reason).is_some() || work(&trial).is_some_and(|it| it.done.is_empty()) {
             Next::Stall(
                 "RestartPending",
                 format!("{first} needs another restart; run `regent restart`"),
             )
+        } else if let Some(standby) = untried {
+            Next::Do(Step::Restart { instances: vec![standby.name.clone()], reason: trial })
         } else {
-            Next::Do(Step::Restart { instances, reason })
+            // A standby that started before the primary has kept the higher value, and may not report that.
+            let due = self.instances.iter().filter(|it| lowers || is_pending(it));
+            Next::Do(Step::Restart { instances: due.map(|it| it.name.clone()).collect(), reason })
         };
         Some(self.when_calm(&[], next))
     }

@@ -281,6 +281,23 @@ fn a_restart_that_did_not_help_is_not_repeated() {
 }
 
 #[test]
+fn a_standby_tries_the_settings_before_a_primary_that_must_restart_first() {
+    let mut world = World::new(json!({}));
+    world.instances[0].conditions = condition("restart_pending", "max_connections");
+    world.instances[0].lowers = true;
+    let Some(Step::Restart { reason, instances }) = world.step() else { panic!("no trial") };
+    assert_eq!(instances, ["db-2"]);
+    let trial = v1::Work { reason, ..Default::default() };
+    world.nodes.work = Some(trial.clone());
+    assert!(world.step().is_none() && !world.stalls("RestartPending", "db-1"));
+    world.nodes.work = Some(v1::Work { end: "aborted".to_owned(), ..trial.clone() });
+    assert!(world.step().is_none() && world.stalls("RestartPending", "db-1"));
+    world.nodes.work = Some(v1::Work { end: "done".to_owned(), done: instances, ..trial });
+    let Some(Step::Restart { instances, .. }) = world.step() else { panic!("no restart") };
+    assert_eq!(instances, ["db-1", "db-2", "db-3"]);
+}
+
+#[test]
 fn failed_starts_beside_a_pending_restart_name_the_settings() {
     let mut world = World::new(json!({}));
     world.instances[1].conditions = condition("starts_fail", "no memory");

@@ -55,6 +55,25 @@ def setting_that_cannot_start() -> Figures:
 
 
 @scenario()
+def lowered_setting() -> Figures:
+    """A lower `max_connections` restarts the primary first, but not together with a setting that cannot start."""
+    lower = str(int(ORDERS.one("SHOW max_connections")) - 10)
+    started = ORDERS.one("SELECT pg_postmaster_start_time()")
+    wrong = {"postgresql": {"parameters": {"max_connections": lower, "shared_buffers": "4000GB"}}}
+    with writing(ORDERS) as writers:
+        with changed("postgreses", "orders", wrong):
+            said = wait("Stalled", lambda: ORDERS.reports(Stalled=True), 40)["Stalled"]["message"]
+            expect("spec.postgresql.parameters" in said and "shared memory" in said, said)
+            writers.flow(within=5)
+        ORDERS.settle()
+        same(ORDERS.one("SELECT pg_postmaster_start_time()"), started, "the primary's start")
+        ORDERS.change(postgresql={"parameters": {"max_connections": lower}})
+        ORDERS.settle()
+        same(ORDERS.everywhere("SHOW max_connections"), {lower}, "max_connections")
+    return writers.figures()
+
+
+@scenario()
 def password() -> None:
     """After the manual's change, the Secret logs in with the new password, and the old one is refused."""
     old = kube.secret("orders-app")
