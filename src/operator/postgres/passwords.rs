@@ -1,5 +1,5 @@
 //! The Secret with the passwords and the record. Without it no pod starts again, and nothing else has its
-//! content. So while the resource exists, a finalizer holds a deleted Secret, and the operator creates it again.
+//! content. While the resource exists, a finalizer holds a deleted Secret, and the operator restores it.
 //!
 //! Kubernetes frees the name only after the finalizer has gone. A second Secret has the content during that
 //! gap, so the operator may be killed after any request.
