@@ -121,3 +121,36 @@ async fn who_is_still_logging_in_when_clients_are_shut_out_does_not_get_in() {
     let ended = stream.read_to_end(&mut rest);
     assert!(ended.is_ok() || ended.is_err_and(|e| e.kind() != std::io::ErrorKind::WouldBlock));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sender_that_logs_in_during_a_look_is_not_listed_without_its_user() {
+    let facts = include_str!("../../postgres/connection/facts.sql");
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    let agent = primary.agent(&rig).await;
+    let port = primary.options.port;
+    let _sender = tokio::process::Command::new(
+        primary.options.bin_dir.clone().unwrap_or_default().join("psql"),
+    )
+    .arg(format!("host=127.0.0.1 port={port} user=regent_replication replication=true"))
+    .env("PGPASSWORD", rig.secrets.replication.reveal())
+    .env("PGOPTIONS", "-c post_auth_delay=1")
+    .stdin(std::process::Stdio::piped())
+    .kill_on_drop(true)
+    .spawn()
+    .unwrap();
+    let look = async {
+        loop {
+            // The transaction keeps its list of sessions, which widens the gap inside the statement.
+            let begin = "BEGIN; SELECT count(*) FROM pg_stat_activity; SELECT pg_sleep(0.3)";
+            agent.batch_execute(begin).await.unwrap();
+            let row = agent.query_one(facts, &[]).await.unwrap();
+            agent.batch_execute("COMMIT").await.unwrap();
+            if row.get::<_, Option<i32>>("pid").is_some() {
+                return row.get::<_, Option<String>>("usename");
+            }
+        }
+    };
+    let user = tokio::time::timeout(LONG, look).await.unwrap();
+    assert_eq!(user.as_deref(), Some("regent_replication"));
+}
