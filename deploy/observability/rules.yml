@@ -3,12 +3,13 @@
 # The leader's series move to another `instance` with each election, after a gap. So their rules aggregate `instance`
 # away, and look 30 s back: an election then neither restarts `for` nor opens a second alert.
 # A rule with `for` that counts the whole cluster looks back only at a former leader. Otherwise short states of
-# different services, as in a series of switchovers, would add up to one long state.
+# different services, as in a series of switchovers, would add up to one long state. Such a rule takes the current
+# leader from the scraped series: groups run in no order, so the record can still name the old leader.
 groups:
   - name: regent-availability
     interval: 5s
     rules:
-      # An isolated node still believes that it leads. Rules about the log read only the node that has this series.
+      # An isolated node still believes that it leads. Rules about the log read only a node that meets this condition.
       - record: instance:regent_leader:flag
         expr: regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2
 
@@ -75,10 +76,10 @@ groups:
         expr: |
           max by (cluster, kind) (
             regent_role_services{kind=~"without_primary|fenced"}
-            and on (cluster, instance) instance:regent_leader:flag
+            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
             or max_over_time(regent_role_services{kind=~"without_primary|fenced"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) instance:regent_leader:flag
+            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -90,10 +91,10 @@ groups:
         expr: |
           max by (cluster, kind) (
             regent_role_verdicts{kind!="Healthy"}
-            and on (cluster, instance) instance:regent_leader:flag
+            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
             or max_over_time(regent_role_verdicts{kind!="Healthy"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) instance:regent_leader:flag
+            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -123,10 +124,10 @@ groups:
         expr: |
           max by (cluster) (
             regent_role_services{kind="unprotected"}
-            and on (cluster, instance) instance:regent_leader:flag
+            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
             or max_over_time(regent_role_services{kind="unprotected"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) instance:regent_leader:flag
+            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -159,10 +160,10 @@ groups:
         expr: |
           max by (cluster, kind) (
             regent_pair_sites{kind=~"stalled|problem|asked|lost"}
-            and on (cluster, instance) instance:regent_leader:flag
+            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
             or max_over_time(regent_pair_sites{kind=~"stalled|problem|asked|lost"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) instance:regent_leader:flag
+            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
           ) > 0
         for: 1m
         labels: {severity: warning}
@@ -182,10 +183,10 @@ groups:
         expr: |
           max by (cluster) (
             regent_drill_services{kind="due"}
-            and on (cluster, instance) instance:regent_leader:flag
+            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
             or max_over_time(regent_drill_services{kind="due"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) instance:regent_leader:flag
+            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
           ) > 0
         for: 5m
         labels: {severity: warning}
@@ -219,10 +220,10 @@ groups:
         expr: |
           max by (cluster, kind) (
             regent_agent_instances{kind=~"weak|silent|quarantined"}
-            and on (cluster, instance) instance:regent_leader:flag
+            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
             or max_over_time(regent_agent_instances{kind=~"weak|silent|quarantined"}[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) instance:regent_leader:flag
+            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
           ) > 0
         for: 2m
         labels: {severity: warning}

@@ -64,8 +64,10 @@ class Monitoring(unittest.TestCase):
             "eval_time": "3m",
             "exp_samples": [{"labels": f'{{cluster="shop/main",{it}}}', "value": 1} for it in firing],
         }
+        rules = of_kind(objects, "PrometheusRule")[0]["spec"]
         suite = {
-            "rule_files": [self.write("rules.yml", of_kind(objects, "PrometheusRule")[0]["spec"])],
+            "rule_files": [self.write("rules.yml", rules)],
+            "group_eval_order": [group["name"] for group in rules["groups"]],
             "tests": [{"interval": "1m", "input_series": series, "promql_expr_test": [query]}],
         }
         run("promtool", "test", "rules", self.write("test.yml", suite))

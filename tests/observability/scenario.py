@@ -1,7 +1,8 @@
 """Turns a fault into a test for `promtool test rules`.
 
 Each scenario has two clusters with the same names. `other` stays healthy. In `prod` the fault begins at FAULT_AT, and
-the leader changes right after that, with two scrapes in which no node leads.
+the leader changes right after that, with two scrapes in which no node leads. The old leader stays up, or is down
+for these two scrapes.
 """
 
 from dataclasses import dataclass, field
@@ -26,6 +27,8 @@ OF_LEADER = {
     'regent_service_region_lag_seconds{service="orders"}': 5,
     'regent_notifications_oldest_pending_seconds{receiver="pager"}': 20,
     'regent_notifications_dropped{receiver="pager"}': 7,
+}
+ZERO_ON_FOLLOWERS = {
     'regent_role_verdicts{kind="Healthy"}': 1,
     'regent_role_verdicts{kind="AgentDead"}': 0,
     'regent_agent_instances{kind="armed"}': 1,
@@ -67,32 +70,40 @@ OF_AGENT = {
 Fault = dict[str, float | list[float] | None]
 
 
-def series_at(time: int) -> dict[str, float]:
-    """The healthy series of both clusters."""
+def series_at(time: int, leader_dies: bool) -> dict[str, float]:
+    """The healthy series of both clusters, without the zeros of followers."""
     found: dict[str, float] = {}
     for cluster in ("prod", "other"):
         leader = "n1" if cluster == "other" or time < ELECTION.start else None if time in ELECTION else "n2"
         pages = [("regent-agents", "pg1", OF_AGENT)]
         for node in ("n1", "n2"):
             page = {**OF_NODE, "regent_raft_is_leader_flag{}": int(node == leader)}
-            pages.append(("regent-nodes", node, {**page, **OF_LEADER} if node == leader else page))
+            if node == leader:
+                page |= OF_LEADER | ZERO_ON_FOLLOWERS
+            elif leader_dies and leader is None and node == "n1":
+                page = {"up{}": 0}
+            pages.append(("regent-nodes", node, page))
         for job, instance, page in pages:
             target = f'instance="{instance}",job="{job}",cluster="{cluster}"'
             found |= {f"{name[:-1]},{target}}}".replace("{,", "{"): value for name, value in page.items()}
     return found
 
 
-def inputs(fault: Fault, during: range, until: int, clusters: str = 'cluster="prod"') -> list[dict[str, str]]:
+def inputs(
+    fault: Fault, during: range, until: int, clusters: str = 'cluster="prod"', leader_dies: bool = False
+) -> list[dict[str, str]]:
     """The input series in promtool's notation. A series that vanishes is stale, as after a real scrape."""
-    scrapes = {time: series_at(time) for time in range(0, until + STEP, STEP)}
+    scrapes = {time: series_at(time, leader_dies) for time in range(0, until + STEP, STEP)}
     names = sorted({name for scrape in scrapes.values() for name in scrape})
     assert all(any(part in name for name in names) for part in fault), fault
     series = []
     for name in names:
         changes = [value for part, value in fault.items() if part in name and clusters in name]
+        stays = not leader_dies and any(name.startswith(it[:-1]) for it in ZERO_ON_FOLLOWERS)
+        absent = 0 if stays else None
         values = []
         for time, scrape in scrapes.items():
-            value = changes[-1] if changes and time in during and name in scrape else scrape.get(name)
+            value = changes[-1] if changes and time in during and name in scrape else scrape.get(name, absent)
             values.append(value[time // STEP % len(value)] if isinstance(value, list) else value)
         runs = [(value, len(list(run))) for value, run in groupby(values)]
         words = [" ".join(["stale"] * count) if value is None else f"{value}+0x{count - 1}" for value, count in runs]
@@ -118,7 +129,7 @@ class Case:
     also: str = ""  # A pattern of the other alerts that may fire.
     in_all_clusters: bool = False
 
-    def test(self) -> dict[str, Any]:
+    def test(self, leader_dies: bool = False) -> dict[str, Any]:
         """The alert fires on time, stays through the election, is the only one, and resolves."""
         name = f"Regent{self.alert}"
         fires_at = FAULT_AT + self.fires_after
@@ -131,9 +142,10 @@ class Case:
         firing = [{"exp_labels": labels, "exp_annotations": annotations}]
         wanted = {fires_at - STEP: [], **dict.fromkeys(range(fires_at, during.stop, STEP), firing), until: []}
         others = f'ALERTS{{alertstate="firing", alertname!~"Regent({self.alert}|{self.also})"}}'
+        clusters = "" if self.in_all_clusters else 'cluster="prod"'
         return {
-            "name": f"{name}: {self.fault}",
-            "input_series": inputs(self.fault, during, until, "" if self.in_all_clusters else 'cluster="prod"'),
+            "name": f"{name}: {self.fault}, {leader_dies=}",
+            "input_series": inputs(self.fault, during, until, clusters, leader_dies),
             "alert_rule_test": [
                 {"eval_time": f"{time}s", "alertname": name, "exp_alerts": alerts} for time, alerts in wanted.items()
             ],

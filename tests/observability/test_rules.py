@@ -8,7 +8,7 @@ import unittest
 from typing import Any
 
 from scenario import ELECTION, FAULT_AT, STEP, Case, Fault, expect, inputs
-from shipped import ALERTS, DASHBOARDS, FOLDER, PANELS, QUERIES, ROOT, RULE_FILE, RULES, selectors
+from shipped import ALERTS, DASHBOARDS, FOLDER, GROUPS, PANELS, QUERIES, ROOT, RULE_FILE, RULES, selectors
 
 ORDERS = {"service": "orders"}
 PAGER = {"receiver": "pager"}
@@ -64,8 +64,11 @@ class Rules(unittest.TestCase):
         done = subprocess.run(["promtool", *arguments], capture_output=True, text=True)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
-    def evaluate(self, *tests: dict[str, Any]) -> None:
+    def evaluate(self, *tests: dict[str, Any], records_last: bool = False) -> None:
+        groups = [group["name"] for group in GROUPS]
         suite = {
+            # Without this key, promtool takes a random order.
+            "group_eval_order": groups[::-1] if records_last else groups,
             "rule_files": [str(RULE_FILE)],
             "evaluation_interval": f"{STEP}s",
             "tests": [test | {"interval": f"{STEP}s"} for test in tests],
@@ -88,6 +91,11 @@ class Rules(unittest.TestCase):
     def test_each_alert_fires_once_and_on_time_through_an_election_and_resolves(self) -> None:
         self.assertEqual({f"Regent{case.alert}" for case in CASES}, set(ALERTS))
         self.evaluate(*(case.test() for case in CASES))
+
+    def test_an_election_restarts_no_delay_while_the_record_still_names_the_old_leader(self) -> None:
+        cases = [case for case in CASES if "max_over_time(instance:" in ALERTS[f"Regent{case.alert}"]["expr"]]
+        self.assertTrue(cases)
+        self.evaluate(*(case.test(leader_dies) for case in cases for leader_dies in (False, True)), records_last=True)
 
     def test_healthy_clusters_are_silent_through_an_election(self) -> None:
         self.assert_silent({})
