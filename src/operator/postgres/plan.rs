@@ -356,7 +356,12 @@ impl Facts<'_> {
         let work = |reason: &str| self.nodes.work.as_ref().filter(|it| it.reason == reason);
         let lowers = self.primary().is_some_and(|it| it.lowers);
         let untried = self.standbys().next().filter(|_| lowers && work(&trial).is_none());
-        let next = if work(&reason).is_some() || work(&trial).is_some_and(|it| it.done.is_empty()) {
+        let next = if work(&trial).is_some_and(|it| it.done.is_empty()) {
+            let fix = "take the change back, or run `regent restart` for one standby by its name";
+            let message =
+                format!("{first} needs a restart, and no standby has tried {settings}; {fix}");
+            Next::Stall("RestartPending", message)
+        } else if work(&reason).is_some() {
             Next::Stall(
                 "RestartPending",
                 format!("{first} needs another restart; run `regent restart`"),

@@ -291,7 +291,7 @@ fn a_standby_tries_the_settings_before_a_primary_that_must_restart_first() {
     world.nodes.work = Some(trial.clone());
     assert!(world.step().is_none() && !world.stalls("RestartPending", "db-1"));
     world.nodes.work = Some(v1::Work { end: "aborted".to_owned(), ..trial.clone() });
-    assert!(world.step().is_none() && world.stalls("RestartPending", "db-1"));
+    assert!(world.step().is_none() && world.stalls("RestartPending", "for one standby"));
     world.nodes.work = Some(v1::Work { end: "done".to_owned(), done: instances, ..trial });
     let Some(Step::Restart { instances, .. }) = world.step() else { panic!("no restart") };
     assert_eq!(instances, ["db-1", "db-2", "db-3"]);
