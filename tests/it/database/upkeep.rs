@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::spec::Mode;
 use regent_lab::databases::{SERVICE, start_agent};
+use regent_lab::process::Fault;
 use regent_lab::writer::Fate;
 use serde_json::Value;
 
@@ -157,6 +158,38 @@ async fn settings_reach_all_instances_and_a_restart_costs_clients_one_switchover
     assert!(gap < SOON, "{gap:?} without writes");
     println!("a rolling restart of three instances: {gap:?} without writes");
     assert!(!ledger.ids(Fate::Acked).is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_repairs_a_standby_whose_receiver_hangs() {
+    let rig = Rig::up("hung-receiver", Mode::Quorum).await;
+    let primary = rig.redundant().await;
+    let load = Load::start(&rig).await;
+    let standby = (primary + 1) % 3;
+    let postmaster = rig.postmaster(standby).await;
+    let receiver = rig.postgres(standby).into_iter().find(|it| {
+        let title = fs::read(format!("/proc/{}/cmdline", it.pid)).unwrap_or_default();
+        String::from_utf8_lossy(&title).contains("walreceiver")
+    });
+    assert!(receiver.unwrap().signal(Fault::Freeze).unwrap());
+    let session = rig.access.host(primary, SOON).await.unwrap();
+    for _ in 0..70 {
+        let mebibyte = "SELECT pg_logical_emit_message(true, 'lag', repeat('x', 1 << 20))";
+        session.client().batch_execute(mebibyte).await.unwrap();
+    }
+    until("a verdict on the standby", async || {
+        let explained = said(&rig.cluster.verb(&["explain", SERVICE]));
+        explained.contains("StandbyLagging") || explained.contains("ReplicationBroken")
+    })
+    .await;
+
+    well(&rig.cluster.verb(&["reload", SERVICE, "--reason", "first try"]));
+    assert_eq!(rig.postmaster(standby).await, postmaster);
+    well(&rig.cluster.verb(&["restart", SERVICE, rig.name(standby).as_str(), "--reason", "hangs"]));
+    assert_eq!(rig.redundant().await, primary);
+    assert_ne!(rig.postmaster(standby).await, postmaster);
+    load.progress(100).await;
+    load.all_kept(&rig).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

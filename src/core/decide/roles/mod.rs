@@ -393,7 +393,7 @@ impl Look<'_> {
         let mut actions = steps.into_iter().map(|step| step(self));
         match actions.find(|action| !matches!(action, Action::Fine)).unwrap_or(Action::Fine) {
             // Agents go on with a restart while the leader waits for something else.
-            waits @ Action::Wait(_) => self.hold_restart_up().unwrap_or(waits),
+            waits @ Action::Wait(_) => self.upkeep_beside_wait().unwrap_or(waits),
             action => action,
         }
     }

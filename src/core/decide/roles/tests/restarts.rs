@@ -1,4 +1,4 @@
-//! A rolling restart in which a standby does not come back.
+//! Restarts and reloads beside a standby that is away, does not stream, or lags.
 
 use super::bench::*;
 use crate::agent::instruct::{Rows, instruction};
@@ -10,10 +10,15 @@ use crate::role::observe::Run;
 use crate::spec::Mode;
 
 const ALL: [&str; 3] = ["a", "b", "c"];
+const RESTART: WorkKind = WorkKind::Restart { in_place: false };
 
 fn begin(bench: &mut Bench) {
-    let kind = WorkKind::Restart { in_place: false };
-    let begin = WorkCommand::Begin { kind, instances: [].into(), reason: "why".into() };
+    ask(bench, RESTART, &[]);
+}
+
+fn ask(bench: &mut Bench, kind: WorkKind, of: &[&str]) {
+    let instances = of.iter().map(|it| name(it)).collect();
+    let begin = WorkCommand::Begin { kind, instances, reason: "why".into() };
     bench.apply(Command::Work(service(), begin));
     bench.decide_for(&ALL, 2_000);
 }
@@ -111,4 +116,53 @@ fn a_primary_that_restarts_first_keeps_its_turn_while_no_standby_streams() {
     }
     bench.decide_for(&ALL, 25_000);
     assert_eq!(told(&bench), ["a"], "{:#?}", bench.lines);
+}
+
+fn with_broken_b() -> Bench {
+    let mut bench = Bench::established(spec(Mode::Lease));
+    bench.says("b", |seen| seen.receiver = None);
+    bench.says("a", |seen| seen.senders.retain(|it| it.to != name("b")));
+    bench.decide_for(&ALL, 11_000);
+    assert!(bench.lines.iter().any(|it| it.contains("ReplicationBroken")), "{:#?}", bench.lines);
+    bench
+}
+
+fn with_lagging_standbys() -> Bench {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.says("a", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
+    bench
+}
+
+#[test]
+fn a_broken_or_lagging_standby_restarts_by_its_name() {
+    for mut bench in [with_broken_b(), with_lagging_standbys()] {
+        ask(&mut bench, RESTART, &["b"]);
+        bench.decide_for(&ALL, 30_000);
+        assert_eq!(told(&bench), ["b"], "{:#?}", bench.lines);
+    }
+}
+
+#[test]
+fn no_other_instance_restarts_beside_a_broken_standby() {
+    for of in [&["a"][..], &["c"], &["b", "c"], &[]] {
+        let mut bench = with_broken_b();
+        ask(&mut bench, RESTART, of);
+        assert!(told(&bench).is_empty(), "{of:?}: {:#?}", bench.lines);
+    }
+}
+
+#[test]
+fn finished_work_ends_beside_a_broken_or_lagging_standby() {
+    for (mut bench, kind, of) in
+        [(with_broken_b(), WorkKind::Reload, &ALL[..]), (with_lagging_standbys(), RESTART, &["b"])]
+    {
+        ask(&mut bench, kind, of);
+        let open = |bench: &Bench| Some(bench.state.upkeep().get(&service())?.open_work()?.id);
+        for who in of {
+            let id = open(&bench).expect("an instance is not done yet");
+            bench.says(who, |seen| seen.worked = id);
+            bench.decide_for(&ALL, 2_000);
+        }
+        assert_eq!(open(&bench), None, "{:#?}", bench.lines);
+    }
 }
