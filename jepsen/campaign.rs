@@ -154,6 +154,8 @@ impl Campaign {
             _ if number.is_multiple_of(3) => families.extend(Family::OF_TEST_BUILDS),
             _ => {}
         }
+        // The plan depends on the order. With this one, `run --seed` repeats an episode without upgrades.
+        families.sort_by_key(|family| Family::ALL.iter().position(|it| it == family));
         Ok(Wish { seed: rand::random_range(1..1_000_000_000), layout, mode, seconds, families })
     }
 
