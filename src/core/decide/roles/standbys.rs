@@ -82,7 +82,7 @@ impl Look<'_> {
             {
                 broken.push(one.name.as_str());
             }
-            if behind(own, seen).is_some_and(|bytes| bytes >= LAGGING_BYTES) {
+            if lags(own, seen) {
                 lagging.push(one.name.as_str());
             }
         }
@@ -108,13 +108,24 @@ impl Look<'_> {
         }
         Action::Fine
     }
+
+    /// Whether this look's verdict is about this standby: it does not stream, or lags.
+    pub(super) fn is_in_verdict(&self, standby: &InstanceName) -> bool {
+        let seen = |name| self.view.facts.of(self.name, name).map(|fact| &fact.observation);
+        let holder = self.role.holder.as_ref().filter(|holder| *holder != standby);
+        holder.and_then(seen).is_some_and(|own| match self.memory.found {
+            Some(Verdict::ReplicationBroken) => self.memory.broken.contains_key(standby),
+            Some(Verdict::StandbyLagging) => lags(own, seen(standby)),
+            _ => false,
+        })
+    }
 }
 
 fn streams_to(primary: &Observation, standby: &InstanceName) -> bool {
     primary.senders.iter().any(|sender| sender.streams && sender.to == *standby)
 }
 
-fn behind(primary: &Observation, standby: Option<&Observation>) -> Option<u64> {
-    let (ahead, at) = (primary.position?, standby?.position?);
-    Some(ahead.end.0.saturating_sub(at.end.0))
+fn lags(primary: &Observation, standby: Option<&Observation>) -> bool {
+    let positions = primary.position.zip(standby.and_then(|it| it.position));
+    positions.is_some_and(|(ahead, at)| ahead.end.0.saturating_sub(at.end.0) >= LAGGING_BYTES)
 }

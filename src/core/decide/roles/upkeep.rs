@@ -10,7 +10,7 @@
 
 use std::collections::BTreeSet;
 
-use super::verdict::{Verdict, is_fresh};
+use super::verdict::is_fresh;
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand, WorkCommand};
 use crate::id::{InstanceName, ServiceName};
@@ -102,23 +102,12 @@ impl Look<'_> {
     pub(super) fn upkeep_beside_wait(&mut self) -> Option<Action> {
         let work = open_work(self.view.state, self.name)?;
         let is_finished = work.left().all(|name| self.is_done(work, name));
-        if is_finished || self.may_repair_standby(work) {
+        // A restart can cure a standby. Commits may depend on each other instance meanwhile.
+        let is_repair = work.instances.len() == 1 && work.left().all(|it| self.is_in_verdict(it));
+        if is_finished || is_repair {
             return Some(self.upkeep()).filter(|action| matches!(action, Action::Do(..)));
         }
         self.hold_restart_up()
-    }
-
-    /// A restart of one standby can be the cure for the verdict. Beside a broken standby, commits may
-    /// depend on each other standby.
-    fn may_repair_standby(&self, work: &Work) -> bool {
-        use Verdict::{RegionBehind, ReplicationBroken, StandbyLagging};
-        let broken = &self.memory.broken;
-        matches!(self.memory.found, Some(ReplicationBroken | StandbyLagging | RegionBehind))
-            && work.instances.len() == 1
-            && work.left().all(|name| {
-                self.role.holder.as_ref() != Some(name)
-                    && (broken.is_empty() || broken.contains_key(name))
-            })
     }
 
     /// Takes the turn from the standbys while one of them is missing.

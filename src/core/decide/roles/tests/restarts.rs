@@ -166,3 +166,13 @@ fn finished_work_ends_beside_a_broken_or_lagging_standby() {
         assert_eq!(open(&bench), None, "{:#?}", bench.lines);
     }
 }
+
+#[test]
+fn the_standby_that_keeps_up_does_not_restart_beside_a_lagging_one() {
+    for (who, wanted) in [("b", &["b"][..]), ("c", &[])] {
+        let mut bench = with_lagging_standbys();
+        bench.says("c", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
+        ask(&mut bench, RESTART, &[who]);
+        assert_eq!(told(&bench), wanted, "{:#?}", bench.lines);
+    }
+}
