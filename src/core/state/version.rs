@@ -41,8 +41,8 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
 /// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
 /// reasons as codes, one record of operations, one kind of approval request, verifications, bindings, and
-/// approvers who guard the whole declaration.
-pub const FEATURE_LEVEL: u32 = 18;
+/// approvers who guard the whole declaration; 19: the backup that a restore begins with.
+pub const FEATURE_LEVEL: u32 = 19;
 
 /// The level from which snapshots hold the roles of services.
 pub const ROLES_LEVEL: u32 = 2;
@@ -117,6 +117,9 @@ pub const ALERTS_LEVEL: u32 = 18;
 
 /// Agents may rest, because each node can call them. No entry changes.
 pub const REST_LEVEL: u32 = 18;
+
+/// The level from which an operator may choose the backup of a restore.
+pub const BACKUP_LEVEL: u32 = 19;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
