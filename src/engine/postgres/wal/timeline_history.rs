@@ -2,6 +2,17 @@
 //!
 //! A history file of timeline T lists T's ancestors, each with the position where its successor
 //! leaves it. T itself goes on from the last of these.
+//!
+//! PostgreSQL names the *target* of a recovery as the parent, also if the replay has stopped on an ancestor
+//! of that target. The positions of such a file run backwards:
+//!
+//! ```text
+//! as written        as meant
+//! 1  0/58000A0      1  0/2420D20
+//! 2  0/2420D20
+//! ```
+//! A restore corrects its own file, but archives have such files from release 0.2.0 and from other tools.
+//! So [`Line::parse`] reads each file as it is meant, and no other code meets falling positions.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,19 +30,45 @@ pub(crate) struct Line {
     pub ancestors: Vec<HistoryEntry>,
 }
 
+/// The entries of a history file as they are written, each with the rest of its line. Lines that are no entry
+/// are skipped, as the server does.
+fn written(text: &str) -> impl Iterator<Item = (HistoryEntry, &str)> {
+    text.lines().filter_map(|line| {
+        let (timeline, rest) = line.trim_start().split_once(char::is_whitespace)?;
+        let end = rest.split_whitespace().next()?.parse().ok()?;
+        Some((HistoryEntry { timeline: timeline.parse().ok()?, end }, rest))
+    })
+}
+
+/// The same without the timelines that the replay has never reached.
+fn meant(text: &str) -> Vec<(HistoryEntry, &str)> {
+    let mut all: Vec<(HistoryEntry, &str)> = Vec::new();
+    for (mut entry, rest) in written(text) {
+        while let Some((older, _)) = all.pop_if(|(older, _)| older.end > entry.end) {
+            entry.timeline = older.timeline;
+        }
+        all.push((entry, rest));
+    }
+    all
+}
+
+/// The text of a history file with rising positions; `None`: `text` has them.
+pub(crate) fn corrected(text: &str) -> Option<String> {
+    let entries = meant(text);
+    let lines = entries.iter().map(|(it, rest)| format!("{}\t{rest}\n", it.timeline));
+    (entries.len() < written(text).count()).then(|| lines.collect::<Vec<_>>().join("\n"))
+}
+
 impl Line {
-    /// Reads the text of a history file; lines that are no entry are skipped, as the server does.
+    /// Reads the text of a history file. The positions of the result never fall.
     pub(crate) fn parse(timeline: u32, text: &str) -> Self {
-        let ancestors = text
-            .lines()
-            .filter(|line| !line.trim_start().starts_with('#'))
-            .filter_map(|line| {
-                let mut words = line.split_whitespace();
-                let timeline = words.next()?.parse().ok()?;
-                Some(HistoryEntry { timeline, end: words.next()?.parse().ok()? })
-            })
-            .collect();
-        Self { timeline, ancestors }
+        Self { timeline, ancestors: meant(text).into_iter().map(|(entry, _)| entry).collect() }
+    }
+
+    /// A history file for this line.
+    pub(crate) fn text(&self) -> String {
+        let one = |it: &HistoryEntry| format!("{}\t{}\tno reason is known\n", it.timeline, it.end);
+        self.ancestors.iter().map(one).collect::<Vec<_>>().join("\n")
     }
 
     /// Its timelines, oldest first, each with its end; the last goes on to `end`.
@@ -85,7 +122,7 @@ fn wal_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("pg_wal")
 }
 
-fn file_name(timeline: u32) -> String {
+pub(crate) fn file_name(timeline: u32) -> String {
     format!("{timeline:08X}.history")
 }
 
@@ -106,6 +143,15 @@ pub(crate) fn read_all(data_dir: &Path) -> Result<Vec<HistoryFile>, DiskError> {
 /// The line of one timeline, from its history file; without one it has no ancestors.
 pub(crate) fn line(data_dir: &Path, timeline: u32) -> Result<Line, DiskError> {
     let text = durable::read(&wal_dir(data_dir).join(file_name(timeline)))?.unwrap_or_default();
+    Ok(Line::parse(timeline, &text))
+}
+
+/// After a recovery has begun `timeline`: makes its history name the timeline where the replay stopped.
+/// No archiver and no standby may have read the file yet.
+pub(crate) fn correct(data_dir: &Path, timeline: u32, owner: Owner) -> Result<Line, DiskError> {
+    let path = wal_dir(data_dir).join(file_name(timeline));
+    let text = durable::read(&path)?.unwrap_or_default();
+    corrected(&text).map_or(Ok(()), |text| durable::write(&path, &text, owner))?;
     Ok(Line::parse(timeline, &text))
 }
 
@@ -298,6 +344,28 @@ mod tests {
         let files: Vec<_> = files.iter().map(|file| (file.timeline, file.text.as_str())).collect();
         assert_eq!(files, [(2, TAKEN), (3, third), (4, "1\t0/400\tz\n"), (5, TAKEN), (6, sixth)]);
         std::fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn a_history_that_runs_backwards_is_read_as_the_replay_went() {
+        for (text, wanted) in [
+            ("1\t0/500\tx\n\n2\t0/200\tbefore noon\n", "1\t0/200\tbefore noon\n"),
+            ("1\t0/500\tx\n\n2\t0/800\ty\n\n3\t0/200\tz\n", "1\t0/200\tz\n"),
+            ("1\t0/500\tx\n\n2\t0/800\ty\n\n3\t0/600\tz\n", "1\t0/500\tx\n\n2\t0/600\tz\n"),
+            ("1\t0/500\tx\n\n2\t0/200\ty\n\n3\t0/300\tz\n", "1\t0/200\ty\n\n3\t0/300\tz\n"),
+        ] {
+            assert_eq!(corrected(text).as_deref(), Some(wanted));
+            assert_eq!(line(9, text), line(9, wanted));
+            assert_eq!(line(9, &line(9, text).text()), line(9, wanted));
+        }
+        // A timeline without a record stays an ancestor.
+        assert_eq!(corrected("# a note\n1\t0/500\tx\n\n2\t0/500\ty\n"), None);
+        let restored = line(3, "1\t0/500\tx\n\n2\t0/200\ty\n");
+        assert_eq!(
+            restored.pieces(Lsn(0x100), Lsn(0x600)),
+            [(1, Lsn(0x100), Lsn(0x200)), (3, Lsn(0x200), Lsn(0x600))]
+        );
+        assert_eq!(line(1, "").parts_from(Lsn(0x400), &restored), Some(Lsn(0x200)));
     }
 
     #[test]
