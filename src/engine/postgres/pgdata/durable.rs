@@ -4,7 +4,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 
 use regent_files::{Atomic, Flush};
@@ -121,20 +121,25 @@ pub(crate) fn remove(path: &Path) -> Result<(), DiskError> {
     }
 }
 
-/// Makes a directory for its owner alone, if it is not there.
+/// Makes a directory and its missing parents, each for its owner alone.
 pub(crate) fn make_dir(dir: &Path, owner: Owner) -> Result<(), DiskError> {
     if dir.is_dir() {
         return Ok(());
     }
-    let make = || {
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        match owner {
-            Some((uid, gid)) => std::os::unix::fs::chown(dir, Some(uid), Some(gid)),
-            None => Ok(()),
-        }
-    };
-    make().map_err(failed("create", dir))?;
+    if let Some(above) = dir.parent().filter(|it| !it.as_os_str().is_empty()) {
+        make_dir(above, owner)?;
+    }
+    // With `recursive`, a directory that another thread has just made is no error.
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed("create", dir))?;
+    give_dir(dir, owner)?;
     sync_dir(parent(dir))
+}
+
+/// Gives a directory of root to `owner`. It follows no link, because that user may have made the link.
+pub(crate) fn give_dir(dir: &Path, owner: Owner) -> Result<(), DiskError> {
+    let is_roots = || fs::symlink_metadata(dir).is_ok_and(|it| it.is_dir() && it.uid() == 0);
+    let Some((uid, gid)) = owner.filter(|_| is_roots()) else { return Ok(()) };
+    std::os::unix::fs::lchown(dir, Some(uid), Some(gid)).map_err(failed("change the owner of", dir))
 }
 
 /// Where a link leads. A relative link counts from its own directory.
@@ -179,7 +184,20 @@ pub(crate) fn copy(from: &Path, to: &Path, owner: Owner) -> Result<u64, DiskErro
 
 #[cfg(test)]
 mod tests {
-    use super::{decode, encode};
+    use super::*;
+
+    #[test]
+    fn each_directory_that_is_made_belongs_to_the_owner() {
+        let top = std::env::temp_dir().join(format!("regent-nested-{}", std::process::id()));
+        // Only root can give a directory away.
+        let me = rustix::process::geteuid();
+        let owner = me.is_root().then_some((54_321, 54_321));
+        make_dir(&top.join("engine/adopted"), owner).expect("three directories");
+        let found = ["", "engine", "engine/adopted"]
+            .map(|it| fs::metadata(top.join(it)).map(|it| (it.uid(), it.mode() & 0o777)).ok());
+        fs::remove_dir_all(top).expect("they are this test's");
+        assert_eq!(found, [Some((owner.map_or(me.as_raw(), |it| it.0), 0o700)); 3]);
+    }
 
     #[test]
     fn every_byte_of_a_configuration_survives_reading_and_writing() {

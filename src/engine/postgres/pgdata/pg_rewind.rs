@@ -90,7 +90,6 @@ pub(crate) fn keep(
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs());
     let name = format!("{seconds}-{:08X}-{:016X}", parting.line.timeline, from.0);
     let into = options.state_dir.join("orphaned").join(name);
-    durable::make_dir(durable::parent(&into), programs.owner)?;
     durable::make_dir(&into, programs.owner)?;
     let wal_dir = options.data_dir.join("pg_wal");
     let mut left = options.orphaned_max_bytes;
