@@ -224,6 +224,9 @@ pub struct CutoverOrder {
     /// because older agents read the other fields by position.
     #[serde(skip)]
     pub history: Option<History>,
+    /// The backup that an operator chose for a restore. It travels as `history` does.
+    #[serde(skip)]
+    pub backup: Option<String>,
 }
 
 /// What became of an agent's part in a stage.

@@ -141,10 +141,12 @@ pub fn instruction(
     }
     let annex = (rows.feature_level >= ANNEX_LEVEL).then(|| rows.annex.clone().unwrap_or_default());
     let names = annex.as_ref().map(|annex| annex.stream_names(rows.at.0, &service.spec, role));
-    let history = |id| annex.as_ref()?.history_of(id);
     Some(Instruction {
-        cutover: cutover
-            .map(|row| CutoverOrder { history: history(row.id), ..row.order_for(instance) }),
+        cutover: cutover.map(|row| CutoverOrder {
+            history: annex.as_ref().and_then(|it| it.history_of(row.id)),
+            backup: annex.as_ref().and_then(|it| it.backup_of(row.id)).map(str::to_owned),
+            ..row.order_for(instance)
+        }),
         stream_names: names.unwrap_or_default(),
         repeat_start: annex.as_ref().is_some_and(|annex| !annex.is_current(instance)),
         at: rows.at,

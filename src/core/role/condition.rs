@@ -80,17 +80,21 @@ pub enum ConditionKind {
     HostStops,
     /// A verification has found that the data is not the primary's, or the other site's.
     DataDiffers,
-    /// The archive lacks WAL after its newest backup, so the present data cannot be restored.
+    /// The archive does not lead from a backup to the present data.
     ArchiveGap,
     /// New sessions of one database are read-only by default.
     DatabaseReadOnly,
+    /// The backup program has found damage, such as a wrong page checksum, in the newest backup.
+    BackupDamaged,
+    /// The backup program cannot read a part of the archive, such as one of two repositories.
+    ArchiveUnreadable,
     /// A kind that only a later release knows.
     Other,
 }
 
 impl ConditionKind {
     /// All kinds, in the order in which metrics show them.
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 37] = [
         Self::LoginRefused,
         Self::ConnectionsFull,
         Self::CommitsWait,
@@ -125,6 +129,8 @@ impl ConditionKind {
         Self::DataDiffers,
         Self::ArchiveGap,
         Self::DatabaseReadOnly,
+        Self::BackupDamaged,
+        Self::ArchiveUnreadable,
         Self::Other,
     ];
 
@@ -165,6 +171,8 @@ impl ConditionKind {
             Self::DataDiffers => "data_differs",
             Self::ArchiveGap => "archive_gap",
             Self::DatabaseReadOnly => "database_read_only",
+            Self::BackupDamaged => "backup_damaged",
+            Self::ArchiveUnreadable => "archive_unreadable",
             Self::Other => "other",
         }
     }

@@ -29,12 +29,21 @@ pub struct Annex {
     /// The newest restore for which an operator chose the history, and that history.
     #[n(2)]
     pub history: Option<(Revision, History)>,
+    /// The newest restore for which an operator chose the backup, and that backup.
+    #[n(3)]
+    #[serde(skip)]
+    pub backup: Option<(Revision, String)>,
 }
 
 impl Annex {
     /// Whether the newest start of this instance's agent knows [`ANNEX_LEVEL`].
     pub fn is_current(&self, instance: &InstanceName) -> bool {
-        self.agent_levels.get(instance).is_some_and(|level| *level >= ANNEX_LEVEL)
+        self.knows(instance, ANNEX_LEVEL)
+    }
+
+    /// Whether the newest start of this instance's agent knows a feature level.
+    pub fn knows(&self, instance: &InstanceName, level: u32) -> bool {
+        self.agent_levels.get(instance).is_some_and(|own| *own >= level)
     }
 
     /// The region that this role change was asked for.
@@ -45,6 +54,11 @@ impl Annex {
     /// The history that was chosen for this cutover.
     pub fn history_of(&self, cutover: Revision) -> Option<History> {
         self.history.filter(|(of, _)| *of == cutover).map(|(_, history)| history)
+    }
+
+    /// The backup that was chosen for this cutover.
+    pub fn backup_of(&self, cutover: Revision) -> Option<&str> {
+        self.backup.as_ref().filter(|(of, _)| *of == cutover).map(|(_, backup)| backup.as_str())
     }
 
     /// D18: the one name under which each instance streams, such as `pg2:5f0c9a41d27e83b6`.

@@ -13,6 +13,7 @@ use super::journal::Draft;
 use super::moves::Steer;
 use super::pair::PairChange;
 use super::tables::Tables;
+use super::version::BACKUP_LEVEL;
 use super::windows::Selector;
 use crate::authz::{Principal, Role, Verb, allows};
 use crate::command::{
@@ -285,7 +286,13 @@ impl Reach<'_> {
             },
             Command::Cutover(name, change) => match &**change {
                 // The restore would hand the rows of `of` to the other service.
-                CutoverChange::Begin { goal: Goal::Restore { of, .. }, .. } => {
+                CutoverChange::Begin { goal: Goal::Restore { of, .. }, .. }
+                | CutoverChange::BeginFrom { goal: Goal::Restore { of, .. }, .. } => {
+                    [name, of].into_iter().try_for_each(service)
+                }
+                CutoverChange::BeginOn { goal: Goal::Restore { of, .. }, .. }
+                    if self.rows.cluster().feature_level >= BACKUP_LEVEL =>
+                {
                     [name, of].into_iter().try_for_each(service)
                 }
                 _ => service(name),

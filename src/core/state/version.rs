@@ -118,7 +118,8 @@ pub const ALERTS_LEVEL: u32 = 18;
 /// Agents may rest, because each node can call them. No entry changes.
 pub const REST_LEVEL: u32 = 18;
 
-/// The level from which an operator may choose the backup of a restore.
+/// The level from which an operator may choose the backup of a restore, and a binding limits the source of
+/// each restore.
 pub const BACKUP_LEVEL: u32 = 19;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.

@@ -10,7 +10,7 @@ use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
 use regent_core::state::cutover::CutoverChange;
 use regent_rpc::convert::common::service_name;
-use regent_rpc::convert::cutovers::{cutover_out, goal_in, history_in};
+use regent_rpc::convert::cutovers::{choices_in, cutover_out, goal_in};
 use regent_rpc::convert::status;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cutover_service_server::CutoverService;
@@ -105,16 +105,13 @@ impl CutoverService for CutoverHandler {
             ));
         }
         self.check_delayed(&service, &goal)?;
-        let history = match &request.goal {
-            Some(v1::begin_cutover_request::Goal::RestoreOn(it)) => {
-                history_in("restore_on.history", &it.history)?
-            }
-            _ => None,
-        };
         let reason = reason(&request.reason)?;
-        let change = match history {
-            Some(history) => CutoverChange::BeginOn { goal, depth, reason, history },
-            None => CutoverChange::Begin { goal, depth, reason },
+        let change = match choices_in(&request)? {
+            (history, Some(backup)) => {
+                CutoverChange::BeginFrom { goal, depth, reason, history, backup }
+            }
+            (Some(history), None) => CutoverChange::BeginOn { goal, depth, reason, history },
+            (None, None) => CutoverChange::Begin { goal, depth, reason },
         };
         self.change(caller, request.request, service, change).await
     }

@@ -156,10 +156,9 @@ impl Report {
     }
 
     fn backed_up(&self) -> Condition {
-        let problem = self
-            .instances
-            .iter()
-            .find_map(|it| it.condition("archive_fails").or(it.condition("archive_gap")));
+        let kinds = ["archive_fails", "archive_gap", "archive_unreadable", "backup_damaged"];
+        let problem =
+            self.instances.iter().find_map(|it| kinds.iter().find_map(|kind| it.condition(kind)));
         let restorable = self.nodes.as_ref().and_then(|it| it.health.restorable.as_ref());
         let (holds, reason, message) = match (problem, restorable) {
             (Some(problem), _) => (Some(false), "ArchiveFails", problem),

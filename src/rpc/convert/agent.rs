@@ -315,6 +315,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         repeat_start: told.repeat_start,
         rest_ms: told.rest_ms,
         restore_history: history.map(|it| it.to_string()).unwrap_or_default(),
+        restore_backup: told.cutover.as_ref().and_then(|it| it.backup.clone()).unwrap_or_default(),
         verify: told.verify.as_ref().map(verify::order_out),
         differs: told.differs.clone().unwrap_or_default(),
     };
@@ -378,6 +379,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
     let spec = spec_in(told.spec.ok_or_else(|| not_set("spec"))?);
     let site = (!told.site.is_empty()).then(|| SiteOrder::decode(&told.site));
     let history = super::cutovers::history_in("restore_history", &told.restore_history)?;
+    let backup = Some(told.restore_backup).filter(|it| !it.is_empty());
     let named = |(of, name): (String, String)| Ok((instance_name("stream_names", &of)?, name));
     Ok(Instruction {
         at: told.stamp.as_ref().map(stamp_in).unwrap_or_default(),
@@ -400,7 +402,9 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         work: upkeep::instructed_work_in(told.work),
         fault: told.fault.and_then(super::drills::fault_in),
         cutover: (!told.cutover.is_empty())
-            .then(|| CutoverOrder::decode(&told.cutover).map(|it| CutoverOrder { history, ..it }))
+            .then(|| {
+                CutoverOrder::decode(&told.cutover).map(|it| CutoverOrder { history, backup, ..it })
+            })
             .transpose()
             .map_err(|_| Invalid::new("cutover", "it cannot be read", "run a newer agent"))?,
         stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,

@@ -23,9 +23,10 @@ pub fn goal_in(
     let goal = match &request.goal {
         None => return Err(Invalid::new("goal", "it is not set or not known", "name one")),
         Some(begin::Goal::Restore(it)) => restore_in(service, it, now)?,
-        Some(begin::Goal::RestoreOn(it)) => {
-            restore_in(service, &it.restore.clone().unwrap_or_default(), now)?
-        }
+        Some(
+            begin::Goal::RestoreOn(v1::RestoreOnGoal { restore, .. })
+            | begin::Goal::RestoreFrom(v1::RestoreFromGoal { restore, .. }),
+        ) => restore_in(service, &restore.clone().unwrap_or_default(), now)?,
         Some(begin::Goal::Upgrade(it)) => Goal::Upgrade {
             version: it.version,
             way: if it.physical { Way::Physical } else { Way::Logical },
@@ -64,6 +65,29 @@ fn restore_in(service: &ServiceName, it: &v1::RestoreGoal, now: WallMs) -> Resul
 pub fn history_in(field: &str, text: &str) -> Result<Option<History>, Invalid> {
     let wrong = |_| Invalid::new(field, "it is no timeline", "write 3, or SYSTEM/3");
     (!text.is_empty()).then(|| text.parse().map_err(wrong)).transpose()
+}
+
+/// The history and the backup that a request chooses for its restore.
+///
+/// # Errors
+/// [`Invalid`].
+pub fn choices_in(
+    request: &v1::BeginCutoverRequest,
+) -> Result<(Option<History>, Option<String>), Invalid> {
+    match &request.goal {
+        Some(begin::Goal::RestoreOn(it)) => {
+            Ok((history_in("restore_on.history", &it.history)?, None))
+        }
+        Some(begin::Goal::RestoreFrom(it)) => {
+            let is_delayed = it.restore.as_ref().is_some_and(|it| !it.delayed.is_empty());
+            if it.backup.is_empty() || is_delayed {
+                let fix = "name a backup, and no delayed standby";
+                return Err(Invalid::new("restore_from.backup", "it cannot be used", fix));
+            }
+            Ok((history_in("restore_from.history", &it.history)?, Some(it.backup.clone())))
+        }
+        _ => Ok((None, None)),
+    }
 }
 
 /// A cutover for people.

@@ -3041,6 +3041,9 @@ pub struct Instruction {
     /// The time between two reports while the agent rests. 0: it must not rest.
     #[prost(uint64, tag = "27")]
     pub rest_ms: u64,
+    /// The backup that an operator chose for the restore in `cutover`.
+    #[prost(string, tag = "28")]
+    pub restore_backup: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrillFault {
@@ -12658,7 +12661,7 @@ pub struct BeginCutoverRequest {
     pub depth: i32,
     #[prost(string, tag = "8")]
     pub reason: ::prost::alloc::string::String,
-    #[prost(oneof = "begin_cutover_request::Goal", tags = "3, 4, 5, 6, 9")]
+    #[prost(oneof = "begin_cutover_request::Goal", tags = "3, 4, 5, 6, 9, 10")]
     pub goal: ::core::option::Option<begin_cutover_request::Goal>,
 }
 /// Nested message and enum types in `BeginCutoverRequest`.
@@ -12721,6 +12724,9 @@ pub mod begin_cutover_request {
         /// A goal of its own, so that a node of an earlier release refuses it, and does not ignore the history.
         #[prost(message, tag = "9")]
         RestoreOn(super::RestoreOnGoal),
+        /// The same for the backup.
+        #[prost(message, tag = "10")]
+        RestoreFrom(super::RestoreFromGoal),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -12743,6 +12749,18 @@ pub struct RestoreOnGoal {
     /// The newest timeline of the history, as `3`; after a major upgrade with its system, as `SYSTEM/3`.
     #[prost(string, tag = "2")]
     pub history: ::prost::alloc::string::String,
+}
+/// A restore from a backup that the operator has chosen. It needs feature level 19.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RestoreFromGoal {
+    #[prost(message, optional, tag = "1")]
+    pub restore: ::core::option::Option<RestoreGoal>,
+    /// As in `RestoreOnGoal`. Empty: the commits choose the history.
+    #[prost(string, tag = "2")]
+    pub history: ::prost::alloc::string::String,
+    /// The backup, as `regent agent backup --list` names it.
+    #[prost(string, tag = "3")]
+    pub backup: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpgradeGoal {

@@ -4,7 +4,7 @@ mod show;
 
 use std::time::{Duration, Instant};
 
-use regent_core::state::version::CUTOVERS_LEVEL;
+use regent_core::state::version::{BACKUP_LEVEL, CUTOVERS_LEVEL};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 use regent_rpc::pb::v1::cutover_service_client::CutoverServiceClient;
@@ -116,6 +116,9 @@ pub struct Restore {
     /// Follow this history, where two of them had the moment
     #[arg(long, value_name = "[SYSTEM/]NUMBER", conflicts_with = "from_delayed")]
     timeline: Option<regent_core::cutover::History>,
+    /// Begin with this backup of `regent agent backup --list`, and not with the newest clean one
+    #[arg(long, value_name = "ID", conflicts_with = "from_delayed")]
+    backup: Option<String>,
     /// Restore beside the data, list what would be lost, and remove the copy
     #[arg(long, conflicts_with_all = ["yes", "dry_run"])]
     rehearse: bool,
@@ -145,11 +148,15 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             let (of, delayed) =
                 (args.of.unwrap_or_default(), args.from_delayed.unwrap_or_default());
             let restore = v1::RestoreGoal { of, to_ms, delayed };
-            let goal = match args.timeline.map(|it| it.to_string()) {
-                Some(history) => {
+            let goal = match (args.timeline.map(|it| it.to_string()), args.backup) {
+                (history, Some(backup)) => {
+                    let (restore, history) = (Some(restore), history.unwrap_or_default());
+                    Goal::RestoreFrom(v1::RestoreFromGoal { restore, history, backup })
+                }
+                (Some(history), None) => {
                     Goal::RestoreOn(v1::RestoreOnGoal { restore: Some(restore), history })
                 }
-                None => Goal::Restore(restore),
+                (None, None) => Goal::Restore(restore),
             };
             begin(context, args.common, goal, args.rehearse).await
         }
@@ -212,6 +219,9 @@ pub async fn newest(cluster: &Cluster, service: &str) -> Outcome<v1::Cutover> {
 
 async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -> Outcome {
     let cluster = open(context).await?;
+    if matches!(goal, Goal::RestoreFrom(_)) {
+        needs_level(&cluster, "--backup", BACKUP_LEVEL).await?;
+    }
     let (depth, usual) = match (common.yes, rehearses) {
         (true, _) => (Depth::Whole, ""),
         (false, true) => (Depth::Rehearsal, "a rehearsal"),

@@ -225,6 +225,10 @@ impl<'a> Survey<'a> {
                     ConditionKind::CertificateExpires => (&certificate, "needs a new certificate"),
                     ConditionKind::ArchiveGap => (&archive, "finds a gap in the WAL archive"),
                     ConditionKind::ArchiveFails => (&archive, "cannot archive WAL"),
+                    ConditionKind::BackupDamaged => (&archive, "has a damaged backup"),
+                    ConditionKind::ArchiveUnreadable => {
+                        (&archive, "cannot read a part of the archive")
+                    }
                     _ => continue,
                 };
                 let fact = format!("{name}: {instance} {what}: {}", found.detail);

@@ -245,6 +245,17 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
         Flaw::ArchiveGap(why) => {
             say(why, format!("if no backup follows, read the log of the agent of {name}"))
         }
+        Flaw::BackupDamaged(why) => say(
+            why,
+            format!(
+                "find the damaged instance with `regent verify {service} --deep`, and take a backup \
+                 of a sound primary before the clean backups expire"
+            ),
+        ),
+        Flaw::ArchiveUnreadable(why) => say(
+            format!("{name} cannot read a part of the archive: {why}"),
+            "repair that part, or remove it from the backup program's configuration",
+        ),
         Flaw::CertificateExpires(what) => {
             say(format!("the agent of {name} reports: {what}"), RENEW)
         }

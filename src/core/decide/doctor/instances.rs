@@ -12,10 +12,12 @@ use crate::role::observe::{Guarded, Observation, Run};
 pub(super) const LEAST_FREE_BYTES: u64 = 2 << 30;
 
 /// The conditions with a code of their own. The health summary brings all others.
-pub(super) const OWN_FINDING: [ConditionKind; 4] = [
+pub(super) const OWN_FINDING: [ConditionKind; 6] = [
     ConditionKind::DiskFull,
     ConditionKind::ArchiveFails,
     ConditionKind::ArchiveGap,
+    ConditionKind::BackupDamaged,
+    ConditionKind::ArchiveUnreadable,
     ConditionKind::CertificateExpires,
 ];
 
@@ -41,6 +43,8 @@ fn flaws(seen: &Observation, is_weak: bool) -> Vec<Flaw> {
         disk(seen),
         held(ConditionKind::ArchiveFails).map(Flaw::ArchiveFails),
         held(ConditionKind::ArchiveGap).map(Flaw::ArchiveGap),
+        held(ConditionKind::BackupDamaged).map(Flaw::BackupDamaged),
+        held(ConditionKind::ArchiveUnreadable).map(Flaw::ArchiveUnreadable),
         held(ConditionKind::CertificateExpires).map(Flaw::CertificateExpires),
     ];
     all.into_iter().flatten().collect()

@@ -7,16 +7,17 @@ use super::row::Cutover;
 use crate::calendar::utc;
 use crate::cutover::{Depth, Goal, History, Stage, Staged};
 use crate::id::{InstanceName, ServiceName};
-use crate::limits::MAX_TEXT_BYTES;
+use crate::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::spec::ServiceSpec;
 use crate::state::annex;
-use crate::state::describe::{check_reason, invalid};
+use crate::state::describe::{check_reason, check_text, invalid};
 use crate::state::journal::Draft;
 use crate::state::role::row::ServiceRole;
 use crate::state::role::{self, cutover as roles};
+use crate::state::version::{ANNEX_LEVEL, BACKUP_LEVEL};
 
 pub(super) fn begin(
     draft: &mut Draft<'_>,
@@ -85,29 +86,36 @@ pub(super) fn begin(
     Ok(run.save())
 }
 
-/// As [`begin`], for a restore along a chosen history. An older agent would overlook the choice.
+/// As [`begin`], for a restore with a chosen history or backup. An older agent would overlook the choice.
 pub(super) fn begin_on(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     what: (Goal, Depth),
     reason: Reason,
-    history: History,
+    (history, backup): (Option<History>, Option<String>),
 ) -> Result<Reply, Rejection> {
+    backup.iter().try_for_each(|it| check_text("backup", it, MAX_NAME_BYTES))?;
     let service = role::active(draft, name)?;
     let role = all_started(draft, &service.spec)?;
     let row = draft.rows().annexes().get(name);
-    if let Some(old) = role.instances.keys().find(|it| row.is_none_or(|row| !row.is_current(it))) {
+    let (field, level) =
+        if backup.is_some() { ("backup", BACKUP_LEVEL) } else { ("timeline", ANNEX_LEVEL) };
+    if let Some(old) = role.instances.keys().find(|it| row.is_none_or(|row| !row.knows(it, level)))
+    {
         let problem = reason!(agent_too_old, instance = old);
-        return Err(invalid("timeline", problem, reason!(fix_upgrade_agents)));
+        return Err(invalid(field, problem, reason!(fix_upgrade_agents)));
     }
     let (reply, id) = (begin(draft, name, what, reason)?, draft.revision);
-    annex::change(draft, name, |row| row.history = Some((id, history)));
-    draft.note(
-        "cutover.history",
-        name.as_str(),
-        "",
-        reason!(history_chosen, cutover = id, timeline = history),
-    );
+    if let Some(history) = history {
+        annex::change(draft, name, |row| row.history = Some((id, history)));
+        let chosen = reason!(history_chosen, cutover = id, timeline = history);
+        draft.note("cutover.history", name.as_str(), "", chosen);
+    }
+    if let Some(backup) = backup {
+        let chosen = reason!(backup_chosen, cutover = id, backup = backup.as_str());
+        annex::change(draft, name, |row| row.backup = Some((id, backup)));
+        draft.note("cutover.backup", name.as_str(), "", chosen);
+    }
     Ok(reply)
 }
 

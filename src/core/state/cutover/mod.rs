@@ -19,7 +19,7 @@ use super::journal::Draft;
 use super::role::{self, by_cluster, cutover as roles};
 use super::service::Service;
 use super::tables::Tables;
-use super::version::{ANNEX_LEVEL, CUTOVERS_LEVEL};
+use super::version::{ANNEX_LEVEL, BACKUP_LEVEL, CUTOVERS_LEVEL};
 use crate::cutover::{CutoverReport, Depth, Goal, History, Said, Stage, Staged};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::limits::{MAX_NAME_BYTES, MAX_TEXT_BYTES};
@@ -84,18 +84,36 @@ pub enum CutoverChange {
         #[n(3)]
         history: History,
     },
+    /// An operator asks for a restore, and chooses the backup.
+    #[n(6)]
+    BeginFrom {
+        #[n(0)]
+        goal: Goal,
+        #[n(1)]
+        depth: Depth,
+        #[n(2)]
+        reason: Reason,
+        #[n(3)]
+        history: Option<History>,
+        #[n(4)]
+        backup: String,
+    },
 }
 
 impl CutoverChange {
     /// The feature level that this change needs.
     pub(crate) const fn level(&self) -> u32 {
-        if matches!(self, Self::BeginOn { .. }) { ANNEX_LEVEL } else { CUTOVERS_LEVEL }
+        match self {
+            Self::BeginFrom { .. } => BACKUP_LEVEL,
+            Self::BeginOn { .. } => ANNEX_LEVEL,
+            _ => CUTOVERS_LEVEL,
+        }
     }
 
     /// As in the record of a refusal.
     pub(crate) const fn attempt(&self) -> &'static str {
         match self {
-            Self::Begin { .. } | Self::BeginOn { .. } => "cutover.begin",
+            Self::Begin { .. } | Self::BeginOn { .. } | Self::BeginFrom { .. } => "cutover.begin",
             Self::Report(_) => "cutover.report",
             Self::Approve { .. } => "cutover.approve",
             Self::GiveUp { .. } => "cutover.give_up",
@@ -114,7 +132,10 @@ pub(super) fn run(
             begin::begin(draft, name, (goal, depth), reason)
         }
         CutoverChange::BeginOn { goal, depth, reason, history } => {
-            begin::begin_on(draft, name, (goal, depth), reason, history)
+            begin::begin_on(draft, name, (goal, depth), reason, (Some(history), None))
+        }
+        CutoverChange::BeginFrom { goal, depth, reason, history, backup } => {
+            begin::begin_on(draft, name, (goal, depth), reason, (history, Some(backup)))
         }
         CutoverChange::Report(report) => Run::of(draft, name, report.id)?.report(report),
         CutoverChange::Approve { id, reason } => Run::of(draft, name, id)?.approve(&reason),

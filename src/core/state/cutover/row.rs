@@ -217,6 +217,7 @@ impl Cutover {
             timeline: self.timeline,
             kept: self.returns_to,
             history: None,
+            backup: None,
         }
     }
 

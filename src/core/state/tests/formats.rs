@@ -33,7 +33,13 @@ fn commands_are_read_and_written_as_each_release_did() {
         Entry::new(WallMs(1), by.clone(), None, &Command::from(flat.clone())).encode()
     };
     let decode = |bytes: &[u8]| {
-        let command = Entry::decode(bytes).and_then(|entry| postcard::from_bytes(&entry.body));
+        let command = Entry::decode(bytes).and_then(|entry| match entry.command() {
+            // Both enums have the changes of a cutover, and the later ones exist only with numbered fields.
+            Ok(Command::Cutover(service, change)) if change.level() >= NUMBERED_LEVEL => {
+                Ok(legacy::command::Command::ChangeCutover { service, change })
+            }
+            _ => postcard::from_bytes(&entry.body),
+        });
         command.map_err(|why| why.to_string())
     };
     Format::new(HOME, "command", &encode, &decode).check();

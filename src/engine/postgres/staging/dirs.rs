@@ -151,6 +151,7 @@ mod tests {
             timeline: 1,
             kept: None,
             history: None,
+            backup: None,
         };
         for (dir, text) in
             [(before(&options, order.id), "old"), (staged(&options, order.id), "new")]

@@ -178,9 +178,13 @@ fn a_new_leader_does_not_resolve_a_lag_that_it_has_not_measured_yet() {
 #[test]
 fn a_condition_alerts_when_it_lasts_and_silence_does_not_resolve_it() {
     use ConditionKind::*;
-    for (condition, kind) in
-        [(ArchiveGap, "archive"), (ArchiveFails, "archive"), (CertificateExpires, "certificate")]
-    {
+    for (condition, kind) in [
+        (ArchiveGap, "archive"),
+        (ArchiveFails, "archive"),
+        (BackupDamaged, "archive"),
+        (ArchiveUnreadable, "archive"),
+        (CertificateExpires, "certificate"),
+    ] {
         let mut it = Paged::plain();
         it.condition = Some(condition);
         assert_eq!(it.after(9_000), NOTHING);

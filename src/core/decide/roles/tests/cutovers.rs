@@ -1,18 +1,21 @@
 //! Cutovers, with agents that halt by the real core and report as they are told.
 
 use proptest::prelude::*;
+use regent_formats::Format;
 
 use super::bench::*;
 use crate::agent::Halt;
+use crate::agent::instruct::{Rows, instruction};
 use crate::authz::{Principal, Role};
 use crate::command::{Command, Expect, RoleCommand, SessionCommand, SpecCommand};
 use crate::cutover::{CutoverReport, Depth, Goal, Said, Stage, Staged, Way};
-use crate::id::Nonce;
+use crate::id::{Nonce, SessionId};
 use crate::reason;
 use crate::reply::Reply;
 use crate::role::AgentStart;
 use crate::role::observe::Run;
 use crate::spec::{Approvals, Mode};
+use crate::state::State;
 use crate::state::cutover::CutoverChange;
 use crate::state::cutover::row::Cutover;
 
@@ -307,4 +310,42 @@ proptest! {
         bench.go(20_000, |_| false);
         prop_assert!(!bench.cutover().is_open() && bench.serves(), "{:#?}", bench.lines);
     }
+}
+
+impl Bench {
+    fn begin_from(&mut self, backup: &str) -> Reply {
+        let (goal, depth, reason) = (restore(), Depth::Whole, "why".into());
+        let (history, backup) = ("3".parse().ok(), backup.to_owned());
+        let begin = CutoverChange::BeginFrom { goal, depth, reason, history, backup };
+        self.change(&Principal::new(Role::Operator, "ann"), begin)
+    }
+
+    fn choices(&self) -> (Option<u32>, Option<String>) {
+        let told = instruction(&Rows::of(&self.state, &service()), &name("b"), SessionId(0));
+        let order = told.unwrap().cutover.unwrap();
+        (order.history.map(|it| it.timeline), order.backup)
+    }
+}
+
+#[test]
+fn a_chosen_backup_reaches_each_agent_for_one_restore_and_an_old_agent_refuses_it() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    assert!(matches!(bench.begin_from("one"), Reply::Rejected(_)), "no agent has stated its level");
+    bench.state.state_agent_levels(&service());
+    bench.begin_from("one");
+    assert_eq!(bench.choices(), (Some(3), Some("one".to_owned())));
+    bench.abort();
+    bench.begin(restore(), Depth::Whole);
+    assert_eq!(bench.choices(), (None, None));
+}
+
+#[test]
+fn formats_of_chosen_backups_are_read_and_written_as_each_release_did() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.state.state_agent_levels(&service());
+    bench.begin_from("20270306-020411F");
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-backup", &State::encode_snapshot, &decode)
+        .without(&["index", "by_owner", "mixer"])
+        .check_cases(vec![("backup", bench.state)]);
 }

@@ -191,6 +191,8 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
     for (wanted, kind) in [
         ("critical disk_full", ConditionKind::DiskFull),
         ("critical archive_gap", ConditionKind::ArchiveGap),
+        ("critical backup_damaged", ConditionKind::BackupDamaged),
+        ("critical archive_unreadable", ConditionKind::ArchiveUnreadable),
         ("critical archive_fails", ConditionKind::ArchiveFails),
         ("warning certificate_expires", ConditionKind::CertificateExpires),
         ("warning service_degraded", ConditionKind::ConfigInvalid),

@@ -205,6 +205,29 @@ fn the_own_binding_counts_and_else_the_longest_pattern() {
 }
 
 #[test]
+fn a_chosen_history_or_backup_opens_no_archive_of_another_team() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.bind("operator/bob", [&["bob-*"], &[], &[]]);
+    let own = edited(spec(Mode::Quorum), |it, _| it.name = "bob-1".parse().unwrap());
+    assert_eq!(field(&bench.declare(own, Expect::Any)), "");
+    let goal = || Goal::Restore { of: service(), to: None, delayed: None };
+    let (depth, history, backup) = (Depth::Whole, "2".parse().unwrap(), "one".to_owned());
+    for change in [
+        CutoverChange::BeginOn { goal: goal(), depth, reason: "so".into(), history },
+        CutoverChange::BeginFrom {
+            goal: goal(),
+            depth,
+            reason: "so".into(),
+            history: None,
+            backup,
+        },
+    ] {
+        let restore = Command::Cutover("bob-1".parse().unwrap(), Box::new(change));
+        assert_eq!(field(&bench.apply_as(&bob(), restore)), NOT_BOUND);
+    }
+}
+
+#[test]
 fn a_bound_operator_neither_touches_nor_takes_over_the_service_of_another_team() {
     let mut bench = Bench::established_at(spec(Mode::Quorum), RIGHTS_LEVEL);
     bench.bind("operator/bob", [&["bob-*"], &["blue"], &[]]);
