@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use regent_core::role::condition::ConditionKind;
 use regent_core::role::observe::Run;
-use regent_engine::{Archiver, ServerProcess};
+use regent_engine::{ArchiveSurvey, Archiver, ServerProcess};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +24,7 @@ const SETTLE: Duration = Duration::from_secs(1);
 const SURVEY: Duration = Duration::from_secs(60);
 /// Between two looks for a backup that `regent agent backup` has taken.
 const NOTICE: Duration = Duration::from_secs(2);
-/// Between two backups that a gap starts.
+/// Between two backups that a gap starts, and the longest pause after one that has failed.
 const BACKUP_AGAIN: Duration = Duration::from_secs(600);
 /// The last WAL of replaced data is reported as missing after this long, also if the backup program hangs.
 const KEPT_WITHIN: Duration = Duration::from_secs(120);
@@ -65,7 +65,7 @@ pub(crate) async fn keep(
         }
         tell(None);
         if run == Some(Run::Primary) {
-            let _ = reports.send(Report::Condition(ConditionKind::ArchiveGap, None));
+            tell_findings(&reports, &ArchiveSurvey::default(), None);
             let _ = reports.send(Report::Restorable(None));
         }
     }
@@ -108,13 +108,13 @@ async fn watch_archive(
             beat.pause(LOOK).await;
         }
     };
-    let (gap, gaps) = watch::channel(false);
+    let ((gap, gaps), failure) = (watch::channel(false), Mutex::new(None));
     let archive = async {
         if has_program {
             tokio::join!(
                 archive_kept(engine, |why| *kept.lock() = why),
-                survey(engine, beat, reports, &unlisted, gap),
-                close_gaps(engine, gaps)
+                survey(engine, beat, reports, (&unlisted, &failure), gap),
+                close_gaps(engine, gaps, &failure)
             );
         }
     };
@@ -148,31 +148,50 @@ async fn archive_kept(engine: &dyn Archiver, tell: impl Fn(Option<String>)) {
     tell(None);
 }
 
-/// Reports what the archive can restore, and its gap. `unlisted` gets the reason why it cannot be listed.
+/// Reports the conditions of a survey. `failure` is that of the agent's last backup.
+fn tell_findings(
+    reports: &mpsc::UnboundedSender<Report>,
+    found: &ArchiveSurvey,
+    failure: Option<String>,
+) {
+    let gap = match &found.gap {
+        Some(name) => Some(format!("the archive lacks {name}, so no later moment can be restored")),
+        None => found.lacks_backup.then(|| "the present data has no backup of its own".to_owned()),
+    };
+    let remedy = failure
+        .map_or("the agent takes a backup".to_owned(), |why| format!("the backup failed: {why}"));
+    for (kind, detail) in [
+        (ConditionKind::ArchiveGap, gap.map(|gap| format!("{gap}; {remedy}"))),
+        (ConditionKind::BackupDamaged, found.damage.clone()),
+        (ConditionKind::ArchiveUnreadable, found.unreadable.clone()),
+    ] {
+        let _ = reports.send(Report::Condition(kind, detail));
+    }
+}
+
+/// Reports what the archive can restore, and its conditions. `unlisted` gets the reason why it cannot be
+/// listed.
 async fn survey(
     engine: &dyn Archiver,
     beat: &Beat,
     reports: &mpsc::UnboundedSender<Report>,
-    unlisted: &Mutex<Option<String>>,
+    (unlisted, failure): (&Mutex<Option<String>>, &Mutex<Option<String>>),
     has_gap: watch::Sender<bool>,
 ) {
+    let needs_backup = |it: &ArchiveSurvey| it.gap.is_some() || it.lacks_backup;
     loop {
         let (backup, begun) = (engine.last_backup().await, Instant::now());
         let found = engine.survey_archive().await.map_err(|error| failed("")(error).why);
         // Until the data has recorded its archive, another host could begin one.
-        let is_settled = found.as_ref().is_ok_and(|it| it.is_recorded && it.gap.is_none());
+        let is_settled = found
+            .as_ref()
+            .is_ok_and(|it| it.is_recorded && !needs_backup(it) && it.unreadable.is_none());
         let next =
             Instant::now() + (if is_settled { SURVEY } else { LOOK }).max(begun.elapsed() * 20);
         *unlisted.lock() = found.as_ref().err().cloned();
         if let Ok(found) = found {
-            has_gap.send_replace(found.gap.is_some());
-            let gap = found.gap.map(|name| {
-                format!(
-                    "the archive lacks {name}, so no later moment can be restored; the agent takes \
-                  a backup"
-                )
-            });
-            let _ = reports.send(Report::Condition(ConditionKind::ArchiveGap, gap));
+            has_gap.send_replace(needs_backup(&found));
+            tell_findings(reports, &found, failure.lock().clone());
             let _ = reports.send(Report::Restorable(Some(found.restorable)));
         }
         while Instant::now() < next && engine.last_backup().await == backup {
@@ -181,23 +200,30 @@ async fn survey(
     }
 }
 
-/// Takes a backup when the archive has a gap after its newest one.
-async fn close_gaps(engine: &dyn Archiver, mut has_gap: watch::Receiver<bool>) {
+/// Takes a backup while the archive does not lead to the present data. `failure` gets the last error.
+async fn close_gaps(
+    engine: &dyn Archiver,
+    mut has_gap: watch::Receiver<bool>,
+    failure: &Mutex<Option<String>>,
+) {
+    let mut backoff = LOOK;
     while has_gap.wait_for(|has_gap| *has_gap).await.is_ok() {
-        tracing::warn!("the archive has a gap after its newest backup; taking a backup");
-        match engine.back_up().await {
-            Ok(()) => tracing::info!("took a backup after the gap in the archive"),
-            Err(error) => {
-                tracing::warn!(
-                    error = failed("")(error).why,
-                    "the backup after the gap in the archive failed"
-                )
-            }
+        tracing::warn!(
+            "the archive does not lead from a backup to the present data; taking a backup"
+        );
+        let error = engine.back_up().await.err().map(|error| failed("")(error).why);
+        let pause = if let Some(error) = &error {
+            tracing::warn!(error, "the backup failed; trying again");
+            backoff
+        } else {
+            tracing::info!("took a backup of the present data");
+            BACKUP_AGAIN
+        };
+        (*failure.lock(), backoff) = (error, (pause * 2).min(BACKUP_AGAIN));
+        let closed = async { has_gap.wait_for(|has_gap| !has_gap).await.is_ok() };
+        if tokio::time::timeout(pause, closed).await.is_ok() {
+            (*failure.lock(), backoff) = (None, LOOK);
         }
-        let _ = tokio::time::timeout(BACKUP_AGAIN, async {
-            has_gap.wait_for(|has_gap| !has_gap).await.is_ok()
-        })
-        .await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use regent_core::role::observe::Run;
 use regent_core::time::WallMs;
 use regent_engine::ChangeError;
-use regent_engine::postgres::{Backup, Postgres};
+use regent_engine::postgres::{Backup, Listing, Postgres};
 use tokio::sync::watch;
 
 use super::options::engine_options;
@@ -35,7 +35,15 @@ pub enum Taken {
 /// # Errors
 /// When the backup program fails.
 pub async fn backups(config: &AgentConfig) -> Result<Vec<(Backup, bool)>, ChangeError> {
-    Ok(Postgres::new(engine_options(config))?.backups().await?)
+    Ok(listing(config).await?.backups)
+}
+
+/// The same with the warnings of the backup program.
+///
+/// # Errors
+/// When the backup program fails.
+pub async fn listing(config: &AgentConfig) -> Result<Listing, ChangeError> {
+    Ok(Postgres::new(engine_options(config))?.listing().await?)
 }
 
 /// Takes a backup if this instance is the primary, and no backup of its data ended after `unless_after`.
@@ -98,16 +106,19 @@ async fn take(postgres: &Postgres, unless_after: Option<WallMs>) -> Result<Taken
     };
     // A backup that runs now may be the recent one.
     drop(postgres.backup_turn().await?);
-    // An archive that is not prepared yet cannot be listed.
+    // An archive that is not prepared yet cannot be listed. A damaged backup counts as recent: the next one
+    // would have the same damage, and retention would remove a clean one for it.
     let before = newest().await.ok().flatten();
     if let Some(recent) = before.as_ref().filter(|it| unless_after.is_some_and(|at| it.ended > at))
     {
         return Ok(Taken::Recent(recent.clone()));
     }
-    postgres.back_up().await?;
+    let warnings = postgres.back_up_with_warnings().await?;
     let unlisted =
         regent_engine::DiskError::Setting("the backup program lists no new backup".to_owned());
-    Ok(Taken::New(newest().await?.filter(|it| Some(it) != before.as_ref()).ok_or(unlisted)?))
+    let mut backup = newest().await?.filter(|it| Some(it) != before.as_ref()).ok_or(unlisted)?;
+    backup.warnings = warnings;
+    Ok(Taken::New(backup))
 }
 
 /// Makes the archive that this primary's host sees the service's own, although it is empty or another

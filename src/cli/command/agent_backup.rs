@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use regent_agent::Taken;
 use regent_core::time::WallMs;
-use regent_engine::postgres::Backup;
+use regent_engine::postgres::{Backup, Listing};
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -36,26 +36,43 @@ pub struct Args {
 }
 
 fn as_json(it: &Backup) -> Value {
-    json!({ "id": it.id, "ended": text::instant(it.ended.0), "version": it.version, "bytes": it.bytes })
+    json!({
+        "id": it.id, "ended": text::instant(it.ended.0), "version": it.version, "bytes": it.bytes,
+        "damage": it.damage, "warnings": it.warnings,
+    })
 }
 
 fn line(it: &Backup) -> String {
     format!(
-        "{} of {}: PostgreSQL {}, {} MiB",
+        "{} of {}: PostgreSQL {}, {} MiB{}",
         it.id,
         text::second(it.ended.0),
         it.version,
-        it.bytes >> 20
+        it.bytes >> 20,
+        it.damage.as_ref().map(|damage| format!(", DAMAGED: {damage}")).unwrap_or_default()
     )
+}
+
+/// Passes the warnings of the backup program on.
+fn warn(context: &Context, backup: &Backup) {
+    for warning in &backup.warnings {
+        context.out.note(&format!("the backup program warns: {warning}"));
+    }
+    if let Some(damage) = backup.damage_text() {
+        context
+            .out
+            .note(&format!("warning: {damage}; restores take a clean one. See `regent doctor`"));
+    }
 }
 
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let config = super::agent::read(&args.config)?;
     if args.list {
-        let all = regent_agent::backups(&config).await;
-        let all =
-            all.map_err(|error| CliError::refused("cannot list the backups").caused_by(error))?;
+        let found = regent_agent::listing(&config).await;
+        let Listing { backups: all, warnings } =
+            found.map_err(|error| CliError::refused("cannot list the backups").caused_by(error))?;
+        warnings.iter().for_each(|warning| context.out.note(&format!("warning: {warning}")));
         let one =
             |(it, leads): &(Backup, bool)| json!({ "backup": as_json(it), "is_current": leads });
         let page = || {
@@ -75,6 +92,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let turning = progress::turning(context.out, "backup");
     let taken = regent_agent::back_up(&config, args.if_older_than.map(before)).await;
     drop(turning);
+    if let Ok(Taken::New(backup) | Taken::Recent(backup)) = &taken {
+        warn(context, backup);
+    }
     let standby = format!("{} is not the primary", config.instance);
     let (backup, is_new, said) =
         match taken.map_err(|error| CliError::refused("no backup was taken").caused_by(error))? {

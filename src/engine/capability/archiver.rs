@@ -13,6 +13,13 @@ pub struct ArchiveSurvey {
     pub restorable: Restorable,
     /// The first segment that the archive lacks after its newest backup.
     pub gap: Option<String>,
+    /// A restore, an upgrade or the way back has replaced the data, and no backup has followed that a restore
+    /// would choose.
+    pub lacks_backup: bool,
+    /// The damage of the newest backup.
+    pub damage: Option<String>,
+    /// The parts of the archive that cannot be read. They may fill a gap, so none is reported.
+    pub unreadable: Option<String>,
     /// The data has recorded that it has an archive, so no other host will begin one.
     pub is_recorded: bool,
 }

@@ -20,12 +20,21 @@ pub struct Backup {
     pub bytes: u64,
     /// How many tablespaces it has outside of the data directory.
     pub space_count: u32,
+    /// The damage that the backup program has found in it, such as a wrong page checksum.
+    pub damage: Option<String>,
+    /// The warnings of the backup program, if this process has just taken the backup.
+    pub warnings: Vec<String>,
     pub(crate) first_segment: String,
     pub(crate) start: Lsn,
     pub(crate) stop: Lsn,
 }
 
 impl Backup {
+    /// A sentence about its damage; `None`: none is known.
+    pub fn damage_text(&self) -> Option<String> {
+        self.damage.as_ref().map(|damage| format!("backup {} is damaged: {damage}", self.id))
+    }
+
     /// Whether replay from this backup can follow that line.
     pub(in crate::postgres) fn leads_to(&self, system: u64, line: &Line) -> bool {
         let timeline = timeline_of(&self.first_segment);

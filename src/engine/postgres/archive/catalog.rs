@@ -1,16 +1,15 @@
-//! What an archive holds, and the way along one of its histories: which backup, which segments.
+//! What an archive holds: backups, segments and histories.
 //!
 //! The times of archived files are those of the storage, and each copy of a repository renews them. They
-//! only estimate how much WAL a moment needs. [`super::histories`] chooses the history.
+//! estimate how much WAL a moment needs, and can object to a history. They never choose one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_core::calendar::utc;
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
 use super::backup::{Backup, segment_of, timeline_of};
-use super::histories::Branch;
+use super::histories::{BACKUP_SLACK_MS, Branch};
 use crate::error::DiskError;
 use crate::postgres::options::Options;
 use crate::postgres::pgdata::{durable, pg_control};
@@ -23,9 +22,15 @@ use crate::postgres::wal::timeline_history::{self, Line};
 pub(in crate::postgres) struct Catalog {
     pub backups: Vec<Backup>,
     /// By system and name: when it was archived.
-    segments: BTreeMap<(u64, String), WallMs>,
+    pub(super) segments: BTreeMap<(u64, String), WallMs>,
     /// By system and timeline.
-    histories: BTreeMap<(u64, u32), Line>,
+    pub(super) histories: BTreeMap<(u64, u32), Line>,
+    /// By the id of a backup.
+    damage: BTreeMap<String, String>,
+    /// The parts of the archive that the list lacks, each with the cause.
+    pub unreadable: Vec<String>,
+    /// Other warnings of the backup program.
+    pub warnings: Vec<String>,
 }
 
 /// The data directory beside the restore. Its WAL is newer than the archive's.
@@ -38,20 +43,6 @@ pub(in crate::postgres) struct Live {
     pub version: u32,
     pub histories: BTreeMap<u32, String>,
     pub files: BTreeSet<String>,
-}
-
-/// The way to a moment.
-#[derive(Clone, Debug)]
-pub(in crate::postgres) struct Route {
-    pub backup: Backup,
-    pub line: Line,
-    pub segment_bytes: u64,
-    /// The first segment to replay, and the last one of the archive that the moment can need.
-    pub segments: (u64, u64),
-    /// The last segment that the archive has of this line.
-    pub last_archived: u64,
-    /// The highest timeline that the archive has of this system.
-    pub newest_timeline: u32,
 }
 
 fn seconds(word: &str) -> Option<WallMs> {
@@ -106,6 +97,8 @@ impl Catalog {
                     ended: seconds(ended)?,
                     bytes: bytes.parse().ok()?,
                     space_count: spaces.parse().ok()?,
+                    damage: self.damage.get(id).cloned(),
+                    warnings: Vec::new(),
                     first_segment: timeline_of(first).map(|_| first.to_owned())?,
                     start: start.parse().ok()?,
                     stop: stop.parse().ok()?,
@@ -119,7 +112,14 @@ impl Catalog {
                 let line = Line::parse(timeline_of(name)?, &text.join(" ").replace(';', "\n"));
                 self.histories.insert((system.parse().ok()?, line.timeline), line);
             }
-            ["backup" | "wal" | "history", ..] => return None,
+            ["damaged", id, ref why @ ..] => {
+                self.damage.insert(id.to_owned(), why.join(" "));
+                let named = self.backups.iter_mut().filter(|it| it.id == id);
+                named.for_each(|it| it.damage = Some(why.join(" ")));
+            }
+            ["unreadable", ref why @ ..] => self.unreadable.push(why.join(" ")),
+            ["warning", ref why @ ..] => self.warnings.push(why.join(" ")),
+            ["backup" | "wal" | "history" | "damaged", ..] => return None,
             _ => {}
         }
         Some(())
@@ -141,6 +141,25 @@ impl Catalog {
     pub fn systems(&self) -> BTreeSet<u64> {
         let of_wal = self.segments.keys().map(|(system, _)| *system);
         of_wal.chain(self.backups.iter().map(|it| it.system)).collect()
+    }
+
+    /// The unreadable parts and the warnings, as sentences.
+    pub fn caveats(&self) -> Vec<String> {
+        let parts =
+            self.unreadable.iter().map(|it| format!("a part of the archive cannot be read: {it}"));
+        parts
+            .chain(self.warnings.iter().map(|it| format!("the backup program warns: {it}")))
+            .collect()
+    }
+
+    /// When the newest segment of a system was archived. `None`: its files may have the times of a copy, as
+    /// the segment of its newest backup shows.
+    fn last_archived_at(&self, system: u64) -> Option<WallMs> {
+        let backup =
+            self.backups.iter().filter(|it| it.system == system).max_by_key(|it| it.ended)?;
+        let first = self.archived_at(system, &backup.first_segment)?;
+        let times = self.segments.iter().filter(|((of, _), _)| *of == system).map(|(_, at)| *at);
+        times.max().filter(|_| first.0 <= backup.ended.0 + BACKUP_SLACK_MS)
     }
 
     /// Whether the archive lists this file.
@@ -191,6 +210,7 @@ impl Catalog {
                 .filter_map(|it| segment_of(it, size))
                 .max(),
             is_live,
+            last_archived_at: self.last_archived_at(system),
             line,
         }
     }
@@ -205,62 +225,5 @@ impl Catalog {
             self.histories.keys().copied().chain(live.map(|live| (live.system, live.timeline))),
         );
         all.into_iter().map(|(system, timeline)| self.branch(system, timeline, live)).collect()
-    }
-
-    /// Fails if no backup is old enough for the moment.
-    ///
-    /// # Errors
-    /// Why, for people.
-    pub fn has_backup(&self, to: Option<WallMs>) -> Result<(), String> {
-        let first = self.backups.iter().map(|it| it.ended).min();
-        let first =
-            first.ok_or("the archive has no backup: take one with `regent agent backup`")?;
-        to.filter(|to| *to < first).map_or(Ok(()), |to| {
-            Err(format!("{} is before the first backup, which ended at {}", utc(to), utc(first)))
-        })
-    }
-
-    /// The way along a history to `to`, or to the end of its archived WAL.
-    ///
-    /// # Errors
-    /// Why there is none, for people.
-    pub fn route(
-        &self,
-        branch: &Branch,
-        to: Option<WallMs>,
-        live: Option<&Live>,
-    ) -> Result<Route, String> {
-        let (system, line) = (branch.system, branch.line.clone());
-        let live = live.filter(|live| live.system == system);
-        let usable = self.backups.iter().filter(|it| to.is_none_or(|to| it.ended <= to));
-        let backup = usable.filter(|it| it.leads_to(system, &line)).max_by_key(|it| it.ended);
-        let backup = backup.ok_or(
-            "no backup leads to that moment: none was taken between the last upgrade or restore and it",
-        )?;
-        let size = backup.segment_bytes(live.map(|live| live.segment_bytes));
-        let size = size.ok_or(format!("the positions of backup {} do not fit", backup.id))?;
-        let archived = |number| self.segments.get(&(system, line.file_of(number, size))).copied();
-        let ours = self.segments.keys().filter(|(of, _)| *of == system);
-        let on_line =
-            |name: &String| segment_of(name, size).filter(|it| line.file_of(*it, size) == *name);
-        let (start, stop) = (backup.start.0 / size, backup.stop.0.saturating_sub(1) / size);
-        let last_archived = ours.clone().filter_map(|(_, name)| on_line(name)).fold(stop, u64::max);
-        // A segment that was archived after the moment may end before it, so recovery has the last word.
-        let is_beyond = |number| to.zip(archived(number)).is_some_and(|(to, at)| at > to);
-        let last =
-            (stop..=last_archived).find(|number| is_beyond(*number)).unwrap_or(last_archived);
-        let is_here = |name: &String| live.is_some_and(|live| live.files.contains(name));
-        let missing = (start..=last).filter(|number| archived(*number).is_none());
-        if let Some(name) = missing.map(|it| line.file_of(it, size)).find(|name| !is_here(name)) {
-            let id = &backup.id;
-            return Err(format!(
-                "the archive lacks the WAL segment {name}, which backup {id} needs"
-            ));
-        }
-        let timelines = ours.filter_map(|(_, name)| timeline_of(name));
-        let histories = self.histories.keys().filter(|(of, _)| *of == system).map(|it| it.1);
-        let newest_timeline = timelines.chain(histories).fold(line.timeline, u32::max);
-        let (backup, segments) = (backup.clone(), (start, last));
-        Ok(Route { backup, line, segment_bytes: size, segments, last_archived, newest_timeline })
     }
 }

@@ -14,7 +14,7 @@ use super::backup::Backup;
 use crate::postgres::wal::timeline_history::Line;
 
 /// The end of a backup is rounded to seconds, and follows the last commit in it.
-const BACKUP_SLACK_MS: u64 = 60_000;
+pub(super) const BACKUP_SLACK_MS: u64 = 60_000;
 
 /// A timeline with its ancestors.
 #[derive(Clone, Debug)]
@@ -30,6 +30,8 @@ pub(in crate::postgres) struct Branch {
     pub last_own: Option<u64>,
     /// The instance's own data is on this timeline.
     pub is_live: bool,
+    /// When the newest segment of its system was archived, if the times of the files can be trusted.
+    pub last_archived_at: Option<WallMs>,
 }
 
 /// An instant as RFC 3339 with microseconds. Its text sorts as its time does.
@@ -107,6 +109,20 @@ impl Branch {
             })
         };
         !self.is_live && (self.numbers.is_empty() && !self.has_wal() || same.any(continues))
+    }
+
+    /// Whether the service has left this branch's system for that of `winner`. It judges a system whose WAL
+    /// cannot be read, as on a host with one version of PostgreSQL. The order of the systems proves nothing,
+    /// because `database back` returns to the older one. But the agent then takes a backup.
+    fn was_left_for(&self, winner: &Self, backups: &[Backup]) -> bool {
+        let newest =
+            |of: &Self| backups.iter().filter(|it| it.system == of.system).map(|it| it.ended).max();
+        let times = self.last_archived_at.zip(winner.last_archived_at);
+        let is_older = match newest(self) {
+            Some(own) => Some(own) < newest(winner),
+            None => self.system < winner.system,
+        };
+        is_older && times.is_none_or(|(own, theirs)| own <= theirs)
     }
 
     /// Its name for `--timeline`.
@@ -236,14 +252,20 @@ pub(super) async fn choose<'b>(
             (Ok(theirs), Some(_)) => contest(own, theirs).map_err(ask)?,
             (Ok(theirs), None) if rival.rank() > winner.rank() && theirs.before.is_some() => {
                 // A later history that ended while this one ran may be the service's, on a slow clock.
+                // But the staged copy of a restore to before an upgrade always runs beside a later system.
                 let then = winner.activity(theirs.before.as_ref(), reader).await;
-                if !then.is_ok_and(|then| !then.ran() || then.before == theirs.before) {
+                let is_apart = |then: Activity| {
+                    !then.ran()
+                        || then.before == theirs.before
+                        || then.is_brief && rival.system != winner.system
+                };
+                if !then.is_ok_and(is_apart) {
                     return Err(ask("two histories went on at the same time"));
                 }
             }
             (Ok(_), None) => {}
             (Err(_), Some(_)) if own.ran() => {}
-            (Err(_), None) if rival.system < winner.system => {}
+            (Err(_), None) if rival.was_left_for(winner, backups) => {}
             (Err(_), _) => {
                 return Err(ask(
                     "another history, such as that of the last upgrade or restore, cannot be read",

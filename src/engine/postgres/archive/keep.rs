@@ -19,7 +19,7 @@ use crate::postgres::connection::link::get;
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::Archive;
 use crate::postgres::pgdata::{durable, pg_control};
-use crate::postgres::wal::timeline_history::Line;
+use crate::postgres::wal::timeline_history::{self, Line};
 
 const QUESTION: Duration = Duration::from_secs(5);
 /// A command that hangs counts no failure. An archiver that saves nothing for so long is stuck.
@@ -28,6 +28,15 @@ const STUCK: &str = "2 min";
 const BACKED_UP: &str = "backed-up";
 /// In a data directory: the archiver's state of each WAL file.
 const STATUS: &str = "pg_wal/archive_status";
+
+/// The backups of an archive.
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    /// Oldest first, each with whether it leads to the present data without a gap.
+    pub backups: Vec<(Backup, bool)>,
+    /// The parts of the archive that cannot be read, and other warnings of the backup program.
+    pub warnings: Vec<String>,
+}
 
 /// Whether a file of this data waits for the archiver.
 fn has_ready(data_dir: &Path) -> Result<bool, DiskError> {
@@ -110,7 +119,8 @@ impl Postgres {
     /// Runs the verb `prepare`, if the archive is the service's own.
     async fn prepare(&self) -> Result<(), DiskError> {
         self.demand_own_archive().await?;
-        self.archive()?.run(&self.options, self.programs(), &["prepare".as_ref()], SHORT).await
+        let verb = ["prepare".as_ref()];
+        self.archive()?.run(&self.options, self.programs(), &verb, SHORT).await.map(drop)
     }
 
     /// Fails unless the archive that this host sees is the service's own.
@@ -151,8 +161,8 @@ impl Postgres {
         Ok(Some((live, due, catalog)))
     }
 
-    /// Archives the segments before `due` that the archive lacks and this host still has. Returns their
-    /// number.
+    /// Archives the history of the present timeline and the segments before `due`, if the archive lacks them
+    /// and this host still has them. Returns their number.
     async fn add_missing(
         &self,
         live: &Live,
@@ -160,6 +170,15 @@ impl Postgres {
         catalog: &Catalog,
     ) -> Result<usize, DiskError> {
         let (line, size, mut count) = (live.line(), live.segment_bytes, 0);
+        // Only the server that begins a timeline archives its history, into the archive of that time.
+        let history = timeline_history::file_name(live.timeline);
+        if live.files.contains(&history)
+            && !catalog.histories.contains_key(&(live.system, live.timeline))
+            && !self.status_dir().join(format!("{history}.ready")).exists()
+        {
+            self.push(&self.options.data_dir, &history).await?;
+            count += 1;
+        }
         for name in &live.files {
             let number = segment_of(name, size).filter(|number| *number < due);
             if number.is_some_and(|it| line.file_of(it, size) == *name)
@@ -175,7 +194,7 @@ impl Postgres {
     async fn push(&self, data_dir: &Path, name: &str) -> Result<(), DiskError> {
         let path = data_dir.join("pg_wal").join(name);
         let verb = ["archive".as_ref(), path.as_ref()];
-        self.archive()?.run(&self.options, self.programs(), &verb, SHORT).await
+        self.archive()?.run(&self.options, self.programs(), &verb, SHORT).await.map(drop)
     }
 
     /// On a primary: closes the gaps that it can, and says what the archive can restore.
@@ -205,8 +224,18 @@ impl Postgres {
             self.record_systems(&archive.service, &known).await.map_err(unasked)?;
         }
         let coverage = catalog.coverage(&live, due);
-        let is_recorded = known.contains(&live.system);
-        Ok(ArchiveSurvey { restorable: coverage.restorable, gap: coverage.gap, is_recorded })
+        let is_whole = catalog.unreadable.is_empty();
+        // The first backup of a new service is the operator's to schedule.
+        let expects_backup = !catalog.backups.is_empty()
+            || owned::recorded(&self.options, owned::BEFORE)?.iter().any(|dir| dir.exists());
+        Ok(ArchiveSurvey {
+            restorable: coverage.restorable,
+            gap: coverage.gap.filter(|_| is_whole),
+            lacks_backup: coverage.lacks_backup && expects_backup && is_whole,
+            damage: coverage.damage,
+            unreadable: (!is_whole).then(|| catalog.unreadable.join("; ")),
+            is_recorded: known.contains(&live.system),
+        })
     }
 
     /// A text that changes with each backup that this host takes.
@@ -271,6 +300,14 @@ impl Postgres {
     /// # Errors
     /// When the backup program fails.
     pub async fn backups(&self) -> Result<Vec<(Backup, bool)>, DiskError> {
+        Ok(self.listing().await?.backups)
+    }
+
+    /// The same with the warnings of the backup program.
+    ///
+    /// # Errors
+    /// When the backup program fails.
+    pub async fn listing(&self) -> Result<Listing, DiskError> {
         let (catalog, current) = match self.look().await? {
             Some((live, due, catalog)) => {
                 let current = catalog.coverage(&live, due).current;
@@ -281,7 +318,7 @@ impl Postgres {
         let mut all: Vec<_> =
             catalog.backups.iter().map(|it| (it.clone(), current.contains(it))).collect();
         all.sort_by_key(|(backup, _)| backup.ended);
-        Ok(all)
+        Ok(Listing { backups: all, warnings: catalog.caveats() })
     }
 
     /// Whether a primary runs on the data directory.
@@ -333,6 +370,14 @@ impl Postgres {
     /// # Errors
     /// When the backup program fails.
     pub async fn back_up(&self) -> Result<(), DiskError> {
+        self.back_up_with_warnings().await.map(drop)
+    }
+
+    /// The same, and returns the warnings of the backup program.
+    ///
+    /// # Errors
+    /// When the backup program fails.
+    pub async fn back_up_with_warnings(&self) -> Result<Vec<String>, DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         let _turn = self.backup_turn().await?;
         self.prepare().await?;
@@ -341,12 +386,15 @@ impl Postgres {
         if let Err(error) = Engine::checkpoint(self, SHORT).await {
             tracing::warn!(%error, "the checkpoint before the backup has failed; taking the backup anyway");
         }
-        archive.run(options, programs, &["backup".as_ref()], LONG).await?;
+        let warnings = archive.run(options, programs, &["backup".as_ref()], LONG).await?;
+        for warning in &warnings {
+            tracing::warn!(warning, "the backup program has warned during the backup");
+        }
         // The backup is there, whatever becomes of these two.
         let _ = self.survey_archive().await;
         let mark = format!("{:016x}\n", rand::random::<u64>());
         let _ = durable::write_unsynced(&options.state_dir.join(BACKED_UP), &mark, programs.owner);
-        Ok(())
+        Ok(warnings)
     }
 
     /// Makes the archive that this host sees the service's own, although it is empty or another database's.

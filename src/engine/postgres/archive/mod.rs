@@ -6,12 +6,16 @@ pub(super) mod backup;
 pub(super) mod catalog;
 mod histories;
 mod keep;
+#[cfg(test)]
+mod model_tests;
 pub(super) mod owner;
+pub(super) mod route;
 mod survey;
 #[cfg(test)]
 mod tests;
 mod window;
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
@@ -25,11 +29,22 @@ use crate::error::DiskError;
 use catalog::Catalog;
 
 pub use backup::Backup;
+pub use keep::Listing;
 
 /// Terabytes take hours; beyond this the program hangs.
 const LONG: Duration = Duration::from_secs(7 * 24 * 3600);
 /// A repository far away can take minutes for a list.
 const SHORT: Duration = Duration::from_secs(600);
+
+/// So many warnings of one call are passed on.
+const MAX_WARNINGS: usize = 8;
+
+/// The different lines that a successful call has written to its error output.
+fn warnings(err: &str) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let lines = err.lines().map(str::trim).filter(|line| !line.is_empty() && seen.insert(*line));
+    lines.take(MAX_WARNINGS).map(str::to_owned).collect()
+}
 
 /// A word for a shell command in a setting, where `%` has a meaning too.
 pub(super) fn word(text: &str) -> String {
@@ -58,21 +73,22 @@ impl Archive {
         words.collect::<Vec<_>>().join(" ")
     }
 
-    /// Runs a verb. The program and all that it has started end if the caller gives up.
+    /// Runs a verb, and returns its warnings. The program and all that it has started end if the caller
+    /// gives up.
     async fn run(
         &self,
         options: &Options,
         programs: &Programs,
         verb: &[&OsStr],
         within: Duration,
-    ) -> Result<(), DiskError> {
+    ) -> Result<Vec<String>, DiskError> {
         let (program, args) = self.words(verb)?;
         let env = self.environment(options);
         let env: Vec<_> = env.iter().map(|(key, value)| (*key, OsStr::new(value))).collect();
         let turn = Arc::new(Mutex::new(())).lock_owned().await;
         let ended = programs.run_alone(turn, program, &args, &env, within).await?;
         if ended.ok {
-            Ok(())
+            Ok(warnings(&ended.err))
         } else {
             Err(ended.failure(&format!("{program} {}", verb[0].display())))
         }
@@ -100,6 +116,7 @@ impl Archive {
             }
         };
         let ended = programs.run_lines(program, &args, &env, SHORT, take).await?;
+        catalog.warnings.extend(warnings(&ended.err));
         match unread {
             _ if !ended.ok => Err(ended.failure(&format!("{program} list"))),
             Some(line) => Err(DiskError::Setting(format!("{program} list has printed {line:?}"))),
@@ -113,16 +130,16 @@ impl Archive {
         options: &Options,
         programs: &Programs,
     ) -> Result<(), DiskError> {
-        self.run(options, programs, &["check".as_ref()], SHORT).await
+        self.run(options, programs, &["check".as_ref()], SHORT).await.map(drop)
     }
 
-    /// Writes a backup into the empty data directory of `options`.
+    /// Writes a backup into the empty data directory of `options`, and returns the warnings.
     pub(super) async fn restore(
         &self,
         options: &Options,
         programs: &Programs,
         id: &str,
-    ) -> Result<(), DiskError> {
+    ) -> Result<Vec<String>, DiskError> {
         self.run(options, programs, &["restore".as_ref(), id.as_ref()], LONG).await
     }
 
@@ -134,6 +151,8 @@ impl Archive {
         name: &str,
         to: &Path,
     ) -> Result<(), DiskError> {
-        self.run(options, programs, &["fetch".as_ref(), name.as_ref(), to.as_ref()], SHORT).await
+        self.run(options, programs, &["fetch".as_ref(), name.as_ref(), to.as_ref()], SHORT)
+            .await
+            .map(drop)
     }
 }

@@ -5,12 +5,11 @@ use std::ffi::OsStr;
 use std::path::PathBuf;
 
 use async_trait::async_trait;
-use regent_core::cutover::History;
-use regent_core::time::WallMs;
 
 use super::SHORT;
-use super::catalog::{Catalog, Live, Route};
-use super::histories::{self, Branch, Mark, Reader, Time};
+use super::catalog::{Catalog, Live};
+use super::histories::{Branch, Mark, Reader, Time};
+use super::route::{Route, Wanted};
 use crate::error::DiskError;
 use crate::postgres::basebackup::layout;
 use crate::postgres::options::{Archive, Options};
@@ -31,34 +30,24 @@ struct Survey<'s> {
 }
 
 impl Archive {
-    /// The way to a moment, and why it follows its history. `wanted` is an operator's choice.
+    /// The way to what is wanted.
     pub(in crate::postgres) async fn route(
         &self,
         (options, programs): (&Options, &Programs),
         live: Option<&Live>,
-        (to, wanted): (Option<WallMs>, Option<History>),
-    ) -> Result<(Route, Option<String>), StageError> {
-        let refused = |why| StageError::Refused(vec![why]);
+        wanted: Wanted<'_>,
+    ) -> Result<Route, StageError> {
         let catalog = self.list(options, programs).await?;
-        catalog.has_backup(to).map_err(refused)?;
-        let all = catalog.timelines(live);
-        let (branch, why) = if let Some(wanted) = wanted {
-            (histories::named(&all, wanted).map_err(refused)?, None)
-        } else {
-            let mut survey = Survey {
-                archive: self,
-                options,
-                catalog: &catalog,
-                live,
-                dir: options.state_dir.join("survey"),
-                systems: HashMap::new(),
-                read: HashMap::new(),
-            };
-            histories::choose(&all, &catalog.backups, to, &mut survey)
-                .await
-                .map_err(StageError::Refused)?
+        let mut survey = Survey {
+            archive: self,
+            options,
+            catalog: &catalog,
+            live,
+            dir: options.state_dir.join("survey"),
+            systems: HashMap::new(),
+            read: HashMap::new(),
         };
-        Ok((catalog.route(branch, to, live).map_err(refused)?, why))
+        catalog.route(wanted, live, &mut survey).await.map_err(StageError::Refused)
     }
 }
 
@@ -135,7 +124,6 @@ impl Survey<'_> {
             .filter(|it| branch.version.is_none_or(|own| own == *it))
         {
             let Ok(programs) = self.options.programs(version) else { continue };
-            durable::make_dir(&self.options.state_dir, programs.owner)?;
             durable::make_dir(&self.dir, programs.owner)?;
             let options = self.stand_in(branch.system, &programs).await?;
             match self.archive.fetch(&options, &programs, name, &to).await {

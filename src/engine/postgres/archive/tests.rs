@@ -5,6 +5,7 @@ use regent_core::time::WallMs;
 
 use super::catalog::{Catalog, Live};
 use super::histories::{self, Branch, Mark, Reader};
+use super::route::{Route, Wanted};
 
 /// Segments 2 to 4 of timeline 1, a failover in segment 5, and segments 5 and 6 of timeline 3. After the time
 /// of archiving, a line has the seconds of the segment's commits, and its stops.
@@ -47,13 +48,14 @@ fn catalog(text: &str) -> Catalog {
     catalog
 }
 
+fn find(text: &str, wanted: Wanted<'_>, live: Option<&Live>) -> Result<Route, String> {
+    let found = futures::executor::block_on(catalog(text).route(wanted, live, &mut Listed(text)));
+    found.map_err(|lines| lines.join("\n"))
+}
+
 fn route(text: &str, to_s: Option<u64>, live: Option<&Live>) -> Result<String, String> {
-    let (catalog, to) = (catalog(text), to_s.map(|to| WallMs(to * 1_000)));
-    catalog.has_backup(to)?;
-    let (all, mut reader) = (catalog.timelines(live), Listed(text));
-    let chosen =
-        futures::executor::block_on(histories::choose(&all, &catalog.backups, to, &mut reader));
-    let it = catalog.route(chosen.map_err(|lines| lines.join("\n"))?.0, to, live)?;
+    let it =
+        find(text, Wanted { to: to_s.map(|to| WallMs(to * 1_000)), ..Wanted::default() }, live)?;
     Ok(format!("{} on {} over {:?}", it.backup.id, it.line.timeline, it.segments))
 }
 
@@ -218,4 +220,99 @@ fn a_gap_ends_the_window_and_the_next_backup_begins_another() {
         format!("{holed}\nbackup two 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100");
     assert_eq!(coverage(&mended, 7), (vec![(100, 200), (450, 500)], None, 1));
     assert_eq!(coverage("wal 7 000000030000000000000006 500", 7), (vec![], None, 0));
+}
+
+/// A second backup of [`FAILOVER`].
+const LATER: &str = "backup two 7 15 450 9000 0 000000030000000000000006 0/6000028 0/6000100";
+
+fn from(text: &str, backup: Option<&str>, to_s: Option<u64>) -> Result<Route, String> {
+    find(text, Wanted { to: to_s.map(|to| WallMs(to * 1_000)), backup, history: None }, None)
+}
+
+#[test]
+fn a_restore_prefers_a_clean_backup_and_takes_a_damaged_one_only_by_its_name() {
+    let text = format!("{FAILOVER}\n{LATER}\ndamaged two a bad page");
+    let usual = from(&text, None, None).expect("the older one");
+    assert_eq!(usual.backup.id, "one");
+    assert_eq!(usual.caveats, ["backup two is damaged: a bad page; an older one is used"]);
+    let named = from(&text, Some("two"), None).expect("the named one");
+    assert!(named.backup.id == "two" && named.caveats[0].contains("a bad page"));
+    let only_damaged = format!("damaged one a bad page\n{text}");
+    let cut_off = text.replace("wal 7 000000010000000000000004", "gone");
+    for text in [only_damaged, cut_off] {
+        let why = from(&text, None, None).expect_err("no clean way");
+        assert!(why.ends_with("add --backup two"), "{why}");
+    }
+}
+
+#[test]
+fn a_failure_names_the_next_backup_that_leads_to_the_moment() {
+    let text = format!("{FAILOVER}\n{LATER}");
+    let advice = |text: &str, backup| from(text, backup, None).expect("a way").advice();
+    assert!(advice(&text, None).ends_with("try the next one: --backup one"));
+    assert!(advice(&text, Some("one")).starts_with("no clean backup before one"));
+    let cut_off = text.replace("wal 7 000000010000000000000004", "gone");
+    assert!(advice(&cut_off, None).starts_with("no clean backup before two"));
+}
+
+#[test]
+fn a_named_backup_that_does_not_lead_to_the_moment_is_refused_with_those_that_do() {
+    let text = format!("{FAILOVER}\n{RESTORED}\n{BACK}");
+    for (backup, to_s, words) in [
+        ("three", None, "no backup three"),
+        ("two", Some(450), "after that"),
+        ("two", None, "another history"),
+    ] {
+        let why = from(&text, Some(backup), to_s).expect_err(backup);
+        assert!(why.contains(words) && why.ends_with("these lead there: one"), "{why}");
+    }
+}
+
+#[test]
+fn a_part_of_the_archive_does_not_pass_for_its_end() {
+    let text = format!("unreadable repo1: permission denied\n{FAILOVER}");
+    let why = from(&text, None, None).expect_err("half of it");
+    assert!(why.contains("repo1: permission denied") && why.ends_with("--backup one"), "{why}");
+    for (backup, to_s) in [(Some("one"), None), (None, Some(340))] {
+        assert!(from(&text, backup, to_s).expect("a way").caveats[0].contains("repo1"));
+    }
+    assert!(from(&text, None, Some(50)).expect_err("early").contains("repo1"));
+}
+
+#[test]
+fn a_host_with_one_version_of_postgresql_does_not_follow_an_upgrade_that_was_taken_back() {
+    const UPGRADED: &str = "backup new 8 18 700 9000 0 000000010000000000000009 0/9000028 0/9000100
+wal 8 000000010000000000000009 700 650 690";
+    const AFTER_BACK: &str =
+        "backup back 7 15 900 9000 0 000000030000000000000007 0/7000028 0/7000100";
+    let backup = |text: &str, unread: u64| {
+        let hide = |line: &str| match line.starts_with(&format!("wal {unread} ")) {
+            true => format!("{line} unreadable\n"),
+            false => format!("{line}\n"),
+        };
+        from(&text.lines().map(hide).collect::<String>(), None, None).map(|it| it.backup.id).ok()
+    };
+    let (new, back) = (Some("new".to_owned()), Some("back".to_owned()));
+    let upgraded = format!("{FAILOVER}\n{UPGRADED}");
+    assert_eq!([backup(&upgraded, 7), backup(&upgraded, 8)], [new.clone(), None]);
+    let copied = upgraded.replace("0002 100 ", "0002 9000 ");
+    assert_eq!(backup(&copied, 7), new);
+    let returned = format!("{upgraded}\n{BACK}");
+    assert_eq!([backup(&returned, 7), backup(&returned, 8)], [None, None]);
+    let backed_up = format!("{returned}\n{AFTER_BACK}");
+    assert_eq!([backup(&backed_up, 7), backup(&backed_up, 8)], [None, back]);
+}
+
+#[test]
+fn data_without_a_backup_of_its_own_lacks_one() {
+    let lacks = |text: &str, system, timeline, history: &str| {
+        let histories = [(timeline, history.to_owned())].into();
+        let live = Live { system, timeline, segment_bytes: 16 << 20, histories, ..Live::default() };
+        catalog(text).coverage(&live, 0).lacks_backup
+    };
+    assert!(!lacks(FAILOVER, 7, 4, "1 0/4000100"), "a restore");
+    assert!(lacks(FAILOVER, 8, 1, ""), "an upgrade");
+    assert!(lacks(LATER, 7, 4, "1 0/5000100\n3 0/4000100"), "only an abandoned backup is left");
+    let upgraded = "backup new 8 18 700 9000 0 000000010000000000000009 0/9000028 0/9000100";
+    assert!(lacks(&format!("{FAILOVER}\n{upgraded}"), 7, 3, "1 0/5000100"), "the way back");
 }

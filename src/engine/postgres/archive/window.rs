@@ -13,6 +13,11 @@ pub(super) struct Coverage {
     pub gap: Option<String>,
     /// The backups from which replay reaches the present data.
     pub current: Vec<Backup>,
+    /// No backup leads to the present data, or the newest one of the archive is of another system. A host
+    /// that cannot read both systems follows the one with the newest backup.
+    pub lacks_backup: bool,
+    /// A sentence about the newest backup that leads to the present data, if that is damaged.
+    pub damage: Option<String>,
 }
 
 impl Catalog {
@@ -24,6 +29,10 @@ impl Catalog {
             self.backups.iter().filter(|it| it.leads_to(live.system, &line)).collect();
         backups.sort_by_key(|it| it.start);
         let (mut found, mut missing, mut last_end) = (Coverage::default(), 0, None);
+        let newest = self.backups.iter().max_by_key(|it| (it.ended, it.system == live.system));
+        found.lacks_backup =
+            backups.is_empty() || newest.is_some_and(|it| it.system != live.system);
+        found.damage = backups.last().and_then(|it| it.damage_text());
         for backup in backups {
             missing = missing.max(backup.start.0 / size);
             while archived(missing).is_some() {

@@ -180,3 +180,9 @@ pub(crate) fn pid_file(dir: &Path) -> Result<Option<i32>, DiskError> {
     let text = durable::read(&dir.join("postmaster.pid"))?;
     Ok(text.and_then(|text| text.lines().next()?.trim().parse().ok()))
 }
+
+/// Whether the server of this directory has written that it takes sessions.
+pub(crate) fn says_ready(dir: &Path) -> Result<bool, DiskError> {
+    let text = durable::read(&dir.join("postmaster.pid"))?.unwrap_or_default();
+    Ok(text.lines().nth(7).is_some_and(|status| status.trim() == "ready"))
+}

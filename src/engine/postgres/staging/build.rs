@@ -69,7 +69,7 @@ impl Staging {
         // The certificate does not name the loopback address.
         let copy = Copy { options: crate::postgres::Options { tls: None, ..copy.options }, ..copy };
         copy.clone_from(&source, progress).await?;
-        let server = copy.follow(&source, Settings::new()).await?;
+        let server = copy.follow(&source, progress).await?;
         let options =
             crate::postgres::Options { tls: self.live.options.tls.clone(), ..copy.options };
         self.staged = Some((Copy { options, ..copy }, server));
@@ -167,7 +167,8 @@ impl Staging {
             }
             (Goal::Upgrade { way: Way::Logical, .. }, tally) => {
                 let end = self.clean_end().await?;
-                let tally = tally.as_ref().filter(|it| it.is_whole).ok_or_else(gone)?;
+                let tally = tally.as_ref().ok_or_else(gone)?;
+                StageError::unless(Vec::from_iter(tally.unread()))?;
                 if let Some(table) = tally.changed().first() {
                     return Err(refused(format!(
                         "a worker of the server wrote to {table} after the last mark"
@@ -179,7 +180,7 @@ impl Staging {
             }
             (Goal::Upgrade { version, .. }, _) => {
                 let end = self.clean_end().await?;
-                self.replay_to(end).await?;
+                self.replay_to(end, progress).await?;
                 let notes = self.upgrade_in_the_pause(*version, progress).await?;
                 let proof =
                     format!("proof: the copy has replayed the primary's WAL to its end at {end}");
@@ -199,7 +200,7 @@ impl Staging {
 
     /// The stop of the primary does not wait for a standby that lags, so the rest may have to come from
     /// files.
-    async fn replay_to(&mut self, end: Lsn) -> Result<(), StageError> {
+    async fn replay_to(&mut self, end: Lsn, progress: Progress<'_>) -> Result<(), StageError> {
         let (copy, mut server) = self.staged.take().ok_or_else(gone)?;
         let has = |what: &str| format!("pg_last_wal_{what}_lsn() >= '{end}'");
         if server.psql.run("postgres", &format!("SELECT {}", has("receive"))).await? != "t" {
@@ -208,8 +209,8 @@ impl Staging {
             let settings = Settings::from([("restore_command", own)]);
             server = Server::start(&copy.options, &copy.programs, Reach::Nothing, settings).await?;
         }
-        let late = |_| refused(format!("the copy has not replayed the primary's WAL up to {end}"));
-        tokio::time::timeout(REPLAY, server.until(&has("replay"))).await.map_err(late)??;
+        let late = format!("the copy has not replayed the primary's WAL up to {end}");
+        server.within(REPLAY, &has("replay"), &late, progress).await?;
         self.staged = Some((copy, server));
         Ok(())
     }

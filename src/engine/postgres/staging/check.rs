@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use regent_core::calendar::utc;
-use regent_core::cutover::{CutoverOrder, Goal, History, Way};
+use regent_core::cutover::{CutoverOrder, Goal, Way};
 use regent_core::time::WallMs;
 use tokio::time::Instant;
 
@@ -12,7 +12,8 @@ use super::sandbox::Kernel;
 use super::{Staging, dirs, logical, subscriptions, upgrade};
 use crate::capability::StageError;
 use crate::orders::Source;
-use crate::postgres::archive::catalog::{Live, Route};
+use crate::postgres::archive::catalog::Live;
+use crate::postgres::archive::route::{Route, Wanted};
 use crate::postgres::basebackup::{self, layout, paths};
 use crate::postgres::connection::link::{Link, get};
 use crate::postgres::options::Archive;
@@ -34,22 +35,23 @@ impl Staging {
         Ok(Archive { service: of.to_owned(), ..own })
     }
 
-    /// The way through the archive, the reason for its history, and the line of the instance's own data if
-    /// that is of the same system.
+    /// The way through the archive, and the line of the instance's own data if that is of the same system.
     pub(super) async fn route(
         &self,
         archive: &Archive,
-        goal: (Option<WallMs>, Option<History>),
-    ) -> Result<(Route, Option<String>, Option<Line>), StageError> {
+        to: Option<WallMs>,
+        order: &CutoverOrder,
+    ) -> Result<(Route, Option<Line>), StageError> {
         let (options, programs) = (&self.live.options, self.live.programs());
         let is_own = options.archive.as_ref() == Some(archive);
         let live = Live::read(options, programs).await?.filter(|_| is_own);
-        let (route, why) = archive.route((options, programs), live.as_ref(), goal).await?;
+        let wanted = Wanted { to, history: order.history, backup: order.backup.as_deref() };
+        let route = archive.route((options, programs), live.as_ref(), wanted).await?;
         if route.backup.space_count > 0 {
             return Err(refused("the backup has tablespaces, which a cutover cannot stage"));
         }
         let own = live.filter(|live| live.system == route.backup.system).map(|live| live.line());
-        Ok((route, why, own))
+        Ok((route, own))
     }
 
     /// Returns the plan, if this is the builder.
@@ -64,6 +66,9 @@ impl Staging {
         let (options, is_builder) = (&self.live.options, order.builder == self.me);
         if order.goal != Goal::Discard {
             self.check_swap(order).await?;
+        }
+        if matches!(order.goal, Goal::Restore { .. } | Goal::Upgrade { way: Way::Logical, .. }) {
+            self.open_state_dir(is_builder).await?;
         }
         let plan = match &order.goal {
             Goal::Discard => {
@@ -83,8 +88,7 @@ impl Staging {
                 self.check_upgrade(*version, *way, is_builder).await?
             }
             Goal::Restore { of, to, delayed: None } => {
-                let (route, why, _) =
-                    self.route(&self.archive(of.as_str())?, (*to, order.history)).await?;
+                let (route, _) = self.route(&self.archive(of.as_str())?, *to, order).await?;
                 let Route { backup, segments: (first, last), segment_bytes, .. } = &route;
                 options.programs(backup.version)?;
                 self.has_room(backup.bytes)?;
@@ -97,7 +101,7 @@ impl Staging {
                     ((last + 1 - first) * segment_bytes) >> 20,
                     route.line.timeline
                 );
-                [way].into_iter().chain(why).collect()
+                [way].into_iter().chain(route.why).chain(route.caveats).collect()
             }
             Goal::Restore { to, .. } => {
                 self.has_room(self.size().await)?;
@@ -137,6 +141,21 @@ impl Staging {
         let prepared =
             self.live.prepared(FORGOTTEN, "is forgotten: commit it or roll it back").await?;
         Ok([slots, prepared].concat())
+    }
+
+    /// PostgreSQL's programs read WAL in the state directory. Release 0.2.0 could leave that to root.
+    async fn open_state_dir(&self, is_builder: bool) -> Result<(), StageError> {
+        let (dir, programs) = (&self.live.options.state_dir, self.live.programs());
+        durable::make_dir(dir, programs.owner)?;
+        durable::give_dir(dir, programs.owner)?;
+        let args = ["-c".as_ref(), "cd \"$0\"".as_ref(), dir.as_os_str()];
+        if !is_builder || programs.run("/bin/sh", &args, &[], "", QUESTION).await?.ok {
+            return Ok(());
+        }
+        Err(refused(format!(
+            "PostgreSQL's user cannot enter {}: allow that in each directory above it (chmod o+x)",
+            dir.display()
+        )))
     }
 
     /// Fails unless the data directory is Regent's, and can be put aside.

@@ -7,6 +7,12 @@ pub(crate) fn refused(why: impl Into<String>) -> StageError {
 }
 
 impl StageError {
+    /// Its text with that of each cause.
+    pub(crate) fn with_causes(&self) -> String {
+        let all = std::iter::successors(Some(self as &dyn std::error::Error), |it| it.source());
+        all.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    }
+
     pub(crate) fn unless(obstacles: Vec<String>) -> Result<(), Self> {
         if obstacles.is_empty() { Ok(()) } else { Err(Self::Refused(obstacles)) }
     }

@@ -16,11 +16,12 @@ use super::place::Copy;
 use crate::capability::StageError;
 use crate::error::DiskError;
 use crate::postgres::archive::backup::segment_of;
-use crate::postgres::archive::catalog::Route;
+use crate::postgres::archive::route::Route;
 use crate::postgres::archive::word;
 use crate::postgres::basebackup::layout;
 use crate::postgres::options::{Archive, Options};
 use crate::postgres::pgdata::durable;
+use crate::postgres::wal::timeline_history;
 
 /// The pauses before further tries for a segment that the archive lists.
 const RETRIES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(3)];
@@ -58,7 +59,6 @@ impl<'f> Feed<'f> {
     ) -> Result<Self, DiskError> {
         let (dir, owner) = (dir(&copy.options), copy.programs.owner);
         layout::remove_tree(&dir)?;
-        durable::make_dir(&copy.options.state_dir, owner)?;
         durable::make_dir(&dir, owner)?;
         let open = || {
             let [asks, answers] = ["asks", "answers"].map(|name| dir.join(name));
@@ -124,6 +124,10 @@ impl<'f> Feed<'f> {
             {
                 let (uid, gid) = programs.owner.unzip();
                 return std::os::unix::fs::chown(&to, uid, gid).is_ok();
+            }
+            // PostgreSQL needs the history of its target. An archive that began later lacks it.
+            if name == timeline_history::file_name(line.timeline) {
+                return durable::write_unsynced(&to, &line.text(), programs.owner).is_ok();
             }
             let Some(pause) = pauses.next() else {
                 if is_listed {

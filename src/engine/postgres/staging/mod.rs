@@ -9,6 +9,7 @@
 //! | `remains` | what no copy has: logical slots, unlogged rows, prepared transactions |
 //! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
 //! | `server`, `sandbox`, `feed` | the copy's server, its limits, and its way to the archive |
+//! | `wait` | the bounds of each wait for that server |
 //! | `subscriptions` | the service's own subscriptions |
 //! | `dirs` | the exchange of the directories |
 //! | `tally` | what was committed after a position |
@@ -37,6 +38,7 @@ mod tally;
 mod trial;
 mod upgrade;
 mod upgrading;
+mod wait;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,20 +86,20 @@ impl Copy {
     }
 
     /// Starts it as a standby, under a name that no sync set has. Its slot ends with its stream.
-    async fn follow(&self, source: &Source, mut settings: Settings) -> Result<Server, StageError> {
+    async fn follow(&self, source: &Source, progress: Progress<'_>) -> Result<Server, StageError> {
         let me = MemberName::parse("regent_staged").expect("it is a name");
         let upstream = Upstream { host: source.host.clone(), port: source.port, me, slot: None };
         // A source that is busy with a copy must not end the stream, and with it the slot.
         let patient = managed::conninfo(&upstream, &self.options)
             + " tcp_user_timeout=60000 keepalives_count=60 options='-c wal_sender_timeout=60000'";
-        settings.extend([
+        let settings = Settings::from([
             ("primary_conninfo", patient),
             ("wal_receiver_create_temp_slot", "on".into()),
         ]);
         let mut server =
             Server::start(&self.options, &self.programs, Reach::Upstream(source.port), settings)
                 .await?;
-        server.until("true").await?;
+        server.until("true", progress).await?;
         Ok(server)
     }
 }
@@ -206,10 +208,13 @@ impl Staging {
         let copy = self.copy_of(order, order.staged.version)?;
         StageError::unless(upgrade::lacking(&copy.programs, &order.staged.extensions).await)?;
         if source.port != 0 {
-            copy.clone_from(source, progress).await?;
-            let mut server = copy.follow(source, Settings::new()).await?;
+            if let Err(error) = copy.clone_from(source, progress).await {
+                return Err(self.clone_failure(order, error).await);
+            }
+            let mut server = copy.follow(source, progress).await?;
             progress("replays what the builder has written meanwhile".to_owned());
-            server.until("pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() < 1048576").await?;
+            let is_near = "pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn() < 1048576";
+            server.until(is_near, progress).await?;
             self.staged = Some((copy, server));
         }
         Ok(())
@@ -234,10 +239,8 @@ impl Staging {
             self.copy(order, source, progress).await?;
         }
         let has_all = format!("pg_last_wal_replay_lsn() >= '{}'", order.staged.end);
-        let late = |_| refused("its copy has not got the builder's last WAL within a minute");
-        tokio::time::timeout(Duration::from_secs(60), self.server()?.until(&has_all))
-            .await
-            .map_err(late)??;
+        let late = "its copy has not got the builder's last WAL within a minute";
+        self.server()?.within(Duration::from_secs(60), &has_all, late, progress).await?;
         self.renew_files().await?;
         self.stop_server().await
     }

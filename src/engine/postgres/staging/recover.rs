@@ -17,7 +17,7 @@ use super::server::{Server, Settings};
 use crate::capability::{Progress, StageError};
 use crate::orders::Source;
 use crate::postgres::archive::backup::segment_of;
-use crate::postgres::archive::catalog::Route;
+use crate::postgres::archive::route::Route;
 use crate::postgres::archive::word;
 use crate::postgres::basebackup::{layout, paths};
 use crate::postgres::config::host_files;
@@ -28,6 +28,9 @@ use crate::postgres::wal::timeline_history;
 
 const TELL: Duration = Duration::from_millis(250);
 const QUESTION: Duration = Duration::from_secs(60);
+
+/// An older backup does not help against this failure.
+const WAL_ENDS: &str = "the WAL ends before";
 
 /// The WAL that a copy keeps of its replay, for a look at the transactions that were open at its end.
 const KEPT_WAL: &str = "256MB";
@@ -42,27 +45,27 @@ pub(super) struct Target {
 }
 
 impl Copy {
-    /// Has the backup program write a backup, and closes the copy.
+    /// Has the backup program write a backup, and closes the copy. Returns the program's warnings.
     pub(super) async fn restore(
         &self,
         archive: &Archive,
         route: &Route,
         progress: Progress<'_>,
-    ) -> Result<(), StageError> {
+    ) -> Result<Vec<String>, StageError> {
         let (options, programs, backup) = (&self.options, &self.programs, &route.backup);
         let dir = &options.data_dir;
         durable::make_dir(dir, programs.owner)?;
         let (pace, work) = (Pace::begin(), archive.restore(options, programs, &backup.id));
         tokio::pin!(work);
-        loop {
+        let warnings = loop {
             tokio::select! {
-                done = &mut work => break done?,
+                done = &mut work => break done.map_err(|error| advised(&error.into(), route))?,
                 bytes = measure(dir) => {
                     let so_far = pace.at(bytes, backup.bytes);
                     progress(format!("restores backup {}: {so_far}", backup.id));
                 }
             }
-        }
+        };
         // A backup may have the link of the host that took it. The directory there is not the copy's.
         let link = dir.join("pg_wal");
         if link.is_symlink() {
@@ -80,7 +83,7 @@ impl Copy {
         durable::make_dir(&dir.join("pg_wal/archive_status"), programs.owner)?;
         host_files::put_back(options, programs, dir).await?;
         pg_rewind::close_copy(options, programs)?;
-        Ok(())
+        Ok(warnings.iter().map(|it| format!("the backup program warns: {it}")).collect())
     }
 
     /// As [`Self::recover`], along a route through the archive. `recent` has WAL that is not archived yet.
@@ -94,12 +97,18 @@ impl Copy {
         let (mut feed, pace) = (Feed::new(self, (archive, route), recent)?, Pace::begin());
         let (from, timeline) =
             ((feed.command(), route.line.timeline), least.max(route.newest_timeline + 1));
-        let tell = |server: &Server| progress(replayed(server, route, &pace));
+        let tell = |server: &Server, stall: Option<String>| {
+            progress(stall.unwrap_or_else(|| replayed(server, route, &pace)));
+        };
         let done = tokio::select! {
             done = self.recover(from, (target, timeline), reach, tell) => done,
             error = feed.serve() => Err(error),
         };
-        let done = done.map_err(|error| feed.failure().unwrap_or(error))?;
+        let done = done.map_err(|error| match feed.failure() {
+            Some(failure) => failure,
+            None if error.to_string().starts_with(WAL_ENDS) => error,
+            None => advised(&error, route),
+        })?;
         if target.to.is_none() {
             feed.is_exhausted()?;
         }
@@ -113,7 +122,7 @@ impl Copy {
         (command, line): (String, u32),
         (Target { to, before }, timeline): (Target, u32),
         reach: Reach,
-        tell: impl Fn(&Server),
+        tell: impl Fn(&Server, Option<String>),
     ) -> Result<(Server, (Lsn, Lsn)), StageError> {
         let (dir, owner) = (&self.options.data_dir, self.programs.owner);
         durable::remove(&dir.join("standby.signal"))?;
@@ -135,14 +144,13 @@ impl Copy {
         // The new timeline's files wait for the archiver of the instance's own server.
         settings.extend([("archive_mode", "on".to_owned()), ("archive_command", String::new())]);
         let mut server = Server::start(&self.options, &self.programs, reach, settings).await?;
-        while !server.answers().await.map_err(|error| explained(error, to))? {
-            tell(&server);
-            tokio::time::sleep(TELL).await;
-        }
+        server.wait("true", tell).await.map_err(|error| explained(error, to))?;
         timeline_history::unreserve(dir, 0)?;
         let begun = pg_control::read(dir, &self.programs).await?.timeline;
         let begun = crate::postgres::wal::pg_wal::newest_timeline(dir, begun)?;
-        let fork = timeline_history::line(dir, begun)?.ancestors.last().map_or(Lsn(0), |it| it.end);
+        // Only the replay finds the timeline that holds the moment: the times of commits need not rise.
+        let line = timeline_history::correct(dir, begun, owner)?;
+        let fork = line.ancestors.last().map_or(Lsn(0), |it| it.end);
         Ok((server, (redo, fork)))
     }
 
@@ -207,9 +215,14 @@ async fn measure(dir: &Path) -> u64 {
 fn explained(error: StageError, to: Option<WallMs>) -> StageError {
     match to.filter(|_| error.to_string().contains("before configured recovery target")) {
         Some(to) => refused(format!(
-            "the WAL ends before {}: a segment is missing, or nothing has committed since",
+            "{WAL_ENDS} {}: a segment is missing, or nothing has committed since",
             utc(to)
         )),
         None => error,
     }
+}
+
+/// A failure that the backup may have caused, with the next backup to try.
+pub(super) fn advised(error: &StageError, route: &Route) -> StageError {
+    StageError::Refused(vec![error.with_causes(), route.advice()])
 }

@@ -1,6 +1,6 @@
 //! The builder's steps of a restore.
 
-use regent_core::cutover::CutoverOrder;
+use regent_core::cutover::{CutoverOrder, Goal};
 use regent_core::role::Lsn;
 use regent_core::time::WallMs;
 
@@ -29,6 +29,7 @@ struct Replayed {
     fork: Lsn,
     /// From where on the instance's own commits are given up; `None`: its data is of another system.
     lost_from: Option<Lsn>,
+    warnings: Vec<String>,
 }
 
 impl Staging {
@@ -61,8 +62,9 @@ impl Staging {
                 "the moment lies within DROP DATABASE {database}, so the restore ends before it"
             ));
         }
-        let (options, Replayed { copy, server, redo, fork, lost_from }) =
+        let (options, Replayed { copy, server, redo, fork, lost_from, warnings }) =
             (self.live.options.clone(), done);
+        notes.extend(warnings);
         let sql = "SELECT to_char(pg_last_xact_replay_timestamp() AT TIME ZONE 'UTC', \
                    'YYYY-MM-DD\"T\"HH24:MI:SS.MS\"Z\"')";
         let last = server.psql.run("postgres", sql).await?;
@@ -110,20 +112,41 @@ impl Staging {
             // here.
             let command = format!("{} || {}", recover::from_dir(&own), recover::from_dir(&wal));
             let (from, to) = ((command, line), (target, order.timeline.max(line + 1)));
-            let (server, (redo, fork)) =
-                copy.recover(from, to, reach, |_| progress("replays WAL".to_owned())).await?;
-            return Ok(Replayed { copy, server, redo, fork, lost_from: Some(fork) });
+            let tell = |_: &Server, stall: Option<String>| {
+                progress(stall.unwrap_or_else(|| "replays WAL: that of the standby".to_owned()));
+            };
+            let (server, (redo, fork)) = copy.recover(from, to, reach, tell).await?;
+            let (lost_from, warnings) = (Some(fork), Vec::new());
+            return Ok(Replayed { copy, server, redo, fork, lost_from, warnings });
         }
         let archive = self.archive(of)?;
-        let (route, _, own) = self.route(&archive, (target.to, order.history)).await?;
+        let (route, own) = self.route(&archive, target.to, order).await?;
         let copy = self.copy_of(order, route.backup.version)?;
-        copy.restore(&archive, &route, progress).await?;
+        let warnings = copy.restore(&archive, &route, progress).await?;
         let wal = (&archive, &route, own.as_ref().map(|_| options.data_dir.join("pg_wal")));
         let (server, (redo, fork)) =
             copy.recover_archived(wal, (target, order.timeline), reach, progress).await?;
-        // On another history, all that the instance has beyond the common part is given up.
-        let lost_from = own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork));
-        Ok(Replayed { copy, server, redo, fork, lost_from })
+        // On another history, all that the instance has beyond the common part is given up. The replay may
+        // have stopped before the two lines part.
+        let lost_from = own.map(|own| route.line.parts_from(fork, &own).unwrap_or(fork).min(fork));
+        Ok(Replayed { copy, server, redo, fork, lost_from, warnings })
+    }
+
+    /// The failure of a standby's clone. A wrong page checksum in a restored copy comes from its backup.
+    pub(super) async fn clone_failure(
+        &self,
+        order: &CutoverOrder,
+        error: StageError,
+    ) -> StageError {
+        let Goal::Restore { of, to, delayed: None } = &order.goal else { return error };
+        if !error.with_causes().contains("checksum") {
+            return error;
+        }
+        let found = async { self.route(&self.archive(of.as_str())?, *to, order).await };
+        match found.await {
+            Ok((route, _)) => recover::advised(&error, &route),
+            Err(_) => error,
+        }
     }
 }
 

@@ -18,17 +18,21 @@ use tokio::process::Child;
 use super::error::refused;
 use super::feed;
 use super::sandbox::{self, Kernel, Parent, Reach, Sandbox};
+use super::wait::{SILENT_LIMIT, Sight};
 use crate::capability::StageError;
 use crate::error::DiskError;
 use crate::postgres::auth::pg_hba;
 use crate::postgres::config::bypass;
 use crate::postgres::connection::link;
+use crate::postgres::names::AGENT;
 use crate::postgres::options::Options;
 use crate::postgres::pgdata::{durable, pg_control};
 use crate::postgres::programs::{MAX_OUTPUT, Programs};
 
 /// `ANALYZE` of a large database takes hours; beyond this a statement hangs.
 const STATEMENT: Duration = Duration::from_secs(24 * 3600);
+/// A login and a question without work.
+const QUESTION: Duration = Duration::from_secs(30);
 /// Between two looks at a server.
 pub(super) const LOOK: Duration = Duration::from_millis(20);
 /// So much of the end of its log is read.
@@ -52,6 +56,7 @@ pub(super) struct Home(pub PathBuf);
 /// A running server. It is ended when this is dropped, and when the agent dies.
 pub(super) struct Server {
     child: Child,
+    data_dir: PathBuf,
     log: PathBuf,
     pub psql: Psql,
     _home: Home,
@@ -59,6 +64,34 @@ pub(super) struct Server {
 }
 
 impl Psql {
+    /// The first superuser that may log in. It can have any name, so a known role asks for it, without the
+    /// settings that only a superuser may send.
+    async fn superuser(&self) -> Result<String, String> {
+        let sql = "SELECT rolname FROM pg_catalog.pg_roles WHERE rolsuper AND rolcanlogin
+            ORDER BY oid LIMIT 1";
+        let (plain, mut errors) = (link::settings(self.programs.version), Vec::new());
+        for user in ["postgres", AGENT] {
+            let (args, mut env) = Self { user: user.to_owned(), ..self.clone() }.words("postgres");
+            env[0].1 = plain.clone().into();
+            let args: Vec<_> =
+                args.iter().map(OsString::as_os_str).chain(["-c", sql].map(OsStr::new)).collect();
+            let env: Vec<_> = env.iter().map(|(key, value)| (*key, value.as_os_str())).collect();
+            match self.programs.run("psql", &args, &env, "", QUESTION).await {
+                Ok(ended) if !ended.ok => {
+                    errors.push(
+                        ended.err.rsplit("failed: ").next().unwrap_or_default().trim().to_owned(),
+                    );
+                }
+                Ok(ended) if ended.out.trim().is_empty() => {
+                    return Err("the data has no superuser that may log in".to_owned());
+                }
+                Ok(ended) => return Ok(ended.out.trim_end_matches('\n').to_owned()),
+                Err(error) => errors.push(error.to_string()),
+            }
+        }
+        Err(format!("cannot log in: {}", errors.join("; ")))
+    }
+
     /// No commit waits for a standby, and no ordinary event trigger of the application fires.
     fn words(&self, database: &str) -> (Vec<OsString>, [(&'static str, OsString); 3]) {
         let port = self.port.to_string();
@@ -231,6 +264,7 @@ impl Server {
         let (programs, socket_dir) = (programs.clone(), home.0.clone());
         Ok(Self {
             child,
+            data_dir: options.data_dir.clone(),
             log,
             psql: Psql { programs, socket_dir, port, user: String::new() },
             _home: home,
@@ -240,20 +274,22 @@ impl Server {
 
     /// The end of its log.
     pub fn tail(&self) -> String {
-        let mut bytes = Vec::new();
-        let _ = std::fs::File::open(&self.log).and_then(|mut file| {
-            file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
-            file.read_to_end(&mut bytes)
-        });
-        String::from_utf8_lossy(&bytes).into_owned()
+        self.tail_at().1
     }
 
-    /// The last errors in its log, without those of the agent's own tries to log in.
+    /// The same, with its offset in the file.
+    fn tail_at(&self) -> (u64, String) {
+        let (mut offset, mut bytes) = (0, Vec::new());
+        let _ = std::fs::File::open(&self.log).and_then(|mut file| {
+            offset =
+                file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
+            file.read_to_end(&mut bytes)
+        });
+        (offset, String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// The last errors in its log.
     pub fn errors(&self) -> String {
-        let is_error = |line: &&str| {
-            ["FATAL:", "PANIC:", "ERROR:", "unrecognized"].iter().any(|word| line.contains(word))
-                && !["the database system is", "SCRAM-"].iter().any(|words| line.contains(words))
-        };
         let tail = self.tail();
         let lines: Vec<_> = tail.lines().filter(is_error).collect();
         format!(
@@ -274,52 +310,43 @@ impl Server {
         }
     }
 
-    /// Whether it takes sessions by now.
-    pub async fn answers(&mut self) -> Result<bool, StageError> {
+    /// One look at the server: whether it takes sessions, and `condition` is true in SQL.
+    pub async fn look(&mut self, condition: &str) -> Result<Sight, StageError> {
         self.is_alive()?;
-        if !self.psql.socket_dir.join(format!(".s.PGSQL.{}", self.psql.port)).exists() {
-            return Ok(false);
-        }
-        let mut last = None;
-        // The first superuser can have any name.
-        for user in ["postgres", crate::postgres::names::AGENT] {
-            let psql = Psql { user: user.to_owned(), ..self.psql.clone() };
-            match psql.run("postgres", "SELECT rolname FROM pg_roles WHERE oid = 10").await {
-                Ok(name) => {
-                    self.psql.user = name;
-                    return Ok(true);
-                }
-                Err(error) if error.to_string().contains("does not exist") => last = Some(error),
-                Err(error) if error.to_string().contains("not permitted") => last = Some(error),
-                Err(_) => return Ok(false),
-            }
-        }
-        last.map_or(Ok(false), Err)
+        let answer = match pg_control::says_ready(&self.data_dir)? {
+            true => self.ask(condition).await,
+            false => Ok(String::new()),
+        };
+        let ((offset, tail), control) = (self.tail_at(), self.data_dir.join("global/pg_control"));
+        let restored = tail.lines().rfind(|line| line.contains("restored log file"));
+        let written = std::fs::metadata(control).and_then(|it| it.modified()).ok();
+        let logged = tail.lines().rfind(|line| is_error(line) || line.contains("WARNING:"));
+        let place = |line: &str| offset + tail.rfind(line).unwrap_or(0) as u64;
+        Ok(Sight {
+            is_there: answer.as_ref().is_ok_and(|it| it.starts_with('t')),
+            sign: format!("{restored:?} {written:?} {}", answer.as_deref().unwrap_or_default()),
+            logged: logged.map(str::to_owned),
+            error_at: tail.lines().rfind(is_error).map(place),
+            failure: answer.err(),
+        })
     }
 
-    /// Waits until it takes sessions, and `condition` is true in SQL.
-    pub async fn until(&mut self, condition: &str) -> Result<(), StageError> {
-        let mut pause = LOOK;
-        while !(self.is_known().await?
-            && self.psql.run("postgres", &format!("SELECT {condition}")).await? == "t")
-        {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 5 / 4).min(Duration::from_secs(1));
+    /// The value of `condition`, and the position of the replay.
+    async fn ask(&mut self, condition: &str) -> Result<String, String> {
+        if self.psql.user.is_empty() {
+            self.psql.user = self.psql.superuser().await?;
         }
-        Ok(())
-    }
-
-    async fn is_known(&mut self) -> Result<bool, StageError> {
-        self.is_alive()?;
-        Ok(!self.psql.user.is_empty() || self.answers().await?)
+        let sql = format!("SELECT {condition}, pg_last_wal_replay_lsn()");
+        let answer = tokio::time::timeout(QUESTION, self.psql.run("postgres", &sql)).await;
+        answer.map_err(|_| "the server does not answer".to_owned())?.map_err(|it| it.with_causes())
     }
 
     /// Stops it in order.
     pub async fn stop(mut self) -> Result<(), StageError> {
         self.is_alive()?;
         self.signal(Signal::SIGINT);
-        match self.child.wait().await {
-            Ok(status) if status.success() => Ok(()),
+        match tokio::time::timeout(SILENT_LIMIT, self.child.wait()).await {
+            Ok(Ok(status)) if status.success() => Ok(()),
             _ => {
                 Err(refused(format!("the staged server did not stop in order: {}", self.errors())))
             }
@@ -337,6 +364,13 @@ impl Drop for Server {
     fn drop(&mut self) {
         self.signal(Signal::SIGQUIT);
     }
+}
+
+/// Whether a line of the log is an error, and none of the agent's own tries to log in.
+fn is_error(line: &&str) -> bool {
+    let own = ["the database system is", "SCRAM-", "role \"postgres\" "];
+    ["FATAL:", "PANIC:", "ERROR:", "unrecognized"].iter().any(|word| line.contains(word))
+        && !own.iter().any(|words| line.contains(words))
 }
 
 /// The settings that a standby needs at least as high as its primary had them.

@@ -71,7 +71,9 @@ pub(super) struct Tally {
     lines: String,
     list: Option<PathBuf>,
     /// The WAL was read up to the last checkpoint.
-    pub is_whole: bool,
+    is_whole: bool,
+    /// The last words of `pg_waldump`.
+    stop: String,
 }
 
 fn after<'t>(line: &'t str, label: &str) -> Option<&'t str> {
@@ -252,8 +254,10 @@ impl Tally {
             let start = from.to_string();
             let args = ["-t", "1", "-s", &start, "-p"].map(OsStr::new);
             let args = [&args[..], &[dir.as_os_str()]].concat();
-            // It ends with an error at the end of the files.
-            programs.run_lines("pg_waldump", &args, &[], DUMP, |line| _ = self.take(line)).await?;
+            // It ends with an error at the end of the files too, so only the position tells a failure.
+            let take = |line: &str| _ = self.take(line);
+            let ended = programs.run_lines("pg_waldump", &args, &[], DUMP, take).await?;
+            self.stop = ended.err.trim().lines().last().unwrap_or_default().to_owned();
             self.write(programs)?;
             has_read |= self.next > from;
             if self.next == from
@@ -280,6 +284,12 @@ impl Tally {
         })
     }
 
+    /// Why the WAL was not read to its end; `None`: it was.
+    pub fn unread(&self) -> Option<String> {
+        (!self.is_whole)
+            .then(|| format!("the WAL after {} cannot be read: {}", self.next, self.stop))
+    }
+
     /// The tables of applications that were changed.
     pub fn changed(&self) -> Vec<&str> {
         self.tables.keys().map(String::as_str).filter(|name| *name != CATALOG).collect()
@@ -304,8 +314,7 @@ impl Tally {
             self.is_partial
                 .then(|| "more: a transaction began before the WAL that was read".to_owned()),
         );
-        let end = self.next;
-        lines.extend((!self.is_whole).then(|| format!("more: the WAL after {end} cannot be read")));
+        lines.extend(self.unread().map(|why| format!("more: {why}")));
         lines.into_iter().map(|line| format!("{title}: {line}")).collect()
     }
 }

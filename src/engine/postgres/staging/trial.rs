@@ -13,6 +13,7 @@ use super::place::Copy;
 use super::recover::Target;
 use super::sandbox::{Kernel, Reach};
 use crate::capability::{Progress, StageError};
+use crate::postgres::archive::route::Wanted;
 use crate::postgres::basebackup::{self, layout};
 use crate::postgres::options::{Archive, Options};
 use crate::postgres::pgdata::durable;
@@ -39,7 +40,7 @@ pub struct Trial {
     pub backup: String,
     /// When its newest commit was made.
     pub newest: WallMs,
-    /// What the kernel of this host could not enforce.
+    /// Damaged backups, warnings of the backup program, and what the kernel of this host could not enforce.
     pub caveat: Option<String>,
 }
 
@@ -68,7 +69,8 @@ impl Recipe {
         let any = options.any_programs()?;
         durable::make_dir(&home, any.owner)?;
         let _scratch = Scratch(options.clone());
-        let (route, _) = self.archive.route((&options, &any), None, (None, None)).await?;
+        let route = self.archive.route((&options, &any), None, Wanted::default()).await;
+        let route = route.map_err(without_choices)?;
         let (needs, (_, free)) = (route.backup.bytes + (256 << 20), basebackup::free(&self.dir)?);
         if needs > free {
             let (dir, needs, free) = (self.dir.display(), needs >> 20, free >> 20);
@@ -80,7 +82,7 @@ impl Recipe {
             return Err(refused("the backup has tablespaces, which a drill cannot isolate"));
         }
         let copy = Copy { programs: options.programs(route.backup.version)?, options };
-        copy.restore(&self.archive, &route, progress).await?;
+        let warnings = copy.restore(&self.archive, &route, progress).await?;
         let wal = (&self.archive, &route, None);
         let (server, _) =
             copy.recover_archived(wal, (Target::default(), 0), Reach::Nothing, progress).await?;
@@ -99,6 +101,24 @@ impl Recipe {
                 )));
             }
         }
-        Ok(Trial { backup: route.backup.id, newest, caveat: Kernel::here().caveat() })
+        let all: Vec<_> =
+            route.caveats.into_iter().chain(warnings).chain(Kernel::here().caveat()).collect();
+        Ok(Trial {
+            backup: route.backup.id,
+            newest,
+            caveat: (!all.is_empty()).then(|| all.join("; ")),
+        })
+    }
+}
+
+/// A refusal may advise options of `database restore`, which a drill lacks.
+fn without_choices(error: StageError) -> StageError {
+    const NO_CHOICE: &str = "a drill chooses no history and no backup. After an upgrade, give its host \
+                             both versions of PostgreSQL, or take a backup";
+    match error {
+        StageError::Refused(why) if why.iter().any(|line| line.contains(" --")) => {
+            StageError::Refused([why, vec![NO_CHOICE.to_owned()]].concat())
+        }
+        other => other,
     }
 }

@@ -64,8 +64,8 @@ impl Staging {
         let follower = Follower::publish(primary.clone(), progress).await?;
         let beyond = logical::position(&primary).await?;
         self.tally = Some(Tally::new(&primary, None).await?);
-        self.server()?.until(&format!("pg_last_wal_replay_lsn() >= '{beyond}'")).await?;
-        let fork = self.promote().await?;
+        self.server()?.until(&format!("pg_last_wal_replay_lsn() >= '{beyond}'"), progress).await?;
+        let fork = self.promote(progress).await?;
         let old = self.server()?.psql.clone();
         follower.unpublish(&old).await?;
         self.forked = Some(Witness::of_catalogs(&old).await?);
@@ -169,7 +169,7 @@ impl Staging {
         extent: Extent,
         progress: Progress<'_>,
     ) -> Result<(Vec<String>, String), StageError> {
-        self.promote().await?;
+        self.promote(progress).await?;
         let before = Witness::before_upgrade(&self.server()?.psql, extent, progress).await?;
         let mut notes = self.convert(version, Settings::new(), progress).await?;
         let new = &self.server()?.psql;
@@ -179,10 +179,10 @@ impl Staging {
     }
 
     /// Promotes the copy. Returns where it has left the primary's WAL.
-    async fn promote(&mut self) -> Result<Lsn, StageError> {
+    async fn promote(&mut self, progress: Progress<'_>) -> Result<Lsn, StageError> {
         let (copy, server) = self.staged.as_mut().ok_or_else(gone)?;
         server.psql.run("postgres", "SELECT pg_promote(false)").await?;
-        server.until("NOT pg_is_in_recovery()").await?;
+        server.until("NOT pg_is_in_recovery()", progress).await?;
         let dir = &copy.options.data_dir;
         let line = timeline_history::line(dir, pg_wal::newest_timeline(dir, 1)?)?;
         let fork =
@@ -208,7 +208,7 @@ impl Staging {
         let copy = copy.upgrade(server, &new).await?;
         let mut server =
             Server::start(&copy.options, &new, Reach::Port(self.free_port()), settings).await?;
-        server.until("true").await?;
+        server.until("true", progress).await?;
         self.own(&server).await?;
         carried.write(&server.psql).await?;
         self.staged = Some((copy, server));
