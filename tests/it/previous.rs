@@ -18,6 +18,7 @@ use regent_lab::{Connections, Plan, Profile};
 use crate::approvals::says;
 use crate::cluster::{Cluster, PATIENCE, REGENT, Scratch, until};
 use crate::database::cutover::approvals::{BOB, COUNT, CY};
+use crate::database::cutover::restores::{archived, drill};
 use crate::database::cutover::site::{Site, well};
 use crate::database::load::Load;
 use crate::database::rig::{Rig, TTL};
@@ -239,11 +240,11 @@ async fn adopt(rig: &mut Rig, load: &Load, primary: usize) {
     assert_eq!(rig.role().await.epoch, epoch, "another instance was promoted");
 }
 
-/// D18: both standbys are in the sync set, and so many of them under a name with a tag.
-async fn has_tags(rig: &Rig, primary: usize, count: usize) {
+/// D18: both standbys are in the sync set, each under a name with a tag.
+async fn has_tags(rig: &Rig, primary: usize) {
     until("the names of the streams", async || {
         let (streams, names) = rig.access.replication(primary, PATIENCE).await.unwrap_or_default();
-        (streams, names.matches(',').count(), names.matches(':').count()) == (2, 1, count)
+        (streams, names.matches(',').count(), names.matches(':').count()) == (2, 1, 2)
     })
     .await;
 }
@@ -280,12 +281,10 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
         load.progress(50).await;
     }
     switch_over(&rig, &load, third).await;
-    has_tags(&rig, third, 0).await;
+    has_tags(&rig, third).await;
     adopt(&mut rig, &load, third).await;
-    // The first agent started before the level rose, and has stated its level since.
-    has_tags(&rig, third, 1).await;
     replace_agent(&mut rig, second).await;
-    has_tags(&rig, third, 2).await;
+    has_tags(&rig, third).await;
     assert_eq!(rig.redundant().await, third);
 
     // All is new but two fencers; a failover ends one of them.
@@ -297,9 +296,9 @@ async fn agents_fencers_and_nodes_of_two_releases_keep_a_database_through_an_upg
     load.all_kept(&rig).await;
 }
 
-/// Q1: the old agent never rests, and would not understand a call.
+/// Q1: agents of both releases rest, and understand the calls of new nodes.
 #[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
-async fn a_silent_primary_is_replaced_while_an_old_agent_runs_beside_resting_ones() {
+async fn a_silent_primary_is_replaced_while_agents_of_two_releases_rest() {
     let program = Program::previous("previous-rest");
     let mut rig = Rig::up_from("previous-rest", &program.path, Mode::Quorum).await;
     let old = rig.redundant().await;
@@ -320,7 +319,7 @@ async fn a_silent_primary_is_replaced_while_an_old_agent_runs_beside_resting_one
     // The old agent is the primary's in the first round, and a standby's in the second.
     let mut primary = old;
     for _ in 0..2 {
-        rig.resting_but(1).await;
+        rig.resting().await;
         let fault = Instant::now();
         signal_host(&rig.cluster.lab, &rig.instances()[primary], Fault::Freeze).unwrap();
         primary = load.resumed(fault, Some(primary)).await.host;
@@ -379,6 +378,53 @@ async fn a_restore_and_its_first_yes_stay_open_while_the_level_rises() {
     let mut verify = std::process::Command::new(&program.previous);
     verify.args(["lab", "exec", "--dir"]).arg(&cluster.lab.dir).args(["--", "audit", "verify"]);
     assert!(well(&verify.output().unwrap()).contains("the chain verifies"));
+}
+
+/// Release 0.2.0 has left a history file that runs backwards after a restore to before a role change.
+#[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]
+async fn the_archive_of_a_restore_behind_a_switchover_gives_the_right_rows() {
+    const ROWS: &str = "SELECT string_agg(n::text, '' ORDER BY n) FROM t";
+    let program = Program::previous("previous-archive");
+    let mut site =
+        Site::up_from("previous-archive", &program.path, Mode::Quorum, |text, _| text).await;
+    let write = async |site: &Site, n: u32| {
+        let at = site.rig.redundant().await;
+        site.sql(at, "SELECT pg_sleep(1)").await;
+        site.sql(at, &format!("INSERT INTO t VALUES ({n})")).await;
+        let moment = site.moment(at).await;
+        for _ in 0..3 {
+            archived(site, at).await;
+        }
+        moment
+    };
+    let restore = async |site: &Site, to: &str| {
+        well(&site.database("restore", &format!("--to {to} --yes --reason test")));
+        site.sql(site.rig.redundant().await, ROWS).await
+    };
+    let first = site.rig.redundant().await;
+    site.sql(first, "CREATE TABLE t (n int)").await;
+    well(&site.backup(first, &[]));
+    let (one, two, _) = (write(&site, 1).await, write(&site, 2).await, write(&site, 3).await);
+    let primary = site.switch_over(first).await;
+    assert_eq!(restore(&site, &one).await, "1");
+    let is_damaged = !site.has_rising_history(primary).await;
+    assert_eq!(is_damaged, include_str!("../previous").trim() == "8f5f3581");
+    let (four, _) = (write(&site, 4).await, write(&site, 5).await);
+    let report = drill(&site, &format!("SELECT ({ROWS}) = '145'"), 600_000);
+    assert_eq!(report["outcome"], "passed", "{report}");
+
+    // The damaged timeline gets a descendant, and its old primary is rewound.
+    program.install_new();
+    for at in 0..3 {
+        replace_agent(&mut site.rig, at).await;
+        site.rig.redundant().await;
+    }
+    site.fail_over(site.rig.redundant().await).await;
+    write(&site, 6).await;
+    for (to, rows) in [("end", "1456"), (&four, "14"), (&two, "12")] {
+        assert_eq!(restore(&site, to).await, rows);
+        assert!(site.has_rising_history(site.rig.redundant().await).await);
+    }
 }
 
 #[cfg_attr(feature = "previous", tokio::test(flavor = "multi_thread"))]

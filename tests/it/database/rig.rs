@@ -341,16 +341,10 @@ impl Rig {
 
     /// Waits until all agents rest, as they do before most real faults.
     pub async fn resting(&self) {
-        self.resting_but(0).await;
-    }
-
-    /// Waits until exactly so many agents do not rest.
-    pub async fn resting_but(&self, awake_count: usize) {
         let rest_ms = |it: v1::InstanceView| Some(it.fact?.observation?.rest_ms);
         until("the agents to rest", async || {
             let Ok(told) = self.operator.explain(&Self::service()).await else { return false };
-            told.instances.into_iter().map(rest_ms).filter(|ms| *ms <= Some(0)).count()
-                == awake_count
+            told.instances.into_iter().map(rest_ms).all(|ms| ms > Some(0))
         })
         .await;
     }

@@ -2,12 +2,15 @@
 //!
 //! [`site`] has the lab. `REGENT_UPGRADE_TO` names the version of the upgrades; it is 18 by default.
 
+mod adopted;
 pub mod approvals;
 mod archives;
 mod equal;
 mod guides;
 mod harmless;
 mod histories;
-mod restores;
+mod ledger;
+pub mod restores;
 pub mod site;
 mod upgrades;
+mod warnings;

@@ -18,7 +18,7 @@ const ROWS: &str =
 const COUNT: &str = "SELECT count(*) FROM t";
 
 /// Ends the present segment, waits until it is archived, and returns its name.
-pub(super) async fn archived(site: &Site, at: usize) -> String {
+pub async fn archived(site: &Site, at: usize) -> String {
     let name =
         site.sql(at, "CREATE TEMP TABLE w (); SELECT pg_walfile_name(pg_switch_wal())").await;
     let has = format!("SELECT last_archived_wal >= '{name}' FROM pg_stat_archiver");
@@ -33,7 +33,7 @@ pub(super) fn in_archive(site: &Site, name: &str) -> Option<PathBuf> {
 }
 
 /// Runs a restore drill with one check.
-pub(super) fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
+pub fn drill(site: &Site, sql: &str, rpo_ms: u64) -> serde_json::Value {
     let (store, lab) = (site.store(), site.rig.cluster.lab.databases.as_ref().unwrap());
     let run_as = lab.run_as.as_ref().map(|user| format!("run_as = {user:?}")).unwrap_or_default();
     let recipe = format!(
@@ -92,6 +92,10 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     );
     assert_eq!((site.dirs("staged"), site.sql(primary, COUNT).await.as_str()), (0, "0"));
 
+    // The moment lies on an ancestor of the newest timeline.
+    archived(&site, primary).await;
+    let primary = site.switch_over(primary).await;
+
     let done =
         well(&site.database("restore", &format!("--to {moment} --yes --reason wrong-DELETE")));
     eprintln!("{done}");
@@ -117,6 +121,7 @@ async fn a_restore_brings_deleted_rows_back_lists_what_it_gives_up_and_can_be_un
     }
 
     // The archive goes on over the restore.
+    assert!(site.has_rising_history(primary).await);
     site.sql(primary, "INSERT INTO t VALUES (501)").await;
     archived(&site, primary).await;
     let report = drill(&site, "SELECT count(*) = 501 FROM t", 60_000);
@@ -248,7 +253,8 @@ async fn a_new_service_gets_the_rows_of_a_moment_and_the_old_one_goes_on() {
     well(&rig.cluster.verb(&[&restore[..], &["--yes", "--reason", "old rows"]].concat()));
     assert_eq!(ask(&like.dir, port, &format!("INSERT INTO t VALUES (0); {COUNT}")).await, "501");
     assert_eq!(site.sql(primary, COUNT).await, "0");
-    until("an archive of its own", async || site.store().join("repo/archive/copy").is_dir()).await;
+    until("a backup of its own", async || site.store().join("repo/backup/copy/latest").exists())
+        .await;
     agent.kill().unwrap();
     agent.wait().unwrap();
 }

@@ -11,7 +11,7 @@ use regent_lab::databases::{SERVICE, start_agent};
 use serde_json::Value;
 use tokio_postgres::{NoTls, SimpleQueryMessage};
 
-use crate::cluster::{PATIENCE, REGENT};
+use crate::cluster::{PATIENCE, REGENT, until};
 use crate::database::rig::Rig;
 
 const HOOK: &str = include_str!("../../../../deploy/hooks/pgbackrest");
@@ -150,6 +150,33 @@ impl Site {
         moment
     }
 
+    /// Switches over from the instance `at` to the next one, and returns that.
+    pub async fn switch_over(&self, at: usize) -> usize {
+        let to = self.rig.name((at + 1) % 3);
+        let words = ["switchover", SERVICE, "--to", to.as_str(), "--reason", "planned", "--wait"];
+        well(&tokio::task::block_in_place(|| self.rig.cluster.verb(&words)));
+        self.rig.redundant().await
+    }
+
+    /// Kills the host of the primary `at`, and starts it again when another instance has the role.
+    pub async fn fail_over(&mut self, at: usize) {
+        self.rig.kill_host(at);
+        let is_moved =
+            async || ![self.rig.name(at).as_str(), ""].contains(&&*self.rig.role().await.holder);
+        until("another primary", is_moved).await;
+        self.rig.heal().await;
+    }
+
+    /// Whether the positions rise in the history file of the primary's timeline.
+    pub async fn has_rising_history(&self, primary: usize) -> bool {
+        let sql = "SELECT array_agg(at ORDER BY n) = array_agg(at ORDER BY at)
+            FROM regexp_split_to_table(pg_read_file('pg_wal/'
+                || left(pg_walfile_name(pg_current_wal_lsn()), 8) || '.history'), '\n')
+              WITH ORDINALITY AS lines(line, n), CAST(nullif(split_part(line, E'\t', 2), '') AS pg_lsn) at
+            WHERE line <> ''";
+        self.sql(primary, sql).await == "t"
+    }
+
     /// The major version of each instance.
     pub async fn versions(&self) -> Vec<String> {
         let mut all = Vec::new();
@@ -175,8 +202,13 @@ pub fn program(store: &Path) -> String {
 
 /// As [`Site::sql`], at the socket in `dir`. It waits until the server lets clients in.
 pub async fn ask(dir: &Path, port: u16, sql: &str) -> String {
+    ask_as("postgres", dir, port, sql).await
+}
+
+/// The same as another role.
+pub async fn ask_as(user: &str, dir: &Path, port: u16, sql: &str) -> String {
     let mut config = tokio_postgres::Config::new();
-    config.host_path(dir).port(port).user("postgres").dbname("app");
+    config.host_path(dir).port(port).user(user).dbname("app");
     let deadline = Instant::now() + PATIENCE;
     loop {
         match config.connect(NoTls).await {
