@@ -1,10 +1,12 @@
 //! Ten drawn steps with real pgBackRest, judged by a ledger of rows (protocol.md R7). The engine's
 //! `archive/model_tests.rs` has the same over a model. `REGENT_SEED` draws other steps.
 
+use std::process::Output;
+
 use regent_core::spec::Mode;
 
 use super::restores::{archived, drill};
-use super::site::{Site, well};
+use super::site::{Site, said, well};
 
 const ROWS: &str = "SELECT coalesce(string_agg(n::text, ',' ORDER BY n), '') FROM t";
 
@@ -23,8 +25,8 @@ struct Life {
     /// The rows that the service must have, and those of its kept data.
     rows: Vec<usize>,
     kept: Option<Vec<usize>>,
-    /// Each moment with its rows.
-    ledger: Vec<(String, Vec<usize>)>,
+    /// Each moment with its timeline and its rows.
+    ledger: Vec<(String, String, Vec<usize>)>,
 }
 
 fn text(rows: &[usize]) -> String {
@@ -45,7 +47,10 @@ impl Life {
         site.sql(at, "SELECT pg_sleep(1)").await;
         site.sql(at, &format!("INSERT INTO t VALUES ({row})")).await;
         self.rows.push(row);
-        self.ledger.push((site.moment(at).await, self.rows.clone()));
+        let timeline =
+            "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int";
+        let timeline = site.sql(at, timeline).await;
+        self.ledger.push((site.moment(at).await, timeline, self.rows.clone()));
         site.sql(at, &format!("INSERT INTO t VALUES ({})", row + 1)).await;
         self.rows.push(row + 1);
         for _ in 0..2 {
@@ -53,16 +58,23 @@ impl Life {
         }
     }
 
-    async fn cut_over(&mut self, verb: &str, words: &str, rows: Vec<usize>) {
-        well(&self.site.database(verb, &format!("{words} --yes --reason test")));
+    async fn has_cut_over(&mut self, out: &Output, rows: Vec<usize>) {
+        let report = well(out);
         self.kept = Some(std::mem::replace(&mut self.rows, rows));
         let at = self.site.rig.redundant().await;
-        assert_eq!(self.site.sql(at, ROWS).await, text(&self.rows), "{verb} {words}");
+        assert_eq!(self.site.sql(at, ROWS).await, text(&self.rows), "{report}");
     }
 
     async fn restore(&mut self, index: usize) {
-        let (moment, rows) = self.ledger[index].clone();
-        self.cut_over("restore", &format!("--to {moment}"), rows).await;
+        let (moment, timeline, rows) = self.ledger[index].clone();
+        let words = format!("--to {moment} --yes --reason test");
+        let mut out = self.site.database("restore", &words);
+        // A server that ran for a segment or two cannot be told from the staged copy of a restore.
+        if said(&out).contains("that moment may lie within an earlier restore") {
+            eprintln!("the moment {index} needs --timeline");
+            out = self.site.database("restore", &format!("{words} --timeline {timeline}"));
+        }
+        self.has_cut_over(&out, rows).await;
         assert!(self.site.has_rising_history(self.site.rig.redundant().await).await);
     }
 
@@ -72,7 +84,10 @@ impl Life {
             (Step::Switchover, _) => _ = self.site.switch_over(at).await,
             (Step::Failover, _) => self.site.fail_over(at).await,
             (Step::Backup, _) => drop(well(&self.site.backup(at, &[]))),
-            (Step::Back, Some(kept)) => self.cut_over("back", "", kept).await,
+            (Step::Back, Some(kept)) => {
+                let out = self.site.database("back", "--yes --reason test");
+                self.has_cut_over(&out, kept).await;
+            }
             (Step::Restore | Step::Back, _) => {
                 let index = self.draw(self.ledger.len());
                 self.restore(index).await;
