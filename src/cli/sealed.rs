@@ -46,17 +46,23 @@ pub fn encrypter(keys: &[String]) -> Outcome<Option<Command>> {
         .hint("`age-keygen -o FILE` makes a key, and prints its public part, age1..."))
 }
 
+impl Write for Sink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.age.as_mut().and_then(|age| age.stdin.as_mut()) {
+            Some(pipe) => pipe.write(bytes),
+            None => self.file.write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 impl Sink {
     pub fn new(file: File, encrypter: Option<Command>) -> io::Result<Self> {
         let start = |mut age: Command| age.stdin(Stdio::piped()).stdout(file.try_clone()?).spawn();
         Ok(Self { age: encrypter.map(start).transpose()?, file })
-    }
-
-    pub fn write_all(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match self.age.as_mut().and_then(|age| age.stdin.as_mut()) {
-            Some(pipe) => pipe.write_all(bytes),
-            None => self.file.write_all(bytes),
-        }
     }
 
     /// Returns when all is on the disk.
@@ -68,8 +74,47 @@ impl Sink {
     }
 }
 
-/// The content of an encrypted backup; `None`: the file is not encrypted, or cannot be read.
-pub fn open(backup: &Path, identity: Option<&Path>) -> Outcome<Option<Vec<u8>>> {
+/// The content of an encrypted backup, as `age` decrypts it.
+///
+/// A read fails where the content ends because `age` has failed.
+pub struct Opened {
+    age: Child,
+    /// The first line of the error of `age`.
+    failure: Option<String>,
+}
+
+impl Opened {
+    /// The error of `age`, if a read has met one.
+    pub fn refusal(&self, backup: &Path) -> Option<CliError> {
+        let what = format!("{} cannot be decrypted", backup.display());
+        self.failure.as_ref().map(|why| CliError::refused(what).because(why))
+    }
+}
+
+impl Read for Opened {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self.age.stdout.as_mut().map_or(Ok(0), |plain| plain.read(into))?;
+        if count > 0 || into.is_empty() {
+            return Ok(count);
+        }
+        let mut stderr = Vec::new();
+        self.age.stderr.take().map(|mut pipe| pipe.read_to_end(&mut stderr)).transpose()?;
+        if self.age.wait()?.success() {
+            return Ok(0);
+        }
+        Err(io::Error::other(self.failure.get_or_insert_with(|| said(&stderr)).clone()))
+    }
+}
+
+impl Drop for Opened {
+    fn drop(&mut self) {
+        // A restore may end before the content does.
+        let _ = self.age.kill().and_then(|()| self.age.wait());
+    }
+}
+
+/// Begins to decrypt a backup; `None`: the file is not encrypted, or cannot be read.
+pub fn open(backup: &Path, identity: Option<&Path>) -> Outcome<Option<Opened>> {
     let mut first = [0; MAGIC.len()];
     if File::open(backup).and_then(|mut file| file.read_exact(&mut first)).is_err()
         || first != *MAGIC
@@ -81,11 +126,7 @@ pub fn open(backup: &Path, identity: Option<&Path>) -> Outcome<Option<Vec<u8>>> 
         CliError::usage(format!("{name} is encrypted")).hint("give its secret key: --identity FILE")
     })?;
     let mut age = Command::new("age");
-    let out = age.args(["--decrypt", "--identity"]).arg(identity).arg("--").arg(backup).output();
-    match out.map_err(missing)? {
-        out if out.status.success() => Ok(Some(out.stdout)),
-        out => {
-            Err(CliError::refused(format!("{name} cannot be decrypted")).because(said(&out.stderr)))
-        }
-    }
+    age.args(["--decrypt", "--identity"]).arg(identity).arg("--").arg(backup);
+    age.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    Ok(Some(Opened { age: age.spawn().map_err(missing)?, failure: None }))
 }

@@ -67,6 +67,7 @@ impl NodeContext {
             number: head.number,
             hash: head.hash.to_vec().into(),
             oldest: self.history.oldest().map_or(window, |oldest| oldest.min(window)),
+            kept_from: self.history.holding().kept_from.min(window),
         })
     }
 }
@@ -156,13 +157,15 @@ impl Export {
                 self.next = record.number + 1;
                 return Ok(Some(record));
             }
+            self.next = self.next.max(self.history.wanted().min(self.begin));
             if self.next >= self.begin {
                 let next = self.next;
                 return Ok(self.window.find(|record| record.number >= next));
             }
             let (page, missing) = self.older().await?;
             self.page = page.into_iter();
-            if self.page.len() == 0 {
+            // The retention may have passed `next` during the read. The next round skips to its end.
+            if self.page.len() == 0 && self.next >= self.history.wanted() {
                 // No node has these; their numbers tell the reader.
                 self.next = missing.map_or(self.begin, |gap| gap.last + 1);
             }
@@ -190,8 +193,10 @@ impl Export {
             // The queue of the history, or a fetch beside this one, may have brought them.
             let is_still_missing = |it: &Missing| (it.first..=it.last).contains(&next);
             if fetched == 0
-                && let Some(gap) = self.history.missing().into_iter().find(is_still_missing)
+                && let Some(gap) = self.history.holding().missing.into_iter().find(is_still_missing)
             {
+                // The reader will ask whether they were deleted or lost.
+                self.history.learn_of_deletions(self.source.as_ref()).await;
                 return Ok((Vec::new(), Some(gap)));
             }
         }

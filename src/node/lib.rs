@@ -10,6 +10,7 @@ pub mod agents;
 pub mod announced;
 mod areas;
 pub mod audit;
+pub mod backup;
 mod beat;
 pub mod clocks;
 pub mod come_up;

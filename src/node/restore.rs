@@ -6,6 +6,8 @@
 //! never gave out: if old nodes still run, no certificate lets them and this one take each other for
 //! members.
 
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +15,7 @@ use std::time::Duration;
 use regent_core::authz::Principal;
 use regent_core::id::{Incarnation, NodeId, Revision};
 use regent_core::state::State;
+use regent_core::state::audit::AuditLog;
 use regent_core::state::snapshot::SnapshotError;
 use regent_raft::ConsensusConfig;
 use regent_raft::api::Member;
@@ -21,7 +24,9 @@ use regent_raft::store::identity as disk;
 use regent_raft::store::real_disk::RealDisk;
 use regent_rpc::clock::{Clock as _, SystemClock};
 
+use crate::backup::{BackupError, ChainError, Coverage, Reader};
 use crate::config::NodeConfig;
+use crate::history::Import;
 use crate::identity::{self, IdentityError, random};
 
 /// What to restore, and as what.
@@ -42,6 +47,15 @@ pub struct RestoreOptions {
     pub by: Principal,
     /// Only say what would happen.
     pub dry_run: bool,
+}
+
+/// The parts of a backup that a restore takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Parts {
+    /// The state and all audit records.
+    All,
+    /// The state, with the newest audit records. The older ones are not read.
+    StateOnly,
 }
 
 /// What a restore did, or would do.
@@ -71,6 +85,8 @@ pub struct RestoreReport {
     pub owed_ms: u64,
     /// Elections whose holder is void.
     pub held_elections: usize,
+    /// The audit records that the new cluster has.
+    pub audit: Coverage,
     /// Whether anything was written.
     pub written: bool,
 }
@@ -85,7 +101,7 @@ pub enum RestoreError {
         path: PathBuf,
         /// Why.
         #[source]
-        source: std::io::Error,
+        source: io::Error,
     },
     /// The backup is not one, or is damaged.
     #[error("{path} is no intact backup", path = .path.display())]
@@ -96,6 +112,18 @@ pub enum RestoreError {
         #[source]
         source: SnapshotError,
     },
+    /// The state is intact, but the older audit records are not.
+    #[error("the audit chain in {path} is damaged", path = .path.display())]
+    DamagedChain {
+        /// Which file.
+        path: PathBuf,
+        /// Why.
+        #[source]
+        source: ChainError,
+    },
+    /// The audit records could not be stored. The data directory is empty again.
+    #[error("cannot write the audit history")]
+    History(#[source] io::Error),
     /// The backup is of another cluster.
     #[error("the backup is of cluster {found:?}, the configuration of {wanted:?}")]
     OtherCluster {
@@ -135,8 +163,8 @@ pub enum RestoreError {
 /// [`RestoreError`]; a directory that was begun must be removed.
 pub async fn restore(options: &RestoreOptions) -> Result<RestoreReport, RestoreError> {
     let path = options.backup.clone();
-    let bytes = std::fs::read(&path).map_err(|source| RestoreError::Read { path, source })?;
-    restore_bytes(options, &bytes).await
+    let file = File::open(&path).map_err(|source| RestoreError::Read { path, source })?;
+    restore_from(options, file, Parts::All).await
 }
 
 /// The same for a backup that the caller has read, and perhaps decrypted.
@@ -147,9 +175,99 @@ pub async fn restore_bytes(
     options: &RestoreOptions,
     bytes: &[u8],
 ) -> Result<RestoreReport, RestoreError> {
-    let path = options.backup.clone();
-    let state =
-        State::decode_snapshot(bytes).map_err(|source| RestoreError::Damaged { path, source })?;
+    restore_from(options, bytes, Parts::All).await
+}
+
+/// The same for a stream, which is read once. Reads and writes block the calling thread.
+///
+/// # Errors
+/// As [`restore`].
+pub async fn restore_from(
+    options: &RestoreOptions,
+    backup: impl Read,
+    parts: Parts,
+) -> Result<RestoreReport, RestoreError> {
+    let unusable = |error| unusable(&options.backup, error);
+    let (snapshot, reader) =
+        Reader::open(BufReader::new(backup)).map_err(|it| unusable(it.into()))?;
+    let state = State::decode_snapshot(&snapshot)
+        .map_err(|source| RestoreError::Damaged { path: options.backup.clone(), source })?;
+    let older = (parts == Parts::All).then_some(reader);
+    let mut report = plan(options, &state)?;
+    if options.dry_run {
+        if let Some(older) = older {
+            report.audit = older.read_chain(state.audit(), |_| Ok(())).map_err(unusable)?;
+        }
+        return Ok(report);
+    }
+    let (config, dir) = (&options.config, &options.config.data_dir);
+    let _lock = identity::lock(dir)?;
+    // Another restore may have finished between the check and the lock. Its files must stay.
+    if dir.join(disk::NAME).exists() {
+        return Err(RestoreError::NotEmpty(dir.clone()));
+    }
+    let own = disk::Identity::new(&config.cluster, config.node_id, random());
+    // No node starts on this identity, so none starts on the history of an interrupted restore.
+    let making = disk::Identity { log: disk::LogState::Making, ..own.clone() };
+    disk::write_identity(&RealDisk, dir, &making).map_err(FoundError::from)?;
+    report.audit = write_history(config, state.audit(), older).map_err(|error| {
+        empty_again(config);
+        match error {
+            ImportError::Backup(error) => unusable(error),
+            ImportError::Store(error) => RestoreError::History(error),
+        }
+    })?;
+    let life = new_life(config, report.to, options.hold, &options.reason, &options.by);
+    let settings = ConsensusConfig::new(config.node_id, config.raft_dir(), state.cluster().timing);
+    Holding::of_backup(state).found(&life, dir, own, &settings, Arc::new(RealDisk)).await?;
+    report.written = true;
+    Ok(report)
+}
+
+fn unusable(path: &Path, error: BackupError) -> RestoreError {
+    let path = path.to_owned();
+    match error {
+        BackupError::Io(source) => RestoreError::Read { path, source },
+        BackupError::Chain(source) => RestoreError::DamagedChain { path, source },
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ImportError {
+    #[error(transparent)]
+    Backup(#[from] BackupError),
+    #[error(transparent)]
+    Store(#[from] io::Error),
+}
+
+/// Stores the window too: the restore's own records push its oldest ones out before the node starts.
+fn write_history(
+    config: &NodeConfig,
+    window: &AuditLog,
+    older: Option<Reader<impl Read>>,
+) -> Result<Coverage, ImportError> {
+    let mut import = Import::new(&config.history_dir())?;
+    let mut store = |record| import.add(record).map_err(ImportError::Store);
+    let coverage = match older {
+        Some(older) => older.read_chain(window, &mut store)?,
+        None => Coverage::of_window(window),
+    };
+    window.records().try_for_each(|record| store((**record).clone()))?;
+    import.finish(coverage.kept_from)?;
+    Ok(coverage)
+}
+
+/// Removes the files of a refused restore, so that the next one finds an empty directory.
+fn empty_again(config: &NodeConfig) {
+    // Errors are ignored: the next restore refuses a directory that is not empty.
+    let _ = fs::remove_dir_all(config.history_dir());
+    for name in [disk::NAME, identity::LOCK] {
+        let _ = fs::remove_file(config.data_dir.join(name));
+    }
+}
+
+/// Checks that the node of `options` may begin a new cluster from `state`.
+fn plan(options: &RestoreOptions, state: &State) -> Result<RestoreReport, RestoreError> {
     let config = &options.config;
     let row = state.cluster();
     if row.name != config.cluster {
@@ -166,7 +284,7 @@ pub async fn restore_bytes(
         return Err(RestoreError::NotEmpty(config.data_dir.clone()));
     }
     let to = Incarnation { counter: row.incarnation.counter.max(options.above) + 1, id: random() };
-    let mut report = RestoreReport {
+    Ok(RestoreReport {
         cluster: row.name.clone(),
         revision: state.revision(),
         from: row.incarnation,
@@ -175,23 +293,12 @@ pub async fn restore_bytes(
         services: state.services().keys().map(ToString::to_string).collect(),
         sessions: state.sessions().len(),
         longest_ttl_ms: state.longest_ttl_ms(),
-        grants_held_ms: hold_ms(&state, options.hold),
-        owed_ms: owed_ms(&state),
+        grants_held_ms: hold_ms(state, options.hold),
+        owed_ms: owed_ms(state),
         held_elections: state.elections().values().filter(|e| e.holder.is_some()).count(),
+        audit: Coverage::of_window(state.audit()),
         written: false,
-    };
-    if options.dry_run {
-        return Ok(report);
-    }
-    let life = new_life(config, to, options.hold, &options.reason, &options.by);
-    let timing = row.timing;
-    let _lock = identity::lock(&config.data_dir)?;
-    let settings = ConsensusConfig::new(config.node_id, config.raft_dir(), timing);
-    let own = disk::Identity::new(&config.cluster, config.node_id, random());
-    let dir = &config.data_dir;
-    Holding::of_backup(state).found(&life, dir, own, &settings, Arc::new(RealDisk)).await?;
-    report.written = true;
-    Ok(report)
+    })
 }
 
 /// How `config`'s node goes on alone.
@@ -249,8 +356,8 @@ pub(crate) fn owed_ms(state: &State) -> u64 {
 
 /// Whether nothing of a node is in `dir`.
 fn is_empty(dir: &Path) -> bool {
-    match std::fs::read_dir(dir) {
+    match fs::read_dir(dir) {
         Ok(mut entries) => entries.next().is_none(),
-        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
     }
 }

@@ -386,7 +386,7 @@ async fn assemble(
     let belief = Arc::new(NodeBelief { clocks: clocks.clone(), age: Default::default() });
     let hub = Hub::start(HubConfig::for_node(node), belief.clone(), metrics.clone(), &duties);
     let history = History::open(
-        HistoryConfig { dir: config.history_dir(), keep_records: None },
+        HistoryConfig { dir: config.history_dir(), keep_records: config.audit.keep_records },
         metrics.clone(),
     );
     let comparison = Arc::new(Comparison::default());

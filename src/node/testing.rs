@@ -1,7 +1,12 @@
 //! What tests of this crate share; not part of the product.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+
+use regent_core::id::Revision;
+use regent_core::state::audit::AuditRecord;
+use regent_core::time::WallMs;
 
 /// A directory that is removed when the test ends.
 pub struct TempDir(PathBuf);
@@ -28,4 +33,32 @@ impl Drop for TempDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
+}
+
+/// `records`, continued up to number `count`. `life` makes another content under the same numbers.
+pub fn extend(mut records: Vec<Arc<AuditRecord>>, count: u64, life: &str) -> Vec<Arc<AuditRecord>> {
+    for number in records.len() as u64 + 1..=count {
+        let before = records.last().map_or([0; 32], |record| record.hash);
+        let mut record = AuditRecord {
+            number,
+            revision: Revision(number * 3),
+            incarnation: 1,
+            at: WallMs(number),
+            who: "operator/ann".into(),
+            what: "services.write".into(),
+            resource: format!("service {number}"),
+            why: life.into(),
+            outcome: "done".into(),
+            before,
+            hash: [0; 32],
+        };
+        record.hash = record.computed_hash();
+        records.push(Arc::new(record));
+    }
+    records
+}
+
+/// An audit chain of `count` records.
+pub fn chain(count: u64, life: &str) -> Vec<Arc<AuditRecord>> {
+    extend(Vec::new(), count, life)
 }

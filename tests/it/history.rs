@@ -1,11 +1,53 @@
-//! Histories of the audit chain that are lost on one node, and on all.
+//! The audit chain beyond the replicated window: lost histories, backups, and a retention.
+
+use std::path::{Path, PathBuf};
+use std::process::Output;
 
 use futures::StreamExt as _;
 use futures::stream;
 use regent_core::limits::AUDIT_WINDOW;
+use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, mark, until};
 use crate::exhausted::{fill_the_log, newest_snapshot};
+use crate::restore::{both, new_config, run, start};
+
+async fn overfill_the_window(cluster: &Cluster) {
+    let admin = cluster.client("admin");
+    let marks = stream::iter(0..AUDIT_WINDOW + 100).map(|n| {
+        let admin = admin.clone();
+        async move { mark(&admin, &format!("mark/{n}")).await }
+    });
+    let done = marks.buffer_unordered(200).filter(|done| std::future::ready(done.is_ok())).count();
+    // Each call has its deadline. One for all of them would measure the machine.
+    assert_eq!(done.await, AUDIT_WINDOW + 100);
+}
+
+/// Runs a verb against one node. `lab exec` would ask all nodes of the lab.
+fn verb_at(cluster: &Cluster, endpoint: &str, args: &[&str]) -> Output {
+    let all = cluster.lab.certificates();
+    let [cert, key, ca] = [&all.admin.cert, &all.admin.key, &all.ca].map(|it| it.to_str().unwrap());
+    run(&[args, &["--endpoints", endpoint, "--cert", cert, "--key", key, "--ca", ca]].concat())
+}
+
+fn json_at(cluster: &Cluster, endpoint: &str, args: &[&str]) -> Value {
+    let out = verb_at(cluster, endpoint, &[args, &["-o", "json"]].concat());
+    assert!(out.status.success(), "{args:?}: {}", both(&out));
+    serde_json::from_slice(&out.stdout).unwrap()
+}
+
+/// Takes a backup from one node. Returns the file, and the report of its audit records.
+fn back_up(cluster: &Cluster, endpoint: &str, name: &str) -> (PathBuf, Value) {
+    let file = cluster.scratch.path().join(name);
+    let mut report = json_at(cluster, endpoint, &["backup-state", "-f", file.to_str().unwrap()]);
+    (file, report["audit"].take())
+}
+
+fn restore(config: &Path, backup: &Path, more: &[&str]) -> (Option<i32>, String) {
+    let (config, backup) = (config.to_str().unwrap(), backup.to_str().unwrap());
+    let out = run(&[&["restore-state", "--config", config, "--from", backup], more].concat());
+    (out.status.code(), both(&out))
+}
 
 /// Ends a node, takes its history away, and starts it again.
 async fn lose_history(cluster: &mut Cluster, id: u64) {
@@ -17,8 +59,7 @@ async fn lose_history(cluster: &mut Cluster, id: u64) {
 /// What `audit verify` says, asked of one node.
 fn verify(cluster: &Cluster, id: u64, more: &[&str]) -> (Option<i32>, String) {
     let node = &cluster.lab.node(id).unwrap().grpc;
-    let args = [&["audit", "verify", "--endpoints", node.as_str()], more].concat();
-    let out = cluster.verb(&args);
+    let out = verb_at(cluster, node, &[&["audit", "verify"], more].concat());
     let text = [out.stdout, out.stderr].concat();
     (out.status.code(), String::from_utf8_lossy(&text).into_owned())
 }
@@ -26,17 +67,12 @@ fn verify(cluster: &Cluster, id: u64, more: &[&str]) -> (Option<i32>, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
     let mut cluster = Cluster::up("history", 3).await;
-    let admin = cluster.client("admin");
-    let marks = stream::iter(0..AUDIT_WINDOW + 100).map(|n| {
-        let admin = admin.clone();
-        async move { mark(&admin, &format!("mark/{n}")).await }
-    });
-    let done = marks.buffer_unordered(200).filter(|done| std::future::ready(done.is_ok())).count();
-    // Each call has its deadline. One for all of them would measure the machine.
-    assert_eq!(done.await, AUDIT_WINDOW + 100);
+    overfill_the_window(&cluster).await;
 
     lose_history(&mut cluster, 1).await;
     cluster.ready().await;
+    let (_, audit) = back_up(&cluster, &cluster.lab.node(1).unwrap().grpc, "whole");
+    assert_eq!((&audit["complete"], &audit["kept_from"]), (&json!(true), &json!(1)), "{audit}");
     let (code, text) = verify(&cluster, 1, &[]);
     assert!(code == Some(0) && text.contains(", 1 to "), "{code:?} {text}");
 
@@ -68,4 +104,57 @@ async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
         last.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap();
     let (code, text) = verify(&cluster, 2, &["--from", &(last + 1).to_string()]);
     assert_eq!(code, Some(0), "{text}");
+
+    // The state is still saved, and both commands name the records that the file lacks.
+    let file = cluster.scratch.path().join("partial");
+    let taken = cluster.verb(&["backup-state", "-f", file.to_str().unwrap()]);
+    let warning = "warning: the backup lacks records 1 to ";
+    assert!(taken.status.success() && both(&taken).contains(warning), "{}", both(&taken));
+    let (code, text) = restore(&new_config(&cluster, 9).0, &file, &[]);
+    assert!(code == Some(0) && text.contains("INCOMPLETE"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_chain_outlives_two_restores_and_verifies_from_the_anchor_of_a_retention() {
+    let cluster = Cluster::up("chain", 1).await;
+    overfill_the_window(&cluster).await;
+    let (backup, _) = back_up(&cluster, &cluster.lab.node(1).unwrap().grpc, "first");
+    let first = cluster.json(&["audit", "list", "--from", "1", "--limit", "1"]);
+    cluster.kill(1).await;
+
+    let (config, endpoint) = new_config(&cluster, 8);
+    let (cut, bytes) = (backup.with_extension("cut"), std::fs::read(&backup).unwrap());
+    std::fs::write(&cut, &bytes[..bytes.len() - 1_000]).unwrap();
+    let (code, text) = restore(&config, &cut, &["--yes"]);
+    assert!(code == Some(2) && text.contains("cut short"), "{text}");
+    assert_eq!(restore(&config, &cut, &["--state-only"]).0, Some(0));
+    let (code, text) = restore(&config, &backup, &["--yes"]);
+    assert_eq!(code, Some(0), "the refused restore has left files: {text}");
+
+    let node = start(&cluster, &config, endpoint.clone()).await;
+    let ask = |at: &str, args: &[&str]| json_at(&cluster, at, args);
+    assert_eq!(ask(&endpoint, &["audit", "verify"])["first"], 1);
+    assert_eq!(ask(&endpoint, &["audit", "list", "--from", "1", "--limit", "1"]), first);
+    drop(node);
+
+    let text = std::fs::read_to_string(&config).unwrap();
+    std::fs::write(&config, format!("audit.keep_records = {}\n{text}", AUDIT_WINDOW + 50)).unwrap();
+    let node = start(&cluster, &config, endpoint.clone()).await;
+    let demanded = verb_at(&cluster, &endpoint, &["audit", "verify", "--from", "1"]);
+    let is_explained = both(&demanded).contains("audit.keep_records");
+    assert!(demanded.status.code() == Some(1) && is_explained, "{}", both(&demanded));
+    let (backup, audit) = back_up(&cluster, &endpoint, "second");
+    let kept_from = audit["kept_from"].as_u64().unwrap();
+    assert!(audit["complete"] == true && kept_from > 50, "{audit}");
+    drop(node);
+
+    // This node has no retention, and must not take the deleted records for lost ones.
+    let (config, endpoint) = new_config(&cluster, 9);
+    assert_eq!(restore(&config, &backup, &["--yes"]).0, Some(0));
+    let _node = start(&cluster, &config, endpoint.clone()).await;
+    let verified = ask(&endpoint, &["audit", "verify"]);
+    assert_eq!(verified["anchor"]["number"], kept_from - 1, "{verified}");
+    let export = cluster.scratch.path().join("export");
+    let exported = ask(&endpoint, &["audit", "export", "--file", export.to_str().unwrap()]);
+    assert_eq!((&exported["missing"], &exported["kept_from"]), (&json!([]), &json!(kept_from)));
 }

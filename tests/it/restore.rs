@@ -13,7 +13,7 @@ use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use crate::cluster::{Cluster, PATIENCE, REGENT, election, mark, marks, until};
 
 /// A node started beside the lab; ended when dropped.
-struct Alone {
+pub struct Alone {
     process: Child,
     client: Client,
 }
@@ -25,12 +25,12 @@ impl Drop for Alone {
     }
 }
 
-fn run(args: &[&str]) -> Output {
+pub fn run(args: &[&str]) -> Output {
     Command::new(REGENT).args(args).output().unwrap()
 }
 
 /// Everything a verb printed: the report says what it saw, the error why it stopped.
-fn both(out: &Output) -> String {
+pub fn both(out: &Output) -> String {
     let (said, why) = (String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr));
     format!("{}\n{said}{why}", out.status)
 }
@@ -41,7 +41,7 @@ fn succeed(args: &[&str]) -> String {
     String::from_utf8(out.stdout).unwrap()
 }
 
-async fn start(cluster: &Cluster, config: &Path, endpoint: String) -> Alone {
+pub async fn start(cluster: &Cluster, config: &Path, endpoint: String) -> Alone {
     let log = std::fs::File::create(config.with_extension("log")).unwrap();
     let process = Command::new(REGENT)
         .args(["server", "--config", config.to_str().unwrap()])
@@ -59,7 +59,7 @@ async fn start(cluster: &Cluster, config: &Path, endpoint: String) -> Alone {
 }
 
 /// A configuration for a node the old cluster never knew: other id, ports, data, certificate.
-fn new_config(cluster: &Cluster, id: u64) -> (PathBuf, String) {
+pub fn new_config(cluster: &Cluster, id: u64) -> (PathBuf, String) {
     config_at(cluster, id, &regent_lab::ports::free(2).unwrap())
 }
 

@@ -7,7 +7,7 @@ use std::io::{BufRead, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use regent_core::id::Revision;
-use regent_core::state::audit::{Anchor, AuditHash, AuditRecord, verify as verify_chain};
+use regent_core::state::audit::{AuditHash, AuditRecord, Walk};
 use regent_core::time::WallMs;
 use regent_rpc::convert::audit;
 use regent_rpc::pb::v1;
@@ -37,11 +37,12 @@ Examples:
   regent audit verify
   regent audit verify --file audit.jsonl
 
-Exit code 1: a record was changed, or is missing on all nodes. Records of a cluster that was restored from
-a backup may be older than the backup's; verify their export, then the rest with --from.
+Exit code 1: a record was changed, or is missing on all nodes. If a retention (audit.keep_records) has
+deleted old records, the rest is verified, and the output names its anchor: the number and the hash of
+the last deleted record. With --from, each record from that number on must be there.
 ")]
     Verify {
-        /// Where to begin; default: record 1, or the first one of the file
+        /// Where to begin; default: the oldest record kept, or the first one of the file
         #[arg(long, value_name = "NUMBER")]
         from: Option<u64>,
         /// Export to verify instead, without asking any node
@@ -85,7 +86,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     match verb {
         Verb::List(range) => list(context, &cluster, range).await,
-        Verb::Verify { from, .. } => verify(context, &cluster, from.unwrap_or(1).max(1)).await,
+        Verb::Verify { from, .. } => verify(context, &cluster, from).await,
         Verb::Export { from, file } => export(context, &cluster, from, file).await,
     }
 }
@@ -165,17 +166,40 @@ async fn export(context: &Context, cluster: &Cluster, from: u64, file: Option<Pa
     sink.flush().or_internal(what)?;
     drop(sink);
     draft.map_or(Ok(()), Draft::finish).or_internal(what)?;
-    if !gaps.missing.is_empty() {
-        let missing = named(&gaps.missing);
-        context
-            .out
-            .note(&format!("warning: the export lacks {missing}: no node that answered has them"));
+    let kept_from = kept_from(cluster, &gaps.missing).await;
+    let deleted = if from == 0 { gaps.take_deleted(kept_from) } else { None };
+    if let Some(last) = deleted {
+        let first = last + 1;
+        context.out.note(&format!("the export begins at record {first}: {}", retention(first)));
+    }
+    if let Some((first, _)) = gaps.missing.first() {
+        let why = match *first < kept_from {
+            true => retention(kept_from),
+            false => "no node that answered has them".to_owned(),
+        };
+        context.out.note(&format!("warning: the export lacks {}: {why}", named(&gaps.missing)));
     }
     if let Some(path) = &file {
-        let result = || json!({ "records": count, "file": path, "missing": gaps.missing });
+        let result = || {
+            json!({ "records": count, "file": path, "missing": gaps.missing,
+                   "kept_from": deleted.map_or(kept_from, |last| last + 1) })
+        };
         context.out.value(result, || format!("{count} records in {}", path.display()));
     }
     Ok(())
+}
+
+/// The number before which `missing` records were deleted and not lost. It is asked for after the records,
+/// because the retention moves on while they are read. Without an answer they count as lost.
+async fn kept_from(cluster: &Cluster, missing: &[(u64, u64)]) -> u64 {
+    if missing.is_empty() {
+        return 1;
+    }
+    head(cluster).await.map_or(1, |head| head.kept_from.max(1))
+}
+
+fn retention(kept_from: u64) -> String {
+    format!("a retention (audit.keep_records) has deleted the records before {kept_from}")
 }
 
 /// The numbers that an export has passed over.
@@ -196,9 +220,19 @@ impl Gaps {
         }
         self.next = number.saturating_add(1);
     }
+
+    /// Forgets the part of a leading gap that lies before `kept_from`, and returns its last number.
+    fn take_deleted(&mut self, kept_from: u64) -> Option<u64> {
+        let gap = self.missing.first_mut().filter(|gap| gap.0 == 1 && kept_from > 1)?;
+        let last = gap.1.min(kept_from - 1);
+        gap.0 = last + 1;
+        self.missing.retain(|(first, last)| first <= last);
+        Some(last)
+    }
 }
 
-fn named(gaps: &[(u64, u64)]) -> String {
+/// Names the records of `gaps`.
+pub fn named(gaps: &[(u64, u64)]) -> String {
     let one = |(first, last): &(u64, u64)| match first == last {
         true => format!("record {first}"),
         false => format!("records {first} to {last}"),
@@ -206,11 +240,12 @@ fn named(gaps: &[(u64, u64)]) -> String {
     gaps.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-async fn verify(context: &Context, cluster: &Cluster, from: u64) -> Outcome {
+async fn verify(context: &Context, cluster: &Cluster, asked: Option<u64>) -> Outcome {
+    let from = asked.unwrap_or(1).max(1);
     // The head first: records may be added meanwhile, but none may be missing.
     let head = head(cluster).await?;
     let bar = progress::count(context.out, "records", head.number);
-    let mut chain = Chain { from: Some(from), watched: head.number, ..Chain::default() };
+    let mut chain = Chain { watched: head.number, ..Chain::new(Some(from)) };
     let request = v1::ListAuditRequest { from, ..v1::ListAuditRequest::default() };
     let followed = stream(cluster, request, |record| {
         bar.set_position(record.number);
@@ -220,6 +255,10 @@ async fn verify(context: &Context, cluster: &Cluster, from: u64) -> Outcome {
     bar.finish_and_clear();
     followed?;
     chain.must_reach(head.number, &head.hash)?;
+    chain.kept_from = kept_from(cluster, chain.walk.missing()).await;
+    if asked.is_none() {
+        chain.walk.excuse(chain.kept_from);
+    }
     chain.must_be_whole()?;
     chain.report(context);
     Ok(())
@@ -229,7 +268,7 @@ async fn verify(context: &Context, cluster: &Cluster, from: u64) -> Outcome {
 fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
     let what = || format!("cannot read {}", path.display());
     let file = std::fs::File::open(path).or_usage(what)?;
-    let mut chain = Chain { from, ..Chain::default() };
+    let mut chain = Chain::new(from);
     for (at, line) in std::io::BufReader::new(file).lines().enumerate() {
         let line = line.or_usage(what)?;
         let line = line.trim_start_matches('\u{feff}').trim();
@@ -242,7 +281,7 @@ fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
         })?;
         chain.add(record)?;
     }
-    if chain.first.is_none() {
+    if chain.walk.anchor().is_none() {
         return Err(CliError::refused(format!("{} has no audit record", path.display())).hint(
             "an export that fails leaves an empty file: export again, and check the exit code",
         ));
@@ -252,7 +291,8 @@ fn verify_file(context: &Context, path: &Path, from: Option<u64>) -> Outcome {
     Ok(())
 }
 
-fn record_in(record: v1::AuditRecord) -> Outcome<AuditRecord> {
+/// A record that a node has sent.
+pub fn record_in(record: v1::AuditRecord) -> Outcome<AuditRecord> {
     audit::record_in(record).or_internal(|| "the node sent a malformed audit record".to_owned())
 }
 
@@ -280,34 +320,22 @@ fn exported(line: &str) -> Option<AuditRecord> {
 /// The chain as far as it was followed.
 #[derive(Default)]
 struct Chain {
-    /// The record that it must begin with; `None`: any, as in an export of what is new.
-    from: Option<u64>,
-    first: Option<u64>,
-    /// First and last number of each gap.
-    missing: Vec<(u64, u64)>,
-    end: Anchor,
+    walk: Walk,
+    /// The node says that a retention has deleted the records before this one.
+    kept_from: u64,
     /// The record whose hash is compared with the head that was asked for before.
     watched: u64,
     watched_hash: Option<AuditHash>,
 }
 
 impl Chain {
+    /// `from` is the record that it must begin with; `None`: any, as in an export of what is new.
+    fn new(from: Option<u64>) -> Self {
+        Self { walk: Walk::new(from), ..Self::default() }
+    }
+
     fn add(&mut self, record: AuditRecord) -> Outcome {
-        let number = record.number;
-        let expected = match self.first {
-            None => self.from.unwrap_or(number),
-            Some(_) => self.end.number.saturating_add(1),
-        };
-        if number > expected {
-            self.missing.push((expected, number - 1));
-        }
-        // What follows a gap can only be linked to itself. Record 1 follows nothing: its link must be zeros,
-        // which is what the default says.
-        if number > 1 && (self.first.is_none() || number > expected) {
-            self.end = Anchor { number: number - 1, hash: record.before };
-        }
-        self.first.get_or_insert(number);
-        self.end = verify_chain([&record], self.end).map_err(|fault| {
+        self.walk.add(&record).map_err(|fault| {
             CliError::refused("the audit chain does not verify")
                 .caused_by(fault)
                 .hint("compare with the other nodes (--endpoints) and with an earlier export")
@@ -319,10 +347,10 @@ impl Chain {
     }
 
     fn must_reach(&self, number: u64, hash: &[u8]) -> Outcome {
-        if self.end.number < number {
+        if self.walk.end().number < number {
             return Err(CliError::refused("the audit chain is incomplete").because(format!(
                 "record {} is the newest that came, but the head is {number}",
-                self.end.number
+                self.walk.end().number
             )));
         }
         match self.watched_hash {
@@ -338,34 +366,51 @@ impl Chain {
     }
 
     fn must_be_whole(&self) -> Outcome {
-        if self.missing.is_empty() {
-            return Ok(());
+        let Some((first, _)) = self.walk.missing().first() else { return Ok(()) };
+        let error = CliError::refused("the audit chain is incomplete")
+            .because(format!("missing: {}", named(self.walk.missing())));
+        if *first < self.kept_from {
+            return Err(error.because(retention(self.kept_from)).hint(
+                "verify the rest without --from, or ask a node that keeps more (--endpoints)",
+            ));
         }
-        Err(CliError::refused("the audit chain is incomplete")
-            .because(format!("missing: {}", named(&self.missing)))
-            .hint(
-                "no node that could be asked has them; look for them in earlier exports, and verify the \
-                 rest with --from",
-            ))
+        Err(error.hint(
+            "no node that could be asked has them; look for them in earlier exports, and verify the \
+             rest with --from",
+        ))
     }
 
     fn report(&self, context: &Context) {
-        let first = self.first.unwrap_or(0);
-        let last = self.end.number;
-        let count = self.first.map_or(0, |first| last - first + 1);
-        let hash = text::hex(&self.end.hash);
+        let (anchor, end) = (self.walk.anchor(), self.walk.end());
+        let (first, last) = (anchor.map_or(0, |it| it.number + 1), end.number);
+        let count = anchor.map_or(0, |it| last - it.number);
+        let anchor = anchor.filter(|it| it.number > 0).map(|it| (it.number, text::hex(&it.hash)));
+        let hash = text::hex(&end.hash);
         context.out.value(
             || {
+                let anchor = anchor.as_ref().map(|it| json!({ "number": it.0, "hash": it.1 }));
                 json!({ "verified": true, "records": count, "first": first, "last": last,
-                       "head": hash })
+                       "head": hash, "anchor": anchor })
             },
-            || format!("the chain verifies: {count} records, {first} to {last}\nhead {hash}"),
+            || {
+                let lines = [
+                    Some(format!("the chain verifies: {count} records, {first} to {last}")),
+                    (self.kept_from > 1).then(|| retention(first)),
+                    anchor
+                        .as_ref()
+                        .map(|(number, hash)| format!("anchor {hash} (record {number})")),
+                    Some(format!("head {hash}")),
+                ];
+                Vec::from_iter(lines.into_iter().flatten()).join("\n")
+            },
         );
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use regent_core::state::audit::Anchor;
+
     use super::*;
 
     fn records(count: u64) -> Vec<AuditRecord> {
@@ -401,7 +446,7 @@ mod tests {
             assert_eq!(back, record);
             chain.add(back).expect("it follows");
         }
-        assert_eq!(chain.end.number, 3);
+        assert_eq!(chain.walk.end().number, 3);
     }
 
     /// docs/internals/formats.md
@@ -453,11 +498,11 @@ mod tests {
         let mut chain = Chain::default();
         records(5)[2..].iter().try_for_each(|record| chain.add(record.clone())).expect("good");
         chain.must_be_whole().expect("an export of what is new");
-        let mut chain = Chain { from: Some(1), ..Chain::default() };
+        let mut chain = Chain::new(Some(1));
         let mut some = records(9);
         some.drain(4..6);
         some[2..].iter().try_for_each(|record| chain.add(record.clone())).expect("good, each part");
-        assert_eq!(chain.missing, [(1, 2), (5, 6)]);
+        assert_eq!(chain.walk.missing(), [(1, 2), (5, 6)]);
         let why = chain.must_be_whole().expect_err("incomplete");
         assert_eq!(why.kind.exit_code(), 1);
         let mut first = records(1).remove(0);

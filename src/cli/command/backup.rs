@@ -1,17 +1,28 @@
-//! `regent backup-state`: the replicated state in a file, complete or not there at all.
+//! `regent backup-state`: the replicated state and the audit chain in a file, which gets its name only
+//! when it is whole.
+//!
+//! The state comes first. No problem with the older audit records may keep it from being saved, and
+//! the command names each record that the file lacks.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, BufWriter, Seek as _, Write as _};
+use std::path::{Path, PathBuf};
 
+use regent_core::state::State;
+use regent_core::state::snapshot::SnapshotError;
+use regent_core::state::version::AUDIT_BACKUP_LEVEL;
+use regent_node::backup::{BackupError, Coverage, Writer};
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
-use serde_json::json;
+use serde_json::{Value, json};
 
+use super::audit::{named, record_in};
 use crate::connect::{Cluster, from_status};
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
 use crate::render::progress;
 use crate::render::{Destination, json};
-use crate::sealed;
+use crate::{audit, sealed};
 
 /// Options of `backup-state`.
 #[derive(Debug, clap::Args)]
@@ -21,7 +32,9 @@ Examples:
   regent backup-state --file regent.backup -o json
   regent backup-state -f state.age --encrypt-to age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p
 
-The file holds everything, the audit chain too: encrypt it, or keep it as you keep your secrets.
+The file holds the state of the nodes, and the audit chain as far as they keep it: encrypt it, or
+keep it as you keep your secrets. If audit records cannot be had, the command still saves the state.
+It then warns and exits with 0, and `audit.complete` is false in its JSON.
 `regent restore-state --config node.toml --from FILE` checks it without changing anything.
 ")]
 pub struct Args {
@@ -38,6 +51,9 @@ pub struct Args {
     /// Encrypt it for this public key of age. Repeat it for more keys
     #[arg(long, value_name = "KEY")]
     pub encrypt_to: Vec<String>,
+    /// Leave out the audit records before the newest 10,000
+    #[arg(long)]
+    pub state_only: bool,
 }
 
 impl Args {
@@ -68,74 +84,244 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         return Err(CliError::usage(format!("{} exists already", path.display()))
             .hint("give another name, or --overwrite"));
     }
-    let encrypter = sealed::encrypter(&args.encrypt_to)?;
+    // A wrong key is refused before any node is asked.
+    sealed::encrypter(&args.encrypt_to)?;
     let cluster = Cluster::open(&context.globals)?;
+    let (header, snapshot) = fetch_state(context, &cluster).await?;
+    // Beside its final place, so that a half-written file never has the name of a backup.
+    let unfinished = crate::private::unfinished(path);
+    // A `Draft` may write in place or skip a sync, and a backup must not. `file` keeps the lock.
+    let file = crate::private::claim(&unfinished).or_usage(|| cannot_write(&unfinished))?;
+    let target = Target { file, path: &unfinished, keys: &args.encrypt_to };
+    let saved = save(context, &cluster, &target, &snapshot, args.state_only).await;
+    let renamed = saved.and_then(|saved| {
+        let bytes = target.file.metadata().or_internal(|| cannot_write(&unfinished))?.len();
+        regent_files::rename(&unfinished, path)
+            .or_internal(|| format!("cannot name {}", path.display()))?;
+        Ok((saved, bytes))
+    });
+    // Best effort: the error that matters is the one being returned.
+    let (saved, bytes) = renamed.inspect_err(|_| drop(std::fs::remove_file(&unfinished)))?;
+    report(context, path, bytes, &header, &saved);
+    Ok(())
+}
+
+async fn fetch_state(context: &Context, cluster: &Cluster) -> Outcome<(v1::BackupHeader, Vec<u8>)> {
     let what = "take a backup";
     let mut chunks = cluster
         .ask(what, |channel| async move {
             ClusterServiceClient::new(channel).backup(v1::BackupRequest {}).await
         })
         .await?;
-    // Beside its final place, so that a half-written file never has the name of a backup.
-    let unfinished = crate::private::unfinished(path);
-    let failed = || format!("cannot write {}", unfinished.display());
-    // A `Draft` may write in place or skip a sync, and a backup must not. `held` keeps the lock.
-    let held = crate::private::claim(&unfinished).or_usage(failed)?;
-    let file = held.try_clone().or_internal(failed)?;
-    let mut file = sealed::Sink::new(file, encrypter).or_internal(failed)?;
-    let mut header: Option<v1::BackupHeader> = None;
-    let mut bar = progress::hidden();
-    let mut written = 0u64;
-    let result = loop {
-        match chunks.message().await {
-            Ok(Some(chunk)) => {
-                if let Some(head) = chunk.header {
-                    bar = progress::bytes(context.out, "backup", head.size);
-                    header = Some(head);
-                }
-                if let Err(error) = file.write_all(&chunk.data) {
-                    break Err(CliError::internal(failed()).caused_by(error));
-                }
-                written += chunk.data.len() as u64;
-                bar.set_position(written);
-            }
-            Ok(None) => break Ok(()),
-            Err(status) => break Err(from_status(what, "the node", &status)),
+    let (mut header, mut snapshot, mut bar) = (None, Vec::new(), progress::hidden());
+    let ended = loop {
+        let chunk = match chunks.message().await {
+            Ok(Some(chunk)) => chunk,
+            end => break end,
+        };
+        if let Some(head) = chunk.header {
+            bar = progress::bytes(context.out, "state", head.size);
+            header = Some(head);
         }
+        snapshot.extend_from_slice(&chunk.data);
+        bar.set_position(snapshot.len() as u64);
     };
     bar.finish_and_clear();
-    let finished = result.and_then(|()| {
-        let head = header.ok_or_else(|| CliError::internal("the node sent no backup"))?;
-        if head.size != written {
-            return Err(CliError::internal("the backup is incomplete")
-                .because(format!("{written} of {} bytes came", head.size)));
+    ended.map_err(|status| from_status(what, "the node", &status))?;
+    let header = header.ok_or_else(|| CliError::internal("the node sent no backup"))?;
+    if header.size != snapshot.len() as u64 {
+        return Err(CliError::internal("the backup is incomplete").because(format!(
+            "{} of {} bytes came",
+            snapshot.len(),
+            header.size
+        )));
+    }
+    Ok((header, snapshot))
+}
+
+fn cannot_write(path: &Path) -> String {
+    format!("cannot write {}", path.display())
+}
+
+/// The file before it has its name.
+struct Target<'a> {
+    file: File,
+    path: &'a Path,
+    keys: &'a [String],
+}
+
+impl Target<'_> {
+    /// Empties the file, and writes from its start.
+    fn begin(&self) -> Outcome<sealed::Sink> {
+        let encrypter = sealed::encrypter(self.keys)?;
+        let begun = self.file.try_clone().and_then(|mut file| {
+            file.set_len(0)?;
+            file.rewind()?;
+            sealed::Sink::new(file, encrypter)
+        });
+        begun.or_internal(|| cannot_write(self.path))
+    }
+
+    fn write_bare(&self, snapshot: &[u8]) -> Outcome {
+        let mut sink = self.begin()?;
+        sink.write_all(snapshot)
+            .and_then(|()| sink.finish())
+            .or_internal(|| cannot_write(self.path))
+    }
+}
+
+/// The audit records in a backup.
+struct Saved {
+    /// `None`: this program cannot read the state.
+    coverage: Option<Coverage>,
+    /// Why records are missing, unless the operator asked for that.
+    problem: Option<String>,
+}
+
+async fn save(
+    context: &Context,
+    cluster: &Cluster,
+    target: &Target<'_>,
+    snapshot: &[u8],
+    state_only: bool,
+) -> Outcome<Saved> {
+    let state = match State::decode_snapshot(snapshot) {
+        Ok(state) => state,
+        Err(SnapshotError::TooNew { .. }) => {
+            target.write_bare(snapshot)?;
+            let problem = (!state_only).then(|| "this program is older than the nodes".to_owned());
+            return Ok(Saved { coverage: None, problem });
         }
-        file.finish().or_internal(failed)?;
-        regent_files::rename(&unfinished, path)
-            .or_internal(|| format!("cannot name {}", path.display()))?;
-        Ok(head)
-    });
-    let header = match finished {
-        Ok(header) => header,
-        Err(error) => {
-            // Best effort: the error that matters is the one being returned.
-            let _ = std::fs::remove_file(&unfinished);
-            return Err(error);
-        }
+        Err(error) => return Err(CliError::internal("the node sent no backup").caused_by(error)),
     };
+    let window = Coverage::of_window(state.audit());
+    let problem = if state_only || window.missing.is_empty() {
+        None
+    } else if state.level() >= AUDIT_BACKUP_LEVEL {
+        let mut sink = target.begin()?;
+        let saved = save_chain(context, cluster, &mut sink, &state, snapshot).await;
+        // This also ends `age`, which must not write into the second attempt.
+        let finished = sink.finish().or_internal(|| cannot_write(target.path));
+        match saved {
+            Ok(saved) => return finished.map(|()| saved),
+            Err(BackupError::Io(error)) => {
+                return Err(CliError::internal(cannot_write(target.path))
+                    .caused_by(error)
+                    .hint("--state-only saves the state without the older audit records"));
+            }
+            Err(error) => Some(format!("they do not verify: {error}")),
+        }
+    } else {
+        Some(format!(
+            "at feature level {}, a backup keeps the format of the release before. Save them with \
+             `regent audit export`",
+            state.level()
+        ))
+    };
+    target.write_bare(snapshot)?;
+    Ok(Saved { coverage: Some(window), problem })
+}
+
+async fn save_chain(
+    context: &Context,
+    cluster: &Cluster,
+    sink: &mut sealed::Sink,
+    state: &State,
+    snapshot: &[u8],
+) -> Result<Saved, BackupError> {
+    let mut writer = Writer::new(BufWriter::new(sink), state.level(), snapshot, state.audit())?;
+    let bar = progress::count(context.out, "audit records", *writer.wanted().end());
+    let failure = copy_records(cluster, &mut writer, |number| bar.set_position(number)).await;
+    bar.finish_and_clear();
+    let failure = failure?;
+    // Asked last, because the retention moves on during the copy.
+    let kept_from = match writer.lacks_records() {
+        true => audit::head(cluster).await.map_or(1, |head| head.kept_from),
+        false => 1,
+    };
+    let coverage = writer.finish(kept_from)?;
+    let problem = (!coverage.missing.is_empty()).then(|| match failure {
+        Some(error) => [vec![error.what], error.causes].concat().join(": "),
+        None => "no node that answered has them".to_owned(),
+    });
+    Ok(Saved { coverage: Some(coverage), problem })
+}
+
+/// Copies the records before the window. Where a stream breaks, another node continues it. Returns the
+/// error that ended the copy early, if one did.
+async fn copy_records(
+    cluster: &Cluster,
+    writer: &mut Writer<'_, impl io::Write>,
+    reached: impl Fn(u64),
+) -> Result<Option<CliError>, BackupError> {
+    let mut fruitless_count = 0;
+    loop {
+        let (from, last) = writer.wanted().into_inner();
+        let request = v1::ListAuditRequest { from, limit: last + 1 - from, last: 0 };
+        let (mut fatal, mut has_ended) = (None, false);
+        let copied = audit::stream(cluster, request, |record| {
+            reached(record.number);
+            has_ended = record.number >= last;
+            fatal = writer.add(&record_in(record)?).err();
+            // Only an error stops the stream.
+            match fatal.is_some() || has_ended {
+                true => Err(CliError::internal("the copy has ended")),
+                false => Ok(()),
+            }
+        });
+        let failure = copied.await.err().filter(|_| !has_ended);
+        fatal.map_or(Ok(()), Err)?;
+        fruitless_count = if *writer.wanted().start() > from { 0 } else { fruitless_count + 1 };
+        if failure.is_none() || fruitless_count >= cluster.nodes().len() {
+            return Ok(failure);
+        }
+        cluster.prefer_next();
+    }
+}
+
+fn report(context: &Context, path: &Path, bytes: u64, header: &v1::BackupHeader, saved: &Saved) {
+    if let Some(problem) = &saved.problem {
+        let missing = saved.coverage.as_ref().map(|it| named(&it.missing));
+        let missing = missing.unwrap_or_else(|| "all but the newest 10,000 records".to_owned());
+        context
+            .out
+            .note(&format!("warning: the backup lacks {missing} of the audit chain: {problem}"));
+    }
     let revision = header.stamp.map(|stamp| stamp.revision).unwrap_or_default();
     context.out.value(
         || {
-            json!({ "file": path, "bytes": written, "cluster": header.cluster,
-                   "stamp": json::stamp(&header.stamp) })
+            let mut audit =
+                saved.coverage.as_ref().map_or(json!({ "complete": false }), coverage_json);
+            audit["problem"] = json!(saved.problem);
+            json!({ "file": path, "bytes": bytes, "cluster": header.cluster,
+                   "stamp": json::stamp(&header.stamp), "audit": audit })
         },
         || {
+            let (path, cluster) = (path.display(), &header.cluster);
+            let chain = saved.coverage.as_ref().map_or("not checked".to_owned(), coverage_text);
             format!(
-                "{} holds cluster {} up to revision {revision} ({written} bytes)",
-                path.display(),
-                header.cluster
+                "{path} holds cluster {cluster} up to revision {revision} ({bytes} bytes)\n\
+                 audit chain: {chain}"
             )
         },
     );
-    Ok(())
+}
+
+/// The audit records of a backup, for programs.
+pub fn coverage_json(coverage: &Coverage) -> Value {
+    let Coverage { kept_from, last, missing } = coverage;
+    json!({ "complete": missing.is_empty(), "kept_from": kept_from, "last": last, "missing": missing })
+}
+
+/// The audit records of a backup, for operators.
+pub fn coverage_text(coverage: &Coverage) -> String {
+    let Coverage { kept_from, last, missing } = coverage;
+    let held = match missing.is_empty() {
+        true => format!("records {kept_from} to {last}"),
+        false => format!("INCOMPLETE, up to record {last} without {}", named(missing)),
+    };
+    match kept_from {
+        ..=1 => held,
+        _ => format!("{held}; a retention has deleted the records before {kept_from}"),
+    }
 }

@@ -1,15 +1,18 @@
 //! `regent restore-state`: a backup becomes the first node of a new cluster. Says first what would be;
 //! only `--yes` writes.
 
+use std::fs::File;
+use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use regent_core::authz::{Principal, Role};
 use regent_core::limits::MAX_TTL_MS;
 use regent_node::config::{ConfigError, NodeConfig};
-use regent_node::restore::{RestoreError, RestoreOptions, RestoreReport, restore, restore_bytes};
+use regent_node::restore::{Parts, RestoreError, RestoreOptions, RestoreReport, restore_from};
 use serde_json::{Value, json};
 
+use super::backup::{coverage_json, coverage_text};
 use crate::context::Context;
 use crate::duration;
 use crate::error::{CliError, Outcome};
@@ -23,8 +26,8 @@ Examples:
   regent restore-state --config node.toml --from regent.backup
   regent restore-state --config node.toml --from regent.backup --yes
 
-Without --yes it checks the backup and says what would happen. With --yes it writes the data
-directory of the node; start the node then, and add others with `regent members add`.
+Without --yes it checks the backup and its audit chain, and says what would happen. With --yes it
+writes the data directory of the node; start the node then, and add others with `regent members add`.
 
 A restore begins a new incarnation: every session, lease and watch of before is void, and every
 epoch granted from then on is higher than any before. The first ones are granted once every lease
@@ -52,6 +55,9 @@ pub struct Args {
     /// Reason, for the audit chain
     #[arg(long, default_value = "restored from a backup")]
     pub reason: String,
+    /// Leave out the audit records before the newest 10,000, such as when they are damaged
+    #[arg(long)]
+    pub state_only: bool,
     /// Write it
     #[arg(long)]
     pub yes: bool,
@@ -68,13 +74,20 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         by: local_user(),
         dry_run: !args.yes,
     };
-    let turning = progress::turning(context.out, &format!("restore from {}", args.from.display()));
-    let report = match crate::sealed::open(&args.from, args.identity.as_deref())? {
-        Some(plain) => restore_bytes(&options, &plain).await,
-        None => restore(&options).await,
+    let parts = if args.state_only { Parts::StateOnly } else { Parts::All };
+    let mut opened = crate::sealed::open(&args.from, args.identity.as_deref())?;
+    let unreadable = |source| from_restore(RestoreError::Read { path: args.from.clone(), source });
+    let mut file = File::open(&args.from).map_err(unreadable)?;
+    // An encrypted file is hardly longer than its content.
+    let bar = progress::bytes(context.out, "restore", file.metadata().map_err(unreadable)?.len());
+    let backup: &mut (dyn Read + Send) = match &mut opened {
+        Some(opened) => opened,
+        None => &mut file,
     };
-    let report = report.map_err(from_restore)?;
-    drop(turning);
+    let report = restore_from(&options, bar.wrap_read(backup), parts).await;
+    bar.finish_and_clear();
+    let refusal = opened.and_then(|opened| opened.refusal(&args.from));
+    let report = report.map_err(|error| refusal.unwrap_or_else(|| from_restore(error)))?;
     context.out.value(|| as_json(&report), || as_text(&report));
     Ok(())
 }
@@ -115,6 +128,13 @@ fn from_restore(error: RestoreError) -> CliError {
     let base = match &error {
         RestoreError::Read { .. } | RestoreError::Damaged { .. } => CliError::usage(what)
             .hint("`regent backup-state` makes backups; one that is damaged is of no use"),
+        RestoreError::DamagedChain { .. } => CliError::usage(what).hint(
+            "use another backup, or add --state-only: the state and its newest audit records are \
+             intact",
+        ),
+        RestoreError::History(_) => CliError::internal(what).hint(
+            "check the disk's free space, or leave the older audit records out: --state-only",
+        ),
         RestoreError::OtherCluster { .. } | RestoreError::UsedId { .. } => CliError::refused(what),
         RestoreError::NotEmpty(_) => {
             CliError::refused(what).hint("move the old data directory away; do not delete it yet")
@@ -137,6 +157,7 @@ fn as_json(report: &RestoreReport) -> Value {
         "longest_ttl_void_ms": report.longest_ttl_ms,
         "grants_held_ms": report.grants_held_ms,
         "held_elections_void": report.held_elections,
+        "audit": coverage_json(&report.audit),
         "written": report.written,
     })
 }
@@ -156,6 +177,7 @@ fn as_text(report: &RestoreReport) -> String {
     }
     table.pair("leaders void", report.held_elections);
     table.pair("services to adopt", report.services.join(", "));
+    table.pair("audit chain", coverage_text(&report.audit));
     let end = match report.written {
         true => "restored; start the node: regent server --config ...",
         false => "nothing was written; add --yes to do it",

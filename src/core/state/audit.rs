@@ -170,6 +170,76 @@ pub fn verify<'a>(
     Ok(end)
 }
 
+/// Verifies a chain record by record, and goes on behind a gap.
+///
+/// Only the records behind the last gap are linked to the end. Those before it are linked to each other.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Walk {
+    /// The number that the chain must begin with. `None`: any.
+    from: Option<u64>,
+    anchor: Option<Anchor>,
+    end: Anchor,
+    missing: Vec<(u64, u64)>,
+}
+
+impl Walk {
+    /// A walk that expects record `from` first, or else any record.
+    pub fn new(from: Option<u64>) -> Self {
+        Self { from, ..Self::default() }
+    }
+
+    /// Takes the next record.
+    ///
+    /// # Errors
+    /// [`AuditFault`] if the record was changed, does not follow its neighbour, or is out of order.
+    pub fn add(&mut self, record: &AuditRecord) -> Result<(), AuditFault> {
+        let number = record.number;
+        let expected = match self.anchor {
+            None => self.from.unwrap_or(number),
+            Some(_) => self.end.number.saturating_add(1),
+        };
+        if number > expected {
+            self.missing.push((expected, number - 1));
+        }
+        if self.anchor.is_none() || number > expected {
+            // Record 1 follows nothing: its link must be zeros, which is what the default says.
+            if number > 1 {
+                self.end = Anchor { number: number - 1, hash: record.before };
+            }
+            self.anchor = Some(self.end);
+        }
+        self.end = verify([record], self.end)?;
+        Ok(())
+    }
+
+    /// The place that the records behind the last gap follow. `None` before the first record.
+    pub fn anchor(&self) -> Option<Anchor> {
+        self.anchor
+    }
+
+    /// The last record taken.
+    pub fn end(&self) -> Anchor {
+        self.end
+    }
+
+    /// First and last number of each gap, oldest first.
+    pub fn missing(&self) -> &[(u64, u64)] {
+        &self.missing
+    }
+
+    /// Forgets the missing records before `kept_from`, which a retention has deleted. Returns the number
+    /// behind the last of them, or 1 if there is none.
+    pub fn excuse(&mut self, kept_from: u64) -> u64 {
+        let mut behind = 1;
+        for (first, last) in self.missing.iter_mut().filter(|(first, _)| *first < kept_from) {
+            behind = kept_from.min(last.saturating_add(1));
+            *first = behind;
+        }
+        self.missing.retain(|(first, last)| first <= last);
+        behind
+    }
+}
+
 /// What a handler wants recorded; number and hashes come when the entry is known to stand.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Note {
@@ -323,6 +393,20 @@ mod tests {
         records.remove(1);
         let want = AuditFault::Gap { expected: 2, found: 3 };
         assert_eq!(verify(&records, Anchor::default()), Err(want));
+    }
+
+    #[test]
+    fn a_retention_excuses_only_the_missing_records_before_it() {
+        let (log, records) = chain(12);
+        let mut walk = Walk::new(Some(1));
+        records[3..5].iter().chain(&records[8..]).for_each(|it| walk.add(it).expect("it links"));
+        assert_eq!(walk.anchor(), Some(Anchor { number: 8, hash: records[7].hash }));
+        assert_eq!(walk.end(), log.head());
+        let mut excused = |kept_from| (walk.excuse(kept_from), walk.missing().to_vec());
+        assert_eq!(excused(0), (1, vec![(1, 3), (6, 8)]));
+        assert_eq!(excused(5), (4, vec![(6, 8)]));
+        assert_eq!(excused(8), (8, vec![(8, 8)]));
+        assert_eq!(excused(11), (9, vec![]));
     }
 
     #[test]

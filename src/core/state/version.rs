@@ -41,7 +41,8 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// bytes that the policy lacks; 17: the levels of agents, and the region or history that an operation aims
 /// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
 /// reasons as codes, one record of operations, one kind of approval request, verifications, bindings, and
-/// approvers who guard the whole declaration; 19: the backup that a restore begins with.
+/// approvers who guard the whole declaration; 19: the backup that a restore begins with, differences that
+/// end only when found equal, and backups with the whole audit chain.
 pub const FEATURE_LEVEL: u32 = 19;
 
 /// The level from which snapshots hold the roles of services.
@@ -117,6 +118,10 @@ pub const ALERTS_LEVEL: u32 = 18;
 
 /// Agents may rest, because each node can call them. No entry changes.
 pub const REST_LEVEL: u32 = 18;
+
+/// The level from which `regent backup-state` adds older audit records, in a form that the release before
+/// cannot read.
+pub const AUDIT_BACKUP_LEVEL: u32 = 19;
 
 /// The level from which an operator may choose the backup of a restore, and a binding limits the source of
 /// each restore.

@@ -5,6 +5,7 @@
 //! beginning of the chain is gone.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -20,7 +21,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::context::NodeContext;
-use crate::history::{Missing, RecordSource, only_with};
+use crate::history::{Holding, Missing, RecordSource, only_with};
 use crate::leadership::Leadership;
 use crate::peers::Peers;
 
@@ -38,6 +39,8 @@ pub struct Sources {
     state: Arc<RwLock<State>>,
     leadership: Leadership,
     peers: Arc<Peers>,
+    /// The node that sent records last. It is asked first, or a silent peer would delay each fetch.
+    last_sender: Arc<AtomicU64>,
 }
 
 impl RecordSource for Sources {
@@ -48,7 +51,10 @@ impl RecordSource for Sources {
     }
 
     fn peer_records(&self, missing: Missing) -> BoxFuture<'static, Vec<Record>> {
-        let (peers, members) = (self.peers.clone(), others(&self.leadership, None));
+        let (peers, mut members) = (self.peers.clone(), others(&self.leadership, None));
+        let last_sender = self.last_sender.clone();
+        let first = NodeId(last_sender.load(Ordering::Relaxed));
+        members.sort_by_key(|(node, _)| *node != first);
         async move {
             // One after the other: the first that has them is enough.
             for (node, address) in members {
@@ -61,7 +67,10 @@ impl RecordSource for Sources {
                     }
                 };
                 match records {
-                    Ok(records) if !records.is_empty() => return records,
+                    Ok(records) if !records.is_empty() => {
+                        last_sender.store(node.0, Ordering::Relaxed);
+                        return records;
+                    }
                     Ok(_) => {}
                     Err(error) => tracing::warn!(
                         %node,
@@ -71,6 +80,15 @@ impl RecordSource for Sources {
                 }
             }
             Vec::new()
+        }
+        .boxed()
+    }
+
+    fn peer_holdings(&self) -> BoxFuture<'static, Vec<Holding>> {
+        let (peers, members) = (self.peers.clone(), others(&self.leadership, None));
+        async move {
+            let asked = members.iter().map(|(id, address)| ask(&peers, *id, address, 0, 0));
+            join_all(asked).await.into_iter().flatten().map(holding).collect()
         }
         .boxed()
     }
@@ -102,7 +120,7 @@ impl NodeContext {
     /// Where this node's history gets what it lacks.
     pub fn sources(&self) -> Sources {
         let (state, leadership) = (self.state.clone(), self.leadership.clone());
-        Sources { state, leadership, peers: self.peers.clone() }
+        Sources { state, leadership, peers: self.peers.clone(), last_sender: Arc::default() }
     }
 
     /// Answers another node.
@@ -116,13 +134,14 @@ impl NodeContext {
         let history = self.history.clone();
         let read = tokio::task::spawn_blocking(move || {
             let records = history.newest_within(ask.first, ask.last);
-            (records, history.missing())
+            (records, history.holding())
         });
-        let (records, missing) =
+        let (records, Holding { kept_from, missing }) =
             read.await.map_err(|_| Status::internal("the history could not be read"))?;
         Ok(AuditRecordsResponse {
             records: records.iter().map(|record| record_out(record)).collect(),
             missing: missing.iter().map(|m| AuditGap { first: m.first, last: m.last }).collect(),
+            kept_from,
         })
     }
 
@@ -151,14 +170,14 @@ impl NodeContext {
         }
     }
 
-    /// The first records that no member but `leaving` has.
+    /// The first records that no member but `leaving` has, and that the other members would keep.
     async fn lost_with(&self, leaving: NodeId) -> Option<Missing> {
         let of_leaving = match leaving == self.node {
-            true => self.history.missing(),
+            true => self.history.holding(),
             false => {
                 let (_, address) =
                     others(&self.leadership, None).into_iter().find(|(id, _)| *id == leaving)?;
-                gaps(ask(&self.peers, leaving, &address, 0, 0).await.ok()?)
+                holding(ask(&self.peers, leaving, &address, 0, 0).await.ok()?)
             }
         };
         let staying = others(&self.leadership, Some(leaving));
@@ -166,19 +185,20 @@ impl NodeContext {
         let mut missing = Vec::new();
         for answer in join_all(asked).await {
             match answer {
-                Ok(answer) => missing.push(gaps(answer)),
+                Ok(answer) => missing.push(holding(answer).missing),
                 // Of a release that does not hand on records: nothing is known of what it has.
                 Err(status) if status.code() == Code::Unimplemented => return None,
                 Err(_) => {}
             }
         }
         if leaving != self.node {
-            missing.push(self.history.missing());
+            missing.push(self.history.holding().missing);
         }
-        only_with(&of_leaving, &missing).first().copied()
+        only_with(&of_leaving.lacking(), &missing).first().copied()
     }
 }
 
-fn gaps(answer: AuditRecordsResponse) -> Vec<Missing> {
-    answer.missing.into_iter().map(|gap| Missing { first: gap.first, last: gap.last }).collect()
+fn holding(answer: AuditRecordsResponse) -> Holding {
+    let missing = answer.missing.iter().map(|gap| Missing { first: gap.first, last: gap.last });
+    Holding { kept_from: answer.kept_from, missing: missing.collect() }
 }

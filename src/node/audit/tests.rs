@@ -3,9 +3,6 @@
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use regent_core::id::Revision;
-use regent_core::reason::Reason;
-use regent_core::time::WallMs;
 use tonic::Code;
 
 use super::*;
@@ -13,27 +10,8 @@ use crate::history::HistoryConfig;
 use crate::http::Metrics;
 use crate::testing::TempDir;
 
-/// A chain of `count` records.
 fn chain(count: u64) -> Vec<Arc<Record>> {
-    let mut records: Vec<Arc<Record>> = Vec::new();
-    for number in 1..=count {
-        let mut record = Record {
-            number,
-            revision: Revision(number),
-            incarnation: 1,
-            at: WallMs(number),
-            who: "operator/ann".into(),
-            what: "services.write".into(),
-            resource: "orders".into(),
-            why: Reason::NONE,
-            outcome: "done".into(),
-            before: records.last().map_or([0; 32], |record| record.hash),
-            hash: [0; 32],
-        };
-        record.hash = record.computed_hash();
-        records.push(Arc::new(record));
-    }
-    records
+    crate::testing::chain(count, "")
 }
 
 /// A history of the records below `split`, and a window with the others.
@@ -112,6 +90,19 @@ async fn an_export_fetches_what_this_node_lacks_and_leaves_out_only_what_no_node
     assert_eq!(told(2_300).await, (1..=2_300).chain(4_901..=6_000).collect::<Vec<_>>());
     assert_eq!(told(4_900).await, (1..=6_000).collect::<Vec<_>>());
     assert!(history.missing().is_empty());
+}
+
+#[tokio::test]
+async fn an_export_from_a_deleted_record_has_all_that_the_retention_keeps() {
+    let dir = TempDir::new("export");
+    let config = HistoryConfig { dir: dir.path().join("history"), keep_records: Some(200) };
+    let history = History::open(config, Arc::new(Metrics::new()));
+    let all = chain(500);
+    history.record(&all);
+    assert!(history.flush(Duration::from_secs(20)));
+    let (others, window) = (Arc::new(Others(500)), all[450..].to_vec());
+    let stream = Exports::default().begin(history, others, window, 1, usize::MAX);
+    assert_eq!(numbers(stream.unwrap()).await, (301..=500).collect::<Vec<_>>());
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use regent_core::limits::{MAX_ENTRY_BYTES, MAX_NAME_BYTES, MAX_TEXT_BYTES};
+use regent_core::limits::{AUDIT_WINDOW, MAX_ENTRY_BYTES, MAX_NAME_BYTES, MAX_TEXT_BYTES};
 use regent_core::spec::Problem;
 use regent_raft::api::Member;
 
@@ -163,6 +163,13 @@ impl NodeConfig {
     }
 
     fn check_limits(&self, bad: &mut impl FnMut(&str, String, &str)) {
+        if let Some(keep) = self.audit.keep_records.filter(|keep| *keep < AUDIT_WINDOW as u64) {
+            bad(
+                "audit.keep_records",
+                format!("{keep} is less than the replicated state holds"),
+                &format!("use at least {AUDIT_WINDOW}, or remove the key to keep all records"),
+            );
+        }
         let limits = &self.limits;
         if limits.max_connections < 16 {
             bad(

@@ -77,6 +77,9 @@ pub struct NodeConfig {
     /// The receivers of notifications.
     #[serde(default, skip_serializing_if = "Notify::is_default")]
     pub notify: Notify,
+    /// The retention of the audit chain.
+    #[serde(default, skip_serializing_if = "Audit::keeps_all")]
+    pub audit: Audit,
     /// Bounds.
     #[serde(default)]
     pub limits: Limits,
@@ -230,6 +233,20 @@ pub struct InitialMember {
     /// For people.
     #[serde(default)]
     pub label: String,
+}
+
+/// The retention of the audit chain on one node.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Audit {
+    /// The node keeps this many of the newest records, and deletes older ones. `None`: it keeps all.
+    pub keep_records: Option<u64>,
+}
+
+impl Audit {
+    fn keeps_all(&self) -> bool {
+        self.keep_records.is_none()
+    }
 }
 
 /// Bounds of one node.

@@ -63,3 +63,23 @@ fn records_of_the_history_are_read_and_written_as_each_release_did() {
     let format = Format::new(env!("CARGO_MANIFEST_DIR"), "history", &encode, &decode);
     format.check_cases(vec![("record", record())]);
 }
+
+#[test]
+fn the_mark_of_a_retention_is_read_and_written_as_each_release_did() {
+    let encode = |kept_from: &u64| {
+        let dir = TempDir::new("formats-history");
+        let store = Store::open(dir.path()).unwrap();
+        store.set_kept_from(*kept_from).unwrap();
+        drop(store);
+        wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
+        sled::open(dir.path()).unwrap().get("kept_from").unwrap().unwrap().to_vec()
+    };
+    let decode = |bytes: &[u8]| {
+        let dir = TempDir::new("formats-history");
+        sled::open(dir.path()).unwrap().insert("kept_from", bytes).unwrap();
+        wait_for_lock(dir.path(), CLOSED_WITHIN).unwrap();
+        Store::open(dir.path()).and_then(|store| store.kept_from()).map_err(|why| why.to_string())
+    };
+    let format = Format::new(env!("CARGO_MANIFEST_DIR"), "history-kept-from", &encode, &decode);
+    format.check_cases(vec![("number", 70_001)]);
+}

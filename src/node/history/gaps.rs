@@ -30,6 +30,40 @@ impl Missing {
     }
 }
 
+/// The records that a node has, by its own account.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Holding {
+    /// Records before this number were deleted by a retention.
+    pub kept_from: u64,
+    /// The records that the node lacks and would keep, oldest first.
+    pub missing: Vec<Missing>,
+}
+
+impl Holding {
+    /// The records that the node cannot hand on: deleted ones and missing ones. They may overlap.
+    pub fn lacking(&self) -> Vec<Missing> {
+        self.deleted().into_iter().chain(self.missing.iter().copied()).collect()
+    }
+
+    fn deleted(&self) -> Option<Missing> {
+        (self.kept_from > 1).then(|| Missing { first: 1, last: self.kept_from - 1 })
+    }
+
+    fn has_any(&self, of: Missing) -> bool {
+        let kept = of.and(Missing { first: self.kept_from, last: u64::MAX });
+        kept.is_some_and(|kept| !self.missing.iter().any(|gap| gap.and(kept) == Some(kept)))
+    }
+}
+
+/// The number before which all of `missing` was deleted and not lost: the retention of a peer has passed
+/// these records, and no peer has one of them.
+pub(super) fn deleted_before(missing: &[Missing], peers: &[Holding]) -> Option<u64> {
+    let deleted = peers.iter().max_by_key(|peer| peer.kept_from)?.deleted()?;
+    let parts = missing.iter().map_while(|gap| gap.and(deleted));
+    let gone = parts.take_while(|part| !peers.iter().any(|peer| peer.has_any(*part)));
+    gone.last().map(|part| part.last + 1)
+}
+
 /// What is missing from all of `staying` and not from `leaving`: it is lost when that node is gone. Each
 /// list is in order. Without any `staying` nothing is lost.
 pub fn only_with(leaving: &[Missing], staying: &[Vec<Missing>]) -> Vec<Missing> {
@@ -101,6 +135,12 @@ impl Ranges {
         Some(stored.newest(most))
     }
 
+    /// The first of the consecutive stored numbers right before `number`, or `number` if there are none.
+    pub(super) fn run_before(&self, number: u64) -> u64 {
+        let before = self.by_first.range(..number).next_back();
+        before.filter(|(_, last)| **last >= number - 1).map_or(number, |(first, _)| *first)
+    }
+
     pub(super) fn oldest(&self) -> Option<u64> {
         self.by_first.keys().next().copied()
     }
@@ -148,6 +188,20 @@ mod tests {
         assert_eq!(lacking(&[], &[&[(1, 90)], &[]]), []);
         assert_eq!(lacking(&[(1, 90)], &[&[(1, 90)]]), []);
         assert_eq!(lacking(&[], &[]), []);
+        let with_retention = Holding { kept_from: 50, missing: gaps(&[(60, 70)]) }.lacking();
+        assert_eq!(only_with(&with_retention, &[gaps(&[(1, 65)])]), gaps(&[(50, 59)]));
+    }
+
+    #[test]
+    fn missing_records_count_as_deleted_only_behind_a_retention_and_if_no_peer_has_them() {
+        let peer = |kept_from, missing: &[_]| Holding { kept_from, missing: gaps(missing) };
+        let own = gaps(&[(1, 40), (60, 80)]);
+        assert_eq!(deleted_before(&own, &[]), None);
+        assert_eq!(deleted_before(&own, &[peer(1, &[(1, 90)])]), None, "lost everywhere");
+        assert_eq!(deleted_before(&own, &[peer(70, &[]), peer(0, &[])]), None, "one has all");
+        assert_eq!(deleted_before(&own, &[peer(70, &[]), peer(1, &[(1, 50)])]), Some(41));
+        assert_eq!(deleted_before(&own, &[peer(70, &[]), peer(1, &[(1, 90)])]), Some(70));
+        assert_eq!(deleted_before(&own, &[peer(95, &[])]), Some(81));
     }
 
     #[test]

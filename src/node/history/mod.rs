@@ -1,14 +1,24 @@
 //! The audit records that outgrew the replicated window, in a sled store on each node.
 //!
-//! Everything here can be rebuilt: from the window of the replicated state, and beyond that from a
-//! peer. So nothing acknowledged depends on it, a store that does not open is set aside and begun
-//! anew, and a record that does not verify counts as missing. It must never be in the way of
-//! `apply`: records are handed over through a bounded queue, and what does not fit is a gap that is
-//! filled later.
+//! Safety does not depend on this store, but records beyond the window exist only here and in backups. A
+//! node fills its store from the window and from its peers. A record that does not verify counts as
+//! missing. A store that does not open is set aside, and the node fills a new one.
+//!
+//! The history must never delay `apply`. Records pass through a bounded queue, and those that do not fit
+//! are a gap that is filled later.
+//!
+//! ```text
+//! 1 ......... wanted ......... kept_from ......................... head
+//!   deleted by    deleted earlier, or by a peer:   stored, or missing:
+//!   this node     fetched if a peer has them       fetched, and warned of
+//! ```
 
+mod compact;
 #[cfg(test)]
 mod formats_tests;
 mod gaps;
+mod handle;
+mod import;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -19,8 +29,10 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use regent_core::state::audit::AuditRecord;
 
-pub use gaps::{Missing, only_with};
-pub use writer::{History, HistoryConfig, HistoryStatus, Page};
+pub use gaps::{Holding, Missing, only_with};
+pub use handle::{History, HistoryConfig, HistoryStatus, Page};
+pub(crate) use import::Import;
+pub(crate) use store::{decode_record, encode_record};
 
 /// Where missing records come from.
 pub trait RecordSource: Send + Sync + 'static {
@@ -31,4 +43,9 @@ pub trait RecordSource: Send + Sync + 'static {
     /// The newest of them that a peer has, in order; may be fewer. Errors are an empty answer: peers are
     /// asked again later.
     fn peer_records(&self, missing: Missing) -> BoxFuture<'static, Vec<AuditRecord>>;
+
+    /// The records that each peer has, of those peers that answer.
+    fn peer_holdings(&self) -> BoxFuture<'static, Vec<Holding>> {
+        Box::pin(std::future::ready(Vec::new()))
+    }
 }

@@ -22,10 +22,14 @@ const CACHE_BYTES: u64 = 4 * 1024 * 1024;
 /// With less space than this a panic of sled's is taken for a full disk: it writes half a MiB at a time.
 const TIGHT_BYTES: u64 = 4 * 1024 * 1024;
 /// How long an open waits for the lock of a store that was just closed.
-const LOCK_WAIT: Duration = Duration::from_secs(2);
+pub(super) const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// Written into the store; another one is set aside.
 const FORMAT: &[u8] = b"regent history 1";
 const FORMAT_KEY: &[u8] = b"format";
+/// Records before this number were deleted by a retention. An older release ignores the key.
+const KEPT_FROM_KEY: &[u8] = b"kept_from";
+/// The names of stores that were set aside. A failing disk makes a new one with each sync.
+const ASIDE: [&str; 2] = ["set-aside", "set-aside-2"];
 
 /// The store is of no use any more.
 #[derive(Debug, thiserror::Error)]
@@ -197,13 +201,26 @@ impl Store {
         guarded(|| {
             let mut batch = sled::Batch::default();
             for record in records {
-                let mut bytes =
-                    postcard::to_stdvec(record).expect("a record has only plain fields");
-                bytes.extend(record.codes());
-                batch.insert(&key(record.number), bytes);
+                batch.insert(&key(record.number), encode_record(record));
             }
             Ok(self.records.apply_batch(batch)?)
         })
+    }
+
+    /// The number before which a retention has deleted the records; 1 if it has deleted none.
+    pub(super) fn kept_from(&self) -> Result<u64, StoreError> {
+        guarded(|| {
+            let bytes = self.db.get(KEPT_FROM_KEY)?;
+            let bytes = bytes.and_then(|bytes| <[u8; 8]>::try_from(bytes.as_ref()).ok());
+            Ok(bytes.map_or(1, u64::from_be_bytes))
+        })
+    }
+
+    pub(super) fn set_kept_from(&self, number: u64) -> Result<(), StoreError> {
+        if self.kept_from()? == number {
+            return Ok(());
+        }
+        guarded(|| Ok(self.db.insert(KEPT_FROM_KEY, &key(number)).map(|_| ())?))
     }
 
     /// Removes `from` to `to`, both included.
@@ -241,6 +258,25 @@ impl Store {
         })
     }
 
+    /// The bytes of the records from `first` on.
+    pub(super) fn record_bytes(&self, first: u64) -> Result<u64, StoreError> {
+        let lengths = || self.records.range(key(first)..).values().map(|it| Ok(it?.len() as u64));
+        guarded(|| lengths().sum())
+    }
+
+    /// Makes a durable store in `dir` with the records from `first` on. The older ones count as deleted.
+    pub(super) fn copy_to(&self, dir: &Path, first: u64) -> Result<(), StoreError> {
+        let copy = Self::open(dir)?;
+        copy.set_kept_from(self.kept_from()?.max(first))?;
+        guarded(|| {
+            self.records.range(key(first)..).try_for_each(|entry| {
+                let (key, bytes) = entry?;
+                Ok(copy.records.insert(key, bytes).map(|_| ())?)
+            })
+        })?;
+        copy.flush().and_then(|()| copy.sync())
+    }
+
     /// Hands what is buffered to the kernel.
     pub(super) fn flush(&self) -> Result<(), StoreError> {
         guarded(|| Ok(self.db.flush().map(|_| ())?))
@@ -272,25 +308,45 @@ impl Store {
     }
 }
 
+/// A record as the store and backups keep it.
+pub(crate) fn encode_record(record: &AuditRecord) -> Vec<u8> {
+    let mut bytes = postcard::to_stdvec(record).expect("a record has only plain fields");
+    bytes.extend(record.codes());
+    bytes
+}
+
+/// Reads [`encode_record`]'s bytes. It does not check the hash.
+pub(crate) fn decode_record(bytes: &[u8]) -> Option<AuditRecord> {
+    let (record, codes) = postcard::take_from_bytes::<AuditRecord>(bytes).ok()?;
+    Some(record.with_codes(codes))
+}
+
 fn check(number: u64, bytes: &[u8]) -> Found {
-    match postcard::take_from_bytes::<AuditRecord>(bytes) {
-        Ok((record, codes)) if record.number == number && record.computed_hash() == record.hash => {
-            Found::Good(Box::new(record.with_codes(codes)))
+    match decode_record(bytes) {
+        Some(record) if record.number == number && record.computed_hash() == record.hash => {
+            Found::Good(Box::new(record))
         }
         _ => Found::Bad,
     }
 }
 
-/// Moves a store that is of no use out of the way, for an operator to look at. Only one is kept.
-pub(super) fn set_aside(dir: &Path) -> std::io::Result<PathBuf> {
-    let mut name = dir.file_name().unwrap_or_default().to_owned();
-    name.push(".set-aside");
-    let aside = dir.with_file_name(name);
+/// Moves an unusable store out of the way, and returns its new place.
+///
+/// It may have the only copy of its records. So when all places are taken, the smallest store is deleted
+/// and not the oldest. `None`: that was the store in `dir`.
+pub(super) fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
+    let size = |store: &Path| fs::metadata(store.join("db")).map_or(0, |file| file.len());
+    let [first, second] = ASIDE.map(|name| dir.with_extension(name));
+    let rank = |place: &Path| (place.exists(), size(place));
+    let aside = if rank(&second) < rank(&first) { second } else { first };
     if aside.exists() {
-        std::fs::remove_dir_all(&aside)?;
+        if size(dir) <= size(&aside) {
+            return fs::remove_dir_all(dir).map(|()| None);
+        }
+        fs::remove_dir_all(&aside)?;
     }
-    match std::fs::rename(dir, &aside) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
-        _ => Ok(aside),
+    match fs::rename(dir, &aside) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(Some(aside)),
     }
 }

@@ -9,44 +9,15 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use proptest::prelude::*;
-use regent_core::id::Revision;
 use regent_core::state::audit::{Anchor, AuditRecord, verify};
-use regent_core::time::WallMs;
 
 use super::gaps::Ranges;
-use super::store::wait_for_lock;
+use super::store::{set_aside, wait_for_lock};
 use super::*;
 use crate::http::metrics::Metrics;
-use crate::testing::TempDir;
+use crate::testing::{TempDir, chain, extend};
 
 const FLUSH: Duration = Duration::from_secs(20);
-
-/// A chain of `count` records; `life` makes another content under the same numbers.
-fn chain(count: u64, life: &str) -> Vec<Arc<AuditRecord>> {
-    extend(Vec::new(), count, life)
-}
-
-fn extend(mut records: Vec<Arc<AuditRecord>>, count: u64, life: &str) -> Vec<Arc<AuditRecord>> {
-    for number in records.len() as u64 + 1..=count {
-        let before = records.last().map_or([0; 32], |record| record.hash);
-        let mut record = AuditRecord {
-            number,
-            revision: Revision(number * 3),
-            incarnation: 1,
-            at: WallMs(number),
-            who: "operator/ann".into(),
-            what: "services.write".into(),
-            resource: format!("service {number}"),
-            why: life.into(),
-            outcome: "done".into(),
-            before,
-            hash: [0; 32],
-        };
-        record.hash = record.computed_hash();
-        records.push(Arc::new(record));
-    }
-    records
-}
 
 /// Has all of a chain, or its newest part only.
 struct Source {
@@ -292,18 +263,115 @@ async fn after_a_restore_the_records_of_the_former_life_make_room() {
     }
 }
 
-#[test]
-fn only_the_newest_are_kept_when_so_configured() {
-    let dir = TempDir::new("history-kept");
-    let opened = open(&dir, Some(100));
-    let records = chain(1_000, "");
-    for batch in records.chunks(50) {
-        opened.history.record(batch);
+/// Another node's history as the only peer.
+struct Peer(History);
+
+impl RecordSource for Peer {
+    fn window_records(&self, _: Missing) -> Vec<Arc<AuditRecord>> {
+        Vec::new()
     }
+    fn peer_records(&self, missing: Missing) -> BoxFuture<'static, Vec<AuditRecord>> {
+        let records = self.0.newest_within(missing.first, missing.last);
+        std::future::ready(records.iter().map(|record| (**record).clone()).collect()).boxed()
+    }
+    fn peer_holdings(&self) -> BoxFuture<'static, Vec<Holding>> {
+        std::future::ready(vec![self.0.holding()]).boxed()
+    }
+}
+
+/// One round of a node's filling. Returns how many records came.
+async fn round(history: &History, peer: &History) -> usize {
+    let peer = Peer(peer.clone());
+    let count = history.fill_once(&peer).await;
+    assert!(history.flush(FLUSH));
+    history.learn_of_deletions(&peer).await;
+    assert!(history.flush(FLUSH));
+    count
+}
+
+fn with_records(dir: &TempDir, keep_records: Option<u64>, records: &[Arc<AuditRecord>]) -> Opened {
+    let opened = open(dir, keep_records);
+    records.chunks(50).for_each(|batch| opened.history.record(batch));
     assert!(opened.history.flush(FLUSH));
-    assert_eq!(opened.history.oldest(), Some(901));
-    assert_eq!(opened.history.missing(), []);
+    opened
+}
+
+#[tokio::test]
+async fn deleted_records_are_not_missing_when_the_retention_is_removed_and_return_from_a_peer() {
+    let (dir, other, records) = (TempDir::new("kept"), TempDir::new("kept"), chain(1_000, ""));
+    let (opened, full) =
+        (with_records(&dir, Some(100), &records), with_records(&other, None, &records));
     assert_eq!(opened.history.list(0, 1_000).records, records[900..]);
+    assert_eq!(round(&opened.history, &full.history).await, 0, "it fetches what it has deleted");
+    assert_eq!(round(&full.history, &opened.history).await, 0);
+    assert_whole(&full.history, &records);
+
+    close(opened, &dir);
+    let again = open(&dir, None);
+    assert_eq!((again.history.holding().kept_from, again.history.warning()), (901, None));
+    assert_eq!(round(&again.history, &full.history).await, 900);
+    assert_eq!(again.history.holding(), Holding { kept_from: 1, missing: Vec::new() });
+    assert_whole(&again.history, &records);
+}
+
+#[tokio::test]
+async fn a_new_node_without_a_retention_learns_that_its_peer_has_deleted_the_first_records() {
+    let (dir, other, records) = (TempDir::new("joined"), TempDir::new("joined"), chain(300, ""));
+    let (joined, peer) =
+        (with_records(&dir, None, &records[280..]), with_records(&other, Some(100), &records));
+    assert_eq!(joined.metrics.audit_gaps.get(), 280);
+    assert_eq!(round(&joined.history, &peer.history).await, 80);
+    assert_eq!((joined.history.warning(), joined.metrics.audit_gaps.get()), (None, 0));
+    close(joined, &dir);
+    let again = open(&dir, None).history;
+    assert_eq!((again.holding().kept_from, again.missing()), (201, Vec::new()));
+}
+
+#[test]
+fn a_retention_gives_disk_space_back_and_keeps_the_store_small() {
+    let (dir, records) = (TempDir::new("bounded"), chain(6_000, &"why ".repeat(500)));
+    let opened = with_records(&dir, None, &records[..3_000]);
+    let whole = opened.history.size().bytes;
+    close(opened, &dir);
+    let history = open(&dir, Some(100)).history;
+    assert!(history.size().bytes < whole / 4, "{:?} of {whole}", history.size());
+    assert_eq!(history.list(0, 1_000).records, records[2_900..3_000]);
+    for batch in records[3_000..].chunks(100) {
+        history.record(batch);
+        assert!(history.flush(FLUSH));
+    }
+    assert_eq!(history.list(0, 1_000).records, records[5_900..]);
+    assert!(history.size().bytes < whole, "{:?} of {whole}", history.size());
+}
+
+#[test]
+fn a_compaction_that_was_interrupted_loses_no_record() {
+    let (dir, records) = (TempDir::new("compaction"), chain(30, ""));
+    let store = close(with_records(&dir, None, &records), &dir);
+    let (new, old) = (store.with_extension("compacted"), store.with_extension("expired"));
+    // During the copy, and then between the two renames.
+    std::fs::create_dir(&new).unwrap();
+    let opened = open(&dir, None);
+    assert_whole(&opened.history, &records);
+    std::fs::rename(close(opened, &dir), &new).unwrap();
+    std::fs::create_dir(&old).unwrap();
+    assert_whole(&open(&dir, None).history, &records);
+    assert!(!new.exists() && !old.exists());
+}
+
+#[test]
+fn later_failures_never_delete_the_largest_store_that_was_set_aside() {
+    let dir = TempDir::new("aside");
+    let store = dir.path().join("history");
+    for size in [5, 90, 1, 7, 2] {
+        std::fs::create_dir(&store).unwrap();
+        std::fs::write(store.join("db"), vec![0; size]).unwrap();
+        set_aside(&store).unwrap();
+    }
+    let left = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
+    let mut sizes = Vec::from_iter(left.map(|it| it.join("db").metadata().unwrap().len()));
+    sizes.sort_unstable();
+    assert_eq!(sizes, [7, 90]);
 }
 
 #[test]

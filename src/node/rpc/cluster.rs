@@ -59,7 +59,7 @@ impl ClusterHandler {
     }
 
     fn node_status(&self, status: &ConsensusStatus) -> NodeStatus {
-        let expiry = self.0.tls.expires_in();
+        let (expiry, size) = (self.0.tls.expires_in(), self.0.history.size());
         let role = if self.0.health.get().against.contains_key(MEMBERSHIP) {
             "removed"
         } else if self.0.admission.quarantine().is_some() {
@@ -88,6 +88,11 @@ impl ClusterHandler {
                 .chain(self.0.conditions())
                 .collect(),
             warns_of_expiry: true,
+            audit_history: Some(v1::AuditHistory {
+                bytes: size.bytes,
+                free_bytes: size.free_bytes,
+                keep_records: size.keep_records,
+            }),
         }
     }
 }

@@ -37,11 +37,12 @@ pub async fn overfill_the_window(rig: &Rig) {
 async fn an_export_goes_past_a_node_that_cannot_open_its_history() {
     let mut rig = Rig::start(3).await;
     rig.kill(1).await;
-    // With files in both places the node can neither open the history nor set it aside.
+    // With files in all places the node can neither open the history nor set it aside.
     let dir = rig.config_of(1).history_dir();
     fs::rename(&dir, dir.with_extension("away")).unwrap();
-    fs::write(&dir, "").unwrap();
-    fs::write(dir.with_extension("set-aside"), "").unwrap();
+    for place in ["", "set-aside", "set-aside-2"] {
+        fs::write(dir.with_extension(place), "").unwrap();
+    }
     rig.restart(1).await.unwrap();
     overfill_the_window(&rig).await;
     let has_moved = |id| rig.node(id).context().state.read().audit().anchor().number > 0;

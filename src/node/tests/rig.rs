@@ -95,6 +95,7 @@ impl Rig {
             timing: None,
             join: false,
             initial_members: Vec::new(),
+            audit: Default::default(),
             limits: Limits::default(),
             log: Log::default(),
             otlp: Otlp::default(),

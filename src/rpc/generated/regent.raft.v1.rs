@@ -214,9 +214,12 @@ pub struct AuditRecordsResponse {
     /// order, but may be fewer than requested.
     #[prost(message, repeated, tag = "1")]
     pub records: ::prost::alloc::vec::Vec<super::super::v1::AuditRecord>,
-    /// The records that the answering node lacks, the oldest first.
+    /// The records that the answering node lacks and would keep, the oldest first.
     #[prost(message, repeated, tag = "2")]
     pub missing: ::prost::alloc::vec::Vec<AuditGap>,
+    /// Records before this number were deleted by a retention. 0 or 1: none was deleted.
+    #[prost(uint64, tag = "3")]
+    pub kept_from: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AuditGap {

@@ -5179,6 +5179,22 @@ pub struct NodeStatus {
     /// and the client must look at the expiry fields itself.
     #[prost(bool, tag = "15")]
     pub warns_of_expiry: bool,
+    /// Absent: the node runs an older release.
+    #[prost(message, optional, tag = "16")]
+    pub audit_history: ::core::option::Option<AuditHistory>,
+}
+/// A node's store of audit records.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AuditHistory {
+    /// Its size on disk.
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    /// The free space of that disk. Absent: unknown.
+    #[prost(uint64, optional, tag = "2")]
+    pub free_bytes: ::core::option::Option<u64>,
+    /// The node's `audit.keep_records`. Absent: it deletes nothing.
+    #[prost(uint64, optional, tag = "3")]
+    pub keep_records: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
@@ -5565,7 +5581,8 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("regent.v1.ClusterService", "SetTiming"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sends a consistent copy of the replicated state, with a checksum.
+        /// Sends a consistent copy of the replicated state, with a checksum. It has the newest 10,000 audit
+        /// records. `regent backup-state` adds the older ones from `AuditService.ListAudit`.
         pub async fn backup(
             &mut self,
             request: impl tonic::IntoRequest<super::BackupRequest>,
@@ -5663,7 +5680,8 @@ pub mod cluster_service_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends a consistent copy of the replicated state, with a checksum.
+        /// Sends a consistent copy of the replicated state, with a checksum. It has the newest 10,000 audit
+        /// records. `regent backup-state` adds the older ones from `AuditService.ListAudit`.
         async fn backup(
             &self,
             request: tonic::Request<super::BackupRequest>,
@@ -6203,6 +6221,10 @@ pub struct AuditHeadResponse {
     /// The number of the oldest record that the answering node still has.
     #[prost(uint64, tag = "4")]
     pub oldest: u64,
+    /// Records before this number were deleted by a retention (`audit.keep_records`), and are not lost.
+    /// 0 or 1: none was deleted.
+    #[prost(uint64, tag = "5")]
+    pub kept_from: u64,
 }
 /// Generated client implementations.
 pub mod audit_service_client {
@@ -6297,7 +6319,7 @@ pub mod audit_service_client {
         }
         /// Sends the records in order. The caller can verify the chain of hashes itself.
         /// UNAVAILABLE: the node cannot read its older records now; ask another one. A jump in the numbers means
-        /// that no node that could be asked has those records.
+        /// that no node that could be asked has those records, or that a retention has deleted them: see `kept_from`.
         pub async fn list_audit(
             &mut self,
             request: impl tonic::IntoRequest<super::ListAuditRequest>,
@@ -6370,7 +6392,7 @@ pub mod audit_service_server {
             + 'static;
         /// Sends the records in order. The caller can verify the chain of hashes itself.
         /// UNAVAILABLE: the node cannot read its older records now; ask another one. A jump in the numbers means
-        /// that no node that could be asked has those records.
+        /// that no node that could be asked has those records, or that a retention has deleted them: see `kept_from`.
         async fn list_audit(
             &self,
             request: tonic::Request<super::ListAuditRequest>,

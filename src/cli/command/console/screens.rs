@@ -172,5 +172,7 @@ pub async fn audit(source: Source, newest: u64) -> Outcome<Value> {
         Ok(())
     };
     crate::audit::stream(&source.cluster, request, each).await?;
+    // A node answers with later records where it has deleted or lost the requested ones.
+    records.retain(|record| newest == 0 || record.number <= newest);
     Ok(records.iter().rev().map(json::audit).collect())
 }

@@ -1,6 +1,6 @@
 //! The findings in the own status of each node. Nodes of each release give it, with or without a leader.
 
-use regent_core::decide::doctor::{ClusterRisk, examine_voters};
+use regent_core::decide::doctor::{ClusterRisk, HistorySize, examine_history, examine_voters};
 use regent_core::decide::voters::Voter;
 use regent_core::id::NodeId;
 use regent_core::limits::RHO_ALARM_PPM;
@@ -53,7 +53,11 @@ fn own_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
         }
     });
     let impaired = impaired.into_iter().flatten().map(|why| ClusterRisk::NodeImpaired(id, why));
-    impaired.chain(expiring).collect()
+    let history = node.audit_history.and_then(|it| {
+        let v1::AuditHistory { bytes, free_bytes, keep_records } = it;
+        examine_history(id, HistorySize { bytes, free_bytes, keep_records })
+    });
+    impaired.chain(history).chain(expiring).collect()
 }
 
 #[cfg(test)]
@@ -69,6 +73,22 @@ mod tests {
         let views = [View { endpoint: String::new(), answer: Ok(newest.clone()) }];
         let found = risks(&newest, &views, &[1, 2, 3]);
         assert_eq!(found, [2, 3].map(|id| ClusterRisk::NodeUnchecked(NodeId(id))));
+    }
+
+    #[test]
+    fn an_audit_history_is_a_finding_if_it_is_large_without_a_limit_or_fills_its_disk() {
+        let fix = |mib: u64, free_mib: u64, keep_records| {
+            let (bytes, free_bytes) = (mib << 20, Some(free_mib << 20));
+            let audit_history = Some(v1::AuditHistory { bytes, free_bytes, keep_records });
+            let risk = own_risks(&v1::NodeStatus { audit_history, ..Default::default() }).pop()?;
+            Some(regent_core::decide::doctor::Finding::Cluster(risk).advice("").fix)
+        };
+        let names = |fix: Option<String>, words| fix.is_some_and(|fix| fix.contains(words));
+        assert!(names(fix(1_024, 9_000, None), "set `audit.keep_records`"));
+        assert!(names(fix(100, 90, Some(50_000)), "lower `audit.keep_records`"));
+        assert_eq!(fix(1_023, 9_000, None), None);
+        assert_eq!(fix(2_000, 9_000, Some(5_000_000)), None, "the operator chose this size");
+        assert_eq!(fix(10, 0, None), None, "other files fill this disk");
     }
 
     #[test]

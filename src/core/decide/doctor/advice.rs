@@ -3,9 +3,9 @@
 use std::fmt::Display;
 
 use super::instances::LEAST_FREE_BYTES;
-use super::{ClusterRisk, Consequence, Domain, Finding, Flaw, Readiness, Shortfall};
+use super::{ClusterRisk, Consequence, Domain, Finding, Flaw, HistorySize, Readiness, Shortfall};
 use crate::decide::summary::Problem;
-use crate::id::InstanceName;
+use crate::id::{InstanceName, NodeId};
 
 /// A finding in words.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -118,6 +118,7 @@ fn cluster(risk: &ClusterRisk) -> Advice {
             ),
             "run `regent doctor` on a host that reaches all nodes",
         ),
+        ClusterRisk::HistoryLarge(id, size) => history(*id, *size),
         ClusterRisk::CertificateExpires(what) => say(what, RENEW),
         ClusterRisk::AuthorityExpires(what) => {
             say(what, "replace the authority: `regent pki rotate`")
@@ -131,6 +132,19 @@ fn cluster(risk: &ClusterRisk) -> Advice {
             },
         ),
     }
+}
+
+fn history(node: NodeId, size: HistorySize) -> Advice {
+    let free = size.free_bytes.map(|free| format!("; {} MiB are free", free >> 20));
+    let (used, free) = (size.bytes >> 20, free.unwrap_or_default());
+    let verb = if size.keep_records.is_some() { "lower" } else { "set" };
+    say(
+        format!("the audit history of node {node} takes {used} MiB of its Raft log's disk{free}"),
+        format!(
+            "save the chain with `regent audit export`, then {verb} `audit.keep_records` in each \
+             node's file (docs/security.md)"
+        ),
+    )
 }
 
 fn problem(lead: &str, it: &Problem, service: &str) -> Advice {

@@ -1,7 +1,33 @@
-//! Whether the coordinators keep a majority through one more failure. This check needs no leader.
+//! Whether the coordinators keep a majority through one more failure, and room on their disks. These
+//! checks need no leader.
 
 use super::{ClusterRisk, Domain, Severity};
 use crate::decide::voters::Voter;
+use crate::id::NodeId;
+
+/// A history without a retention is a finding from this size on: a tenth of a small node's disk.
+const LARGE_HISTORY_BYTES: u64 = 1 << 30;
+/// A smaller history is not the reason why a disk is short of space.
+const SMALL_HISTORY_BYTES: u64 = 64 << 20;
+
+/// A node's store of audit records. It grows on all nodes at once, so their disks fill together.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HistorySize {
+    /// Its size on disk.
+    pub bytes: u64,
+    /// The free space of that disk, if it is known.
+    pub free_bytes: Option<u64>,
+    /// The node's retention, if it has one.
+    pub keep_records: Option<u64>,
+}
+
+/// The finding about a history that is large and has no limit, or is larger than the free space.
+pub fn examine_history(node: NodeId, size: HistorySize) -> Option<ClusterRisk> {
+    let is_unbounded = size.keep_records.is_none() && size.bytes >= LARGE_HISTORY_BYTES;
+    let is_tight =
+        size.bytes >= SMALL_HISTORY_BYTES && size.free_bytes.is_some_and(|free| free < size.bytes);
+    (is_unbounded || is_tight).then_some(ClusterRisk::HistoryLarge(node, size))
+}
 
 /// The findings about the number and the places of the voters.
 pub fn examine_voters(voters: &[Voter]) -> Vec<ClusterRisk> {

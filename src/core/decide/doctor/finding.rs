@@ -1,7 +1,7 @@
 //! All findings, with their codes and severities. Scripts compare both, so a code never changes.
 #![allow(missing_docs, reason = "advice.rs has the sentence of each variant")]
 
-use super::Domain;
+use super::{Domain, HistorySize};
 use crate::decide::summary::Problem;
 use crate::id::{InstanceName, NodeId, Revision};
 use crate::reason::Reason;
@@ -70,6 +70,7 @@ pub enum ClusterRisk {
     NodeDown(NodeId),
     NodeImpaired(NodeId, String),
     NodeUnchecked(NodeId),
+    HistoryLarge(NodeId, HistorySize),
     CertificateExpires(String),
     AuthorityExpires(String),
     ServicesUnchecked { why: String, is_old_release: bool },
@@ -138,6 +139,7 @@ impl Finding {
                 ClusterRisk::NodeDown(_) => ("node_down", Warning),
                 ClusterRisk::NodeImpaired(..) => ("node_impaired", Warning),
                 ClusterRisk::NodeUnchecked(_) => ("node_unchecked", Unchecked),
+                ClusterRisk::HistoryLarge(..) => ("audit_history_large", Warning),
                 ClusterRisk::CertificateExpires(_) => ("certificate_expires", Warning),
                 ClusterRisk::AuthorityExpires(_) => ("authority_expires", Warning),
                 ClusterRisk::ServicesUnchecked { .. } => ("services_unchecked", Unchecked),

@@ -15,7 +15,7 @@ mod service;
 
 pub use self::advice::Advice;
 pub use self::baseline::Baselines;
-pub use self::coordinators::examine_voters;
+pub use self::coordinators::{HistorySize, examine_history, examine_voters};
 pub use self::domain::Domain;
 pub use self::finding::{ClusterRisk, Consequence, Finding, Flaw, Readiness, Severity, Shortfall};
 use super::roles::View;

@@ -1,0 +1,237 @@
+//! The file of `regent backup-state`: a snapshot, and the audit records that have left its window.
+//!
+//! ```text
+//! "RGNTSNAP" | 1000 u16 | feature level u32 | length u64 | snapshot
+//!            | (length u32 | record)* | 0 u32 | kept_from u64 | SHA-256
+//! ```
+//! Numbers are little endian, and the checksum covers all bytes before it. The header has the shape of a
+//! snapshot's, so that an older release names the file as too new. A backup without older records is a
+//! bare snapshot, which older releases read.
+//!
+//! Writer and reader hold one record at a time, and both verify the chain up to the snapshot's head.
+
+use std::io::{self, Read, Write};
+
+use regent_core::limits::MAX_ENTRY_BYTES;
+use regent_core::state::audit::{AuditFault, AuditLog, AuditRecord, Walk};
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+
+use crate::history::{decode_record, encode_record};
+
+/// The magic of snapshots, and a layout that no snapshot has.
+const TITLE: &[u8; 10] = b"RGNTSNAP\xe8\x03";
+/// A record has the texts of one entry, and their codes.
+const MAX_RECORD_BYTES: usize = 4 * MAX_ENTRY_BYTES;
+
+/// The part of the audit chain that a backup has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Coverage {
+    /// A retention has deleted the records before this one; 1 if it has deleted none.
+    pub kept_from: u64,
+    /// The head of the chain.
+    pub last: u64,
+    /// First and last number of each gap between the two, oldest first.
+    pub missing: Vec<(u64, u64)>,
+}
+
+impl Coverage {
+    /// The coverage of a bare snapshot.
+    pub fn of_window(window: &AuditLog) -> Self {
+        let before = window.anchor().number;
+        let missing = Vec::from_iter((before > 0).then_some((1, before)));
+        Self { kept_from: 1, last: window.head().number, missing }
+    }
+}
+
+/// Why a backup cannot be written or read.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// The file cannot be written or read.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The older audit records are unusable.
+    #[error(transparent)]
+    Chain(#[from] ChainError),
+}
+
+/// Why the older audit records of a backup are unusable. Its state is intact.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ChainError {
+    /// The file ends early.
+    #[error("the file is cut short")]
+    Truncated,
+    /// The bytes of a record cannot be read.
+    #[error("the record behind record {0} is malformed")]
+    Malformed(u64),
+    /// A record does not verify, or the records do not lead to the state's head.
+    #[error(transparent)]
+    Fault(#[from] AuditFault),
+    /// The bytes are not those that were written.
+    #[error("the file's checksum does not match")]
+    Checksum,
+}
+
+/// Follows `walk` through the window of the state, which links the older records to the head.
+fn cover(mut walk: Walk, window: &AuditLog, kept_from: u64) -> Result<Coverage, ChainError> {
+    window.records().try_for_each(|record| walk.add(record))?;
+    let kept_from = walk.excuse(kept_from);
+    Ok(Coverage { kept_from, last: window.head().number, missing: walk.missing().to_vec() })
+}
+
+/// Writes a backup with older records.
+pub struct Writer<'s, W> {
+    to: W,
+    sum: Context,
+    window: &'s AuditLog,
+    walk: Walk,
+}
+
+impl<'s, W: Write> Writer<'s, W> {
+    /// Writes the header and `snapshot`, whose state has this feature `level` and this `window`.
+    ///
+    /// # Errors
+    /// The error of `to`.
+    pub fn new(to: W, level: u32, snapshot: &[u8], window: &'s AuditLog) -> io::Result<Self> {
+        let (sum, walk) = (Context::new(&SHA256), Walk::new(Some(1)));
+        let mut writer = Self { to, sum, window, walk };
+        let length = snapshot.len() as u64;
+        writer.write(&[TITLE, &level.to_le_bytes(), &length.to_le_bytes(), snapshot])?;
+        Ok(writer)
+    }
+
+    /// The numbers that the backup can still take. The range is empty once the window is reached.
+    pub fn wanted(&self) -> std::ops::RangeInclusive<u64> {
+        self.walk.end().number + 1..=self.window.anchor().number
+    }
+
+    /// Whether a record before the window is absent so far.
+    pub fn lacks_records(&self) -> bool {
+        !self.wanted().is_empty() || !self.walk.missing().is_empty()
+    }
+
+    /// Takes the next record, and ignores those of the window.
+    ///
+    /// # Errors
+    /// [`BackupError`]; the file is unusable then.
+    pub fn add(&mut self, record: &AuditRecord) -> Result<(), BackupError> {
+        if record.number > self.window.anchor().number {
+            return Ok(());
+        }
+        let bytes = encode_record(record);
+        if bytes.len() > MAX_RECORD_BYTES {
+            return Err(ChainError::Malformed(self.walk.end().number).into());
+        }
+        self.walk.add(record).map_err(ChainError::Fault)?;
+        Ok(self.write(&[&(bytes.len() as u32).to_le_bytes(), &bytes])?)
+    }
+
+    /// Ends the file. The nodes' retention has deleted the records before `kept_from`.
+    ///
+    /// # Errors
+    /// [`BackupError`]; the file is unusable then.
+    pub fn finish(mut self, kept_from: u64) -> Result<Coverage, BackupError> {
+        let coverage = cover(std::mem::take(&mut self.walk), self.window, kept_from)?;
+        self.write(&[&0_u32.to_le_bytes(), &coverage.kept_from.to_le_bytes()])?;
+        self.to.write_all(self.sum.finish().as_ref())?;
+        self.to.flush()?;
+        Ok(coverage)
+    }
+
+    fn write(&mut self, parts: &[&[u8]]) -> io::Result<()> {
+        parts.iter().try_for_each(|bytes| {
+            self.sum.update(bytes);
+            self.to.write_all(bytes)
+        })
+    }
+}
+
+/// Reads a backup of any release.
+pub struct Reader<R> {
+    from: R,
+    sum: Context,
+    is_bare: bool,
+}
+
+impl<R: Read> Reader<R> {
+    /// Reads the snapshot, which has a checksum of its own. The reader then stands before the older records.
+    ///
+    /// # Errors
+    /// The error of `from`.
+    pub fn open(from: R) -> io::Result<(Vec<u8>, Self)> {
+        let mut reader = Self { from, sum: Context::new(&SHA256), is_bare: false };
+        let header = reader.up_to(TITLE.len() as u64 + 4 + 8)?;
+        let rest = header.strip_prefix(TITLE).filter(|rest| rest.len() == 4 + 8);
+        let snapshot = match rest.and_then(<[u8]>::last_chunk) {
+            Some(length) => reader.up_to(u64::from_le_bytes(*length))?,
+            None => {
+                reader.is_bare = true;
+                let mut snapshot = header;
+                reader.from.read_to_end(&mut snapshot)?;
+                snapshot
+            }
+        };
+        Ok((snapshot, reader))
+    }
+
+    /// Hands each older record to `each`, and reads the file to its end. The records are trustworthy only
+    /// once this has returned.
+    ///
+    /// # Errors
+    /// [`BackupError`], or the first error of `each`.
+    pub fn read_chain<E: From<BackupError>>(
+        mut self,
+        window: &AuditLog,
+        mut each: impl FnMut(AuditRecord) -> Result<(), E>,
+    ) -> Result<Coverage, E> {
+        if self.is_bare {
+            return Ok(Coverage::of_window(window));
+        }
+        let mut walk = Walk::new(Some(1));
+        while let Some(record) = self.record(&mut walk)? {
+            each(record)?;
+        }
+        Ok(self.finish(walk, window)?)
+    }
+
+    fn record(&mut self, walk: &mut Walk) -> Result<Option<AuditRecord>, BackupError> {
+        let length = u32::from_le_bytes(self.exactly()?) as usize;
+        if length == 0 {
+            return Ok(None);
+        }
+        let malformed = ChainError::Malformed(walk.end().number);
+        if length > MAX_RECORD_BYTES {
+            return Err(malformed.into());
+        }
+        let bytes = self.up_to(length as u64)?;
+        if bytes.len() < length {
+            return Err(ChainError::Truncated.into());
+        }
+        let record = decode_record(&bytes).ok_or(malformed)?;
+        walk.add(&record).map_err(ChainError::Fault)?;
+        Ok(Some(record))
+    }
+
+    fn finish(mut self, walk: Walk, window: &AuditLog) -> Result<Coverage, BackupError> {
+        let kept_from = u64::from_le_bytes(self.exactly()?);
+        let sum = self.sum.clone().finish();
+        if self.exactly::<SHA256_OUTPUT_LEN>()? != sum.as_ref() || !self.up_to(1)?.is_empty() {
+            return Err(ChainError::Checksum.into());
+        }
+        Ok(cover(walk, window, kept_from)?)
+    }
+
+    fn exactly<const N: usize>(&mut self) -> Result<[u8; N], BackupError> {
+        Ok(self.up_to(N as u64)?.try_into().map_err(|_| ChainError::Truncated)?)
+    }
+
+    /// Allocates for the bytes that come, and not for `count`, which the file may have wrong.
+    fn up_to(&mut self, count: u64) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        self.from.by_ref().take(count).read_to_end(&mut bytes)?;
+        self.sum.update(&bytes);
+        Ok(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,62 @@
+//! Gives disk space back after a retention was set or lowered. sled reuses the space of deleted records,
+//! but its file hardly shrinks. So the node copies the kept records into a new store when it starts.
+//!
+//! ```text
+//! write and sync history.compacted → history becomes history.expired → delete that
+//!   → history.compacted becomes history
+//! ```
+//! After a crash, `history` is whole if it exists. Otherwise `history.compacted` is.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use super::store::{LOCK_WAIT, Store, StoreError, wait_for_lock};
+
+/// A store is copied if it is this many times as large as its kept records. A large, fresh store is
+/// less than twice as large.
+const SPARSE_FACTOR: u64 = 3;
+/// sled's own segments, which a copy has too.
+const LEAST_BYTES: u64 = 2 * 1024 * 1024;
+
+/// Returns a store with the records from `wanted` on, and whether the older ones are gone.
+pub(super) fn compact(store: Store, dir: &Path, wanted: u64) -> Result<(Store, bool), StoreError> {
+    let before_bytes = store.bytes();
+    if before_bytes <= SPARSE_FACTOR * store.record_bytes(wanted)? + LEAST_BYTES {
+        return Ok((store, false));
+    }
+    let (new, old) = (dir.with_extension("compacted"), dir.with_extension("expired"));
+    // A power cut may have undone the deletion of the last one.
+    let _ = fs::remove_dir_all(&old);
+    if let Err(error) = store.copy_to(&new, wanted).and_then(|()| wait_for_lock(&new, LOCK_WAIT)) {
+        tracing::warn!(%error, "cannot compact the audit history; deleting old records in place");
+        let _ = fs::remove_dir_all(&new);
+        return Ok((store, false));
+    }
+    drop(store);
+    wait_for_lock(dir, LOCK_WAIT)?;
+    fs::rename(dir, old)?;
+    finish(dir)?;
+    let store = Store::open(dir)?;
+    tracing::info!(before_bytes, after_bytes = store.bytes(), "compacted the audit history");
+    Ok((store, true))
+}
+
+/// Completes or discards a compaction. Call it before the store in `dir` is opened.
+pub(super) fn finish(dir: &Path) -> io::Result<()> {
+    let (new, old) = (dir.with_extension("compacted"), dir.with_extension("expired"));
+    if !new.exists() {
+        return Ok(());
+    }
+    if dir.exists() {
+        return fs::remove_dir_all(&new);
+    }
+    // The old store goes first, so `history.compacted` marks the work as open until all of it is done.
+    let sync_names = || dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all());
+    sync_names()?;
+    if old.exists() {
+        fs::remove_dir_all(&old)?;
+    }
+    fs::rename(&new, dir)?;
+    sync_names()
+}
