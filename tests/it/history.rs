@@ -5,22 +5,44 @@ use std::process::Output;
 
 use futures::StreamExt as _;
 use futures::stream;
+use regent_core::authz::{Principal, Verb};
+use regent_core::command::{ClusterCommand, Command, Entry};
 use regent_core::limits::AUDIT_WINDOW;
+use regent_core::state::State;
+use regent_core::time::WallMs;
+use regent_rpc::client::Client;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, mark, until};
 use crate::exhausted::{fill_the_log, newest_snapshot};
 use crate::restore::{both, new_config, run, start};
 
-async fn overfill_the_window(cluster: &Cluster) {
-    let admin = cluster.client("admin");
-    let marks = stream::iter(0..AUDIT_WINDOW + 100).map(|n| {
+/// Makes `count` audit records.
+async fn add_records(admin: &Client, count: usize) {
+    let marks = stream::iter(0..count).map(|n| {
         let admin = admin.clone();
         async move { mark(&admin, &format!("mark/{n}")).await }
     });
     let done = marks.buffer_unordered(200).filter(|done| std::future::ready(done.is_ok())).count();
     // Each call has its deadline. One for all of them would measure the machine.
-    assert_eq!(done.await, AUDIT_WINDOW + 100);
+    assert_eq!(done.await, count);
+}
+
+/// Fills the window of a backup that is a bare snapshot. That is much faster than calls to a node.
+fn fill_the_window(backup: &Path) {
+    let mut state = State::decode_snapshot(&std::fs::read(backup).unwrap()).unwrap();
+    let act = Command::Cluster(ClusterCommand::RecordAct {
+        verb: Verb::MembersWrite,
+        resource: "cluster".into(),
+        outcome: "done".into(),
+        reason: "a test".into(),
+    });
+    let entry = Entry::new(WallMs(1), Principal::cluster(), None, &act).encode();
+    for _ in state.audit().head().number..AUDIT_WINDOW as u64 {
+        state.apply(state.revision().next(), &entry);
+    }
+    assert_eq!(state.audit().head().number, AUDIT_WINDOW as u64);
+    std::fs::write(backup, state.encode_snapshot()).unwrap();
 }
 
 /// Runs a verb against one node. `lab exec` would ask all nodes of the lab.
@@ -67,7 +89,7 @@ fn verify(cluster: &Cluster, id: u64, more: &[&str]) -> (Option<i32>, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
     let mut cluster = Cluster::up("history", 3).await;
-    overfill_the_window(&cluster).await;
+    add_records(&cluster.client("admin"), AUDIT_WINDOW + 100).await;
 
     lose_history(&mut cluster, 1).await;
     cluster.ready().await;
@@ -115,12 +137,19 @@ async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_chain_outlives_two_restores_and_verifies_from_the_anchor_of_a_retention() {
+async fn the_chain_outlives_restores_and_verifies_from_the_anchor_of_a_retention() {
     let cluster = Cluster::up("chain", 1).await;
-    overfill_the_window(&cluster).await;
-    let (backup, _) = back_up(&cluster, &cluster.lab.node(1).unwrap().grpc, "first");
+    let (bare, _) = back_up(&cluster, &cluster.lab.node(1).unwrap().grpc, "bare");
     let first = cluster.json(&["audit", "list", "--from", "1", "--limit", "1"]);
     cluster.kill(1).await;
+    fill_the_window(&bare);
+    let (config, endpoint) = new_config(&cluster, 7);
+    assert_eq!(restore(&config, &bare, &["--yes"]).0, Some(0));
+    let node = start(&cluster, &config, endpoint.clone()).await;
+    add_records(&node.client, 150).await;
+    let (backup, audit) = back_up(&cluster, &endpoint, "first");
+    assert_eq!(audit["complete"], true, "{audit}");
+    drop(node);
 
     let (config, endpoint) = new_config(&cluster, 8);
     let (cut, bytes) = (backup.with_extension("cut"), std::fs::read(&backup).unwrap());

@@ -15,7 +15,7 @@ use crate::cluster::{Cluster, PATIENCE, REGENT, election, mark, marks, until};
 /// A node started beside the lab; ended when dropped.
 pub struct Alone {
     process: Child,
-    client: Client,
+    pub client: Client,
 }
 
 impl Drop for Alone {
