@@ -15,6 +15,8 @@ pub const MAX_LISTED: usize = 32;
 pub const MAX_WORDS_BYTES: usize = 256;
 /// The most keys that a report names of one difference.
 pub const MAX_KEYS: usize = 10;
+/// The beginning of the cause of an omission of busy rows. Nodes recognise it, so it must stay.
+pub const BUSY_ROWS: &str = "clients wrote rows during each attempt to compare them";
 
 /// How a verification reads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -138,7 +140,7 @@ pub struct Findings {
     /// All omissions, also those beyond the list.
     #[n(5)]
     pub omission_count: u64,
-    /// The rows that clients changed during each attempt to compare them.
+    /// The rows that clients changed during each attempt to compare them. Their tables are omissions.
     #[n(6)]
     pub busy_row_count: u64,
     /// The delayed standbys. They are behind on purpose, so they are neither compared nor omissions.
@@ -154,6 +156,29 @@ impl Findings {
             && self.omission_count == self.omissions.len() as u64
             && !self.omissions.iter().any(hides)
             && !self.delayed.contains(&earlier.at)
+    }
+
+    /// Whether this verification has found the place of an earlier difference equal. `source` names the
+    /// server with which it compared the others.
+    pub fn rules_out(&self, earlier: &Difference, effort: Effort, source: &str) -> bool {
+        // A copy that has become the source may still differ from each server that is left out.
+        let is_source = earlier.at == source && earlier.aspect != Aspect::Damage;
+        let hides = |it: &Omission| is_source && earlier.object.starts_with(&it.object);
+        self.covers(earlier, effort)
+            && self.difference_count <= self.differences.len() as u64
+            && !self.omissions.iter().any(hides)
+    }
+
+    /// An agent of 0.2.0 counts busy rows, and names no table. They become an omission beyond the list, which
+    /// keeps each known difference.
+    #[must_use]
+    pub fn with_busy_rows_left_out(mut self) -> Self {
+        let are_left_out = self.omission_count > self.omissions.len() as u64
+            || self.omissions.iter().any(|it| it.why.starts_with(BUSY_ROWS));
+        if self.busy_row_count > 0 && !are_left_out {
+            self.omission_count += 1;
+        }
+        self
     }
 }
 

@@ -60,6 +60,10 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     if !args.no_wait {
         now = follow(context, &cluster, service, now).await?;
     }
+    // Nodes and agents of 0.2.0 call a report with busy rows equal.
+    if now.state == "equal" && now.findings.as_ref().is_some_and(|it| it.busy_row_count > 0) {
+        "incomplete".clone_into(&mut now.state);
+    }
     let mut no_keys = None;
     if now.state == "differs" {
         match newest(&cluster, service, true).await {
@@ -74,7 +78,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         "open" => Ok(()),
         "equal" if now.earlier.is_empty() => Ok(()),
         "aborted" => Err(CliError::refused(format!("verification {id} was aborted"))),
-        "incomplete" => Err(CliError::refused(format!("a part of {service} was not compared"))),
+        "incomplete" => Err(CliError::refused(format!("a part of {service} was not compared"))
+            .hint("remove the causes that the report names, and verify again")),
         _ => Err(CliError::refused(format!("the copies of {service} differ"))
             .hint("repair them as the report says, and verify again")),
     }

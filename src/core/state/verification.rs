@@ -1,7 +1,7 @@
 //! The verifications table: the newest verification of each service and pair, and the differences that are
 //! known.
 //!
-//! A difference stays known until a later verification has looked at its place. So an aborted run, or one
+//! A difference stays known until a later verification has found its place equal. So an aborted run, or one
 //! that cannot reach the standby, never hides a difference.
 
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::describe::{check_reason, clip, clipped, invalid, not_found};
 use super::journal::Draft;
 use super::role;
 use super::tables::Tables;
-use super::version::VERIFY_LEVEL;
+use super::version::{RULED_OUT_LEVEL, VERIFY_LEVEL};
 use crate::command::VerifyCommand;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
@@ -270,7 +270,13 @@ fn report(
                 };
                 !findings.differences.iter().any(same)
             };
-            row.known.retain(|old| is_new(old) && !findings.covers(old, row.effort));
+            let source =
+                if row.other_site.is_some() { row.site.as_str() } else { row.runner.as_str() };
+            let has_ended = |old: &Difference| match draft.rows().cluster().feature_level {
+                RULED_OUT_LEVEL.. => findings.rules_out(old, row.effort, source),
+                _ => findings.covers(old, row.effort),
+            };
+            row.known.retain(|old| is_new(old) && !has_ended(old));
             row.known.extend(findings.differences.iter().cloned());
             row.known.sort_by_key(|it| it.aspect);
             row.known.truncate(MAX_LISTED);

@@ -106,6 +106,10 @@ pub const APPROVALS_LEVEL: u32 = 18;
 /// The level from which the log keeps verifications, and a policy may ask for them.
 pub const VERIFY_LEVEL: u32 = 18;
 
+/// The level from which a known difference also outlasts a verification whose list of differences is cut, or
+/// that compared a promoted copy with only some of the others.
+pub const RULED_OUT_LEVEL: u32 = 19;
+
 /// The level from which a service and its settings have one revision, approvers guard both, the audit chain
 /// names each changed key, and the log keeps bindings.
 pub const RIGHTS_LEVEL: u32 = 18;

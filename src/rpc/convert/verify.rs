@@ -125,7 +125,7 @@ pub(super) fn report_in(report: v1::VerifyReport) -> Result<VerifyReport, Invali
     use v1::verify_report::Headway as H;
     let headway = match report.headway {
         Some(H::Progress(said)) => Headway::Progress(text("progress", &said)?),
-        Some(H::Done(findings)) => Headway::Done(findings_in(findings)?),
+        Some(H::Done(findings)) => Headway::Done(findings_in(findings)?.with_busy_rows_left_out()),
         Some(H::Failed(why)) => Headway::Failed(text("failed", &why)?),
         None => return Err(Invalid::new("headway", "it is not known", "run a newer node")),
     };
@@ -155,14 +155,17 @@ pub fn verification_out(subject: &ServiceName, row: &Verification, keys: Keys) -
         None => ("open", row.progress.clone(), None),
         Some((Ending::Aborted(why), _)) => ("aborted", why.to_string(), None),
         Some((Ending::Finished(found), _)) => {
+            // A node of 0.2.0 may have taken the report.
+            let found = found.clone().with_busy_rows_left_out();
             let state = match (found.difference_count, found.omission_count) {
                 (0, 0) => "equal",
                 (0, _) => "incomplete",
                 _ => "differs",
             };
-            (state, Verification::summary(found).to_string(), Some(found))
+            (state, Verification::summary(&found).to_string(), Some(found))
         }
     };
+    let found = found.as_ref();
     let findings = found.map(|found| {
         let keys = keys.into_iter().chain(std::iter::repeat(Vec::new()));
         let all = found.differences.iter().zip(keys);
@@ -182,5 +185,19 @@ pub fn verification_out(subject: &ServiceName, row: &Verification, keys: Keys) -
         ended_ms: row.end.as_ref().map_or(0, |(_, at)| at.0),
         findings,
         earlier: row.known.iter().filter(is_earlier).map(with_repair).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_busy_rows_of_an_older_agent_arrive_as_an_omission() {
+        let done = v1::Findings { busy_row_count: 1, ..Default::default() };
+        let headway = Some(v1::verify_report::Headway::Done(done));
+        let report =
+            report_in(v1::VerifyReport { id: 7, subject: "shop".into(), headway }).unwrap();
+        assert!(matches!(report.headway, Headway::Done(Findings { omission_count: 1, .. })));
     }
 }

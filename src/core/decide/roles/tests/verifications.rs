@@ -16,8 +16,9 @@ use crate::role::FenceKind;
 use crate::spec::{Mode, ServiceSpec, VerifyPolicy};
 use crate::state::State;
 use crate::state::verification::Verification;
+use crate::state::version::RULED_OUT_LEVEL;
 use crate::time::WallMs;
-use crate::verify::{Aspect, Difference, Effort, Findings, Headway, Omission};
+use crate::verify::{Aspect, BUSY_ROWS, Difference, Effort, Findings, Headway, Omission};
 
 fn difference(at: &str, aspect: Aspect) -> Difference {
     Difference { at: at.into(), aspect, object: "app: public.t".into(), detail: "1 changed".into() }
@@ -137,6 +138,55 @@ fn a_difference_is_a_condition_until_a_verification_has_looked_at_its_place_agai
         assert_eq!(bench.told("a").differs, None);
     }
     assert!(bench.told("c").differs.unwrap().contains("REINDEX"));
+}
+
+#[test]
+fn busy_rows_keep_a_difference_whether_or_not_the_agent_names_their_table() {
+    let busy =
+        |object: &str| Omission { at: "b".into(), object: object.into(), why: BUSY_ROWS.into() };
+    let unrelated = Omission { at: "c".into(), object: String::new(), why: "no".into() };
+    for (omissions, is_known) in [
+        (vec![], true),
+        (vec![unrelated], true),
+        (vec![busy("app: public.t")], true),
+        (vec![busy("app: public.other")], false),
+    ] {
+        let mut bench = Bench::verifying(spec(Mode::Quorum));
+        bench.verify();
+        bench.tell("a", found(vec![difference("b", Aspect::Rows)], Vec::new()));
+        let omission_count = omissions.len() as u64;
+        let report =
+            Findings { busy_row_count: 1, omissions, omission_count, ..Findings::default() };
+        let report = report.with_busy_rows_left_out();
+        assert_eq!(report.clone().with_busy_rows_left_out(), report);
+        bench.verify();
+        bench.tell("a", Headway::Done(report.clone()));
+        assert_eq!(bench.told("b").differs.is_some(), is_known, "{report:?}");
+    }
+}
+
+#[test]
+fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
+    let dead = Omission { at: "a".into(), object: String::new(), why: "no".into() };
+    let differences = vec![difference("c", Aspect::Rows)];
+    let cut = Findings { differences, difference_count: 2, ..Findings::default() };
+    for level in [RULED_OUT_LEVEL - 1, RULED_OUT_LEVEL] {
+        for headway in [found(Vec::new(), vec![dead.clone()]), Headway::Done(cut.clone())] {
+            let mut bench = Bench::established_at(spec(Mode::Quorum), level);
+            bench.state.state_agent_levels(&service());
+            bench.verify();
+            bench.tell("a", found(vec![difference("b", Aspect::Rows)], Vec::new()));
+            bench.switchover(Some("b"));
+            bench.state.state_agent_levels(&service());
+            for (headway, is_known) in
+                [(headway, level == RULED_OUT_LEVEL), (found(Vec::new(), Vec::new()), false)]
+            {
+                assert!(matches!(bench.verify(), Reply::Done { .. }));
+                bench.tell("b", headway.clone());
+                assert_eq!(bench.told("b").differs.is_some(), is_known, "{level}: {headway:?}");
+            }
+        }
+    }
 }
 
 #[test]
