@@ -25,6 +25,14 @@ pub const CHURN: [&str; 2] = [
       (now(), random())",
     "INSERT INTO queue (body) VALUES ('[1]'); COMMIT; DELETE FROM queue",
 ];
+/// A key whose texts are no literals of its types, with more rows than one part of a comparison.
+pub const ODD_KEYS: &str = "CREATE TYPE mood AS ENUM ('calm'); CREATE DOMAIN temper AS mood;
+  CREATE TYPE spot AS (x int, y text);
+  CREATE TABLE odd (kind regclass, temper temper, spot spot, part int NOT NULL DEFAULT 1, id int,
+    n int DEFAULT 0,
+    PRIMARY KEY (kind, temper, spot, part))";
+pub const ODD_ROWS: &str = "INSERT INTO odd (kind, temper, spot, id)
+  SELECT 'odd', 'calm', (id, 'a \"b\"')::spot, id FROM generate_series(1, 5000) id";
 const MIGRATIONS: &str = "CREATE TABLE IF NOT EXISTS brief (id serial PRIMARY KEY); GRANT ALL ON brief TO app;
   COMMIT; ALTER TABLE brief ADD more text; INSERT INTO brief VALUES (DEFAULT); COMMIT; DROP TABLE brief;
   PERFORM pg_sleep(0.05)";

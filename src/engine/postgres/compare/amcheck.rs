@@ -1,4 +1,8 @@
 //! `--deep`: PostgreSQL's `amcheck` looks for damage in the tables and B-tree indexes of each server.
+//!
+//! `verify_heapam` must never get `check_toast`. PostgreSQL's manual warns that this option can crash a
+//! server whose TOAST table is damaged, and any server may be the primary by then. So TOAST tables and their
+//! indexes are checked as relations of their own, and an ordinary read follows the pointers into them.
 
 use regent_core::verify::Aspect;
 
@@ -18,27 +22,33 @@ const FUNCTIONS: &str = "SELECT extnamespace::regnamespace::text AS schema,
   FROM pg_extension e JOIN pg_depend ON (refclassid, refobjid) = (e.tableoid, e.oid)
   JOIN pg_proc p ON (classid, objid) = (p.tableoid, p.oid) WHERE extname = 'amcheck' GROUP BY 1";
 const RELATIONS: &str = "FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
-  LEFT JOIN pg_index ON indexrelid = c.oid
-  WHERE relpersistence = 'p' AND nspname !~ '^(pg_catalog|pg_toast|information_schema|regent|regent_upgrade)$'
-    AND (relkind IN ('r', 'm') OR relkind = 'i' AND relam = 403 AND indisvalid AND indisready)";
+  LEFT JOIN pg_index ON indexrelid = c.oid WHERE relpersistence = 'p'
+    AND (relkind IN ('r', 'm', 't') OR relkind = 'i' AND relam = 403 AND indisvalid AND indisready)";
+/// The schemas of the application.
+pub(super) const OWN: &str =
+    "nspname !~ '^(pg_catalog|pg_toast|information_schema|regent|regent_upgrade)$'";
 
 impl Comparison<'_> {
     /// Checks the present database on each server.
     pub async fn amcheck(&mut self) {
         for at in self.taking_part() {
-            if let Err(error) = self.amcheck_on(at).await {
-                self.omit(at, self.named(""), format!("amcheck: {}", error.words()));
+            for done in [self.amcheck_on(at).await, self.scan_indexes(at).await] {
+                if let Err(error) = done {
+                    self.omit(at, self.named(""), format!("amcheck: {}", error.words()));
+                }
             }
         }
     }
 
     async fn amcheck_on(&mut self, at: usize) -> Result<(), SqlError> {
-        if self.readers[at].ask(&format!("SELECT {RELATIONS} LIMIT 1")).await?.is_empty() {
-            return Ok(());
-        }
         let found = self.readers[at].ask(FUNCTIONS).await?.pop();
         let may = |column| found.as_ref().is_some_and(|row| get(row, column).unwrap_or(false));
         let Some(row) = found.as_ref().filter(|_| may("checks_indexes")) else {
+            // A database without tables of its own, such as `template1`, needs no extension.
+            let any = format!("SELECT {RELATIONS} AND {OWN} LIMIT 1");
+            if self.readers[at].ask(&any).await?.is_empty() {
+                return Ok(());
+            }
             let why = match self.likeness {
                 Likeness::Site { .. } => {
                     "amcheck: run `regent verify --deep` for each site".to_owned()
@@ -51,17 +61,28 @@ impl Comparison<'_> {
             self.omit(at, self.named(""), why);
             return Ok(());
         };
-        let (schema, checks_tables, mut after) =
-            (get::<String>(row, "schema")?, may("checks_tables"), 0);
+        let (schema, checks_tables) = (get::<String>(row, "schema")?, may("checks_tables"));
         if !checks_tables && self.version >= 14 {
             let why = format!(
                 "amcheck of tables: run GRANT EXECUTE ON FUNCTION verify_heapam TO {REWIND}"
             );
             self.omit(at, self.named(""), why);
         }
+        self.check_relations(at, &schema, checks_tables).await
+    }
+
+    /// `schema` is that of the extension.
+    async fn check_relations(
+        &mut self,
+        at: usize,
+        schema: &str,
+        checks_tables: bool,
+    ) -> Result<(), SqlError> {
+        let mut after = 0;
         loop {
             let sql = format!(
                 "SELECT c.oid, format('%I.%I', nspname, relname) AS name, relkind = 'i' AS is_index,
+                   reltoastrelid <> 0 AND relispopulated AND {OWN} AS has_toast,
                    8192::int8 * (relpages + coalesce((SELECT relpages FROM pg_class WHERE oid = \
                      indrelid), 0)) AS bytes
                  {RELATIONS} AND c.oid > {after} ORDER BY c.oid LIMIT {PAGE}"
@@ -70,23 +91,31 @@ impl Comparison<'_> {
             for row in &page {
                 let (name, is_index): (String, bool) = (get(row, "name")?, get(row, "is_index")?);
                 after = get::<u32>(row, "oid")?;
-                // The join gives no row for a relation that was dropped meanwhile.
-                let one = format!(
-                    "(SELECT oid::regclass AS id FROM pg_class WHERE oid = {after} OFFSET 0) it"
-                );
-                let sql = match is_index {
-                    true => format!(
-                        "SELECT NULL::text AS damage FROM {one}, {schema}.bt_index_check(id, true)"
-                    ),
-                    false if checks_tables => format!(
-                        "SELECT format('page %s: %s', blkno, msg) AS damage
-                         FROM {one}, {schema}.verify_heapam(id, true, true) LIMIT 1"
-                    ),
-                    false => continue,
-                };
-                (self.progress)(format!("checks {} on {}", self.named(&name), self.names[at]));
-                self.check(at, &name, &sql).await;
-                self.pace(get(row, "bytes")?).await;
+                let checks = [
+                    is_index.then(|| {
+                        format!(
+                            "SELECT NULL::text FROM {schema}.bt_index_check({after}::oid, true)"
+                        )
+                    }),
+                    (!is_index && checks_tables).then(|| {
+                        format!(
+                            "SELECT format('page %s: %s', blkno, msg)
+                              FROM {schema}.verify_heapam({after}::oid,
+                               on_error_stop => true, check_toast => false) LIMIT 1"
+                        )
+                    }),
+                    // Where there are copies, the comparison of the rows has read each large value.
+                    (self.copies.is_empty() && get(row, "has_toast")?).then(|| {
+                        format!("SELECT NULL::text, count(concat(t.*)) FROM ONLY {name} t")
+                    }),
+                ];
+                for sql in checks.into_iter().flatten() {
+                    (self.progress)(format!("checks {} on {}", self.named(&name), self.names[at]));
+                    let found = self.readers[at].ask(&sql).await;
+                    let found = found.map(|rows| rows.first().and_then(|row| row.try_get(0).ok()));
+                    self.note_damage(at, (after, &name), found).await?;
+                    self.pace(get(row, "bytes")?).await;
+                }
             }
             if page.len() < PAGE {
                 return Ok(());
@@ -94,17 +123,28 @@ impl Comparison<'_> {
         }
     }
 
-    async fn check(&mut self, at: usize, name: &str, sql: &str) {
-        match self.readers[at].ask(sql).await.map(|mut rows| rows.pop()) {
-            Ok(row) => {
-                if let Some(damage) = row.and_then(|row| get::<String>(&row, "damage").ok()) {
-                    self.differ(at, Aspect::Damage, self.named(name), damage, Vec::new());
-                }
+    /// Records the result of one check of a relation. Only a relation that is gone may fail without a word.
+    pub(super) async fn note_damage(
+        &mut self,
+        at: usize,
+        (oid, name): (u32, &str),
+        found: Result<Option<String>, SqlError>,
+    ) -> Result<(), SqlError> {
+        match found {
+            Ok(None) => {}
+            Ok(Some(damage)) => {
+                self.differ(at, Aspect::Damage, self.named(name), damage, Vec::new())
             }
             Err(error) if reader::is_damage(&error) => {
                 self.differ(at, Aspect::Damage, self.named(name), error.words(), Vec::new());
             }
-            Err(error) => self.omit(at, self.named(name), format!("amcheck: {}", error.words())),
+            Err(error) => {
+                let there = format!("SELECT FROM pg_class WHERE oid = {oid}");
+                if !self.readers[at].ask(&there).await?.is_empty() {
+                    self.omit(at, self.named(name), format!("amcheck: {}", error.words()));
+                }
+            }
         }
+        Ok(())
     }
 }

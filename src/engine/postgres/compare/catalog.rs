@@ -261,6 +261,7 @@ fn listing(aspect: Aspect, statements: &[String]) -> Listing {
         // An object that is dropped meanwhile has no name.
         from: format!("(SELECT * FROM ({all} OFFSET 0) named WHERE name IS NOT NULL) entries"),
         split: Split::Buckets("hashtextextended(name, 0)".to_owned()),
+        do_rows_move: false,
         hash: "hashtextextended(concat(name, '|', shown, '|', hidden), 0)".to_owned(),
         version: "version".to_owned(),
         label: "name".to_owned(),

@@ -2,16 +2,18 @@
 //!
 //! The servers hash the rows. Only sums cross the network, and the keys of parts whose sums differ.
 
-use postgres_protocol::escape::escape_literal;
 use regent_core::verify::Aspect;
 
-/// The key of a row: the text of each of its columns.
+/// The key of a row: the text of each of its columns, as ASCII with the escapes of an `E''` literal. A
+/// database can hold bytes that UTF-8 does not have.
 pub(super) type Key = Vec<String>;
 
 /// The parts into which [`Split::Buckets`] divides rows.
 pub(super) const BUCKETS: i64 = 4_096;
 /// So many columns are hashed in one nested expression. A deeper one could exhaust the server's stack.
 const CHAIN: usize = 50;
+/// The key that all rows of a table share.
+const WHOLE: &str = "0";
 const INTEGERS: [u32; 3] = [20, 21, 23];
 /// `text` and `varchar`. The cast of a `bpchar` to `text` would drop its trailing blanks.
 const TEXTS: [u32; 2] = [25, 1043];
@@ -25,15 +27,16 @@ const HASHED: [u32; 4] = [1082, 1114, 1184, 2950];
 pub(super) struct Column {
     /// Quoted.
     pub name: String,
-    /// For a type of an extension: the schema of its operators, and its own name.
-    pub foreign: Option<(String, String)>,
+    /// For a type of an extension: the schema of its operators.
+    pub foreign: Option<String>,
 }
 
 /// How the rows are divided into parts.
 #[derive(Clone, Debug)]
 pub(super) enum Split {
-    /// By ranges of pages, which only a physical copy shares. The key is `ctid`. It reads no index.
-    Pages { table: String },
+    /// By ranges of pages, which only a physical copy shares. It reads no index. The key is `ctid`, or the
+    /// number of a page if all its rows count as one.
+    Pages { table: String, is_whole: bool },
     /// By ranges of a unique key.
     Keys(Vec<Column>),
     /// By this 64-bit expression, which several rows may share. Each statement reads all rows.
@@ -48,6 +51,8 @@ pub(super) struct Listing {
     pub object: String,
     pub from: String,
     pub split: Split,
+    /// Each update gives a row another key: its place, or its hash. See [`Listing::homes`].
+    pub do_rows_move: bool,
     /// The expression of a row's hash.
     pub hash: String,
     /// An expression that changes with each write of the row.
@@ -86,13 +91,44 @@ pub(super) fn hash_of(columns: &[(String, u32)]) -> String {
 }
 
 impl Column {
-    fn test(&self, operator: &str, value: &str) -> String {
-        let (name, value) = (&self.name, escape_literal(value));
-        match &self.foreign {
-            Some((schema, kind)) => format!("{name} OPERATOR({schema}.{operator}) {value}::{kind}"),
-            None => format!("{name} {operator} {value}"),
-        }
+    /// The column as its base type. PostgreSQL has no operators for a domain over an enum. The planner
+    /// removes the `CASE`, so the index still serves.
+    fn plain(&self) -> String {
+        format!("CASE WHEN true THEN {} END", self.name)
     }
+
+    /// A literal of that type. A cast would run the checks of a domain, and need a right on the type's
+    /// schema.
+    fn value(&self, text: &str) -> String {
+        format!("CASE WHEN false THEN {} ELSE {} END", self.name, literal(text))
+    }
+
+    /// The condition that the column has this relation to an expression.
+    pub fn is(&self, operator: &str, other: &str) -> String {
+        let schema = self.foreign.as_deref().unwrap_or("pg_catalog");
+        format!("{} OPERATOR({schema}.{operator}) {other}", self.plain())
+    }
+
+    fn test(&self, operator: &str, text: &str) -> String {
+        self.is(operator, &self.value(text))
+    }
+}
+
+fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\'', "''"))
+}
+
+/// The expression of a text in ASCII, with escapes for its other bytes.
+fn escaped(text: &str) -> String {
+    format!("encode(convert_to({text}, getdatabaseencoding()), 'escape')")
+}
+
+/// The expression of a text for people. Other encodings than these can have bytes without a character.
+fn readable(text: &str) -> String {
+    format!(
+        "CASE WHEN getdatabaseencoding() IN ('UTF8', 'LATIN1') THEN {text} ELSE {} END",
+        escaped(text)
+    )
 }
 
 pub(super) fn names(columns: &[Column]) -> String {
@@ -101,8 +137,7 @@ pub(super) fn names(columns: &[Column]) -> String {
 
 /// The expression of a row's [`Key`].
 pub(super) fn texts(columns: &[Column]) -> String {
-    let all: Vec<_> =
-        columns.iter().map(|it| format!("concat({}) COLLATE \"C\"", it.name)).collect();
+    let all: Vec<_> = columns.iter().map(|it| escaped(&format!("concat({})", it.name))).collect();
     format!("ARRAY[{}]", all.join(", "))
 }
 
@@ -110,7 +145,9 @@ pub(super) fn texts(columns: &[Column]) -> String {
 /// key with the type of an extension is spelled out.
 pub(super) fn after(columns: &[Column], key: &Key) -> String {
     if columns.iter().all(|it| it.foreign.is_none()) {
-        return format!("({}) > ({})", names(columns), literals(key));
+        let both = columns.iter().zip(key).map(|(it, text)| (it.plain(), it.value(text)));
+        let (plain, values): (Vec<_>, Vec<_>) = both.unzip();
+        return format!("({}) > ({})", plain.join(", "), values.join(", "));
     }
     let step = |rest: String, (column, value): (&Column, &String)| {
         format!("{} AND ({} OR {rest})", column.test(">=", value), column.test(">", value))
@@ -121,10 +158,6 @@ pub(super) fn after(columns: &[Column], key: &Key) -> String {
 /// The condition that a row's key is not after `key`. The first term lets the index scan end.
 pub(super) fn up_to(columns: &[Column], key: &Key) -> String {
     format!("{} AND NOT ({})", columns[0].test("<=", &key[0]), after(columns, key))
-}
-
-fn literals(values: &[String]) -> String {
-    values.iter().map(|it| escape_literal(it)).collect::<Vec<_>>().join(", ")
 }
 
 impl Listing {
@@ -151,7 +184,7 @@ impl Listing {
                    {shown} AS shown FROM {from} WHERE {condition}"
             )
         };
-        match &self.split {
+        let all = match &self.split {
             Split::Pages { .. } => one("ARRAY[ctid::text]".to_owned()),
             Split::Keys(columns) => one(texts(columns)),
             Split::Buckets(key) => format!(
@@ -161,13 +194,16 @@ impl Listing {
                 i64::MAX,
                 one(key.clone())
             ),
-        }
+        };
+        let (label, shown) = (readable("label"), readable("shown"));
+        format!("SELECT key, hash, version, {label} AS label, {shown} AS shown FROM ({all}) listed")
     }
 
-    /// The condition that a row has one of these keys.
-    pub fn among(&self, keys: &[&Key]) -> String {
-        let first = || literals(&keys.iter().map(|key| key[0].clone()).collect::<Vec<_>>());
-        match &self.split {
+    /// The same columns of the rows with these keys.
+    pub fn rows_with(&self, keys: &[&Key]) -> String {
+        let first = || keys.iter().map(|key| literal(&key[0])).collect::<Vec<_>>().join(", ");
+        self.rows(&match &self.split {
+            Split::Pages { is_whole: true, .. } => return self.pages(&first()),
             Split::Pages { .. } => format!("ctid = ANY (ARRAY[{}]::tid[])", first()),
             Split::Buckets(key) => format!("{key} = ANY (ARRAY[{}]::int8[])", first()),
             Split::Keys(columns) => {
@@ -177,7 +213,40 @@ impl Listing {
                 };
                 keys.iter().map(one).collect::<Vec<_>>().join(" OR ")
             }
-        }
+        })
+    }
+
+    /// One scan for each page, because an `OR` of ranges would read the whole table.
+    fn pages(&self, numbers: &str) -> String {
+        let Self { from, hash, version, .. } = self;
+        format!(
+            "SELECT ARRAY[number::text] AS key, hash, version, concat('page ', number) AS label,
+               NULL::text AS shown FROM unnest(ARRAY[{numbers}]::int8[]) pages (number),
+             LATERAL (SELECT (sum({hash}) % {})::int8 AS hash, sum({version})::int8 AS version FROM {from}
+               WHERE ctid >= format('(%s,0)', pages.number)::tid
+                 AND ctid < format('(%s,0)', pages.number + 1)::tid HAVING count(*) > 0) page",
+            i64::MAX
+        )
+    }
+
+    /// If rows move: the listing of the parts within which an update keeps a difference, each as one row. The
+    /// old key of an updated row is gone on each server, which proves nothing.
+    ///
+    /// On a standby that part is the page. Replay takes the unchanged bytes from the old version only there,
+    /// and a row on another page comes whole from the WAL. Without pages and without a key, it is the table.
+    pub fn homes(&self) -> Option<Self> {
+        let split = match &self.split {
+            _ if !self.do_rows_move => return None,
+            Split::Pages { table, .. } => Split::Pages { table: table.clone(), is_whole: true },
+            _ => Split::Buckets(WHOLE.to_owned()),
+        };
+        Some(Self { split, do_rows_move: false, ..self.clone() })
+    }
+
+    /// The key of a row's part in [`Self::homes`].
+    pub fn home_of(key: &Key) -> Key {
+        let page = key[0].strip_prefix('(').and_then(|it| it.split_once(','));
+        vec![page.map_or(WHOLE, |(page, _)| page).to_owned()]
     }
 }
 
@@ -188,17 +257,13 @@ mod tests {
     #[test]
     fn a_key_with_the_type_of_an_extension_names_each_operator_with_its_schema() {
         let plain = Column { name: "tenant".to_owned(), foreign: None };
-        let foreign = Some(("public".to_owned(), "public.citext".to_owned()));
-        let email = Column { name: "email".to_owned(), foreign };
-        let key = vec!["7".to_owned(), "o'hara".to_owned()];
-        assert_eq!(
-            after(&[plain.clone(), plain.clone()], &key),
-            "(tenant, tenant) > ('7', 'o''hara')"
-        );
-        assert_eq!(
-            after(&[plain, email], &key),
-            "tenant >= '7' AND (tenant > '7' OR email OPERATOR(public.>=) 'o''hara'::public.citext AND \
-             (email OPERATOR(public.>) 'o''hara'::public.citext OR false))"
-        );
+        let email = Column { name: "email".to_owned(), foreign: Some("public".to_owned()) };
+        let key = vec!["7".to_owned(), r"o'h\344ra".to_owned()];
+        let sql = after(&[plain.clone(), plain.clone()], &key);
+        assert!(sql.contains(") > (") && sql.contains(r"E'o''h\344ra'"), "{sql}");
+        let sql = after(&[plain, email], &key);
+        for operator in ["pg_catalog.>=", "pg_catalog.>", "public.>=", "public.>"] {
+            assert!(sql.contains(&format!("OPERATOR({operator})")), "{sql}");
+        }
     }
 }

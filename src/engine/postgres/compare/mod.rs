@@ -5,16 +5,20 @@
 //! | `listing` | a set of keyed rows, and the statements that hash, list and look up its parts |
 //! | `scan` | the search for rows that seem to differ |
 //! | `settle` | the proof that such a row differs, although clients write |
-//! | `tables`, `catalog`, `objects`, `sequences`, `amcheck` | the parts of a database |
+//! | `tables`, `catalog`, `objects`, `sequences` | the parts of a database |
+//! | `amcheck`, `index_scans` | the search for damage within one server |
 //! | `record` | a comparison with an earlier state of the same data |
 //! | `reader` | a session that gives way to the application |
 //! | `verify` | the standbys and the other site of a running primary |
+//!
+//! Each part ends as equal, as a difference, or as an omission with its cause.
 //!
 //! No statement writes, and no transaction outlasts a statement. A snapshot of the whole run would hold back
 //! vacuum on the primary and replay on a standby, and with replay a failover.
 
 mod amcheck;
 mod catalog;
+mod index_scans;
 mod listing;
 mod objects;
 mod reader;
@@ -44,6 +48,9 @@ use crate::error::SqlError;
 const SOURCE: usize = 0;
 const DATABASES: &str = "SELECT datname::text AS name FROM pg_database
   WHERE datallowconn AND datconnlimit <> -2 ORDER BY datname <> 'postgres', datname";
+/// An unfinished `DROP DATABASE` leaves the limit -2, and no data that could be read again.
+const CLOSED: &str = "SELECT datname::text AS name FROM pg_database
+  WHERE NOT datallowconn AND datconnlimit <> -2 AND datname <> 'template0' ORDER BY datname";
 
 /// How a copy has come to its data. That decides which properties it must share with the source.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -149,6 +156,17 @@ impl<'c> Comparison<'c> {
         rows.iter().map(|row| get(row, "name")).collect()
     }
 
+    /// Leaves out the databases that take no connections.
+    pub async fn leave_closed_out(&mut self) -> Result<(), SqlError> {
+        for row in Reader::new(self.servers, SOURCE, "postgres").ask(CLOSED).await? {
+            self.database = get(&row, "name")?;
+            self.copies = (1..self.names.len()).filter(|at| !self.lost.contains(at)).collect();
+            let why = "it allows no connections: run ALTER DATABASE ... ALLOW_CONNECTIONS true";
+            self.leave_out("", why);
+        }
+        Ok(())
+    }
+
     /// Logs in to a database on each server. Returns whether the source has let the comparison in.
     pub async fn enter(&mut self, database: &str) -> bool {
         database.clone_into(&mut self.database);
@@ -244,22 +262,28 @@ impl<'c> Comparison<'c> {
     }
 
     /// Records why an object was not compared. What the source cannot read is left out for each copy.
-    fn fail(&mut self, object: &str, trouble: Trouble) {
+    fn fail(&mut self, name: &str, trouble: Trouble) {
         let (at, error) = match trouble {
             Trouble::Behind(at, why) => return self.lose(at, &why),
             Trouble::Sql(at, error) => (at, error),
         };
-        let object = self.named(object);
+        let object = self.named(name);
         if reader::is_damage(&error) {
             self.differ(at, Aspect::Damage, object.clone(), error.words(), Vec::new());
-            if at != SOURCE {
-                return;
-            }
         }
         let why = reader::explained(&error, &self.likeness);
-        for copy in if at == SOURCE { self.taking_part() } else { vec![at] } {
-            if copy != SOURCE || self.copies.is_empty() {
-                self.omit(copy, object.clone(), why.clone());
+        match at {
+            SOURCE => self.leave_out(name, &why),
+            _ => self.omit(at, object, why),
+        }
+    }
+
+    /// Leaves an object of the present database out for each copy. A search for damage misses it on the
+    /// source too.
+    pub fn leave_out(&mut self, object: &str, why: &str) {
+        for at in self.taking_part() {
+            if at != SOURCE || self.copies.is_empty() || self.effort.is_deep {
+                self.omit(at, self.named(object), why.to_owned());
             }
         }
     }

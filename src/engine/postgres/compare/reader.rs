@@ -24,6 +24,10 @@ const SETUP: &str = "SELECT pg_catalog.set_config(name, value, false) FROM (VALU
     ('exit_on_error', 'off'),
   ('idle_session_timeout', '0'), ('transaction_timeout', '0'), ('client_connection_check_interval', '200')
   ) wanted (name, value) WHERE pg_catalog.current_setting(name, true) IS NOT NULL";
+/// With these the planner takes an index wherever one can answer.
+const BY_INDEX: &str =
+    "SET enable_indexscan = on; SET enable_indexonlyscan = on; SET enable_seqscan = off;
+  SET enable_bitmapscan = off; SET enable_sort = off; SET enable_incremental_sort = off";
 /// The longest time for which a statement of the application waits behind one of the comparison.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
 /// A server that does not answer a second session for so long hangs.
@@ -140,11 +144,25 @@ pub(super) struct Reader<'r> {
     session: Option<(Box<dyn Open>, i32)>,
     /// A second session, which watches the first one during long statements.
     watcher: Option<Box<dyn Open>>,
+    /// Further settings of the session.
+    settings: &'static str,
 }
 
 impl<'r> Reader<'r> {
     pub fn new(servers: &'r dyn Servers, at: usize, database: &str) -> Self {
-        Self { servers, at, database: database.to_owned(), session: None, watcher: None }
+        Self {
+            servers,
+            at,
+            database: database.to_owned(),
+            session: None,
+            watcher: None,
+            settings: "",
+        }
+    }
+
+    /// Another session with the same database, whose statements read through indexes.
+    pub fn by_index(&self) -> Self {
+        Self { settings: BY_INDEX, ..Self::new(self.servers, self.at, &self.database) }
     }
 
     async fn open(&self) -> Result<(Box<dyn Open>, i32), SqlError> {
@@ -152,7 +170,7 @@ impl<'r> Reader<'r> {
         let role = self.servers.role(self.at).unwrap_or("NONE");
         session
             .client()
-            .batch_execute(&format!("{SETUP}; SET ROLE {role}"))
+            .batch_execute(&format!("{SETUP}; SET ROLE {role}; {}", self.settings))
             .await
             .map_err(failed)?;
         let rows = session.client().query_typed("SELECT pg_backend_pid() AS pid", &[]).await;

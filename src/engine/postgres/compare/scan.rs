@@ -38,6 +38,8 @@ pub(super) struct Scan<'s> {
     pub outcomes: BTreeMap<usize, Outcome>,
     pub troubles: Vec<Trouble>,
     pub row_count: u64,
+    /// A copy sorts the keys in another order, so the scan has ended early.
+    pub is_misordered: bool,
 }
 
 /// The count and the sum of a part.
@@ -60,7 +62,21 @@ fn adapted(size: i64, took: Duration, most: i64) -> i64 {
 impl<'s> Scan<'s> {
     pub fn new(listing: &'s Listing, copies: Vec<usize>) -> Self {
         let (suspects, outcomes, troubles) = Default::default();
-        Self { listing, copies, suspects, outcomes, troubles, row_count: 0 }
+        Self { listing, copies, suspects, outcomes, troubles, row_count: 0, is_misordered: false }
+    }
+
+    /// The copies that still take part, and have shown no difference.
+    pub fn alike(&self) -> Vec<usize> {
+        let differs = |at| self.outcomes.get(at).is_some_and(|it| !it.differing.is_empty());
+        self.copies.iter().filter(|at| !differs(at)).copied().collect()
+    }
+
+    /// Takes over the findings of a scan of another part of the same table.
+    pub fn absorb(&mut self, other: Scan<'_>) {
+        for (at, outcome) in other.outcomes {
+            self.outcomes.entry(at).or_default().add(outcome);
+        }
+        other.troubles.into_iter().for_each(|trouble| self.drop_out(trouble));
     }
 
     /// A copy with trouble takes no more part. Trouble of the source ends the scan.
@@ -76,7 +92,7 @@ impl Comparison<'_> {
     pub(super) async fn scan<'s>(&mut self, listing: &'s Listing, copies: Vec<usize>) -> Scan<'s> {
         let mut scan = Scan::new(listing, copies);
         let done = match &listing.split {
-            Split::Pages { table } => self.by_pages(&mut scan, table).await,
+            Split::Pages { table, .. } => self.by_pages(&mut scan, table).await,
             Split::Keys(columns) => self.by_keys(&mut scan, columns).await,
             Split::Buckets(key) => self.by_buckets(&mut scan, key).await,
         };
@@ -229,14 +245,8 @@ impl Comparison<'_> {
                 if repeats.next().is_some() {
                     continue;
                 }
-                scan.copies.retain(|copy| !differing.contains(copy));
-                for at in differing {
-                    self.omit(
-                        at,
-                        self.named(&listing.object),
-                        "its keys sort in another order".to_owned(),
-                    );
-                }
+                scan.is_misordered = true;
+                break;
             }
             let number = |column| get::<i64>(&rows[0], column).unwrap_or(0);
             self.count(scan, number("count"), number("bytes")).await;

@@ -6,6 +6,7 @@ use tokio_postgres::Row;
 
 use super::listing::{Column, Listing, Split, hash_of};
 use super::reader::{self, Reader};
+use super::scan::Scan;
 use super::{Comparison, Likeness, SOURCE, Trouble};
 use crate::error::SqlError;
 use crate::postgres::connection::link::get;
@@ -23,23 +24,24 @@ const STORED: &str = "(relkind = 'r' OR relkind = 'm' AND relispopulated) AND re
 const REPLICATED: &str = "nspname <> 'regent' AND c.oid IN (SELECT prrelid FROM pg_publication_rel
   JOIN pg_publication p ON p.oid = prpubid AND pubname = 'regent_out')";
 
-/// The key is the primary key, or else the replica identity. A virtual column is stored nowhere.
+/// The key is the primary key, or else the replica identity. A virtual column is stored nowhere. `toast`
+/// names the table of the large values, if clients update rows.
 fn describe(condition: &str) -> String {
     format!(
         "SELECT c.oid, format('%I.%I', nspname, relname) AS name, relkind = 'p' AS has_leaves,
            has_table_privilege(c.oid, 'SELECT') IS NOT FALSE AS may_read,
            coalesce(a.names, '{{}}') AS names, coalesce(a.types, '{{}}') AS types,
            coalesce(k.names, '{{}}') AS keys, coalesce(k.spaces, '{{}}') AS spaces,
-           coalesce(k.types, '{{}}') AS key_types
-         FROM (SELECT c.oid, relname, relkind, nspname FROM pg_class c JOIN pg_namespace n ON n.oid = \
-           relnamespace
+           CASE WHEN pg_stat_get_tuples_updated(c.oid) > 0 OR NOT current_setting('track_counts')::bool
+             THEN nullif(reltoastrelid, 0)::regclass::text END AS toast
+         FROM (SELECT c.oid, relname, relkind, nspname, reltoastrelid
+               FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                WHERE {condition} ORDER BY c.oid LIMIT {PAGE}) c,
          LATERAL (SELECT array_agg(quote_ident(attname) ORDER BY attname) AS names,
              array_agg(atttypid ORDER BY attname) AS types FROM pg_attribute
            WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped AND attgenerated <> 'v') a,
          LATERAL (SELECT array_agg(quote_ident(attname) ORDER BY n) AS names,
-             array_agg(opcnamespace::regnamespace::text ORDER BY n) AS spaces,
-             array_agg(format_type(opcintype, NULL) ORDER BY n) AS types
+             array_agg(opcnamespace::regnamespace::text ORDER BY n) AS spaces
            FROM (SELECT indkey, indclass, indnkeyatts FROM pg_index WHERE indrelid = c.oid AND indisvalid
                AND (indisprimary OR indisreplident OR indrelid = 2613) AND NOT indisexclusion
              ORDER BY NOT indisprimary LIMIT 1) i
@@ -50,6 +52,16 @@ fn describe(condition: &str) -> String {
     )
 }
 
+/// The ways to divide a table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum By {
+    Pages,
+    Keys,
+    /// By the hashes of its keys. That needs neither their order nor their texts, but each statement reads
+    /// all rows.
+    Hashes,
+}
+
 /// A table of the source.
 pub(super) struct Table {
     pub oid: u32,
@@ -58,17 +70,17 @@ pub(super) struct Table {
     may_read: bool,
     columns: Vec<(String, u32)>,
     key: Vec<Column>,
+    toast: Option<String>,
 }
 
 impl Table {
     fn of(row: &Row) -> Result<Self, SqlError> {
         let texts = |column| get::<Vec<String>>(row, column);
         let name: String = get(row, "name")?;
-        let key =
-            texts("keys")?.into_iter().zip(texts("spaces")?.into_iter().zip(texts("key_types")?));
-        let column = |(name, foreign): (_, (String, _))| Column {
+        let key = texts("keys")?.into_iter().zip(texts("spaces")?);
+        let column = |(name, schema): (_, String)| Column {
             name,
-            foreign: Some(foreign).filter(|(schema, _)| schema != "pg_catalog"),
+            foreign: Some(schema).filter(|it| it != "pg_catalog"),
         };
         Ok(Self {
             oid: get(row, "oid")?,
@@ -77,6 +89,7 @@ impl Table {
             may_read: get(row, "may_read")?,
             columns: texts("names")?.into_iter().zip(get::<Vec<u32>>(row, "types")?).collect(),
             key: key.map(column).collect(),
+            toast: get(row, "toast")?,
         })
     }
 
@@ -107,7 +120,7 @@ impl Table {
         )
     }
 
-    fn listing(&self, by_pages: bool, counts_bytes: bool) -> Listing {
+    fn listing(&self, by: By, counts_bytes: bool) -> Listing {
         let hash = hash_of(&self.columns);
         let is_large = self.is_large_objects();
         let pairs = self.key.iter().take(if is_large { 1 } else { usize::MAX }).map(|it| {
@@ -125,16 +138,16 @@ impl Table {
             aspect: if is_large { Aspect::LargeObjects } else { Aspect::Rows },
             object: self.name.clone(),
             from: self.from.clone(),
-            split: match (by_pages, self.key.is_empty()) {
-                (true, _) => {
-                    Split::Pages { table: format!("{}::regclass", escape_literal(&self.name)) }
-                }
-                (false, false) => Split::Keys(self.key.clone()),
-                (false, true) => Split::Buckets(hash.clone()),
+            split: match by {
+                By::Pages => pages_of(&self.name),
+                _ if self.key.is_empty() => Split::Buckets(hash.clone()),
+                By::Keys => Split::Keys(self.key.clone()),
+                By::Hashes => Split::Buckets(self.hash_of_key()),
             },
+            do_rows_move: by == By::Pages || self.key.is_empty(),
             hash,
             version: "t.xmin::text::int8".to_owned(),
-            label: match (pairs.is_empty(), by_pages) {
+            label: match (pairs.is_empty(), by == By::Pages) {
                 (false, _) => format!("concat_ws(', ', {})", pairs.join(", ")),
                 (true, true) => "concat('ctid=', ctid)".to_owned(),
                 (true, false) => "''::text".to_owned(),
@@ -147,6 +160,31 @@ impl Table {
             },
         }
     }
+
+    fn hash_of_key(&self) -> String {
+        let is_key = |(name, _): &&(String, u32)| self.key.iter().any(|it| it.name == *name);
+        hash_of(&self.columns.iter().filter(is_key).cloned().collect::<Vec<_>>())
+    }
+
+    /// The chunks of its large values. An update can take a row with such a value to a page that the scan has
+    /// passed. The chunks stay where they are.
+    fn chunks(&self, rows: &Listing) -> Option<Listing> {
+        let toast = self.toast.as_ref()?;
+        let columns = [("chunk_id", 26), ("chunk_seq", 23), ("chunk_data", 17)];
+        Some(Listing {
+            from: format!("{toast} t"),
+            split: pages_of(toast),
+            do_rows_move: false,
+            hash: hash_of(&columns.map(|(name, kind)| (name.to_owned(), kind))),
+            label: "concat('large value ', chunk_id)".to_owned(),
+            bytes: "NULL::int".to_owned(),
+            ..rows.clone()
+        })
+    }
+}
+
+fn pages_of(table: &str) -> Split {
+    Split::Pages { table: format!("{}::regclass", escape_literal(table)), is_whole: false }
 }
 
 impl Likeness {
@@ -185,32 +223,35 @@ impl Comparison<'_> {
             }
         }
         // Without the right, one line stands for all tables.
-        if let Some(first) = unreadable.first()
-            && let Err(error) = self.readers[SOURCE].ask(&first.sums()).await
-        {
-            let (count, why) = (unreadable.len(), reader::explained(&error, &self.likeness));
-            for at in self.copies.clone() {
-                self.omit(at, self.named(""), format!("the rows of {count} tables: {why}"));
-            }
+        if let Some(first) = unreadable.first() {
+            let why = match self.readers[SOURCE].ask(&first.sums()).await {
+                Ok(_) => "a right was missing when they were listed".to_owned(),
+                Err(error) => reader::explained(&error, &self.likeness),
+            };
+            self.leave_out("", &format!("the rows of {} tables: {why}", unreadable.len()));
         }
     }
 
     async fn table(&mut self, mut table: Table, which: &str) {
         let by_pages = self.likeness == Likeness::Physical && self.version >= PAGES_SINCE;
+        let mut by = if by_pages { By::Pages } else { By::Keys };
         for attempt in 1..=ATTEMPTS {
-            let listing = table.listing(by_pages, self.effort.max_mib_s > 0);
-            let scan = self.scan(&listing, self.copies.clone()).await;
-            let may_pass = |trouble: &Trouble| match trouble {
-                Trouble::Sql(_, error) => !reader::is_denied(error) && !reader::is_damage(error),
-                Trouble::Behind(..) => false,
-            };
-            if attempt == ATTEMPTS || !scan.troubles.iter().any(may_pass) {
+            let listing = table.listing(by, self.effort.max_mib_s > 0);
+            let mut scan = self.scan(&listing, self.copies.clone()).await;
+            if let Some(chunks) = table.chunks(&listing).filter(|_| by_pages) {
+                let more = self.scan(&chunks, scan.alike()).await;
+                scan.absorb(more);
+            }
+            if attempt == ATTEMPTS || !may_do_better(&scan, by) {
                 let is_read = scan.troubles.is_empty() || !scan.copies.is_empty();
                 if is_read && listing.aspect == Aspect::Rows {
                     self.findings.table_count += 1;
                     self.findings.row_count += scan.row_count;
                 }
                 return self.report(scan);
+            }
+            if by == By::Keys && (scan.is_misordered || attempt + 1 == ATTEMPTS) {
+                by = By::Hashes;
             }
             self.catch_up().await;
             let this = format!("{which} AND c.oid = {}", table.oid);
@@ -221,4 +262,15 @@ impl Comparison<'_> {
             }
         }
     }
+}
+
+/// Whether another attempt may compare more. The text of a `regclass` key needs a right on the schema that it
+/// names, and its hash does not.
+fn may_do_better(scan: &Scan<'_>, by: By) -> bool {
+    let may_pass = |trouble: &Trouble| match trouble {
+        Trouble::Sql(_, error) if reader::is_denied(error) => by == By::Keys,
+        Trouble::Sql(_, error) => !reader::is_damage(error),
+        Trouble::Behind(..) => false,
+    };
+    scan.is_misordered || scan.troubles.iter().any(may_pass)
 }

@@ -21,6 +21,9 @@ const LOGIN: Duration = Duration::from_secs(10);
 /// A copy that is further behind is left out.
 const CATCH_UP: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(5);
+/// The tables of a site that are neither replicated nor local on purpose.
+const NOT_ADDED: &str =
+    "SELECT name FROM regent.unguarded WHERE why = 'it is not replicated' ORDER BY name";
 /// A hot standby refuses each statement of a serializable transaction, also the one that would end that.
 const STARTUP: &str =
     r"-c default_transaction_isolation=read\ committed -c local_preload_libraries=";
@@ -177,6 +180,7 @@ impl Postgres {
                 comparison.amcheck().await;
             }
         }
+        comparison.leave_closed_out().await?;
         Ok(comparison.finish())
     }
 
@@ -202,6 +206,11 @@ impl Postgres {
             comparison.catalogs().await;
             comparison.sequences().await;
             comparison.tables().await;
+            for row in servers.own.rows("list tables", NOT_ADDED, Instant::now() + LOGIN).await? {
+                let why =
+                    "it is not replicated: run `regent partitions add`, or name it under `local`";
+                comparison.leave_out(get(&row, "name")?, why);
+            }
             if effort.is_deep {
                 comparison.amcheck().await;
             }

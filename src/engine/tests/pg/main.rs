@@ -21,4 +21,5 @@ mod settings;
 mod site;
 mod slots;
 mod timelines;
+mod verify;
 mod warnings;

@@ -3,6 +3,7 @@
 use super::pair::{EU, Pair, SITES, US, column, said};
 use super::writers::Writers;
 use crate::cluster::until;
+use crate::database::verify::{ODD_KEYS, ODD_ROWS};
 
 const TABLES: &str = "CREATE TABLE prices (id int, part int NOT NULL DEFAULT 1, sum numeric(10, 2), fax text,
     code bpchar DEFAULT 'a', PRIMARY KEY (id, part));
@@ -90,4 +91,55 @@ async fn after_each_migration_the_sites_are_equal_or_no_partition_moves() {
     pair.hand_over("emea", US);
     pair.hand_over("emea", EU);
     writers.verify(&pair).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_not_compared_never_counts_as_equal() {
+    let Some(pair) = Pair::up("uncompared", &[]).await else { return };
+    let (eu, us) = (pair.app(EU).await, pair.app(US).await);
+    let both = async |sql: &str| {
+        for client in [&eu, &us] {
+            client.batch_execute(sql).await.unwrap();
+        }
+    };
+    let unequal = || {
+        let out = pair.rig.cluster.verb(&["verify", "shop"]);
+        assert!(!out.status.success(), "{}", said(&out));
+        said(&out)
+    };
+    let pages = "CREATE TABLE pages (id int, part int NOT NULL DEFAULT 1, hits int, body text,
+      PRIMARY KEY (id, part)); ALTER TABLE pages ALTER body SET STORAGE EXTERNAL";
+    both(&format!("{ODD_KEYS}; {pages}")).await;
+    has(unequal(), "app: public.pages: it is not replicated");
+    added(&pair);
+    eu.batch_execute(&format!(
+        "{ODD_ROWS}; INSERT INTO pages VALUES (1, 1, 0, repeat('ab', 5000))"
+    ))
+    .await
+    .unwrap();
+    let writer = pair.app(EU).await;
+    let hot = "UPDATE pages SET hits = hits + 1; UPDATE odd SET n = n + 1 WHERE id = 7";
+    let writes = tokio::spawn(async move { while writer.batch_execute(hot).await.is_ok() {} });
+    has(pair.verb(&["verify", "shop"]), "no difference");
+    both("ALTER TABLE odd ALTER n TYPE bigint").await;
+    added(&pair);
+
+    // An update does not send a large value again, so the wrong one stays.
+    let admin = pair.admin(US).await;
+    let hidden = "SET session_replication_role = replica;
+      SELECT pg_replication_origin_session_setup('regent_refill')";
+    admin.batch_execute(hidden).await.unwrap();
+    admin.batch_execute("UPDATE pages SET body = reverse(body)").await.unwrap();
+    admin.batch_execute("SELECT pg_replication_origin_session_reset()").await.unwrap();
+    assert!(!writes.is_finished());
+    has(unequal(), "app: public.pages");
+    both("ALTER TABLE pages ALTER hits TYPE bigint").await;
+    let out = pair.add(&["--no-wait"]);
+    assert!(!out.status.success(), "{}", said(&out));
+    has(said(&out), "public.pages");
+    has(said(&pair.try_move("emea", US)), "public.pages");
+
+    writes.abort();
+    has(added(&pair), "equal again");
+    has(pair.verb(&["verify", "shop"]), "no difference");
 }

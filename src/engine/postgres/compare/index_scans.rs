@@ -1,0 +1,122 @@
+//! `--deep`: a scan of each index must find as many rows as its table has, under one snapshot.
+//!
+//! `amcheck` proves that a B-tree has each row. It sees neither an entry too many, nor a visibility map by
+//! which an index-only scan returns deleted rows, nor an index of another kind. A query sees all three.
+//!
+//! No statement may evaluate an expression or a predicate of an index. Their functions belong to the table's
+//! owner, and would run with the rights of the role that compares.
+
+use tokio_postgres::Row;
+
+use super::Comparison;
+use super::amcheck::OWN;
+use super::listing::Column;
+use super::reader::Reader;
+use crate::error::SqlError;
+use crate::postgres::connection::link::get;
+
+const PAGE: usize = 500;
+/// On a standby, the replay of a vacuum can overtake an index-only scan. So only a repeated result is damage.
+const ATTEMPTS: usize = 3;
+
+/// The indexes that can list all their rows, with the `ORDER BY` that a B-tree answers. The planner may
+/// refuse an index with `indcheckxmin`, and each lookup of a hash would then read the whole table.
+fn describe(after: u32) -> String {
+    format!(
+        "SELECT c.oid, format('%I.%I', nspname, c.relname) AS name, amname::text AS kind,
+           indrelid::regclass::text AS table, k.*, 8192::int8 * (c.relpages + t.relpages) AS bytes
+         FROM pg_index JOIN pg_class c ON c.oid = indexrelid JOIN pg_class t ON t.oid = indrelid
+         JOIN pg_namespace s ON s.oid = c.relnamespace JOIN pg_am m ON m.oid = c.relam,
+         LATERAL (SELECT min(quote_ident(attname)) FILTER (WHERE n = 0) AS first,
+             min(opcnamespace::regnamespace::text) AS space,
+             bool_and(opcdefault AND indcollation[n] = attcollation) AS is_usual,
+             string_agg(concat_ws(' ', 't.' || quote_ident(attname),
+               'COLLATE ' || nullif(indcollation[n], attcollation)::regcollation,
+               CASE WHEN opcdefault THEN CASE indoption[n] & 1 WHEN 1 THEN 'DESC' END ELSE
+                 (SELECT format('USING OPERATOR(%s.%s)', oprnamespace::regnamespace, oprname)
+                  FROM pg_amop JOIN pg_operator p ON p.oid = amopopr
+                  WHERE (amopfamily, amoplefttype, amoprighttype) = (opcfamily, opcintype, opcintype)
+                    AND amopstrategy = 1 + 4 * (indoption[n] & 1)) END,
+               CASE indoption[n] & 2 WHEN 2 THEN 'NULLS FIRST' ELSE 'NULLS LAST' END), ', '
+                 ORDER BY n) AS order
+           FROM generate_series(0, indnkeyatts - 1) n JOIN pg_opclass o ON o.oid = indclass[n]
+           JOIN pg_attribute ON (attrelid, attnum) = (indrelid, indkey[n])) k
+         WHERE c.relkind = 'i' AND c.relpersistence = 'p' AND t.relispopulated AND indisvalid AND {OWN}
+           AND indexprs IS NULL AND indpred IS NULL AND c.oid > {after}
+           AND (amname IN ('btree', 'gist', 'spgist') OR amname = 'hash' AND is_usual AND NOT indcheckxmin)
+         ORDER BY c.oid LIMIT {PAGE}"
+    )
+}
+
+/// The statement for the columns `indexed` and `stored`. No index has `ctid`, so that count reads the table.
+fn counts(index: &Row) -> Result<String, SqlError> {
+    let (table, first): (&str, &str) = (get(index, "table")?, get(index, "first")?);
+    let (from, has_value) =
+        (format!("FROM ONLY {table} t"), format!("num_nonnulls(t.{first}) = 1"));
+    let (indexed, condition) = match get(index, "kind")? {
+        "btree" => {
+            let order: &str = get(index, "order")?;
+            (format!("count(*) FROM (SELECT {from} ORDER BY {order}) sorted"), "true")
+        }
+        "hash" => {
+            let column = Column { name: format!("t.{first}"), foreign: get(index, "space")? };
+            let sql = format!(
+                "coalesce(sum((SELECT count(*) {from} WHERE {})), 0)::int8
+                 FROM (SELECT DISTINCT CASE WHEN true THEN t.{first} END {from}) every (value)",
+                column.is("=", "every.value")
+            );
+            (sql, &*has_value)
+        }
+        _ => (format!("count(*) {from} WHERE t.{first} IS DISTINCT FROM NULL"), &*has_value),
+    };
+    Ok(format!(
+        "SELECT (SELECT {indexed}) AS indexed,
+           (SELECT count(t.ctid) FILTER (WHERE {condition}) {from}) AS stored"
+    ))
+}
+
+/// The damage that each attempt has shown.
+async fn damage(reader: &mut Reader<'_>, sql: &str) -> Result<Option<String>, SqlError> {
+    let mut found = None;
+    for _ in 0..ATTEMPTS {
+        let row = reader.one(sql).await?;
+        let (indexed, stored): (i64, i64) = (get(&row, "indexed")?, get(&row, "stored")?);
+        if indexed == stored {
+            return Ok(None);
+        }
+        found = Some(format!(
+            "a scan of it finds {indexed} rows of {stored}: it is damaged, or the table's visibility map is"
+        ));
+    }
+    Ok(found)
+}
+
+impl Comparison<'_> {
+    /// Scans the indexes of the present database on one server.
+    pub(super) async fn scan_indexes(&mut self, at: usize) -> Result<(), SqlError> {
+        let (mut reader, mut after) = (self.readers[at].by_index(), 0);
+        loop {
+            let page = self.readers[at].ask(&describe(after)).await?;
+            for index in &page {
+                let name: &str = get(index, "name")?;
+                after = get(index, "oid")?;
+                // `amcheck` may have named this index already.
+                let object = self.named(name);
+                if self
+                    .differences
+                    .iter()
+                    .any(|(it, _)| it.at == self.names[at] && it.object == object)
+                {
+                    continue;
+                }
+                (self.progress)(format!("scans {object} on {}", self.names[at]));
+                let found = damage(&mut reader, &counts(index)?).await;
+                self.note_damage(at, (after, name), found).await?;
+                self.pace(get(index, "bytes")?).await;
+            }
+            if page.len() < PAGE {
+                return Ok(());
+            }
+        }
+    }
+}
