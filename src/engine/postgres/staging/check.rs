@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::error::refused;
 use super::sandbox::Kernel;
-use super::{Staging, dirs, logical, subscriptions, upgrade};
+use super::{Staging, dirs, foresight, logical, subscriptions};
 use crate::capability::StageError;
 use crate::orders::Source;
 use crate::postgres::archive::catalog::Live;
@@ -273,27 +273,28 @@ impl Staging {
             bytes >> 20
         )];
         plan.extend(new.untested());
+        let empty = foresight::Empty::make(options, &new).await?;
         if !is_builder {
             return Ok(plan);
         }
         let mut obstacles = self.uncarried().await?;
-        if options.socket_dir.is_none() && way == Way::Physical {
-            StageError::unless(obstacles)?;
-            plan.push(
-                "without postgres.socket_dir, only a rehearsal finds missing extensions".to_owned(),
-            );
-            return Ok(plan);
-        }
-        let primary = self.superuser().await?;
-        obstacles.extend(upgrade::lacking(&new, &upgrade::extensions(&primary).await?).await);
-        if way == Way::Logical {
-            obstacles.extend(logical::obstacles(&primary).await?);
+        let primary = match (&options.socket_dir, way) {
+            (None, Way::Physical) => None,
+            _ => Some(self.superuser().await?),
+        };
+        let mut catalogs = foresight::Catalogs::new(&self.live, primary.as_ref());
+        obstacles.extend(catalogs.obstacles(&empty).await?);
+        plan.extend(catalogs.notes());
+        if let (Some(primary), Way::Logical) = (&primary, way) {
+            obstacles.extend(logical::obstacles(primary).await?);
             plan.push(
                 "a change of a schema, a role or a database meanwhile ends the upgrade".to_owned(),
             );
         }
         StageError::unless(obstacles)?;
-        plan.extend(subscriptions::read(&primary).await?.notes);
+        if let Some(primary) = &primary {
+            plan.extend(subscriptions::read(primary).await?.notes);
+        }
         Ok(plan)
     }
 }

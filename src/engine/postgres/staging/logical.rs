@@ -47,6 +47,25 @@ SELECT format('trigger %I of %s would fire twice', tgname, tgrelid::regclass) FR
 SELECT 'it has large objects' FROM pg_largeobject_metadata LIMIT 1;
 SELECT format('subscription %I would go on writing', subname) FROM pg_subscription
   WHERE subdbid = (SELECT oid FROM pg_database WHERE datname = current_database());";
+/// Without an index the subscriber finds a row by comparing each column, and `json` or `point` has no
+/// equality. Inserts need none, so only a table that has had an update or a delete counts.
+const INCOMPARABLE: &str = "DO $$ DECLARE it record; found text[] := '{}'; BEGIN
+  FOR it IN SELECT atttypid::regtype AS type, min(format('%I of %s', attname, c.oid::regclass)) AS name
+    FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+    WHERE relkind = 'r' AND relpersistence = 'p' AND relreplident = 'f' AND attgenerated = ''
+      AND pg_stat_get_tuples_updated(c.oid) + pg_stat_get_tuples_deleted(c.oid) > 0
+      AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate)
+    GROUP BY 1
+  LOOP
+    BEGIN
+      EXECUTE format('SELECT DISTINCT NULL::%s WHERE false', it.type);
+    EXCEPTION WHEN undefined_function THEN
+      found := found || format('column %s has no equality, so its table needs a primary key', it.name);
+    END;
+  END LOOP;
+  PERFORM set_config('regent.found', array_to_string(found[:10], E'\\n'), false);
+END $$;
+SELECT current_setting('regent.found') WHERE current_setting('regent.found') <> '';";
 /// The owner of a database must still be able to dump it, and `pg_dump` locks each table.
 const PUBLISH: &str = "CREATE SCHEMA regent_upgrade;
 CREATE TABLE regent_upgrade.event (what text NOT NULL, is_mark boolean NOT NULL DEFAULT false);
@@ -131,7 +150,7 @@ pub(super) struct Follower {
 
 /// Why this primary cannot be followed.
 pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError> {
-    let mut all: Vec<_> = primary.in_each(OBSTACLES).await?;
+    let mut all: Vec<_> = primary.in_each(&format!("{OBSTACLES}\n{INCOMPARABLE}")).await?;
     let sql = "SELECT 'it needs more of max_worker_processes or postgres.max_senders: one for each database'
       FROM (SELECT count(*) AS n FROM pg_database WHERE datallowconn) d
       WHERE n + 2 > current_setting('max_worker_processes')::int OR n + 4

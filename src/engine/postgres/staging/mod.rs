@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `check`, `build` | the stages of a cutover |
 //! | `restore`, `upgrading` | the builder's steps for each goal |
+//! | `foresight` | the late failures of an upgrade that its plan can know |
 //! | `equal` | the proof that an upgraded copy equals the old database |
 //! | `remains` | what no copy has: logical slots, unlogged rows, prepared transactions |
 //! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
@@ -25,6 +26,7 @@ mod dirs;
 mod equal;
 mod error;
 mod feed;
+mod foresight;
 mod logical;
 mod pace;
 mod place;

@@ -1,7 +1,7 @@
 //! `pg_upgrade` on a staged copy. The instance's own data directory is never given to it.
 
 use std::ffi::{OsStr, OsString};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,12 +9,14 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 
 use super::dirs;
+use super::error::refused;
 use super::place::Copy;
 use super::sandbox::{self, Kernel, Reach, Sandbox};
 use super::server::{Home, Psql, Server};
 use crate::capability::StageError;
 use crate::postgres::basebackup::{layout, paths};
 use crate::postgres::config::host_files;
+use crate::postgres::options::Options;
 use crate::postgres::pgdata::{durable, marker, pg_control, start};
 use crate::postgres::programs::Programs;
 
@@ -64,21 +66,7 @@ impl Copy {
         if let Some(wal) = layout::first_wal_dir(&self.options, new.owner)? {
             args.extend(["--waldir".into(), wal.into()]);
         }
-        let args: Vec<_> = args.iter().map(OsString::as_os_str).collect();
-        let ended = new.run("initdb", &args, &[], "", LONG).await?;
-        if !ended.ok {
-            return Err(ended.failure("initdb").into());
-        }
-        // Otherwise the new primary would archive nothing, and its disk would fill.
-        if let Some(archive) = &self.options.archive {
-            archive.check(&self.options, new).await?;
-        }
-        host_files::carry_over(&self.options, new, dir).await?.map_err(|why| {
-            crate::postgres::staging::error::refused(format!(
-                "PostgreSQL {} refuses this host's settings: {why}",
-                new.version
-            ))
-        })?;
+        init(&self.options, new, &args).await?;
         start::lay_closed(&self.options, new)?;
         run(&self.programs, new, (&old, dir), &user).await?;
         dirs::remove(&old)?;
@@ -87,6 +75,26 @@ impl Copy {
         marker::new_generation(dir, new.owner)?;
         Ok(Self { programs: new.clone(), ..self })
     }
+}
+
+/// Makes an empty cluster with this host's settings. `args` are those of `initdb`.
+pub(super) async fn init(
+    options: &Options,
+    new: &Programs,
+    args: &[OsString],
+) -> Result<(), StageError> {
+    let args: Vec<_> = args.iter().map(OsString::as_os_str).collect();
+    let ended = new.run("initdb", &args, &[], "", LONG).await?;
+    if !ended.ok {
+        return Err(ended.failure("initdb").into());
+    }
+    // Otherwise the new primary would archive nothing, and its disk would fill.
+    if let Some(archive) = &options.archive {
+        archive.check(options, new).await?;
+    }
+    host_files::carry_over(options, new, &options.data_dir).await?.map_err(|why| {
+        refused(format!("PostgreSQL {} refuses this host's settings: {why}", new.version))
+    })
 }
 
 async fn run(
@@ -141,21 +149,40 @@ async fn run(
     for run in durable::names(&runs)? {
         places.extend([runs.join(&run), runs.join(run).join("log")]);
     }
-    let mut why = Vec::new();
+    let (mut why, mut objects) = (Vec::new(), Vec::new());
     for place in places {
         for name in durable::names(&place).unwrap_or_default() {
             let text = durable::read(&place.join(&name)).ok().flatten().unwrap_or_default();
+            objects.extend(unrestored(&text));
             let tells = |line: &&str| {
                 name.ends_with(".txt") || line.contains("ERROR:") || line.contains("FATAL:")
             };
             why.extend(text.lines().filter(tells).map(str::to_owned));
         }
     }
+    if !objects.is_empty() {
+        why = objects;
+    }
     why.truncate(MAX_LINES);
     let first =
         refusal(&ended.out).or((!why.is_empty()).then(|| "pg_upgrade has failed".to_owned()));
     why.insert(0, first.unwrap_or_else(|| ended.failure("pg_upgrade").to_string()));
     Err(StageError::Refused(why))
+}
+
+/// The object at which a log of `pg_restore` ends, with its database and the error.
+fn unrestored(log: &str) -> Option<String> {
+    let (before, error) = log.split_once("pg_restore: error: ")?;
+    let last = |words: &str| {
+        before.lines().rev().find_map(|line| line.strip_prefix("pg_restore: ")?.strip_prefix(words))
+    };
+    let (object, error) = (last("creating ")?, error.lines().next()?);
+    let error = error.split_once("ERROR:").map_or(error, |(_, words)| words.trim());
+    let place = last("connecting to new database ").map(|it| format!("in database {it}, "));
+    Some(format!(
+        "{}the new version refuses {object}: {error}; change it, or drop it",
+        place.unwrap_or_default()
+    ))
 }
 
 /// The check that `pg_upgrade` has failed, with its advice. Its last sentence names a file that is removed
@@ -223,20 +250,25 @@ pub(super) async fn extensions(psql: &Psql) -> Result<Vec<String>, StageError> {
     Ok(names.into_iter().collect())
 }
 
+/// A directory of these programs, by its option of `pg_config` and a file that it has. Some packages come
+/// without `pg_config`, so `near` has the usual places.
+pub(super) async fn directory(
+    programs: &Programs,
+    (option, file): (&str, &str),
+    near: &[&str],
+) -> Option<PathBuf> {
+    let asked = programs.run("pg_config", &[option.as_ref()], &[], "", LONG).await;
+    let told = asked.ok().map(|ended| PathBuf::from(ended.out.trim()));
+    let mut dirs = told.into_iter().chain(near.iter().map(|it| programs.bin.join(it)));
+    dirs.find(|dir| dir.join(file).exists())
+}
+
 /// One sentence for each extension that these programs lack.
 pub(super) async fn lacking(programs: &Programs, extensions: &[String]) -> Vec<String> {
-    let asked = programs.run("pg_config", &["--sharedir".as_ref()], &[], "", LONG).await;
     let version = programs.version;
-    // Some packages come without `pg_config`.
-    let near = [
-        format!("../../../../share/postgresql/{version}"),
-        "../share".into(),
-        "../share/postgresql".into(),
-    ];
-    let told = asked.ok().map(|ended| ended.out.trim().into());
-    let mut dirs = told.into_iter().chain(near.map(|it| programs.bin.join(it)));
-    let Some(dir) =
-        dirs.find(|dir: &std::path::PathBuf| dir.join("extension/plpgsql.control").exists())
+    let near =
+        [&format!("../../../../share/postgresql/{version}"), "../share", "../share/postgresql"];
+    let Some(dir) = directory(programs, ("--sharedir", "extension/plpgsql.control"), &near).await
     else {
         return vec![format!(
             "the extensions of PostgreSQL {version} cannot be found: install pg_config"
@@ -263,5 +295,17 @@ mod tests {
         let wanted = "pg_upgrade refuses: Checking types. Some columns have old types. Drop them.";
         assert_eq!(refusal(out).as_deref(), Some(wanted));
         assert_eq!(refusal("Checking versions   ok\n"), None);
+    }
+
+    #[test]
+    fn a_failed_restore_names_the_object_and_its_database() {
+        let log = "pg_restore: creating DATABASE \"app\"\npg_restore: connecting to new database \"app\"\n\
+          pg_restore: creating TABLE \"public.t\"\npg_restore: creating VIEW \"public.v\"\n\
+          pg_restore: while PROCESSING TOC:\n\
+          pg_restore: error: could not execute query: ERROR:  column x does not exist\nLINE 1: x\n";
+        let wanted = "in database \"app\", the new version refuses VIEW \"public.v\": \
+          column x does not exist; change it, or drop it";
+        assert_eq!(unrestored(log).as_deref(), Some(wanted));
+        assert_eq!(unrestored("pg_restore: creating TABLE \"public.t\"\n"), None);
     }
 }

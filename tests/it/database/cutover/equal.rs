@@ -7,7 +7,7 @@ use regent_core::spec::Mode;
 use super::site::{Site, ask, refused, well};
 use super::upgrades::{is_tidy, up};
 use crate::cluster::within;
-use crate::database::verify::{CHURN, Churn};
+use crate::database::verify::{CHURN, Churn, ODD_KEYS, ODD_ROWS};
 
 /// Objects that versions print or store differently, and event triggers that refuse or record each statement.
 const RICH: &str = include_str!("rich.sql");
@@ -86,4 +86,105 @@ async fn a_difference_gives_an_upgrade_up_and_an_ordinary_database_passes() {
     site.sql(primary, "ALTER SYSTEM RESET work_mem").await;
     site.sql(primary, "SELECT pg_reload_conf()").await;
     well(&site.rig.cluster.verb(&["verify", "orders"]));
+}
+
+/// Each statement makes an object at which an upgrade would fail, and the next one removes it.
+const OBSTACLES: [(&str, &str, &str); 9] = [
+    (
+        "CREATE DOMAIN code AS regproc; CREATE TABLE calls (all_of code[])",
+        "DROP TABLE calls",
+        "in database app, column public.calls.all_of holds the type regproc",
+    ),
+    ("CREATE TABLE acl (it aclitem)", "DROP TABLE acl", "public.acl.it holds the type aclitem"),
+    ("CREATE TABLE kept (it pg_am)", "DROP TABLE kept", "public.kept.it holds the type pg_am"),
+    (
+        "CREATE DATABASE shut ALLOW_CONNECTIONS false",
+        "DROP DATABASE shut",
+        "\"shut\" allows no connections",
+    ),
+    (
+        "CREATE DATABASE none CONNECTION LIMIT 0",
+        "DROP DATABASE none",
+        "\"none\" cannot be compared",
+    ),
+    (
+        "CREATE TABLE above (n int PRIMARY KEY); CREATE TABLE below () INHERITS (above);
+         ALTER TABLE below ALTER n DROP NOT NULL",
+        "DROP TABLE below",
+        "column public.below.n may be null",
+    ),
+    (
+        "ALTER ROLE app SET force_parallel_mode = off",
+        "ALTER ROLE app RESET force_parallel_mode",
+        "role app sets force_parallel_mode",
+    ),
+    (
+        "CREATE FUNCTION native() RETURNS int LANGUAGE sql AS 'SELECT 1';
+         UPDATE pg_proc SET probin = '$libdir/absent' WHERE proname = 'native'",
+        "DROP FUNCTION native",
+        "function public.native() needs the library absent",
+    ),
+    (
+        "CREATE TABLE notes (body json); ALTER TABLE notes REPLICA IDENTITY FULL;
+         INSERT INTO notes VALUES ('1'); DELETE FROM notes",
+        "DROP TABLE notes",
+        "column body of public.notes has no equality",
+    ),
+];
+
+/// Runs statements in another database than the application's.
+async fn in_database(site: &Site, at: usize, database: &str, sql: &str) {
+    let (one, mut config) = (&site.rig.instances()[at], tokio_postgres::Config::new());
+    config.host_path(&one.dir).port(one.port).user("postgres").dbname(database);
+    let (client, connection) = config.connect(tokio_postgres::NoTls).await.unwrap();
+    tokio::spawn(connection);
+    client.batch_execute(sql).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plan_refuses_what_would_fail_late_and_odd_keys_pass() {
+    let Some((site, to)) = up("upgrade-plan", Mode::Quorum).await else { return };
+    if (&*site.versions().await[0], &*to) != ("15", "18") {
+        return eprintln!("note: the obstacles are those from 15 to 18: the plan is NOT RUN");
+    }
+    let primary = site.rig.redundant().await;
+    let upgrade = |more: &str| site.database("upgrade", &format!("--to {to} {more}"));
+    for encoding in ["sql_ascii", "win1252"] {
+        let create =
+            format!("CREATE DATABASE {encoding} TEMPLATE template0 ENCODING {encoding} LOCALE 'C'");
+        site.sql(primary, &create).await;
+        let names = r"CREATE TABLE names (name text PRIMARY KEY);
+          INSERT INTO names SELECT E'\201''\\\374' || n FROM generate_series(1, 5000) n";
+        in_database(&site, primary, encoding, names).await;
+    }
+    let of_column =
+        |verb: &str| format!(r"DO $$ BEGIN EXECUTE E'ALTER TABLE names {verb}'; END $$");
+    in_database(&site, primary, "win1252", &of_column(r"ADD a\201 int")).await;
+    for (make, ..) in OBSTACLES {
+        site.sql(primary, make).await;
+    }
+    let out = upgrade("");
+    refused(&out, r#"in database win1252, the name public.names."a\201" has no form in UTF-8"#);
+    for (_, remove, words) in OBSTACLES {
+        refused(&out, words);
+        site.sql(primary, remove).await;
+    }
+    in_database(&site, primary, "win1252", &of_column(r"DROP a\201")).await;
+
+    site.sql(primary, "ALTER SYSTEM SET vacuum_defer_cleanup_age = 0").await;
+    refused(&upgrade(""), "refuses this host's settings");
+    site.sql(primary, "ALTER SYSTEM RESET vacuum_defer_cleanup_age").await;
+
+    // Only the restore of the schema knows that the new version lacks this column.
+    site.sql(primary, "CREATE VIEW flushes AS SELECT buffers_backend FROM pg_stat_bgwriter").await;
+    refused(
+        &upgrade("--rehearse"),
+        "in database \"app\", the new version refuses VIEW \"public.flushes\"",
+    );
+    is_tidy(&site).await;
+    site.sql(primary, &format!("DROP VIEW flushes; {ODD_KEYS}; {ODD_ROWS}")).await;
+    let churn = Churn::start(&site, primary, &["UPDATE odd SET n = n + 1 WHERE id = 7"]);
+    let tried = well(&upgrade("--rehearse"));
+    assert!(tried.contains("proof: the copy has the same"), "{tried}");
+    churn.stop().await;
 }

@@ -280,7 +280,7 @@ async fn a_minor_upgrade_is_a_rolling_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_program_that_does_not_know_the_new_version_ends_the_upgrade() {
+async fn a_backup_program_that_does_not_know_the_new_version_fails_the_plan() {
     let Some(new) = programs("18") else { return };
     let more = format!("[postgres]\nother_bin_dirs = [{new:?}]\n");
     let site =
@@ -288,7 +288,6 @@ async fn a_backup_program_that_does_not_know_the_new_version_ends_the_upgrade() 
             .await;
     let old = "#!/bin/sh\n[ \"$2\" != check ] || { echo 'unknown version' >&2; exit 1; }\n";
     fs::write(site.store().join("pgbackrest"), old).unwrap();
-    refused(&site.database("upgrade", "--to 18 --yes --reason newer"), "unknown version");
-    assert_eq!(site.cutover()["stage"], "build");
+    refused(&site.database("upgrade", "--to 18"), "unknown version");
     is_tidy(&site).await;
 }
