@@ -95,7 +95,7 @@ async fn after_each_migration_the_sites_are_equal_or_no_partition_moves() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_not_compared_never_counts_as_equal() {
-    let Some(pair) = Pair::up("uncompared", &[]).await else { return };
+    let Some(pair) = Pair::up("uncompared", &["--ttl", "20s"]).await else { return };
     let (eu, us) = (pair.app(EU).await, pair.app(US).await);
     let both = async |sql: &str| {
         for client in [&eu, &us] {
