@@ -177,6 +177,7 @@ fn a_difference_outlasts_a_cut_list_and_the_promotion_of_its_copy() {
             bench.verify();
             bench.tell("a", found(vec![difference("b", Aspect::Rows)], Vec::new()));
             bench.switchover(Some("b"));
+            bench.quiesce();
             bench.state.state_agent_levels(&service());
             for (headway, is_known) in
                 [(headway, level == RULED_OUT_LEVEL), (found(Vec::new(), Vec::new()), false)]
