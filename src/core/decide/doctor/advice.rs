@@ -262,8 +262,9 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
         Flaw::BackupDamaged(why) => say(
             why,
             format!(
-                "find the damaged instance with `regent verify {service} --deep`, and take a backup \
-                 of a sound primary before the clean backups expire"
+                "the instance that took it has the damage on its disk, also if queries still work. \
+                 Check the standbys with `regent verify {service} --deep`, switch over to a sound \
+                 one, reinit the damaged one, and take a backup before the clean ones expire"
             ),
         ),
         Flaw::ArchiveUnreadable(why) => say(

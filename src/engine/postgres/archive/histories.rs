@@ -313,5 +313,7 @@ fn describe((branch, seen): &Seen<'_>, all: &[Branch]) -> String {
         Ok(it) => format!("last commit {}, next commit {}", time(&it.before), time(&it.after)),
         Err(why) => why.clone(),
     };
-    format!("--timeline {}: {what}", branch.name(all))
+    let ran = if seen.as_ref().is_ok_and(Activity::ran) { "; it ran at that moment" } else { "" };
+    let live = if branch.is_live { "; this host's data is on it" } else { "" };
+    format!("--timeline {}: {what}{ran}{live}", branch.name(all))
 }

@@ -120,6 +120,9 @@ fn an_operator_chooses_where_two_histories_had_the_moment() {
             "{question}"
         );
     }
+    let live = Live { system: 7, timeline: 3, segment_bytes: 16 << 20, ..Live::default() };
+    let question = route(&both, Some(660), Some(&live)).expect_err("two");
+    assert!(question.contains("it ran at that moment; this host's data is on it"), "{question}");
     let all = catalog(&both).timelines(None);
     let named = |name: &str| {
         histories::named(&all, name.parse().expect("a name")).map(|it| it.line.timeline)

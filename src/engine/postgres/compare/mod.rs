@@ -253,9 +253,13 @@ impl<'c> Comparison<'c> {
         detail: String,
         keys: Vec<String>,
     ) {
+        let found = Difference { at: self.names[at].clone(), aspect, object, detail };
+        // Several checks can meet the same damaged page.
+        if aspect == Aspect::Damage && self.differences.iter().any(|(it, _)| *it == found) {
+            return;
+        }
         self.findings.difference_count += 1;
-        let at = self.names[at].clone();
-        self.differences.push((Difference { at, aspect, object, detail }, keys));
+        self.differences.push((found, keys));
         // Rows come first, so a thousand changed grants do not hide them.
         self.differences.sort_by_key(|(it, _)| it.aspect);
         self.differences.truncate(MAX_LISTED);

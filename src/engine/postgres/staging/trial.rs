@@ -116,8 +116,10 @@ fn without_choices(error: StageError) -> StageError {
     const NO_CHOICE: &str = "a drill chooses no history and no backup. After an upgrade, give its host \
                              both versions of PostgreSQL, or take a backup";
     match error {
-        StageError::Refused(why) if why.iter().any(|line| line.contains(" --")) => {
-            StageError::Refused([why, vec![NO_CHOICE.to_owned()]].concat())
+        StageError::Refused(mut why) if why.iter().any(|line| line.contains(" --")) => {
+            // The record of a drill keeps only the beginning.
+            why.insert(1, NO_CHOICE.to_owned());
+            StageError::Refused(why)
         }
         other => other,
     }
