@@ -196,8 +196,8 @@ mod tests {
     fn the_busy_rows_of_an_older_agent_arrive_as_an_omission() {
         let done = v1::Findings { busy_row_count: 1, ..Default::default() };
         let headway = Some(v1::verify_report::Headway::Done(done));
-        let report =
-            report_in(v1::VerifyReport { id: 7, subject: "shop".into(), headway }).unwrap();
+        let report = report_in(v1::VerifyReport { id: 7, subject: "shop".into(), headway })
+            .expect("a report");
         assert!(matches!(report.headway, Headway::Done(Findings { omission_count: 1, .. })));
     }
 }
