@@ -299,9 +299,7 @@ fn contest(winner: &Activity, rival: &Activity) -> Result<(), &'static str> {
             "the history of that moment ends before it. Name an earlier moment, or its end with --to end",
         )
     } else if winner.is_brief && rival.after.is_none() && !rival.has_stop {
-        Err(
-            "that moment may lie within an earlier restore, and the history before it lacks its last WAL",
-        )
+        Err("that moment may lie within an earlier restore, because its primary ran only briefly")
     } else {
         Ok(())
     }

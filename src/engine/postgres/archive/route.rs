@@ -139,7 +139,8 @@ impl Catalog {
             })?,
         };
         let route = way(usable[at]).map_err(with_damage)?;
-        let older = usable[at + 1..].iter().find(|it| it.damage.is_none());
+        // A copied repository has the same ids.
+        let older = usable[at..].iter().find(|it| it.damage.is_none() && it.id != route.backup.id);
         let caveats = match wanted.backup {
             Some(_) => {
                 Vec::from_iter(route.backup.damage_text().map(|it| it + "; the copy will be too"))

@@ -135,7 +135,7 @@ fn an_operator_chooses_where_two_histories_had_the_moment() {
 fn the_commits_of_a_staged_copy_do_not_win_against_a_history_that_lacks_its_end() {
     let both = format!("{FAILOVER}\n{}", RESTORED.replace("stop 600 640", "stop 600 602 stop 640"));
     for to in [601, 620] {
-        assert!(timeline(&both, Some(to)).expect_err("staged").contains("lacks its last WAL"));
+        assert!(timeline(&both, Some(to)).expect_err("staged").contains("ran only briefly"));
     }
     assert_eq!(timeline(&both, Some(660)), Ok("4".into()));
     let whole = format!("{both}\nwal 7 000000030000000000000007 700 610 630");
@@ -157,7 +157,7 @@ fn a_staged_copy_is_recognised_across_a_segment_boundary() {
         ["210 stop", "602 604", "stop 640"],
     ] {
         let found = timeline(&archive(segments), Some(603));
-        assert!(found.is_err_and(|why| why.contains("lacks its last WAL")), "{segments:?}");
+        assert!(found.is_err_and(|why| why.contains("ran only briefly")), "{segments:?}");
     }
     let goes_on = archive(["210 stop 600 stop", "602 604", "670"]);
     assert_eq!(timeline(&goes_on, Some(603)), Ok("4".into()));
@@ -253,6 +253,10 @@ fn a_failure_names_the_next_backup_that_leads_to_the_moment() {
     let text = format!("{FAILOVER}\n{LATER}");
     let advice = |text: &str, backup| from(text, backup, None).expect("a way").advice();
     assert!(advice(&text, None).ends_with("try the next one: --backup one"));
+    assert!(
+        advice(&format!("{text}\n{LATER}"), None).ends_with("--backup one"),
+        "two repositories"
+    );
     assert!(advice(&text, Some("one")).starts_with("no clean backup before one"));
     let cut_off = text.replace("wal 7 000000010000000000000004", "gone");
     assert!(advice(&cut_off, None).starts_with("no clean backup before two"));

@@ -44,6 +44,8 @@ pub(super) struct Feed<'f> {
     asked: u64,
     /// A segment that the archive lists and does not deliver, and why.
     failed: Option<String>,
+    /// The names of [`Self::lay_twins`].
+    twins: Vec<String>,
 }
 
 fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> DiskError {
@@ -72,7 +74,17 @@ impl<'f> Feed<'f> {
             Ok((BufReader::new(both.open_receiver(asks)?), both.open_sender(answers)?))
         };
         let (asks, answers) = open().map_err(failed(&dir))?;
-        Ok(Self { copy, archive, route, recent, asks, answers, asked: 0, failed: None })
+        Ok(Self {
+            copy,
+            archive,
+            route,
+            recent,
+            asks,
+            answers,
+            asked: 0,
+            failed: None,
+            twins: Vec::new(),
+        })
     }
 
     /// The server's `restore_command`.
@@ -87,7 +99,11 @@ impl<'f> Feed<'f> {
             let mut name = String::new();
             let answered = async {
                 self.asks.read_line(&mut name).await?;
-                let answer = format!("{}\n", self.bring(name.trim()).await);
+                let is_there = self.bring(name.trim()).await;
+                if is_there {
+                    self.lay_twins(name.trim()).map_err(std::io::Error::other)?;
+                }
+                let answer = format!("{is_there}\n");
                 self.answers.write_all(answer.as_bytes()).await
             };
             if let Err(source) = answered.await {
@@ -139,6 +155,31 @@ impl<'f> Feed<'f> {
             };
             tokio::time::sleep(pause).await;
         }
+    }
+
+    /// Copies the segment of a fork to the name of each timeline that ends in it. PostgreSQL reads the record
+    /// of a prepared transaction again, under the name of its own timeline. No archive has that file.
+    fn lay_twins(&mut self, name: &str) -> Result<(), DiskError> {
+        let Route { line, segment_bytes, .. } = self.route;
+        let (dir, owner) = (self.copy.options.data_dir.join("pg_wal"), self.copy.programs.owner);
+        let number = segment_of(name, *segment_bytes);
+        for older in line.ancestors.iter().filter(|it| Some(it.end.0 / segment_bytes) == number) {
+            let twin = format!("{:08X}{}", older.timeline, &name[8..]);
+            // A twin has records of a later timeline, so it must never reach the archive.
+            durable::write_unsynced(&dir.join(format!("archive_status/{twin}.done")), "", owner)?;
+            durable::copy(&dir.join("RECOVERYXLOG"), &dir.join(&twin), owner)?;
+            self.twins.push(twin);
+        }
+        Ok(())
+    }
+
+    /// Removes the twins after the replay. Its last checkpoint has saved each prepared transaction.
+    pub fn remove_twins(&self) -> Result<(), DiskError> {
+        let dir = self.copy.options.data_dir.join("pg_wal");
+        self.twins.iter().try_for_each(|twin| {
+            durable::remove(&dir.join(twin))?;
+            durable::remove(&dir.join(format!("archive_status/{twin}.done")))
+        })
     }
 
     /// Why a replay has stopped early, if the archive is the cause.

@@ -109,6 +109,7 @@ impl Copy {
             None if error.to_string().starts_with(WAL_ENDS) => error,
             None => advised(&error, route),
         })?;
+        feed.remove_twins()?;
         if target.to.is_none() {
             feed.is_exhausted()?;
         }

@@ -89,6 +89,12 @@ impl Recipe {
         let sql = "SELECT (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint";
         let newest =
             server.psql.run("postgres", sql).await?.parse().map_or(route.backup.ended, WallMs);
+        // A real restore enters each database, so a drill must not pass without that.
+        for (_, database) in server.psql.databases().await? {
+            let entered = server.psql.run(&database, "").await;
+            entered
+                .map_err(|why| refused(format!("database {database} cannot be entered: {why}")))?;
+        }
         for (database, sql) in &self.checks {
             progress(format!("checks: {sql}"));
             let answer = server

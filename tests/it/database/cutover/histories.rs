@@ -130,3 +130,32 @@ async fn failures_of_the_archiver_before_the_archive_was_prepared_raise_no_condi
     until("the first segment", async || archiver("archived_count > 0").await).await;
     assert!(!site.rig.log(at).contains("archive_fails"), "{}", site.rig.log(at));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_that_was_prepared_in_the_last_segment_before_a_failover_is_open_again() {
+    let mut site = Site::up("prepared-fork", Mode::Quorum, |text, _| text).await;
+    for at in 0..3 {
+        site.sql(at, "ALTER SYSTEM SET max_prepared_transactions = 2").await;
+    }
+    well(&site.rig.cluster.verb(&["restart", SERVICE, "--reason", "prepared transactions"]));
+    let at = site.rig.redundant().await;
+    site.sql(at, "CREATE TABLE t (n int)").await;
+    well(&site.backup(at, &[]));
+    site.sql(at, "SELECT pg_sleep(1)").await;
+    site.sql(at, "BEGIN; INSERT INTO t VALUES (1); PREPARE TRANSACTION 'pay'").await;
+    let moment = site.moment(at).await;
+    site.sql(at, "ROLLBACK PREPARED 'pay'").await;
+    site.fail_over(at).await;
+    archived(&site, site.rig.redundant().await).await;
+
+    // A selective restore by hand has left its option behind. It would empty the database `app`.
+    let conf = fs::read_to_string(site.store().join("conf")).unwrap();
+    fs::write(site.store().join("new"), conf + "[global:restore]\ndb-exclude=app\n").unwrap();
+    fs::rename(site.store().join("new"), site.store().join("conf")).unwrap();
+    well(&site.database("restore", &format!("--to {moment} --yes --reason test")));
+    let at = site.rig.redundant().await;
+    site.sql(at, "COMMIT PREPARED 'pay'").await;
+    archived(&site, at).await;
+    let report = drill(&site, &format!("SELECT ({ROWS}) = '1'"), 600_000);
+    assert_eq!(report["outcome"], "passed", "{report}");
+}
