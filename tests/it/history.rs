@@ -9,6 +9,7 @@ use regent_core::authz::{Principal, Verb};
 use regent_core::command::{ClusterCommand, Command, Entry};
 use regent_core::limits::AUDIT_WINDOW;
 use regent_core::state::State;
+use regent_core::state::version::FEATURE_LEVEL;
 use regent_core::time::WallMs;
 use regent_rpc::client::Client;
 use serde_json::{Value, json};
@@ -139,6 +140,11 @@ async fn a_lost_history_is_fetched_from_others_and_what_nobody_has_is_named() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_chain_outlives_restores_and_verifies_from_the_anchor_of_a_retention() {
     let cluster = Cluster::up("chain", 1).await;
+    // A snapshot of a new cluster's first level has no codes in its records.
+    until("the feature level", async || {
+        cluster.connections.status(1).await.is_some_and(|it| it.feature_level == FEATURE_LEVEL)
+    })
+    .await;
     let (bare, _) = back_up(&cluster, &cluster.lab.node(1).unwrap().grpc, "bare");
     let first = cluster.json(&["audit", "list", "--from", "1", "--limit", "1"]);
     cluster.kill(1).await;
