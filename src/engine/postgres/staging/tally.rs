@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fmt::Write as _;
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -366,7 +366,11 @@ async fn bring(
     let name = live.line().file_of(number, live.segment_bytes);
     let to = dir.join(Line::parse(1, "").file_of(number, live.segment_bytes));
     if live.files.contains(&name) {
-        return std::os::unix::fs::symlink(options.data_dir.join("pg_wal").join(name), to).is_ok();
+        // `pg_waldump` takes the size of a segment from any file of the directory, and fails on one that the
+        // server has only prepared.
+        let (path, mut head) = (options.data_dir.join("pg_wal").join(name), [0; 8]);
+        let read = std::fs::File::open(&path).and_then(|mut file| file.read_exact(&mut head));
+        return read.is_ok() && head != [0; 8] && std::os::unix::fs::symlink(path, to).is_ok();
     }
     match options.archive.as_ref().filter(|_| number <= live.checkpoint.0 / live.segment_bytes) {
         Some(archive) => archive.fetch(options, programs, &name, &to).await.is_ok(),
@@ -377,6 +381,24 @@ async fn bring(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_segment_that_was_only_prepared_is_kept_from_pg_waldump() {
+        let dir = std::env::temp_dir().join(format!("regent-prepared-{}", std::process::id()));
+        let names = [1, 2].map(|number| Line::parse(1, "").file_of(number, 16 << 20));
+        std::fs::create_dir_all(dir.join("pg_wal")).expect("a directory");
+        for (name, byte) in names.iter().zip([1, 0]) {
+            std::fs::write(dir.join("pg_wal").join(name), [byte; 64]).expect("a segment");
+        }
+        let live =
+            Live { timeline: 1, segment_bytes: 16 << 20, files: names.into(), ..Live::default() };
+        let (options, environment) = (Options::new(dir.clone(), 5432), Default::default());
+        let programs = Programs { bin: dir.clone(), version: 15, owner: None, environment };
+        let brings = async |number| bring(&options, &programs, &live, number, &dir).await;
+        let found = [brings(1).await, brings(2).await];
+        std::fs::remove_dir_all(&dir).expect("it is this test's");
+        assert_eq!(found, [true, false]);
+    }
 
     #[test]
     fn only_committed_changes_count_in_the_words_of_old_and_new_versions() {
