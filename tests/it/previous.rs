@@ -369,7 +369,8 @@ async fn a_restore_and_its_first_yes_stay_open_while_the_level_rises() {
     load.all_kept(&site.rig).await;
     assert_eq!(site.request()["votes"][0]["by"], "approver/bob");
     says(cluster, BOB, "operations list --open", "restore");
-    says(cluster, CY, &format!("approve orders {id} --reason read"), "is granted");
+    let request = &site.request()["id"];
+    says(cluster, CY, &format!("approve orders {request} --reason read"), "is granted");
     well(&site.database("show", "--wait"));
     assert_eq!(site.sql(site.rig.redundant().await, COUNT).await, "500");
     assert_same_state(cluster).await;
