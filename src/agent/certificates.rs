@@ -44,7 +44,7 @@ pub async fn watch(
         });
         let _ = reports.send(Report::Condition(ConditionKind::CertificateNotLoaded, stale));
         let (tls, served, configured) = (Arc::clone(&tls), served.clone(), configured.clone());
-        let looked = tokio::task::spawn_blocking(move || {
+        let looked = regent_tasks::spawn_blocking(move || {
             let what = |path: &PathBuf| format!("PostgreSQL's certificate {}", path.display());
             let server = match served {
                 Some(served) => expiry_of_der(&what(&served.file), &served.certificate),

@@ -29,7 +29,7 @@ pub async fn end_of(namespace: Namespace, postmaster: i32, inside: i32) -> Optio
             .find(|pid| child(postmaster, *pid).is_some_and(|it| it.pid == inside))?;
         namespace.pidfd(pid).ok()
     };
-    let pidfd = tokio::task::spawn_blocking(find).await.ok()??;
+    let pidfd = regent_tasks::spawn_blocking(find).await.ok()??;
     // It is never read. The end of a pipe is the one safe type with which tokio waits for any descriptor.
     Receiver::from_owned_fd_unchecked(pidfd).ok()
 }

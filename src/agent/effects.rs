@@ -54,7 +54,7 @@ impl Agent {
             Effect::Abort => self.step.take()?.abort(),
             Effect::Inspect => {
                 let tools = self.tools.clone();
-                tokio::spawn(async move {
+                regent_tasks::spawn(async move {
                     let _ = tools.reports.send(Report::Inspected(tools.inspect().await));
                 });
             }
@@ -100,7 +100,7 @@ impl Agent {
 
     fn begin(&mut self, Job { id, step, arm, input }: Job) {
         let tools = Tools { input, ..self.tools.clone() };
-        self.step = Some(tokio::spawn(async move {
+        self.step = Some(regent_tasks::spawn(async move {
             let result = tools.run(&step, arm).await.map_err(|error| error.to_string());
             let _ = tools.reports.send(Report::Done(id, result));
         }));
@@ -108,7 +108,7 @@ impl Agent {
 
     fn reload(&self, id: Revision) {
         let (guard, reports) = (self.guard.clone(), self.tools.reports.clone());
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             if let Err(error) = guard.reload().await {
                 tracing::warn!(%error, "cannot tell PostgreSQL to reload; trying again");
                 let _ = reports.send(Report::NotReloaded(id));
@@ -118,7 +118,7 @@ impl Agent {
 
     fn end_stream(&self, pid: i32) {
         let guard = self.guard.clone();
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             if let Err(error) = guard.terminate(pid).await {
                 tracing::warn!(
                     %error,
@@ -131,9 +131,9 @@ impl Agent {
 
     fn kill_postmaster(&self) {
         let guard = self.guard.clone();
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             let pid = guard.postmaster_pid().await;
-            let kill = tokio::task::spawn_blocking(move || guard.namespace().kill(pid?).ok());
+            let kill = regent_tasks::spawn_blocking(move || guard.namespace().kill(pid?).ok());
             if !matches!(kill.await, Ok(Some(()))) {
                 tracing::warn!("the postmaster cannot be killed for the drill");
             }

@@ -38,7 +38,7 @@ impl Agent {
             Heard::Check(check) => {
                 if let Some(sender) = self.link.sender.clone() {
                     let engine = Arc::clone(&self.tools.engine);
-                    tokio::spawn(service_settings::answer(
+                    regent_tasks::spawn(service_settings::answer(
                         engine,
                         self.tools.host_rules.clone(),
                         sender,
@@ -85,7 +85,7 @@ impl Agent {
 
     pub(crate) fn news(&self, news: News) -> Result<Event, StartError> {
         let guard = self.guard.clone();
-        tokio::spawn(async move { guard.look().await });
+        regent_tasks::spawn(async move { drop(guard.look().await) });
         match news {
             News::Stopped(end) => Ok(Event::ServerEnded(end)),
             News::ContainerStops => Ok(Event::HostStops),

@@ -23,7 +23,7 @@ impl Tools {
             return;
         }
         let (log, data_dir) = (self.log.clone(), self.data_dir.clone());
-        let found = tokio::task::spawn_blocking(move || cause(log, &data_dir)).await;
+        let found = regent_tasks::spawn_blocking(move || cause(log, &data_dir)).await;
         let (reason, log) = found.ok().flatten().unzip();
         let log = log.unwrap_or_else(|| self.log.clone());
         if !self.input.starts_fail {

@@ -32,7 +32,7 @@ pub async fn meanwhile<T>(
             return done;
         }
         let namespace = namespace.clone();
-        let hung_up = tokio::task::spawn_blocking(move || {
+        let hung_up = regent_tasks::spawn_blocking(move || {
             let is_keeper = |pid: &i32| {
                 std::fs::read(procfs::path(*pid, "comm")).is_ok_and(|it| it == b"regent-keeper\n")
             };

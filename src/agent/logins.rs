@@ -133,7 +133,7 @@ impl Prober {
     fn explain(&mut self, waited: Duration) {
         self.slow = Some(Instant::now());
         let (engine, reports) = (Arc::clone(&self.engine), self.reports.clone());
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             let own = engine.why_logins_wait(SLOW).await.unwrap_or_default();
             let causes: Vec<_> = own.into_iter().chain(pressure()).collect();
             let cause = match causes.is_empty() {

@@ -83,7 +83,7 @@ impl Sights {
                     hurry,
                     news,
                 );
-                self.tasks.insert(name.clone(), (address.clone(), tokio::spawn(look)));
+                self.tasks.insert(name.clone(), (address.clone(), regent_tasks::spawn(look)));
             }
         }
     }

@@ -38,7 +38,7 @@ async fn take(path: PathBuf) -> Option<String> {
         let text = std::fs::read_to_string(&path).ok()?;
         std::fs::remove_file(&path).ok().map(|()| text)
     };
-    tokio::task::spawn_blocking(take).await.ok()?
+    regent_tasks::spawn_blocking(take).await.ok()?
 }
 
 /// Asks the running agent to admit the superuser `role`, and returns when that role can log in.
@@ -101,6 +101,6 @@ pub(crate) async fn serve(
             tell(Some(format!("{role} may log in on this host, although the primary is closed")));
         }
         let (path, text) = (state_dir.join(ANSWER), outcome.err().unwrap_or_default());
-        let _ = tokio::task::spawn_blocking(move || FILE.replace(&path, text.as_bytes())).await;
+        let _ = regent_tasks::spawn_blocking(move || FILE.replace(&path, text.as_bytes())).await;
     }
 }

@@ -87,7 +87,7 @@ pub async fn keep(
 /// Reads the secrets beside the agent's loop, because a disk may stall.
 async fn prepare(host: &HostRules, settings: DeclaredSettings) -> Prepared {
     let host = host.clone();
-    tokio::task::spawn_blocking(move || host.prepare(settings)).await.unwrap_or_default()
+    regent_tasks::spawn_blocking(move || host.prepare(settings)).await.unwrap_or_default()
 }
 
 /// Why the declared settings are not in force; `None`: they are.

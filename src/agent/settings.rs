@@ -122,7 +122,7 @@ impl Tools {
         let turn = self.engine.turn_to_restart(&source, TURN).await.map_err(failed(doing))?;
         let stopped = self.guard.stop(StopMode::Fast, STOP).await;
         let proven = stopped.map_err(failed(doing))?;
-        tokio::spawn(until_it_streams(Arc::clone(&self.engine), turn));
+        regent_tasks::spawn(until_it_streams(Arc::clone(&self.engine), turn));
         Ok(Done::Ended { is_proven: proven })
     }
 

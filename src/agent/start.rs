@@ -14,6 +14,7 @@ use regent_engine::postgres::staging::Staging;
 use regent_engine::{Database, Engine};
 use regent_fencer::AgentId;
 use regent_rpc::client::Client;
+use regent_tasks::erased;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -92,7 +93,7 @@ async fn assemble(
     let nonce = notes.change(|book| book.begin(fresh)).map_err(StartError::Notes)?;
     let (news_tx, news) = mpsc::unbounded_channel();
     let options = guard_options(&config, program, AgentId { boot_count: notes.book.starts, nonce });
-    let opened = tokio::task::spawn_blocking(move || Guard::open(&options, news_tx)).await;
+    let opened = regent_tasks::spawn_blocking(move || Guard::open(&options, news_tx)).await;
     let guard = opened.map_err(|error| StartError::Client(error.to_string()))??;
     let postgres = Postgres::new(engine_options(&config))?;
     postgres.programs().untested().inspect(|warning| tracing::warn!("{warning}"));
@@ -139,16 +140,16 @@ async fn assemble(
     let suspect = Arc::new(Notify::new());
     let mut tasks = tokio::task::JoinSet::new();
     let (cut, cuts) = watch::channel(tokio::time::Instant::now());
-    tasks.spawn(link::run(client, speaker, heard_tx, cuts));
-    tasks.spawn(probes::observe(
+    tasks.spawn(erased(link::run(client, speaker, heard_tx, cuts)));
+    tasks.spawn(erased(probes::observe(
         engine.clone(),
         guard.clone(),
         beat.clone(),
         Arc::clone(&look),
         pauses,
         reports.clone(),
-    ));
-    tasks.spawn(crate::logins::probe(
+    )));
+    tasks.spawn(erased(crate::logins::probe(
         engine.clone(),
         guard.clone(),
         beat.clone(),
@@ -156,7 +157,7 @@ async fn assemble(
         Arc::clone(&look),
         Arc::clone(&suspect),
         reports.clone(),
-    ));
+    )));
     let sessions = probes::sessions(
         engine.clone(),
         guard.clone(),
@@ -164,79 +165,99 @@ async fn assemble(
         wanted.clone(),
         reports.clone(),
     );
-    tasks.spawn(sessions);
+    tasks.spawn(erased(sessions));
     let host_rules = crate::host_rules::HostRules::of(&config.postgres);
-    tasks.spawn(service_settings::keep(
+    tasks.spawn(erased(service_settings::keep(
         engine.clone(),
         guard.clone(),
         host_rules.clone(),
         declared,
         reports.clone(),
-    ));
-    tasks.spawn(settings::watch(engine.clone(), beat.clone(), is_paused, reports.clone()));
+    )));
+    tasks.spawn(erased(settings::watch(engine.clone(), beat.clone(), is_paused, reports.clone())));
     let server = (engine.clone() as Arc<dyn regent_engine::Settings>, guard.clone());
     let configured = config.postgres.tls.as_ref().map(|files| files.cert.clone());
     if let Some(source) = config.postgres.passfile_source.clone() {
-        tasks.spawn(crate::postgres::passfile::follow(postgres.clone(), source, beat.clone()));
+        tasks.spawn(erased(crate::postgres::passfile::follow(
+            postgres.clone(),
+            source,
+            beat.clone(),
+        )));
     }
-    tasks.spawn(certificates::watch(
+    tasks.spawn(erased(certificates::watch(
         tls,
         server.clone(),
         configured,
         beat.clone(),
         page.clone(),
         reports.clone(),
-    ));
+    )));
     let (health, checked) = watch::channel(None);
-    tasks.spawn(crate::health::watch(engine.clone(), beat.clone(), checked, reports.clone()));
+    tasks.spawn(erased(crate::health::watch(
+        engine.clone(),
+        beat.clone(),
+        checked,
+        reports.clone(),
+    )));
     let doubts = Arc::clone(&suspect);
-    tasks.spawn(probes::certify(engine.clone(), beat.clone(), wanted, doubts, reports.clone()));
-    tasks.spawn(probes::touch(
+    tasks.spawn(erased(probes::certify(
+        engine.clone(),
+        beat.clone(),
+        wanted,
+        doubts,
+        reports.clone(),
+    )));
+    tasks.spawn(erased(probes::touch(
         engine.clone(),
         guard.clone(),
         beat.clone(),
         canary.subscribe(),
         suspect,
         reports.clone(),
-    ));
-    tasks.spawn(prepare::checkpoint(engine.clone(), announced, reports.clone()));
-    tasks.spawn(crate::slots::copy(engine.clone(), beat.clone(), looked_after.clone()));
-    tasks.spawn(crate::slots::keep(engine.clone(), beat.clone(), looked_after, reports.clone()));
+    )));
+    tasks.spawn(erased(prepare::checkpoint(engine.clone(), announced, reports.clone())));
+    tasks.spawn(erased(crate::slots::copy(engine.clone(), beat.clone(), looked_after.clone())));
+    tasks.spawn(erased(crate::slots::keep(
+        engine.clone(),
+        beat.clone(),
+        looked_after,
+        reports.clone(),
+    )));
     let log = config.postgres.data_dir.with_extension("log");
     let member =
         Arc::new(Member::new(Box::new(site), config.service.clone(), log.clone(), reports.clone()));
-    tasks.spawn(Arc::clone(&member).work());
+    tasks.spawn(erased(Arc::clone(&member).work()));
     let state_dir = config.state_dir.clone();
-    tasks.spawn(crate::repair::serve(
+    tasks.spawn(erased(crate::repair::serve(
         state_dir,
         server,
         beat.clone(),
         Arc::clone(&page),
         reports.clone(),
-    ));
+    )));
     let verifications = crate::verify::Verifications::default();
-    tasks.spawn(verifications.work(postgres.clone(), reports.clone()));
+    tasks.spawn(erased(verifications.work(postgres.clone(), reports.clone())));
     let cutovers = cutovers(&config, postgres, &guard, &beat, &reports, &mut tasks);
     let status = Status::new(Arc::clone(&page), config.state_dir.join("status.json"));
     if !config.hooks.role.is_empty() {
         let changed = Arc::clone(&status.changed);
-        tasks.spawn(crate::role_hook::run(
+        tasks.spawn(erased(crate::role_hook::run(
             config.clone(),
             Arc::clone(&page),
             changed,
             beat.clone(),
-        ));
+        )));
     }
     let address = config.http.address.clone();
     let listener = tokio::net::TcpListener::bind(&address)
         .await
         .map_err(|source| StartError::Http { address: address.clone(), source })?;
     let bound = listener.local_addr().map_err(|source| StartError::Http { address, source })?;
-    tasks.spawn(async move {
+    tasks.spawn(erased(async move {
         if let Err(error) = http::serve(listener, page).await {
             tracing::error!(%error, "the HTTP server failed; health checks get no answer");
         }
-    });
+    }));
 
     notes.hurry();
     let postgres = &config.postgres;
@@ -305,26 +326,30 @@ fn cutovers(
 ) -> Cutovers {
     let (situation, heard) = watch::channel(Situation::default());
     let has_program = config.backup.is_some();
-    tasks.spawn(crate::backups::keep(
+    tasks.spawn(erased(crate::backups::keep(
         postgres.clone(),
         Arc::new(guard.clone()),
         has_program,
         beat.clone(),
         heard.clone(),
         reports.clone(),
-    ));
+    )));
     if let Some(every_ms) = config.backup.as_ref().and_then(|it| it.every_ms) {
-        tasks.spawn(crate::postgres::backup::schedule(postgres.clone(), every_ms, heard.clone()));
+        tasks.spawn(erased(crate::postgres::backup::schedule(
+            postgres.clone(),
+            every_ms,
+            heard.clone(),
+        )));
     }
     if config.postgres.restore_command.is_some() {
-        tasks.spawn(crate::backups::watch_restores(
+        tasks.spawn(erased(crate::backups::watch_restores(
             postgres.clone(),
             beat.clone(),
             heard.clone(),
             reports.clone(),
-        ));
+        )));
     }
-    tasks.spawn(crate::delay::watch(postgres.clone(), beat.clone(), reports.clone()));
+    tasks.spawn(erased(crate::delay::watch(postgres.clone(), beat.clone(), reports.clone())));
     let outcome = Arc::default();
     let worker = Worker {
         staging: Box::new(Staging::new(
@@ -336,7 +361,7 @@ fn cutovers(
         voice: Voice { outcome: Arc::clone(&outcome), reports: reports.clone() },
         unpublished: config.state_dir.join("unpublished"),
     };
-    tasks.spawn(worker.run());
+    tasks.spawn(erased(worker.run()));
     Cutovers { situation, outcome }
 }
 

@@ -237,7 +237,7 @@ impl StatusFile {
         }
         drop(next);
         let (status, guard) = (self.clone(), guard.clone());
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             while let Some(published) = status.newest() {
                 let postmaster_pid = guard.postmaster_pid().await;
                 let (fencer_pid, path) = (guard.pid(), status.path.clone());

@@ -87,7 +87,7 @@ pub struct Tools {
     pub site: Option<SiteOrder>,
 }
 
-#[async_trait::async_trait]
+#[regent_boxed::boxed]
 impl ServerProcess for Guard {
     async fn reload(&self) -> std::io::Result<()> {
         crate::reload::send(self).await
@@ -96,7 +96,7 @@ impl ServerProcess for Guard {
     async fn children(&self) -> std::io::Result<Vec<regent_engine::Child>> {
         let unknown = || std::io::Error::other("the first process of the server is not known");
         let pid = self.postmaster_pid().await.ok_or_else(unknown)?;
-        tokio::task::spawn_blocking(move || crate::children::of(pid)).await?
+        regent_tasks::spawn_blocking(move || crate::children::of(pid)).await?
     }
 
     async fn terminate(&self, pid: i32) -> std::io::Result<()> {

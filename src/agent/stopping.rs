@@ -84,14 +84,14 @@ impl Tools {
 pub(crate) fn keep_memory(postmaster: i32) -> Option<oneshot::Sender<()>> {
     let locked = MEMORY.try_lock().ok()?;
     let (kept, dropped) = oneshot::channel();
-    tokio::task::spawn_blocking(move || {
+    drop(regent_tasks::spawn_blocking(move || {
         let maps = std::fs::read_to_string(procfs::path(postmaster, "maps")).unwrap_or_default();
         let open = |range| File::open(procfs::path(postmaster, &format!("map_files/{range}"))).ok();
         let files: Vec<File> = anonymous_shared(&maps).filter_map(open).collect();
         let _ = dropped.blocking_recv();
         drop(files);
         drop(locked);
-    });
+    }));
     Some(kept)
 }
 

@@ -177,7 +177,7 @@ impl Export {
         loop {
             let (history, next, begin) = (self.history.clone(), self.next, self.begin);
             must_be_open(&history, begin)?;
-            let page = tokio::task::spawn_blocking(move || history.list(next, PAGE)).await;
+            let page = regent_tasks::spawn_blocking(move || history.list(next, PAGE)).await;
             let mut page = page.map_err(|_| Status::internal("the history could not be read"))?;
             page.records.retain(|record| record.number < begin);
             if !page.records.is_empty() {

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::FutureExt as _;
 use parking_lot::Mutex;
+use regent_tasks::{Task, erased};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -43,7 +44,7 @@ impl Duties {
 
     /// Starts `work`, which may come to its end; only a panic in it stops the node.
     pub fn spawn_once(&self, name: &'static str, work: impl Future<Output = ()> + Send + 'static) {
-        let duties = self.clone();
+        let (duties, work) = (self.clone(), erased(work));
         self.start(async move {
             if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
                 duties.fail(panicked(name, panic.as_ref()));
@@ -57,15 +58,18 @@ impl Duties {
         &self,
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
-    ) -> impl Future<Output = ()> + Send + 'static {
-        let duties = self.clone();
-        async move {
+    ) -> Task {
+        self.clone().guard(name, erased(work))
+    }
+
+    fn guard(self, name: &'static str, work: Task) -> Task {
+        Box::pin(async move {
             let ended = AssertUnwindSafe(work).catch_unwind().await;
-            duties.fail(match ended {
+            self.fail(match ended {
                 Ok(()) => format!("the task {name:?} has ended"),
                 Err(panic) => panicked(name, panic.as_ref()),
             });
-        }
+        })
     }
 
     /// The node must not go on; the first reason counts. While it stops anyway nothing is said.
@@ -102,7 +106,7 @@ impl Duties {
     }
 
     fn start(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let task = tokio::spawn(work).abort_handle();
+        let task = regent_tasks::spawn(work).abort_handle();
         self.shared.tasks.lock().push(task);
     }
 }

@@ -177,7 +177,7 @@ impl NodeContext {
                 Some(Reply::Done { revision })
                     if matches!(command, Command::Role(_, RoleCommand::BeginHook { .. })) =>
                 {
-                    tokio::spawn(self.clone().switch_off(service.clone(), revision));
+                    regent_tasks::spawn(self.clone().switch_off(service.clone(), revision));
                 }
                 Some(_) => {}
                 None => return false,

@@ -203,7 +203,7 @@ impl Node {
         let plaintext = context.config.listen.http_plaintext;
         let verified = Verified(context.tls.clone());
         let most = context.budget.http;
-        let http = tokio::spawn(async move {
+        let http = regent_tasks::spawn(async move {
             let served = if plaintext {
                 serve_within(most, http, Plaintext, metrics, health, http_stop).await
             } else {
@@ -224,7 +224,7 @@ impl Node {
         duties.spawn("majority", async move { proving.prove_majority().await });
         let served = crate::server::serve(context.clone(), grpc_health, grpc, stopped);
         let lost = duties.clone();
-        let server = tokio::spawn(duties.guarded("gRPC port", async move {
+        let server = regent_tasks::spawn(duties.guarded("gRPC port", async move {
             if let Err(error) = served.await {
                 lost.fail(format!("the gRPC port is lost: {error}"));
             }

@@ -191,7 +191,17 @@ impl Consensus {
     ///
     /// # Errors
     /// [`StartError`] names the setting or the file that is wrong.
-    pub async fn start(
+    pub fn start(
+        config: ConsensusConfig,
+        transport: Arc<dyn Transport>,
+        vfs: Arc<dyn Vfs>,
+        sink: Arc<dyn Sink>,
+    ) -> regent_tasks::Task<Result<Self, StartError>> {
+        // Without the box, each crate that calls this would compile openraft again.
+        Box::pin(Self::open(config, transport, vfs, sink))
+    }
+
+    async fn open(
         config: ConsensusConfig,
         transport: Arc<dyn Transport>,
         vfs: Arc<dyn Vfs>,

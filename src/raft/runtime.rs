@@ -198,6 +198,7 @@ impl AsyncRuntime for Rt {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
+        let future = regent_tasks::erased(future);
         match next_seed() {
             Some((seed, node)) => node.spawn(mix(seed, 0x9e37_79b9_7f4a_7c15), future),
             None => TokioRuntime::spawn(future),
@@ -254,7 +255,7 @@ impl AsyncRuntime for Rt {
         if SCOPE.try_with(|_| ()).is_ok() {
             return Ok(f());
         }
-        tokio::task::spawn_blocking(f).await.map_err(io::Error::other)
+        regent_tasks::spawn_blocking(f).await.map_err(io::Error::other)
     }
 }
 

@@ -42,3 +42,4 @@ pub mod suggest;
 mod testing;
 pub mod text;
 pub mod tls;
+mod unary;

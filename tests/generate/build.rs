@@ -1,5 +1,7 @@
 //! Compiles `proto/` with protox, so no `protoc` is needed. The descriptor set is for gRPC reflection.
 
+mod servers;
+
 use std::path::PathBuf;
 
 use prost::Message;
@@ -35,5 +37,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .btree_map(".")
         .codec_path("crate::codec::SmallCodec")
         .compile_fds(descriptors)?;
+    for file in ["regent.v1.rs", "regent.raft.v1.rs"].map(|name| out.join(name)) {
+        std::fs::write(&file, servers::rewritten(&std::fs::read_to_string(&file)?))?;
+    }
     Ok(())
 }

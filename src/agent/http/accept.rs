@@ -55,7 +55,7 @@ impl Accepted {
     pub fn new(listener: TcpListener, page: SharedPage) -> io::Result<Self> {
         let address = listener.local_addr()?;
         let (tx, http) = mpsc::channel(16);
-        tokio::spawn(accept_forever(listener, page, tx));
+        regent_tasks::spawn(accept_forever(listener, page, tx));
         Ok(Self { http, address })
     }
 }
@@ -89,7 +89,7 @@ async fn accept_forever(
         spare = spare.or_else(|| std::fs::File::open("/dev/null").ok());
         let seat = room.enter(from.ip()).await;
         let (page, http) = (page.clone(), http.clone());
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             let mut first = [0];
             let peeked = tokio::select! {
                 peeked = tokio::time::timeout(FIRST_BYTE_WITHIN, stream.peek(&mut first)) => peeked,

@@ -148,7 +148,7 @@ async fn stop(
     let nonce = notes.change(|book| book.begin(fresh)).map_err(ReleaseError::State)?;
     let options = guard_options(config, program, AgentId { boot_count: notes.book.starts, nonce });
     let (news, _heard) = mpsc::unbounded_channel();
-    let opened = tokio::task::spawn_blocking(move || Guard::open(&options, news)).await;
+    let opened = regent_tasks::spawn_blocking(move || Guard::open(&options, news)).await;
     let guard = opened.map_err(|error| ReleaseError::State(std::io::Error::other(error)))??;
     guard.stop(StopMode::Fast, within).await?;
     guard.quit().await?;

@@ -93,9 +93,10 @@ impl Member {
         let (says, log) = (self.known.lock().stream_says.clone(), self.log.clone());
         let why = match blocker.or(Some(says).filter(|it| !it.is_empty())) {
             Some(why) => Some(why),
-            None => {
-                tokio::task::spawn_blocking(move || worker_error(&tail(&log)?)).await.ok().flatten()
-            }
+            None => regent_tasks::spawn_blocking(move || worker_error(&tail(&log)?))
+                .await
+                .ok()
+                .flatten(),
         };
         reportable(
             why.as_deref().unwrap_or("no beat arrives; a large transaction may be on its way"),

@@ -4,7 +4,6 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use regent_core::role::observe::Discarded;
 use regent_core::spec::Check;
 
@@ -19,7 +18,7 @@ use crate::facts::{
 use crate::orders::{DeclaredSettings, Secrets, Source, Upstream};
 use crate::postgres::instance::Postgres;
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Probes for Postgres {
     async fn probe(&self, within: Duration) -> Result<Login, SqlError> {
         Postgres::probe(self, within).await
@@ -78,7 +77,7 @@ impl Probes for Postgres {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Settings for Postgres {
     async fn review(&self, anew: bool) -> Result<Review, DiskError> {
         Postgres::review(self, anew).await
@@ -142,7 +141,7 @@ impl Settings for Postgres {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Slots for Postgres {
     async fn ensure_slots(
         &self,
@@ -178,7 +177,7 @@ impl Slots for Postgres {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Rebuilds for Postgres {
     async fn init(&self, secrets: &Secrets) -> Result<GenerationId, RebuildError> {
         Postgres::init(self, secrets).await
@@ -245,7 +244,7 @@ impl Rebuilds for Postgres {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Archiver for Postgres {
     async fn prepare_archive(&self) -> Result<usize, DiskError> {
         Postgres::prepare_archive(self).await

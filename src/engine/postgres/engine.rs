@@ -4,7 +4,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures::future::BoxFuture;
 use regent_core::id::Epoch;
 use regent_core::role::Position;
@@ -41,7 +40,7 @@ fn after(within: Duration) -> Instant {
     Instant::now() + within
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Engine for Postgres {
     async fn settled(&self) {
         drop(self.turn().await);

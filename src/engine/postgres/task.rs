@@ -4,7 +4,7 @@ use tokio::task::JoinError;
 
 /// File work away from the threads that answer: a disk that hangs must not stop the agent.
 pub(super) async fn beside<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    joined(tokio::task::spawn_blocking(work).await).await
+    joined(regent_tasks::spawn_blocking(work).await).await
 }
 
 /// A panic goes on in the caller. Only a runtime that ends cancels such a task, and it drops the caller next.

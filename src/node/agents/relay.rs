@@ -313,7 +313,7 @@ impl NodeContext {
             let request =
                 self.peers.request(WakeRequest { services: services.clone() }, SEND_TIMEOUT);
             let node = *id;
-            tokio::spawn(async move {
+            regent_tasks::spawn(async move {
                 let why = match tokio::time::timeout(SEND_TIMEOUT, client.wake(request)).await {
                     Ok(Ok(_)) => return,
                     Ok(Err(status)) => status.to_string(),

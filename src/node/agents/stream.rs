@@ -131,7 +131,7 @@ where
         questions_asked: 0,
         asked_keys: Vec::new(),
     };
-    tokio::spawn(serving.run(incoming));
+    regent_tasks::spawn(serving.run(incoming));
     Ok(messages)
 }
 

@@ -132,7 +132,7 @@ impl NodeContext {
         ask: AuditRecordsRequest,
     ) -> Result<AuditRecordsResponse, Status> {
         let history = self.history.clone();
-        let read = tokio::task::spawn_blocking(move || {
+        let read = regent_tasks::spawn_blocking(move || {
             let records = history.newest_within(ask.first, ask.last);
             (records, history.holding())
         });

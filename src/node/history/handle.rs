@@ -278,7 +278,7 @@ impl History {
     /// Whether everything taken so far is stored, soon.
     pub async fn flushed(&self) -> bool {
         let history = self.clone();
-        let flushed = tokio::task::spawn_blocking(move || history.flush(FILL_INTERVAL));
+        let flushed = regent_tasks::spawn_blocking(move || history.flush(FILL_INTERVAL));
         flushed.await.unwrap_or(false)
     }
 }

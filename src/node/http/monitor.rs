@@ -46,7 +46,7 @@ pub(crate) async fn open(config: &NodeConfig) -> Result<Option<TcpListener>, Run
 pub(crate) fn begin(context: &NodeContext, port: Option<TcpListener>, stop: watch::Receiver<bool>) {
     let Some(port) = port else { return };
     let (metrics, health) = (context.metrics.clone(), context.health.clone());
-    tokio::spawn(async move {
+    regent_tasks::spawn(async move {
         if let Err(error) = serve_within(CONNECTIONS, port, Open, metrics, health, stop).await {
             tracing::error!(%error, "the monitor port failed; probes get no answer");
         }

@@ -185,7 +185,8 @@ pub async fn serve_within<S: Secure>(
     let addr = listener.local_addr()?;
     let (ready_tx, ready) = mpsc::channel(1);
     let room = Room::new(most);
-    let accepting = tokio::spawn(accept_loop(listener, secure, room, metrics.clone(), ready_tx));
+    let accepting =
+        regent_tasks::spawn(accept_loop(listener, secure, room, metrics.clone(), ready_tx));
     let serving = axum::serve(Ready { ready, addr }, router(metrics, health))
         .with_graceful_shutdown(async move {
             let _ = stop.wait_for(|stop| *stop).await;
@@ -225,7 +226,7 @@ async fn accept_loop<S: Secure>(
         let open = metrics.connections.get_or_create_owned(&Kind { kind: "http" });
         let failed = metrics.tls_handshakes_failed.get_or_create_owned(&Kind { kind: "http" });
         let ready = ready.clone();
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             let secured = tokio::select! {
                 secured = tokio::time::timeout(HANDSHAKE_TIMEOUT, secured) => secured.ok(),
                 () = seat.sent_away() => None,

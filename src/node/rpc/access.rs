@@ -50,7 +50,7 @@ fn principal(identity: &str) -> Result<Principal, Invalid> {
     Ok(Principal::new(role, text("identity", name)?))
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl AccessService for AccessHandler {
     async fn set_binding(&self, request: Request<v1::SetBindingRequest>) -> Answer {
         let caller = self.0.admit(&request, Verb::MembersWrite, "bindings")?;

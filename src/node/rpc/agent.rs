@@ -72,7 +72,7 @@ impl AgentHandler {
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl AgentService for AgentHandler {
     type AttachStream = BoxStream<'static, Result<CoordinatorMessage, Status>>;
 

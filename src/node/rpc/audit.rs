@@ -13,7 +13,7 @@ use crate::context::NodeContext;
 /// Serves the audit chain.
 pub struct AuditHandler(pub Arc<NodeContext>);
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl AuditService for AuditHandler {
     type ListAuditStream = BoxStream<'static, Result<AuditRecord, Status>>;
 

@@ -31,7 +31,7 @@ use crate::telemetry::request::{Pace, RequestId, call_span, on_behalf_of};
 /// Serves streams of calls.
 pub struct CallHandler(pub Arc<NodeContext>);
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl CallService for CallHandler {
     type CallsStream = BoxStream<'static, Result<AnswerBatch, Status>>;
 

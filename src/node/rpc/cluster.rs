@@ -103,7 +103,7 @@ fn is_told_here_alone(spiffe: &str) -> bool {
     !matches!(role, Some("node" | "agent"))
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl ClusterService for ClusterHandler {
     type BackupStream = BoxStream<'static, Result<BackupChunk, Status>>;
 
@@ -244,7 +244,7 @@ impl ClusterService for ClusterHandler {
         self.0.record(&caller.principal, Verb::Backup, "cluster", "asked for", "done".into()).await;
         self.0.reads.linearizable(caller.until).await?;
         let context = self.0.clone();
-        let encoded = tokio::task::spawn_blocking(move || {
+        let encoded = regent_tasks::spawn_blocking(move || {
             // A clone of the maps is short; encoding them is not, and must not hold up `apply`.
             let state = context.state.read().clone();
             let stamp = context.stamp(&state, 0);

@@ -86,7 +86,7 @@ impl CutoverHandler {
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl CutoverService for CutoverHandler {
     async fn begin_cutover(&self, request: Request<v1::BeginCutoverRequest>) -> Answer {
         let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;

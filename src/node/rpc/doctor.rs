@@ -37,7 +37,7 @@ impl OperationHandler {
         let service = one_or_all(&request.service)?;
         let turn = context.doctor.turn.clone().lock_owned().await;
         let (term, by) = (self.leading_term(caller.until).await?, caller.principal.clone());
-        let answer = tokio::task::spawn_blocking(move || {
+        let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
             examine(&context, term, &by, service.as_ref(), &request.after)
         });

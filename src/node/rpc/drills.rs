@@ -142,7 +142,7 @@ fn preview(
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl DrillService for DrillHandler {
     async fn preview_role_change(
         &self,
@@ -167,7 +167,7 @@ impl DrillService for DrillHandler {
             }
         };
         let (turn, by) = (self.simulation.clone().lock_owned().await, caller.principal.clone());
-        let answer = tokio::task::spawn_blocking(move || {
+        let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
             preview(&context, &service, (by, command))
         });
@@ -185,7 +185,7 @@ impl DrillService for DrillHandler {
         }
         let (turn, context) = (self.simulation.clone().lock_owned().await, self.context.clone());
         self.context.reads.linearizable(caller.until).await?;
-        let answer = tokio::task::spawn_blocking(move || {
+        let answer = regent_tasks::spawn_blocking(move || {
             let _turn = turn;
             simulate(&context, request.get_ref())
         });

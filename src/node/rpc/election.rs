@@ -31,7 +31,7 @@ use crate::watch::serve::WatchCall as _;
 /// Serves elections.
 pub struct ElectionHandler(pub Arc<NodeContext>);
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl ElectionService for ElectionHandler {
     type KeepAliveStream = BoxStream<'static, Result<KeepAliveResponse, Status>>;
     type ObserveStream = BoxStream<'static, Result<ObserveResponse, Status>>;

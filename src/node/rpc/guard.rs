@@ -17,7 +17,7 @@ use regent_rpc::convert::status::{self, rule};
 use regent_rpc::tls::PeerIdentity;
 use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Status};
+use tonic::{Extensions, Request, Status};
 
 use crate::admission::Pass;
 use crate::context::NodeContext;
@@ -36,6 +36,24 @@ pub struct Until(pub Instant);
 /// The right that the method needs, as the gate in front of all services knows it; in debug builds alone.
 #[derive(Clone, Copy, Debug)]
 pub struct Needs(pub Verb);
+
+/// A request without its message, so that the checks are compiled once for all RPCs.
+pub trait Head {
+    /// As [`Request::metadata`].
+    fn metadata(&self) -> &MetadataMap;
+    /// As [`Request::extensions`].
+    fn extensions(&self) -> &Extensions;
+}
+
+impl<T> Head for Request<T> {
+    fn metadata(&self) -> &MetadataMap {
+        self.metadata()
+    }
+
+    fn extensions(&self) -> &Extensions {
+        self.extensions()
+    }
+}
 
 /// The caller of a request, and its deadline. Holds a place among the requests under way.
 #[derive(Debug)]
@@ -87,12 +105,7 @@ impl NodeContext {
     ///
     /// # Errors
     /// As [`Self::admit_role`], and PERMISSION_DENIED outside the caller's binding.
-    pub fn admit<T>(
-        &self,
-        request: &Request<T>,
-        verb: Verb,
-        resource: &str,
-    ) -> Result<Caller, Status> {
+    pub fn admit(&self, request: &dyn Head, verb: Verb, resource: &str) -> Result<Caller, Status> {
         let caller = self.admit_role(request, verb, resource)?;
         // These writes must not wait for the state's lock, and `apply` checks the binding of each command.
         if let Some(resource) = Resource::of(verb, resource).filter(|_| verb != Verb::ElectionsLead)
@@ -106,12 +119,7 @@ impl NodeContext {
     ///
     /// # Errors
     /// As [`Self::admit`].
-    pub fn admit_list<T>(
-        &self,
-        request: &Request<T>,
-        verb: Verb,
-        name: &str,
-    ) -> Result<Caller, Status> {
+    pub fn admit_list(&self, request: &dyn Head, verb: Verb, name: &str) -> Result<Caller, Status> {
         if name.is_empty() {
             self.admit_role(request, verb, name)
         } else {
@@ -123,9 +131,9 @@ impl NodeContext {
     ///
     /// # Errors
     /// As [`Self::admit`].
-    pub fn admit_cluster<T>(
+    pub fn admit_cluster(
         &self,
-        request: &Request<T>,
+        request: &dyn Head,
         verb: Verb,
         label: &str,
     ) -> Result<Caller, Status> {
@@ -166,9 +174,9 @@ impl NodeContext {
     /// # Errors
     /// UNAUTHENTICATED without an identity, PERMISSION_DENIED without the right (both recorded),
     /// RESOURCE_EXHAUSTED when too much is under way, UNAVAILABLE when the node is stopping.
-    pub fn admit_role<T>(
+    pub fn admit_role(
         &self,
-        request: &Request<T>,
+        request: &dyn Head,
         verb: Verb,
         resource: &str,
     ) -> Result<Caller, Status> {
@@ -197,9 +205,9 @@ impl NodeContext {
     ///
     /// # Errors
     /// UNAUTHENTICATED or PERMISSION_DENIED; recorded.
-    pub fn authorize<T>(
+    pub fn authorize(
         &self,
-        request: &Request<T>,
+        request: &dyn Head,
         verb: Verb,
         resource: &str,
     ) -> Result<Principal, Status> {
@@ -236,7 +244,7 @@ impl NodeContext {
     /// # Errors
     /// UNAUTHENTICATED without an identity, PERMISSION_DENIED for a caller that is no node,
     /// FAILED_PRECONDITION for a node that [`crate::admission`] refuses.
-    pub fn authorize_node<T>(&self, request: &Request<T>) -> Result<Pass, Status> {
+    pub fn authorize_node(&self, request: &dyn Head) -> Result<Pass, Status> {
         let principal = self.authorize(request, Verb::Internal, "raft")?;
         let node = principal
             .name

@@ -102,7 +102,7 @@ impl MoveHandler {
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl MoveService for MoveHandler {
     async fn plan_move(&self, request: Request<v1::PlanMoveRequest>) -> Answer<v1::MoveResponse> {
         let caller = self.0.admit_cluster(&request, Verb::OperationsRead, "moves")?;

@@ -44,7 +44,7 @@ where
     let read = Arc::new(Notify::new());
     let under_way = FuturesUnordered::new();
     let serving = Serving { calls, most, judge, act, under_way, finished, read: read.clone() };
-    tokio::spawn(serving.run());
+    regent_tasks::spawn(serving.run());
     Answers { answers, read, last: None }.boxed()
 }
 

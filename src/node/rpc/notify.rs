@@ -18,7 +18,7 @@ const MAX_LISTED: usize = 500;
 /// Serves alerts and receivers.
 pub struct NotifyHandler(pub Arc<NodeContext>);
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl NotifyService for NotifyHandler {
     async fn list_receivers(
         &self,

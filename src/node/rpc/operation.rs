@@ -158,7 +158,7 @@ impl OperationHandler {
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl OperationService for OperationHandler {
     type WatchOperationsStream = BoxStream<'static, Result<v1::WatchOperationsResponse, Status>>;
 

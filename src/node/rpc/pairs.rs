@@ -82,7 +82,7 @@ impl PairHandler {
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl PartitionService for PairHandler {
     async fn apply_pair(&self, request: Request<v1::ApplyPairRequest>) -> Answer {
         let resource = request.get_ref().spec.as_ref().map_or("", |spec| spec.name.as_str());

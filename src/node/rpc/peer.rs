@@ -54,7 +54,7 @@ fn fact_in(fact: AgentFact) -> Result<Fact, Invalid> {
     })
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl PeerService for PeerHandler {
     async fn hello(
         &self,

@@ -47,7 +47,7 @@ fn failed(error: TransportError) -> Status {
     status::unavailable(rule::NOT_READY, error.0, RETRY_AFTER)
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl RaftService for RaftHandler {
     type HeartbeatStream = BoxStream<'static, Result<AnswerBatch, Status>>;
     type StreamAppendStream = BoxStream<'static, Result<RaftAnswer, Status>>;

@@ -197,7 +197,7 @@ fn refuse(problems: Vec<Problem>, place: &str) -> Result<(), Status> {
     .into_status(tonic::Code::InvalidArgument, all.join("\n")))
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl TopologyService for TopologyHandler {
     type WatchServicesStream = BoxStream<'static, Result<WatchServicesResponse, Status>>;
 

@@ -45,7 +45,7 @@ impl VerifyHandler {
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl VerifyService for VerifyHandler {
     async fn begin_verification(&self, request: Request<v1::BeginVerificationRequest>) -> Answer {
         let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;

@@ -35,7 +35,7 @@ impl WindowHandler {
     }
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl WindowService for WindowHandler {
     async fn add_window(&self, request: Request<v1::AddWindowRequest>) -> Answer {
         let caller = self.0.admit_role(&request, Verb::OperationsRun, "windows")?;

@@ -397,7 +397,7 @@ async fn run(keeper: std::sync::Weak<Shared>) {
         for flights in chunks(flights) {
             let Ok(permit) = under_way.clone().acquire_owned().await else { return };
             let (shared, cells) = (shared.clone(), cells.clone());
-            tokio::spawn(async move {
+            regent_tasks::spawn(async move {
                 let again = shared.fly(cells, flights).await;
                 drop(permit);
                 if again {

@@ -106,7 +106,7 @@ async fn run(merger: Weak<Shared>) {
             queue.1 = 0;
             std::mem::take(&mut queue.0)
         };
-        tokio::spawn(async move {
+        regent_tasks::spawn(async move {
             shared.commit(waiting).await;
             drop(permit);
         });

@@ -588,49 +588,19 @@ pub mod raft_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.raft.v1.RaftService/Call" => {
-                    #[allow(non_camel_case_types)]
-                    struct CallSvc<T: RaftService>(pub Arc<T>);
-                    impl<T: RaftService> tonic::server::UnaryService<super::RaftCall>
-                    for CallSvc<T> {
-                        type Response = super::RaftAnswer;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RaftCall>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RaftService>::call(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CallSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), call_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.call(req))
                 }
                 "/regent.raft.v1.RaftService/Heartbeat" => {
                     #[allow(non_camel_case_types)]
@@ -811,6 +781,10 @@ pub mod raft_service_server {
     pub const SERVICE_NAME: &str = "regent.raft.v1.RaftService";
     impl<T> tonic::server::NamedService for RaftServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn call_messages() -> crate::unary::Messages<super::RaftCall, super::RaftAnswer> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 /// Generated client implementations.
@@ -1388,49 +1362,19 @@ pub mod peer_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.raft.v1.PeerService/Hello" => {
-                    #[allow(non_camel_case_types)]
-                    struct HelloSvc<T: PeerService>(pub Arc<T>);
-                    impl<T: PeerService> tonic::server::UnaryService<super::HelloRequest>
-                    for HelloSvc<T> {
-                        type Response = super::HelloResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::HelloRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::hello(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = HelloSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), hello_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.hello(req))
                 }
                 "/regent.raft.v1.PeerService/Forward" => {
                     #[allow(non_camel_case_types)]
@@ -1481,225 +1425,24 @@ pub mod peer_service_server {
                     Box::pin(fut)
                 }
                 "/regent.raft.v1.PeerService/ReadIndex" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReadIndexSvc<T: PeerService>(pub Arc<T>);
-                    impl<
-                        T: PeerService,
-                    > tonic::server::UnaryService<super::ReadIndexRequest>
-                    for ReadIndexSvc<T> {
-                        type Response = super::ReadIndexResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReadIndexRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::read_index(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReadIndexSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), read_index_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.read_index(req))
                 }
                 "/regent.raft.v1.PeerService/Renew" => {
-                    #[allow(non_camel_case_types)]
-                    struct RenewSvc<T: PeerService>(pub Arc<T>);
-                    impl<T: PeerService> tonic::server::UnaryService<super::RenewRequest>
-                    for RenewSvc<T> {
-                        type Response = super::RenewResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RenewRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::renew(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RenewSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), renew_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.renew(req))
                 }
                 "/regent.raft.v1.PeerService/Compare" => {
-                    #[allow(non_camel_case_types)]
-                    struct CompareSvc<T: PeerService>(pub Arc<T>);
-                    impl<
-                        T: PeerService,
-                    > tonic::server::UnaryService<super::CompareRequest>
-                    for CompareSvc<T> {
-                        type Response = super::CompareResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CompareRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::compare(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CompareSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), compare_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.compare(req))
                 }
                 "/regent.raft.v1.PeerService/Observe" => {
-                    #[allow(non_camel_case_types)]
-                    struct ObserveSvc<T: PeerService>(pub Arc<T>);
-                    impl<
-                        T: PeerService,
-                    > tonic::server::UnaryService<super::ObserveFactsRequest>
-                    for ObserveSvc<T> {
-                        type Response = super::ObserveFactsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ObserveFactsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::observe(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ObserveSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), observe_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.observe(req))
                 }
                 "/regent.raft.v1.PeerService/Wake" => {
-                    #[allow(non_camel_case_types)]
-                    struct WakeSvc<T: PeerService>(pub Arc<T>);
-                    impl<T: PeerService> tonic::server::UnaryService<super::WakeRequest>
-                    for WakeSvc<T> {
-                        type Response = super::WakeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WakeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::wake(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WakeSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), wake_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.wake(req))
                 }
                 "/regent.raft.v1.PeerService/Fitness" => {
                     #[allow(non_camel_case_types)]
@@ -1748,182 +1491,20 @@ pub mod peer_service_server {
                     Box::pin(fut)
                 }
                 "/regent.raft.v1.PeerService/Routers" => {
-                    #[allow(non_camel_case_types)]
-                    struct RoutersSvc<T: PeerService>(pub Arc<T>);
-                    impl<
-                        T: PeerService,
-                    > tonic::server::UnaryService<super::RoutersRequest>
-                    for RoutersSvc<T> {
-                        type Response = super::RoutersResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RoutersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::routers(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RoutersSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), routers_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.routers(req))
                 }
                 "/regent.raft.v1.PeerService/CheckSettings" => {
-                    #[allow(non_camel_case_types)]
-                    struct CheckSettingsSvc<T: PeerService>(pub Arc<T>);
-                    impl<
-                        T: PeerService,
-                    > tonic::server::UnaryService<super::CheckSettingsRequest>
-                    for CheckSettingsSvc<T> {
-                        type Response = super::CheckSettingsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CheckSettingsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::check_settings(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CheckSettingsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), check_settings_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.check_settings(req))
                 }
                 "/regent.raft.v1.PeerService/Keys" => {
-                    #[allow(non_camel_case_types)]
-                    struct KeysSvc<T: PeerService>(pub Arc<T>);
-                    impl<T: PeerService> tonic::server::UnaryService<super::KeysRequest>
-                    for KeysSvc<T> {
-                        type Response = super::super::super::v1::VerifyKeys;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::KeysRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::keys(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = KeysSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), keys_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.keys(req))
                 }
                 "/regent.raft.v1.PeerService/AuditRecords" => {
-                    #[allow(non_camel_case_types)]
-                    struct AuditRecordsSvc<T: PeerService>(pub Arc<T>);
-                    impl<
-                        T: PeerService,
-                    > tonic::server::UnaryService<super::AuditRecordsRequest>
-                    for AuditRecordsSvc<T> {
-                        type Response = super::AuditRecordsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AuditRecordsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PeerService>::audit_records(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AuditRecordsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), audit_records_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.audit_records(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -1963,5 +1544,45 @@ pub mod peer_service_server {
     pub const SERVICE_NAME: &str = "regent.raft.v1.PeerService";
     impl<T> tonic::server::NamedService for PeerServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn hello_messages() -> crate::unary::Messages<super::HelloRequest, super::HelloResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn read_index_messages() -> crate::unary::Messages<super::ReadIndexRequest, super::ReadIndexResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn renew_messages() -> crate::unary::Messages<super::RenewRequest, super::RenewResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn compare_messages() -> crate::unary::Messages<super::CompareRequest, super::CompareResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn observe_messages() -> crate::unary::Messages<super::ObserveFactsRequest, super::ObserveFactsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn wake_messages() -> crate::unary::Messages<super::WakeRequest, super::WakeResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn routers_messages() -> crate::unary::Messages<super::RoutersRequest, super::RoutersResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn check_settings_messages() -> crate::unary::Messages<super::CheckSettingsRequest, super::CheckSettingsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn keys_messages() -> crate::unary::Messages<super::KeysRequest, super::super::super::v1::VerifyKeys> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn audit_records_messages() -> crate::unary::Messages<super::AuditRecordsRequest, super::AuditRecordsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }

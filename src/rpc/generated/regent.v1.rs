@@ -451,6 +451,15 @@ pub mod call_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.CallService/Calls" => {
                     #[allow(non_camel_case_types)]
@@ -1932,187 +1941,31 @@ pub mod topology_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.TopologyService/ApplyService" => {
-                    #[allow(non_camel_case_types)]
-                    struct ApplyServiceSvc<T: TopologyService>(pub Arc<T>);
-                    impl<
-                        T: TopologyService,
-                    > tonic::server::UnaryService<super::ApplyServiceRequest>
-                    for ApplyServiceSvc<T> {
-                        type Response = super::ApplyServiceResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ApplyServiceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TopologyService>::apply_service(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ApplyServiceSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), apply_service_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.apply_service(req))
                 }
                 "/regent.v1.TopologyService/GetService" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetServiceSvc<T: TopologyService>(pub Arc<T>);
-                    impl<
-                        T: TopologyService,
-                    > tonic::server::UnaryService<super::GetServiceRequest>
-                    for GetServiceSvc<T> {
-                        type Response = super::GetServiceResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetServiceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TopologyService>::get_service(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetServiceSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), get_service_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.get_service(req))
                 }
                 "/regent.v1.TopologyService/ListServices" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListServicesSvc<T: TopologyService>(pub Arc<T>);
-                    impl<
-                        T: TopologyService,
-                    > tonic::server::UnaryService<super::ListServicesRequest>
-                    for ListServicesSvc<T> {
-                        type Response = super::ListServicesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListServicesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TopologyService>::list_services(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListServicesSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_services_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_services(req))
                 }
                 "/regent.v1.TopologyService/DeleteService" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteServiceSvc<T: TopologyService>(pub Arc<T>);
-                    impl<
-                        T: TopologyService,
-                    > tonic::server::UnaryService<super::DeleteServiceRequest>
-                    for DeleteServiceSvc<T> {
-                        type Response = super::DeleteServiceResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteServiceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TopologyService>::delete_service(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteServiceSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), delete_service_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.delete_service(req))
                 }
                 "/regent.v1.TopologyService/WatchServices" => {
                     #[allow(non_camel_case_types)]
@@ -2162,142 +2015,16 @@ pub mod topology_service_server {
                     Box::pin(fut)
                 }
                 "/regent.v1.TopologyService/ReleaseQuarantine" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReleaseQuarantineSvc<T: TopologyService>(pub Arc<T>);
-                    impl<
-                        T: TopologyService,
-                    > tonic::server::UnaryService<super::ReleaseQuarantineRequest>
-                    for ReleaseQuarantineSvc<T> {
-                        type Response = super::ReleaseQuarantineResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReleaseQuarantineRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TopologyService>::release_quarantine(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReleaseQuarantineSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), release_quarantine_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.release_quarantine(req))
                 }
                 "/regent.v1.TopologyService/ReplaceInstance" => {
-                    #[allow(non_camel_case_types)]
-                    struct ReplaceInstanceSvc<T: TopologyService>(pub Arc<T>);
-                    impl<
-                        T: TopologyService,
-                    > tonic::server::UnaryService<super::ReplaceInstanceRequest>
-                    for ReplaceInstanceSvc<T> {
-                        type Response = super::ReplaceInstanceResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ReplaceInstanceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TopologyService>::replace_instance(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ReplaceInstanceSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), replace_instance_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.replace_instance(req))
                 }
                 "/regent.v1.TopologyService/AssignPartition" => {
-                    #[allow(non_camel_case_types)]
-                    struct AssignPartitionSvc<T: TopologyService>(pub Arc<T>);
-                    impl<
-                        T: TopologyService,
-                    > tonic::server::UnaryService<super::AssignPartitionRequest>
-                    for AssignPartitionSvc<T> {
-                        type Response = super::AssignPartitionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AssignPartitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as TopologyService>::assign_partition(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AssignPartitionSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), assign_partition_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.assign_partition(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -2337,6 +2064,34 @@ pub mod topology_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.TopologyService";
     impl<T> tonic::server::NamedService for TopologyServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn apply_service_messages() -> crate::unary::Messages<super::ApplyServiceRequest, super::ApplyServiceResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn get_service_messages() -> crate::unary::Messages<super::GetServiceRequest, super::GetServiceResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_services_messages() -> crate::unary::Messages<super::ListServicesRequest, super::ListServicesResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn delete_service_messages() -> crate::unary::Messages<super::DeleteServiceRequest, super::DeleteServiceResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn release_quarantine_messages() -> crate::unary::Messages<super::ReleaseQuarantineRequest, super::ReleaseQuarantineResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn replace_instance_messages() -> crate::unary::Messages<super::ReplaceInstanceRequest, super::ReplaceInstanceResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn assign_partition_messages() -> crate::unary::Messages<super::AssignPartitionRequest, super::AssignPartitionResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3482,6 +3237,15 @@ pub mod agent_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.AgentService/Attach" => {
                     #[allow(non_camel_case_types)]
@@ -4532,96 +4296,23 @@ pub mod election_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.ElectionService/OpenSession" => {
-                    #[allow(non_camel_case_types)]
-                    struct OpenSessionSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::OpenSessionRequest>
-                    for OpenSessionSvc<T> {
-                        type Response = super::OpenSessionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::OpenSessionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::open_session(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = OpenSessionSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), open_session_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.open_session(req))
                 }
                 "/regent.v1.ElectionService/CloseSession" => {
-                    #[allow(non_camel_case_types)]
-                    struct CloseSessionSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::CloseSessionRequest>
-                    for CloseSessionSvc<T> {
-                        type Response = super::CloseSessionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CloseSessionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::close_session(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CloseSessionSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), close_session_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.close_session(req))
                 }
                 "/regent.v1.ElectionService/KeepAlive" => {
                     #[allow(non_camel_case_types)]
@@ -4672,230 +4363,24 @@ pub mod election_service_server {
                     Box::pin(fut)
                 }
                 "/regent.v1.ElectionService/Campaign" => {
-                    #[allow(non_camel_case_types)]
-                    struct CampaignSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::CampaignRequest>
-                    for CampaignSvc<T> {
-                        type Response = super::CampaignResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CampaignRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::campaign(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CampaignSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), campaign_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.campaign(req))
                 }
                 "/regent.v1.ElectionService/Resign" => {
-                    #[allow(non_camel_case_types)]
-                    struct ResignSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::ResignRequest>
-                    for ResignSvc<T> {
-                        type Response = super::ResignResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ResignRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::resign(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ResignSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), resign_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.resign(req))
                 }
                 "/regent.v1.ElectionService/Proclaim" => {
-                    #[allow(non_camel_case_types)]
-                    struct ProclaimSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::ProclaimRequest>
-                    for ProclaimSvc<T> {
-                        type Response = super::ProclaimResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ProclaimRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::proclaim(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ProclaimSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), proclaim_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.proclaim(req))
                 }
                 "/regent.v1.ElectionService/Leader" => {
-                    #[allow(non_camel_case_types)]
-                    struct LeaderSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::LeaderRequest>
-                    for LeaderSvc<T> {
-                        type Response = super::LeaderResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LeaderRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::leader(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LeaderSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), leader_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.leader(req))
                 }
                 "/regent.v1.ElectionService/ListElections" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListElectionsSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::ListElectionsRequest>
-                    for ListElectionsSvc<T> {
-                        type Response = super::ListElectionsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListElectionsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::list_elections(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListElectionsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_elections_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_elections(req))
                 }
                 "/regent.v1.ElectionService/Observe" => {
                     #[allow(non_camel_case_types)]
@@ -4944,95 +4429,12 @@ pub mod election_service_server {
                     Box::pin(fut)
                 }
                 "/regent.v1.ElectionService/PutElection" => {
-                    #[allow(non_camel_case_types)]
-                    struct PutElectionSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::PutElectionRequest>
-                    for PutElectionSvc<T> {
-                        type Response = super::PutElectionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PutElectionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::put_election(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PutElectionSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), put_election_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.put_election(req))
                 }
                 "/regent.v1.ElectionService/DeleteElection" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeleteElectionSvc<T: ElectionService>(pub Arc<T>);
-                    impl<
-                        T: ElectionService,
-                    > tonic::server::UnaryService<super::DeleteElectionRequest>
-                    for DeleteElectionSvc<T> {
-                        type Response = super::DeleteElectionResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeleteElectionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ElectionService>::delete_election(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeleteElectionSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), delete_election_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.delete_election(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -5072,6 +4474,42 @@ pub mod election_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.ElectionService";
     impl<T> tonic::server::NamedService for ElectionServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn open_session_messages() -> crate::unary::Messages<super::OpenSessionRequest, super::OpenSessionResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn close_session_messages() -> crate::unary::Messages<super::CloseSessionRequest, super::CloseSessionResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn campaign_messages() -> crate::unary::Messages<super::CampaignRequest, super::CampaignResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn resign_messages() -> crate::unary::Messages<super::ResignRequest, super::ResignResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn proclaim_messages() -> crate::unary::Messages<super::ProclaimRequest, super::ProclaimResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn leader_messages() -> crate::unary::Messages<super::LeaderRequest, super::LeaderResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_elections_messages() -> crate::unary::Messages<super::ListElectionsRequest, super::ListElectionsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn put_election_messages() -> crate::unary::Messages<super::PutElectionRequest, super::PutElectionResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn delete_election_messages() -> crate::unary::Messages<super::DeleteElectionRequest, super::DeleteElectionResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5762,322 +5200,43 @@ pub mod cluster_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.ClusterService/Status" => {
-                    #[allow(non_camel_case_types)]
-                    struct StatusSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::StatusRequest>
-                    for StatusSvc<T> {
-                        type Response = super::StatusResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::StatusRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::status(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = StatusSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), status_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.status(req))
                 }
                 "/regent.v1.ClusterService/ListMembers" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListMembersSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::ListMembersRequest>
-                    for ListMembersSvc<T> {
-                        type Response = super::ListMembersResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListMembersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::list_members(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListMembersSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_members_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_members(req))
                 }
                 "/regent.v1.ClusterService/AddMember" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddMemberSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::AddMemberRequest>
-                    for AddMemberSvc<T> {
-                        type Response = super::AddMemberResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddMemberRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::add_member(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddMemberSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), add_member_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.add_member(req))
                 }
                 "/regent.v1.ClusterService/PromoteMember" => {
-                    #[allow(non_camel_case_types)]
-                    struct PromoteMemberSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::PromoteMemberRequest>
-                    for PromoteMemberSvc<T> {
-                        type Response = super::PromoteMemberResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PromoteMemberRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::promote_member(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PromoteMemberSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), promote_member_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.promote_member(req))
                 }
                 "/regent.v1.ClusterService/RemoveMember" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveMemberSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::RemoveMemberRequest>
-                    for RemoveMemberSvc<T> {
-                        type Response = super::RemoveMemberResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveMemberRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::remove_member(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveMemberSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), remove_member_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.remove_member(req))
                 }
                 "/regent.v1.ClusterService/TransferLeader" => {
-                    #[allow(non_camel_case_types)]
-                    struct TransferLeaderSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::TransferLeaderRequest>
-                    for TransferLeaderSvc<T> {
-                        type Response = super::TransferLeaderResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TransferLeaderRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::transfer_leader(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TransferLeaderSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), transfer_leader_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.transfer_leader(req))
                 }
                 "/regent.v1.ClusterService/SetTiming" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetTimingSvc<T: ClusterService>(pub Arc<T>);
-                    impl<
-                        T: ClusterService,
-                    > tonic::server::UnaryService<super::SetTimingRequest>
-                    for SetTimingSvc<T> {
-                        type Response = super::SetTimingResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetTimingRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as ClusterService>::set_timing(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetTimingSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), set_timing_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.set_timing(req))
                 }
                 "/regent.v1.ClusterService/Backup" => {
                     #[allow(non_camel_case_types)]
@@ -6163,6 +5322,34 @@ pub mod cluster_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.ClusterService";
     impl<T> tonic::server::NamedService for ClusterServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn status_messages() -> crate::unary::Messages<super::StatusRequest, super::StatusResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_members_messages() -> crate::unary::Messages<super::ListMembersRequest, super::ListMembersResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn add_member_messages() -> crate::unary::Messages<super::AddMemberRequest, super::AddMemberResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn promote_member_messages() -> crate::unary::Messages<super::PromoteMemberRequest, super::PromoteMemberResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn remove_member_messages() -> crate::unary::Messages<super::RemoveMemberRequest, super::RemoveMemberResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn transfer_leader_messages() -> crate::unary::Messages<super::TransferLeaderRequest, super::TransferLeaderResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn set_timing_messages() -> crate::unary::Messages<super::SetTimingRequest, super::SetTimingResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6481,6 +5668,15 @@ pub mod audit_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.AuditService/ListAudit" => {
                     #[allow(non_camel_case_types)]
@@ -6529,49 +5725,8 @@ pub mod audit_service_server {
                     Box::pin(fut)
                 }
                 "/regent.v1.AuditService/AuditHead" => {
-                    #[allow(non_camel_case_types)]
-                    struct AuditHeadSvc<T: AuditService>(pub Arc<T>);
-                    impl<
-                        T: AuditService,
-                    > tonic::server::UnaryService<super::AuditHeadRequest>
-                    for AuditHeadSvc<T> {
-                        type Response = super::AuditHeadResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AuditHeadRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as AuditService>::audit_head(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AuditHeadSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), audit_head_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.audit_head(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -6611,6 +5766,10 @@ pub mod audit_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.AuditService";
     impl<T> tonic::server::NamedService for AuditServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn audit_head_messages() -> crate::unary::Messages<super::AuditHeadRequest, super::AuditHeadResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8208,234 +7367,35 @@ pub mod operation_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.OperationService/Switchover" => {
-                    #[allow(non_camel_case_types)]
-                    struct SwitchoverSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::SwitchoverRequest>
-                    for SwitchoverSvc<T> {
-                        type Response = super::SwitchoverResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SwitchoverRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::switchover(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SwitchoverSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), switchover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.switchover(req))
                 }
                 "/regent.v1.OperationService/Failover" => {
-                    #[allow(non_camel_case_types)]
-                    struct FailoverSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::FailoverRequest>
-                    for FailoverSvc<T> {
-                        type Response = super::FailoverResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::FailoverRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::failover(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = FailoverSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), failover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.failover(req))
                 }
                 "/regent.v1.OperationService/AbortOperation" => {
-                    #[allow(non_camel_case_types)]
-                    struct AbortOperationSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::AbortOperationRequest>
-                    for AbortOperationSvc<T> {
-                        type Response = super::AbortOperationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AbortOperationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::abort_operation(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AbortOperationSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), abort_operation_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.abort_operation(req))
                 }
                 "/regent.v1.OperationService/ListOperations" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListOperationsSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ListOperationsRequest>
-                    for ListOperationsSvc<T> {
-                        type Response = super::ListOperationsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListOperationsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::list_operations(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListOperationsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_operations_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_operations(req))
                 }
                 "/regent.v1.OperationService/ShowOperation" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowOperationSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ShowOperationRequest>
-                    for ShowOperationSvc<T> {
-                        type Response = super::ShowOperationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowOperationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::show_operation(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowOperationSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), show_operation_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_operation(req))
                 }
                 "/regent.v1.OperationService/WatchOperations" => {
                     #[allow(non_camel_case_types)]
@@ -8486,547 +7446,52 @@ pub mod operation_service_server {
                     Box::pin(fut)
                 }
                 "/regent.v1.OperationService/ListRoles" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListRolesSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ListRolesRequest>
-                    for ListRolesSvc<T> {
-                        type Response = super::ListRolesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRolesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::list_roles(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListRolesSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_roles_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_roles(req))
                 }
                 "/regent.v1.OperationService/ListHealth" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListHealthSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ListHealthRequest>
-                    for ListHealthSvc<T> {
-                        type Response = super::ListHealthResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListHealthRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::list_health(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListHealthSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_health_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_health(req))
                 }
                 "/regent.v1.OperationService/ListFindings" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListFindingsSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ListFindingsRequest>
-                    for ListFindingsSvc<T> {
-                        type Response = super::ListFindingsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListFindingsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::list_findings(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListFindingsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_findings_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_findings(req))
                 }
                 "/regent.v1.OperationService/Explain" => {
-                    #[allow(non_camel_case_types)]
-                    struct ExplainSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ExplainRequest>
-                    for ExplainSvc<T> {
-                        type Response = super::ExplainResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ExplainRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::explain(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ExplainSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), explain_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.explain(req))
                 }
                 "/regent.v1.OperationService/Pause" => {
-                    #[allow(non_camel_case_types)]
-                    struct PauseSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::PauseRequest> for PauseSvc<T> {
-                        type Response = super::PauseResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PauseRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::pause(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PauseSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), pause_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.pause(req))
                 }
                 "/regent.v1.OperationService/Resume" => {
-                    #[allow(non_camel_case_types)]
-                    struct ResumeSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ResumeRequest>
-                    for ResumeSvc<T> {
-                        type Response = super::ResumeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ResumeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::resume(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ResumeSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), resume_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.resume(req))
                 }
                 "/regent.v1.OperationService/ListApprovals" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListApprovalsSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::ListApprovalsRequest>
-                    for ListApprovalsSvc<T> {
-                        type Response = super::ListApprovalsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListApprovalsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::list_approvals(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListApprovalsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_approvals_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_approvals(req))
                 }
                 "/regent.v1.OperationService/AnswerApproval" => {
-                    #[allow(non_camel_case_types)]
-                    struct AnswerApprovalSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::AnswerApprovalRequest>
-                    for AnswerApprovalSvc<T> {
-                        type Response = super::AnswerApprovalResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AnswerApprovalRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::answer_approval(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AnswerApprovalSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), answer_approval_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.answer_approval(req))
                 }
                 "/regent.v1.OperationService/WithdrawApproval" => {
-                    #[allow(non_camel_case_types)]
-                    struct WithdrawApprovalSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::WithdrawApprovalRequest>
-                    for WithdrawApprovalSvc<T> {
-                        type Response = super::AnswerApprovalResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::WithdrawApprovalRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::withdraw_approval(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = WithdrawApprovalSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), withdraw_approval_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.withdraw_approval(req))
                 }
                 "/regent.v1.OperationService/AllowPolicy" => {
-                    #[allow(non_camel_case_types)]
-                    struct AllowPolicySvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::AllowPolicyRequest>
-                    for AllowPolicySvc<T> {
-                        type Response = super::AllowPolicyResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AllowPolicyRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::allow_policy(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AllowPolicySvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), allow_policy_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.allow_policy(req))
                 }
                 "/regent.v1.OperationService/BeginWork" => {
-                    #[allow(non_camel_case_types)]
-                    struct BeginWorkSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::BeginWorkRequest>
-                    for BeginWorkSvc<T> {
-                        type Response = super::BeginWorkResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BeginWorkRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::begin_work(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BeginWorkSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), begin_work_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.begin_work(req))
                 }
                 "/regent.v1.OperationService/EndWork" => {
-                    #[allow(non_camel_case_types)]
-                    struct EndWorkSvc<T: OperationService>(pub Arc<T>);
-                    impl<
-                        T: OperationService,
-                    > tonic::server::UnaryService<super::EndWorkRequest>
-                    for EndWorkSvc<T> {
-                        type Response = super::EndWorkResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::EndWorkRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OperationService>::end_work(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = EndWorkSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), end_work_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.end_work(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -9066,6 +7531,74 @@ pub mod operation_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.OperationService";
     impl<T> tonic::server::NamedService for OperationServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn switchover_messages() -> crate::unary::Messages<super::SwitchoverRequest, super::SwitchoverResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn failover_messages() -> crate::unary::Messages<super::FailoverRequest, super::FailoverResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn abort_operation_messages() -> crate::unary::Messages<super::AbortOperationRequest, super::AbortOperationResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_operations_messages() -> crate::unary::Messages<super::ListOperationsRequest, super::ListOperationsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_operation_messages() -> crate::unary::Messages<super::ShowOperationRequest, super::ShowOperationResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_roles_messages() -> crate::unary::Messages<super::ListRolesRequest, super::ListRolesResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_health_messages() -> crate::unary::Messages<super::ListHealthRequest, super::ListHealthResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_findings_messages() -> crate::unary::Messages<super::ListFindingsRequest, super::ListFindingsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn explain_messages() -> crate::unary::Messages<super::ExplainRequest, super::ExplainResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn pause_messages() -> crate::unary::Messages<super::PauseRequest, super::PauseResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn resume_messages() -> crate::unary::Messages<super::ResumeRequest, super::ResumeResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_approvals_messages() -> crate::unary::Messages<super::ListApprovalsRequest, super::ListApprovalsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn answer_approval_messages() -> crate::unary::Messages<super::AnswerApprovalRequest, super::AnswerApprovalResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn withdraw_approval_messages() -> crate::unary::Messages<super::WithdrawApprovalRequest, super::AnswerApprovalResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn allow_policy_messages() -> crate::unary::Messages<super::AllowPolicyRequest, super::AllowPolicyResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn begin_work_messages() -> crate::unary::Messages<super::BeginWorkRequest, super::BeginWorkResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn end_work_messages() -> crate::unary::Messages<super::EndWorkRequest, super::EndWorkResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -9647,321 +8180,43 @@ pub mod move_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.MoveService/PlanMove" => {
-                    #[allow(non_camel_case_types)]
-                    struct PlanMoveSvc<T: MoveService>(pub Arc<T>);
-                    impl<
-                        T: MoveService,
-                    > tonic::server::UnaryService<super::PlanMoveRequest>
-                    for PlanMoveSvc<T> {
-                        type Response = super::MoveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PlanMoveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as MoveService>::plan_move(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PlanMoveSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), plan_move_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.plan_move(req))
                 }
                 "/regent.v1.MoveService/BeginMove" => {
-                    #[allow(non_camel_case_types)]
-                    struct BeginMoveSvc<T: MoveService>(pub Arc<T>);
-                    impl<
-                        T: MoveService,
-                    > tonic::server::UnaryService<super::BeginMoveRequest>
-                    for BeginMoveSvc<T> {
-                        type Response = super::MoveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BeginMoveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as MoveService>::begin_move(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BeginMoveSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), begin_move_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.begin_move(req))
                 }
                 "/regent.v1.MoveService/ShowMove" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowMoveSvc<T: MoveService>(pub Arc<T>);
-                    impl<
-                        T: MoveService,
-                    > tonic::server::UnaryService<super::ShowMoveRequest>
-                    for ShowMoveSvc<T> {
-                        type Response = super::MoveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowMoveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as MoveService>::show_move(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowMoveSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), show_move_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_move(req))
                 }
                 "/regent.v1.MoveService/ListMoves" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListMovesSvc<T: MoveService>(pub Arc<T>);
-                    impl<
-                        T: MoveService,
-                    > tonic::server::UnaryService<super::ListMovesRequest>
-                    for ListMovesSvc<T> {
-                        type Response = super::ListMovesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListMovesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as MoveService>::list_moves(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListMovesSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_moves_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_moves(req))
                 }
                 "/regent.v1.MoveService/AbortMove" => {
-                    #[allow(non_camel_case_types)]
-                    struct AbortMoveSvc<T: MoveService>(pub Arc<T>);
-                    impl<
-                        T: MoveService,
-                    > tonic::server::UnaryService<super::AbortMoveRequest>
-                    for AbortMoveSvc<T> {
-                        type Response = super::MoveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AbortMoveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as MoveService>::abort_move(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AbortMoveSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), abort_move_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.abort_move(req))
                 }
                 "/regent.v1.MoveService/SkipService" => {
-                    #[allow(non_camel_case_types)]
-                    struct SkipServiceSvc<T: MoveService>(pub Arc<T>);
-                    impl<
-                        T: MoveService,
-                    > tonic::server::UnaryService<super::SkipServiceRequest>
-                    for SkipServiceSvc<T> {
-                        type Response = super::MoveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SkipServiceRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as MoveService>::skip_service(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SkipServiceSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), skip_service_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.skip_service(req))
                 }
                 "/regent.v1.MoveService/ApproveMove" => {
-                    #[allow(non_camel_case_types)]
-                    struct ApproveMoveSvc<T: MoveService>(pub Arc<T>);
-                    impl<
-                        T: MoveService,
-                    > tonic::server::UnaryService<super::ApproveMoveRequest>
-                    for ApproveMoveSvc<T> {
-                        type Response = super::ApproveMoveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ApproveMoveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as MoveService>::approve_move(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ApproveMoveSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), approve_move_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.approve_move(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -10001,6 +8256,34 @@ pub mod move_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.MoveService";
     impl<T> tonic::server::NamedService for MoveServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn plan_move_messages() -> crate::unary::Messages<super::PlanMoveRequest, super::MoveResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn begin_move_messages() -> crate::unary::Messages<super::BeginMoveRequest, super::MoveResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_move_messages() -> crate::unary::Messages<super::ShowMoveRequest, super::MoveResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_moves_messages() -> crate::unary::Messages<super::ListMovesRequest, super::ListMovesResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn abort_move_messages() -> crate::unary::Messages<super::AbortMoveRequest, super::MoveResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn skip_service_messages() -> crate::unary::Messages<super::SkipServiceRequest, super::MoveResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn approve_move_messages() -> crate::unary::Messages<super::ApproveMoveRequest, super::ApproveMoveResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -10750,141 +9033,27 @@ pub mod window_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.WindowService/AddWindow" => {
-                    #[allow(non_camel_case_types)]
-                    struct AddWindowSvc<T: WindowService>(pub Arc<T>);
-                    impl<
-                        T: WindowService,
-                    > tonic::server::UnaryService<super::AddWindowRequest>
-                    for AddWindowSvc<T> {
-                        type Response = super::WindowsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AddWindowRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as WindowService>::add_window(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AddWindowSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), add_window_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.add_window(req))
                 }
                 "/regent.v1.WindowService/RemoveWindow" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveWindowSvc<T: WindowService>(pub Arc<T>);
-                    impl<
-                        T: WindowService,
-                    > tonic::server::UnaryService<super::RemoveWindowRequest>
-                    for RemoveWindowSvc<T> {
-                        type Response = super::WindowsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveWindowRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as WindowService>::remove_window(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveWindowSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), remove_window_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.remove_window(req))
                 }
                 "/regent.v1.WindowService/ListWindows" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListWindowsSvc<T: WindowService>(pub Arc<T>);
-                    impl<
-                        T: WindowService,
-                    > tonic::server::UnaryService<super::ListWindowsRequest>
-                    for ListWindowsSvc<T> {
-                        type Response = super::WindowsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListWindowsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as WindowService>::list_windows(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListWindowsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_windows_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_windows(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -10924,6 +9093,18 @@ pub mod window_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.WindowService";
     impl<T> tonic::server::NamedService for WindowServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn add_window_messages() -> crate::unary::Messages<super::AddWindowRequest, super::WindowsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn remove_window_messages() -> crate::unary::Messages<super::RemoveWindowRequest, super::WindowsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_windows_messages() -> crate::unary::Messages<super::ListWindowsRequest, super::WindowsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 /// Generated client implementations.
@@ -11377,412 +9558,51 @@ pub mod drill_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.DrillService/Simulate" => {
-                    #[allow(non_camel_case_types)]
-                    struct SimulateSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::SimulateRequest>
-                    for SimulateSvc<T> {
-                        type Response = super::SimulateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SimulateRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::simulate(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SimulateSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), simulate_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.simulate(req))
                 }
                 "/regent.v1.DrillService/PreviewRoleChange" => {
-                    #[allow(non_camel_case_types)]
-                    struct PreviewRoleChangeSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::PreviewRoleChangeRequest>
-                    for PreviewRoleChangeSvc<T> {
-                        type Response = super::PreviewRoleChangeResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::PreviewRoleChangeRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::preview_role_change(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = PreviewRoleChangeSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), preview_role_change_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.preview_role_change(req))
                 }
                 "/regent.v1.DrillService/BeginDrill" => {
-                    #[allow(non_camel_case_types)]
-                    struct BeginDrillSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::BeginDrillRequest>
-                    for BeginDrillSvc<T> {
-                        type Response = super::DrillResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BeginDrillRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::begin_drill(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BeginDrillSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), begin_drill_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.begin_drill(req))
                 }
                 "/regent.v1.DrillService/MeasureDrill" => {
-                    #[allow(non_camel_case_types)]
-                    struct MeasureDrillSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::MeasureDrillRequest>
-                    for MeasureDrillSvc<T> {
-                        type Response = super::DrillResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MeasureDrillRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::measure_drill(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MeasureDrillSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), measure_drill_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.measure_drill(req))
                 }
                 "/regent.v1.DrillService/AbortDrill" => {
-                    #[allow(non_camel_case_types)]
-                    struct AbortDrillSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::AbortDrillRequest>
-                    for AbortDrillSvc<T> {
-                        type Response = super::DrillResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AbortDrillRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::abort_drill(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AbortDrillSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), abort_drill_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.abort_drill(req))
                 }
                 "/regent.v1.DrillService/ShowDrill" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowDrillSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::ShowDrillRequest>
-                    for ShowDrillSvc<T> {
-                        type Response = super::DrillResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowDrillRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::show_drill(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowDrillSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), show_drill_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_drill(req))
                 }
                 "/regent.v1.DrillService/ListDrills" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListDrillsSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::ListDrillsRequest>
-                    for ListDrillsSvc<T> {
-                        type Response = super::ListDrillsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListDrillsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::list_drills(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListDrillsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_drills_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_drills(req))
                 }
                 "/regent.v1.DrillService/SetTargets" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetTargetsSvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::SetTargetsRequest>
-                    for SetTargetsSvc<T> {
-                        type Response = super::SetTargetsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetTargetsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::set_targets(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetTargetsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), set_targets_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.set_targets(req))
                 }
                 "/regent.v1.DrillService/ShowRecovery" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowRecoverySvc<T: DrillService>(pub Arc<T>);
-                    impl<
-                        T: DrillService,
-                    > tonic::server::UnaryService<super::ShowRecoveryRequest>
-                    for ShowRecoverySvc<T> {
-                        type Response = super::ShowRecoveryResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowRecoveryRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DrillService>::show_recovery(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowRecoverySvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), show_recovery_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_recovery(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -11822,6 +9642,42 @@ pub mod drill_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.DrillService";
     impl<T> tonic::server::NamedService for DrillServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn simulate_messages() -> crate::unary::Messages<super::SimulateRequest, super::SimulateResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn preview_role_change_messages() -> crate::unary::Messages<super::PreviewRoleChangeRequest, super::PreviewRoleChangeResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn begin_drill_messages() -> crate::unary::Messages<super::BeginDrillRequest, super::DrillResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn measure_drill_messages() -> crate::unary::Messages<super::MeasureDrillRequest, super::DrillResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn abort_drill_messages() -> crate::unary::Messages<super::AbortDrillRequest, super::DrillResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_drill_messages() -> crate::unary::Messages<super::ShowDrillRequest, super::DrillResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_drills_messages() -> crate::unary::Messages<super::ListDrillsRequest, super::ListDrillsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn set_targets_messages() -> crate::unary::Messages<super::SetTargetsRequest, super::SetTargetsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_recovery_messages() -> crate::unary::Messages<super::ShowRecoveryRequest, super::ShowRecoveryResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -12361,277 +10217,39 @@ pub mod partition_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.PartitionService/ApplyPair" => {
-                    #[allow(non_camel_case_types)]
-                    struct ApplyPairSvc<T: PartitionService>(pub Arc<T>);
-                    impl<
-                        T: PartitionService,
-                    > tonic::server::UnaryService<super::ApplyPairRequest>
-                    for ApplyPairSvc<T> {
-                        type Response = super::PairsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ApplyPairRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PartitionService>::apply_pair(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ApplyPairSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), apply_pair_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.apply_pair(req))
                 }
                 "/regent.v1.PartitionService/DeletePair" => {
-                    #[allow(non_camel_case_types)]
-                    struct DeletePairSvc<T: PartitionService>(pub Arc<T>);
-                    impl<
-                        T: PartitionService,
-                    > tonic::server::UnaryService<super::DeletePairRequest>
-                    for DeletePairSvc<T> {
-                        type Response = super::PairsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::DeletePairRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PartitionService>::delete_pair(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = DeletePairSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), delete_pair_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.delete_pair(req))
                 }
                 "/regent.v1.PartitionService/ListPairs" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListPairsSvc<T: PartitionService>(pub Arc<T>);
-                    impl<
-                        T: PartitionService,
-                    > tonic::server::UnaryService<super::ListPairsRequest>
-                    for ListPairsSvc<T> {
-                        type Response = super::PairsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListPairsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PartitionService>::list_pairs(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListPairsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_pairs_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_pairs(req))
                 }
                 "/regent.v1.PartitionService/MovePartition" => {
-                    #[allow(non_camel_case_types)]
-                    struct MovePartitionSvc<T: PartitionService>(pub Arc<T>);
-                    impl<
-                        T: PartitionService,
-                    > tonic::server::UnaryService<super::MovePartitionRequest>
-                    for MovePartitionSvc<T> {
-                        type Response = super::PairsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::MovePartitionRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PartitionService>::move_partition(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = MovePartitionSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), move_partition_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.move_partition(req))
                 }
                 "/regent.v1.PartitionService/RefillSite" => {
-                    #[allow(non_camel_case_types)]
-                    struct RefillSiteSvc<T: PartitionService>(pub Arc<T>);
-                    impl<
-                        T: PartitionService,
-                    > tonic::server::UnaryService<super::SiteRequest>
-                    for RefillSiteSvc<T> {
-                        type Response = super::PairsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SiteRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PartitionService>::refill_site(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RefillSiteSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), refill_site_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.refill_site(req))
                 }
                 "/regent.v1.PartitionService/AskTakeover" => {
-                    #[allow(non_camel_case_types)]
-                    struct AskTakeoverSvc<T: PartitionService>(pub Arc<T>);
-                    impl<
-                        T: PartitionService,
-                    > tonic::server::UnaryService<super::SiteRequest>
-                    for AskTakeoverSvc<T> {
-                        type Response = super::PairsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SiteRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as PartitionService>::ask_takeover(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AskTakeoverSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), ask_takeover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.ask_takeover(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -12671,6 +10289,30 @@ pub mod partition_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.PartitionService";
     impl<T> tonic::server::NamedService for PartitionServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn apply_pair_messages() -> crate::unary::Messages<super::ApplyPairRequest, super::PairsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn delete_pair_messages() -> crate::unary::Messages<super::DeletePairRequest, super::PairsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_pairs_messages() -> crate::unary::Messages<super::ListPairsRequest, super::PairsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn move_partition_messages() -> crate::unary::Messages<super::MovePartitionRequest, super::PairsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn refill_site_messages() -> crate::unary::Messages<super::SiteRequest, super::PairsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn ask_takeover_messages() -> crate::unary::Messages<super::SiteRequest, super::PairsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13176,187 +10818,31 @@ pub mod cutover_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.CutoverService/BeginCutover" => {
-                    #[allow(non_camel_case_types)]
-                    struct BeginCutoverSvc<T: CutoverService>(pub Arc<T>);
-                    impl<
-                        T: CutoverService,
-                    > tonic::server::UnaryService<super::BeginCutoverRequest>
-                    for BeginCutoverSvc<T> {
-                        type Response = super::CutoverResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BeginCutoverRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as CutoverService>::begin_cutover(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BeginCutoverSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), begin_cutover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.begin_cutover(req))
                 }
                 "/regent.v1.CutoverService/ShowCutover" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowCutoverSvc<T: CutoverService>(pub Arc<T>);
-                    impl<
-                        T: CutoverService,
-                    > tonic::server::UnaryService<super::ShowCutoverRequest>
-                    for ShowCutoverSvc<T> {
-                        type Response = super::CutoverResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowCutoverRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as CutoverService>::show_cutover(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowCutoverSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), show_cutover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_cutover(req))
                 }
                 "/regent.v1.CutoverService/ApproveCutover" => {
-                    #[allow(non_camel_case_types)]
-                    struct ApproveCutoverSvc<T: CutoverService>(pub Arc<T>);
-                    impl<
-                        T: CutoverService,
-                    > tonic::server::UnaryService<super::SteerCutoverRequest>
-                    for ApproveCutoverSvc<T> {
-                        type Response = super::CutoverResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SteerCutoverRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as CutoverService>::approve_cutover(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ApproveCutoverSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), approve_cutover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.approve_cutover(req))
                 }
                 "/regent.v1.CutoverService/AbortCutover" => {
-                    #[allow(non_camel_case_types)]
-                    struct AbortCutoverSvc<T: CutoverService>(pub Arc<T>);
-                    impl<
-                        T: CutoverService,
-                    > tonic::server::UnaryService<super::SteerCutoverRequest>
-                    for AbortCutoverSvc<T> {
-                        type Response = super::CutoverResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SteerCutoverRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as CutoverService>::abort_cutover(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AbortCutoverSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), abort_cutover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.abort_cutover(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -13396,6 +10882,22 @@ pub mod cutover_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.CutoverService";
     impl<T> tonic::server::NamedService for CutoverServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn begin_cutover_messages() -> crate::unary::Messages<super::BeginCutoverRequest, super::CutoverResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_cutover_messages() -> crate::unary::Messages<super::ShowCutoverRequest, super::CutoverResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn approve_cutover_messages() -> crate::unary::Messages<super::SteerCutoverRequest, super::CutoverResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn abort_cutover_messages() -> crate::unary::Messages<super::SteerCutoverRequest, super::CutoverResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -13739,147 +11241,27 @@ pub mod verify_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.VerifyService/BeginVerification" => {
-                    #[allow(non_camel_case_types)]
-                    struct BeginVerificationSvc<T: VerifyService>(pub Arc<T>);
-                    impl<
-                        T: VerifyService,
-                    > tonic::server::UnaryService<super::BeginVerificationRequest>
-                    for BeginVerificationSvc<T> {
-                        type Response = super::VerificationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BeginVerificationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as VerifyService>::begin_verification(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BeginVerificationSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), begin_verification_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.begin_verification(req))
                 }
                 "/regent.v1.VerifyService/ShowVerification" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowVerificationSvc<T: VerifyService>(pub Arc<T>);
-                    impl<
-                        T: VerifyService,
-                    > tonic::server::UnaryService<super::ShowVerificationRequest>
-                    for ShowVerificationSvc<T> {
-                        type Response = super::VerificationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowVerificationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as VerifyService>::show_verification(&inner, request)
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowVerificationSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), show_verification_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_verification(req))
                 }
                 "/regent.v1.VerifyService/ShowVerificationKeys" => {
-                    #[allow(non_camel_case_types)]
-                    struct ShowVerificationKeysSvc<T: VerifyService>(pub Arc<T>);
-                    impl<
-                        T: VerifyService,
-                    > tonic::server::UnaryService<super::ShowVerificationRequest>
-                    for ShowVerificationKeysSvc<T> {
-                        type Response = super::VerificationResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ShowVerificationRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as VerifyService>::show_verification_keys(
-                                        &inner,
-                                        request,
-                                    )
-                                    .await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ShowVerificationKeysSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), show_verification_keys_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.show_verification_keys(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -13919,6 +11301,18 @@ pub mod verify_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.VerifyService";
     impl<T> tonic::server::NamedService for VerifyServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn begin_verification_messages() -> crate::unary::Messages<super::BeginVerificationRequest, super::VerificationResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_verification_messages() -> crate::unary::Messages<super::ShowVerificationRequest, super::VerificationResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn show_verification_keys_messages() -> crate::unary::Messages<super::ShowVerificationRequest, super::VerificationResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -14268,141 +11662,27 @@ pub mod notify_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.NotifyService/ListReceivers" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListReceiversSvc<T: NotifyService>(pub Arc<T>);
-                    impl<
-                        T: NotifyService,
-                    > tonic::server::UnaryService<super::ListReceiversRequest>
-                    for ListReceiversSvc<T> {
-                        type Response = super::ListReceiversResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListReceiversRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as NotifyService>::list_receivers(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListReceiversSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_receivers_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_receivers(req))
                 }
                 "/regent.v1.NotifyService/ListAlerts" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListAlertsSvc<T: NotifyService>(pub Arc<T>);
-                    impl<
-                        T: NotifyService,
-                    > tonic::server::UnaryService<super::ListAlertsRequest>
-                    for ListAlertsSvc<T> {
-                        type Response = super::ListAlertsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListAlertsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as NotifyService>::list_alerts(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListAlertsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_alerts_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_alerts(req))
                 }
                 "/regent.v1.NotifyService/TestReceivers" => {
-                    #[allow(non_camel_case_types)]
-                    struct TestReceiversSvc<T: NotifyService>(pub Arc<T>);
-                    impl<
-                        T: NotifyService,
-                    > tonic::server::UnaryService<super::TestReceiversRequest>
-                    for TestReceiversSvc<T> {
-                        type Response = super::TestReceiversResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::TestReceiversRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as NotifyService>::test_receivers(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = TestReceiversSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), test_receivers_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.test_receivers(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -14442,6 +11722,18 @@ pub mod notify_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.NotifyService";
     impl<T> tonic::server::NamedService for NotifyServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn list_receivers_messages() -> crate::unary::Messages<super::ListReceiversRequest, super::ListReceiversResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_alerts_messages() -> crate::unary::Messages<super::ListAlertsRequest, super::ListAlertsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn test_receivers_messages() -> crate::unary::Messages<super::TestReceiversRequest, super::TestReceiversResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -14819,184 +12111,31 @@ pub mod access_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.AccessService/SetBinding" => {
-                    #[allow(non_camel_case_types)]
-                    struct SetBindingSvc<T: AccessService>(pub Arc<T>);
-                    impl<
-                        T: AccessService,
-                    > tonic::server::UnaryService<super::SetBindingRequest>
-                    for SetBindingSvc<T> {
-                        type Response = super::BindingsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::SetBindingRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as AccessService>::set_binding(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = SetBindingSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), set_binding_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.set_binding(req))
                 }
                 "/regent.v1.AccessService/RemoveBinding" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveBindingSvc<T: AccessService>(pub Arc<T>);
-                    impl<
-                        T: AccessService,
-                    > tonic::server::UnaryService<super::RemoveBindingRequest>
-                    for RemoveBindingSvc<T> {
-                        type Response = super::BindingsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveBindingRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as AccessService>::remove_binding(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveBindingSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), remove_binding_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.remove_binding(req))
                 }
                 "/regent.v1.AccessService/ListBindings" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListBindingsSvc<T: AccessService>(pub Arc<T>);
-                    impl<
-                        T: AccessService,
-                    > tonic::server::UnaryService<super::ListBindingsRequest>
-                    for ListBindingsSvc<T> {
-                        type Response = super::BindingsResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListBindingsRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as AccessService>::list_bindings(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListBindingsSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_bindings_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_bindings(req))
                 }
                 "/regent.v1.AccessService/Can" => {
-                    #[allow(non_camel_case_types)]
-                    struct CanSvc<T: AccessService>(pub Arc<T>);
-                    impl<T: AccessService> tonic::server::UnaryService<super::CanRequest>
-                    for CanSvc<T> {
-                        type Response = super::CanResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::CanRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as AccessService>::can(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = CanSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), can_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.can(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -15036,6 +12175,22 @@ pub mod access_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.AccessService";
     impl<T> tonic::server::NamedService for AccessServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn set_binding_messages() -> crate::unary::Messages<super::SetBindingRequest, super::BindingsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn remove_binding_messages() -> crate::unary::Messages<super::RemoveBindingRequest, super::BindingsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_bindings_messages() -> crate::unary::Messages<super::ListBindingsRequest, super::BindingsResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn can_messages() -> crate::unary::Messages<super::CanRequest, super::CanResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -15568,51 +12723,19 @@ pub mod routing_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+                .apply_compression_config(
+                    self.accept_compression_encodings,
+                    self.send_compression_encodings,
+                )
+                .apply_max_message_size_config(
+                    self.max_decoding_message_size,
+                    self.max_encoding_message_size,
+                );
             match req.uri().path() {
                 "/regent.v1.RoutingService/Resolve" => {
-                    #[allow(non_camel_case_types)]
-                    struct ResolveSvc<T: RoutingService>(pub Arc<T>);
-                    impl<
-                        T: RoutingService,
-                    > tonic::server::UnaryService<super::ResolveRequest>
-                    for ResolveSvc<T> {
-                        type Response = super::ResolveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ResolveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RoutingService>::resolve(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ResolveSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), resolve_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.resolve(req))
                 }
                 "/regent.v1.RoutingService/Watch" => {
                     #[allow(non_camel_case_types)]
@@ -15661,94 +12784,12 @@ pub mod routing_service_server {
                     Box::pin(fut)
                 }
                 "/regent.v1.RoutingService/Ack" => {
-                    #[allow(non_camel_case_types)]
-                    struct AckSvc<T: RoutingService>(pub Arc<T>);
-                    impl<
-                        T: RoutingService,
-                    > tonic::server::UnaryService<super::AckRoutesRequest>
-                    for AckSvc<T> {
-                        type Response = super::AckRoutesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AckRoutesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RoutingService>::ack(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AckSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), ack_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.ack(req))
                 }
                 "/regent.v1.RoutingService/ListRouters" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListRoutersSvc<T: RoutingService>(pub Arc<T>);
-                    impl<
-                        T: RoutingService,
-                    > tonic::server::UnaryService<super::ListRoutersRequest>
-                    for ListRoutersSvc<T> {
-                        type Response = super::ListRoutersResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRoutersRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as RoutingService>::list_routers(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListRoutersSvc(inner);
-                        let codec = crate::codec::SmallCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
+                    let (inner, messages) = (self.inner.clone(), list_routers_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_routers(req))
                 }
                 _ => {
                     Box::pin(async move {
@@ -15788,5 +12829,17 @@ pub mod routing_service_server {
     pub const SERVICE_NAME: &str = "regent.v1.RoutingService";
     impl<T> tonic::server::NamedService for RoutingServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
+    }
+    #[inline(never)]
+    fn resolve_messages() -> crate::unary::Messages<super::ResolveRequest, super::ResolveResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn ack_messages() -> crate::unary::Messages<super::AckRoutesRequest, super::AckRoutesResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn list_routers_messages() -> crate::unary::Messages<super::ListRoutersRequest, super::ListRoutersResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
 }

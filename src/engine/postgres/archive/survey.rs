@@ -4,8 +4,6 @@ use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::path::PathBuf;
 
-use async_trait::async_trait;
-
 use super::SHORT;
 use super::catalog::{Catalog, Live};
 use super::histories::{Branch, Mark, Reader, Time};
@@ -157,7 +155,7 @@ impl Survey<'_> {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Reader for Survey<'_> {
     async fn marks(&mut self, branch: &Branch, number: u64) -> Result<Vec<Mark>, String> {
         let key = (branch.system, branch.line.file_of(number, branch.segment_bytes));

@@ -83,7 +83,7 @@ async fn learn(pg: &Postgres, postmaster: i32) -> Result<VariableAddress, String
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|e| e.to_string())?
+    regent_tasks::spawn_blocking(work).await.map_err(|e| e.to_string())?
 }
 
 /// The processes of the server with a level below `on`, by their own pids.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use regent_core::verify::Effort;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::Config;
@@ -92,7 +91,7 @@ struct Standbys<'s> {
     password: Secret,
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Servers for Standbys<'_> {
     fn names(&self) -> Vec<String> {
         let others = self.standbys.iter().map(|(name, _)| name.clone());
@@ -124,7 +123,7 @@ struct Sites<'s> {
     passwords: [Secret; 2],
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Servers for Sites<'_> {
     fn names(&self) -> Vec<String> {
         self.names.to_vec()
@@ -219,7 +218,7 @@ impl Postgres {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Verifier for Postgres {
     async fn verify(
         &self,

@@ -241,7 +241,7 @@ impl Link {
             .map_err(SqlError::Connect)?;
         let warnings = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&warnings);
-        let driver = tokio::spawn(async move {
+        let driver = regent_tasks::spawn(async move {
             while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
                 match message {
                     Ok(AsyncMessage::Notice(notice)) if is_cancelled_wait(&notice) => {

@@ -12,7 +12,6 @@
 use std::io;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 
@@ -58,7 +57,7 @@ impl Postgres {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Ping for Link {
     /// Sends the protocol's `Sync`, which is no statement.
     async fn answers(&self) -> bool {

@@ -1,6 +1,5 @@
 //! [`Site`] and its sessions as a capability.
 
-use async_trait::async_trait;
 use regent_core::id::{Epoch, ServiceName};
 use regent_core::site::judge::BeforeShut;
 use regent_core::site::{Beat, Export, Fact, Heard, SiteOrder, Source, Survey};
@@ -8,7 +7,7 @@ use regent_core::site::{Beat, Export, Fact, Heard, SiteOrder, Source, Survey};
 use crate::capability::{Gates, Lane, Pulse, SiteError, SiteSession, Sites};
 use crate::postgres::site::{Session, Site};
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Sites for Site {
     async fn open(
         &self,
@@ -27,7 +26,7 @@ impl Sites for Site {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl SiteSession for Session {
     async fn commit(&self) -> Result<(), SiteError> {
         Session::commit(self).await

@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use regent_core::site::Side;
 use regent_core::verify::Effort;
 use tokio::time::{Instant, sleep};
@@ -116,7 +115,7 @@ async fn streams(sites: &[Found]) -> Result<Result<(), Unsettled>, SiteError> {
 
 struct Both<'b>(&'b [Found]);
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Servers for Both<'_> {
     fn names(&self) -> Vec<String> {
         self.0.iter().map(|site| site.name.clone()).collect()

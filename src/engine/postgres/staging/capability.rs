@@ -1,13 +1,12 @@
 //! [`Staging`] as a capability.
 
-use async_trait::async_trait;
 use regent_core::cutover::CutoverOrder;
 
 use crate::capability::{Built, Progress, StageError, Stager};
 use crate::orders::Source;
 use crate::postgres::staging::Staging;
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Stager for Staging {
     async fn check(
         &self,

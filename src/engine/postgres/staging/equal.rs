@@ -10,7 +10,6 @@
 
 use std::time::Duration;
 
-use async_trait::async_trait;
 use regent_core::verify::Effort;
 use tokio::time::Instant;
 use tokio_postgres::Config;
@@ -60,7 +59,7 @@ impl Side<'_> {
     }
 }
 
-#[async_trait]
+#[regent_boxed::boxed]
 impl Servers for Sides<'_> {
     fn names(&self) -> Vec<String> {
         let name = |(Side::Primary(_, psql) | Side::Copy(psql)): &Side<'_>| {

@@ -207,7 +207,7 @@ fn replayed(server: &Server, route: &Route, pace: &Pace) -> String {
 
 async fn measure(dir: &Path) -> u64 {
     let (dir, begun) = (dir.to_owned(), Instant::now());
-    let bytes = tokio::task::spawn_blocking(move || paths::bytes_below(&dir)).await;
+    let bytes = regent_tasks::spawn_blocking(move || paths::bytes_below(&dir)).await;
     // A directory with a million files is looked at less often.
     tokio::time::sleep(TELL.max(begun.elapsed() * 10)).await;
     bytes.unwrap_or(0)

@@ -33,7 +33,7 @@ fn no_service(service: &ServiceName) -> Status {
     status::not_found("service", service.as_str())
 }
 
-#[tonic::async_trait]
+#[regent_boxed::boxed]
 impl RoutingService for RoutingHandler {
     type WatchStream = Decoded<v1::WatchRoutesResponse, Watching>;
 

@@ -1,0 +1,57 @@
+//! Starts tasks with one copy of tokio's task code.
+//!
+//! tokio compiles about 80 functions for each type of task, and `tokio::spawn` makes four such types of each
+//! future. The functions here erase the type first, at the price of one more allocation.
+
+use std::any::Any;
+use std::pin::Pin;
+
+use tokio::task::{JoinError, JoinHandle};
+
+/// A future whose type is erased.
+pub type Task<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// For a `JoinSet`, and for other code that is generic over its future.
+pub fn erased<T>(work: impl Future<Output = T> + Send + 'static) -> Task<T> {
+    Box::pin(work)
+}
+
+/// As `tokio::spawn`.
+pub fn spawn(work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+    spawn_erased(Box::pin(work))
+}
+
+fn spawn_erased(task: Task) -> JoinHandle<()> {
+    tokio::spawn(task)
+}
+
+/// As `tokio::task::spawn_blocking`: the work begins at once, and goes on if the future is dropped.
+pub fn spawn_blocking<T: Send + 'static, F: FnOnce() -> T + Send + 'static>(
+    work: F,
+) -> impl Future<Output = Result<T, JoinError>> + Send + use<T, F> {
+    let task = spawn_blocking_erased(Box::new(|| Box::new(work())));
+    async { Ok(*task.await?.downcast().expect("the work has returned this type")) }
+}
+
+type Returned = Box<dyn Any + Send>;
+
+fn spawn_blocking_erased(work: Box<dyn FnOnce() -> Returned + Send>) -> JoinHandle<Returned> {
+    tokio::task::spawn_blocking(work)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn blocking_work_runs_without_a_poll_and_hands_back_its_result_or_its_panic() {
+        let (tell, told) = mpsc::channel();
+        drop(spawn_blocking(move || tell.send(())));
+        told.recv_timeout(Duration::from_secs(60)).expect("the work has run");
+        assert_eq!(spawn_blocking(|| "seven").await.ok(), Some("seven"));
+        assert!(spawn_blocking(|| panic!("odd")).await.is_err_and(|it| it.is_panic()));
+    }
+}
