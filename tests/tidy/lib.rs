@@ -4,7 +4,9 @@
 
 #![cfg(test)]
 
+mod circles;
 mod config;
+mod imports;
 mod manifests;
 mod metrics;
 mod reasons;
