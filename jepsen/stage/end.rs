@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use regent_lab::Lab;
 use regent_lab::databases::owned;
@@ -15,39 +14,22 @@ use crate::error::Result;
 
 /// The file with the processes that the lab's own file does not name.
 pub(super) const OTHERS: &str = "others.json";
-/// The folder with an empty file for each segment of shared memory that a server of the lab has had.
-const SEGMENTS: &str = "segments";
-const POSIX: &str = "/dev/shm/PostgreSQL.";
-/// A server maps its segments when it starts, and each of its children inherits them.
+/// A server maps its segments when it starts, so the first look may come too early.
 const LOOKS: u32 = 2;
 
 impl Stage {
-    /// Notes the shared memory of the servers. A killed server leaves it behind, and a rewind or a power cut
-    /// makes its next start forget it.
+    /// Shows each new process to the lab, which notes the shared memory of servers. A killed server leaves
+    /// that behind, and a rewind or a power cut makes its next start forget it.
     ///
     /// `looks` counts the looks at each process. A look at all of them would take a tenth of a slow core.
     pub fn note_shared_memory(&self, looks: &mut BTreeMap<u32, u32>) -> Result {
-        let folder = self.base.join(SEGMENTS);
-        fs::create_dir_all(&folder)?;
         let pids = fs::read_dir("/proc")?.flatten();
         let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         *looks = pids.map(|pid| (pid, looks.get(&pid).map_or(1, |count| count + 1))).collect();
         let (lab, instances) = (self.lab(), self.databases().instances);
         let young = looks.iter().filter(|(_, count)| **count <= LOOKS).map(|(pid, _)| *pid);
         let of_lab = |pid| instances.iter().find_map(|instance| owned::if_of(&lab, instance, pid));
-        for server in young.filter_map(of_lab) {
-            let maps = fs::read_to_string(format!("/proc/{}/maps", server.pid)).unwrap_or_default();
-            for line in maps.lines().filter(|line| line.contains(" rw-s ")) {
-                let name = match line.split_whitespace().collect::<Vec<_>>()[..] {
-                    [_, _, _, _, id, path, _] if path.starts_with("/SYSV") => format!("sysv-{id}"),
-                    [_, _, _, _, _, path] if path.starts_with(POSIX) => {
-                        path.replace(POSIX, "posix-")
-                    }
-                    _ => continue,
-                };
-                fs::write(folder.join(name), "")?;
-            }
-        }
+        young.filter_map(of_lab).for_each(drop);
         Ok(())
     }
 
@@ -75,20 +57,8 @@ pub fn clean(base: &Path, run: Option<&Path>) -> Result {
         }
         runtime.block_on(regent_lab::down(&lab.dir))?;
     }
-    free_shared_memory(&base.join(SEGMENTS));
     fs::remove_dir_all(base)?;
     saved
-}
-
-/// Most segments are gone already, so errors say nothing.
-fn free_shared_memory(noted: &Path) {
-    for entry in fs::read_dir(noted).into_iter().flatten().flatten() {
-        match entry.file_name().to_string_lossy().split_once('-') {
-            Some(("sysv", id)) => drop(Command::new("ipcrm").args(["-m", id]).output()),
-            Some((_, number)) => drop(fs::remove_file(format!("{POSIX}{number}"))),
-            None => {}
-        }
-    }
 }
 
 fn save_logs(base: &Path, into: &Path) -> Result {

@@ -1,6 +1,10 @@
 //! One `initdb` for many tests: the first test makes a data directory, and the others get copies of it.
 //!
 //! All copies have one system identifier. A test that needs a second cluster makes that one itself.
+//! [`Leftovers`] cleans up after the servers that a test without a lab has killed.
+
+#[path = "../../src/lab/databases/segments.rs"]
+pub mod segments;
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -8,6 +12,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Mutex;
+
+use segments::Segments;
 
 /// A stored set of files.
 pub struct Template<'a> {
@@ -50,6 +57,23 @@ impl Template<'_> {
         fs::create_dir(&dir)?;
         pairs.into_iter().try_for_each(|(stored, target)| copy(target, &stored))?;
         fs::write(dir.join("stamp"), stamp)
+    }
+}
+
+/// The shared memory of a test's servers. Dropping it removes what they have left.
+#[derive(Default)]
+pub struct Leftovers(Mutex<Vec<Segments>>);
+
+impl Leftovers {
+    /// Notes the shared memory of a postmaster that runs.
+    pub fn note(&self, postmaster: u32) {
+        self.0.lock().expect("nothing panics under this lock").extend(Segments::of(postmaster));
+    }
+}
+
+impl Drop for Leftovers {
+    fn drop(&mut self) {
+        self.0.get_mut().into_iter().flatten().for_each(|segments| segments.free());
     }
 }
 

@@ -8,6 +8,7 @@ use nix::unistd::{User, geteuid};
 use regent_fencer::Fencer;
 use regent_fencer::receipt::{ExitStatus, Proof, Reason};
 use regent_fencer::wire::{Bound, Notice, Phase, StartCommand, StopMode, Target};
+use regent_template::Leftovers;
 
 use crate::rig::{LONG, Rig, arm, in_ms, late_ms, proof_of, signal, wait};
 
@@ -16,6 +17,8 @@ const BIN: &str = "/usr/lib/postgresql/15/bin";
 struct Cluster {
     rig: Rig,
     data: PathBuf,
+    /// After `rig`, whose end kills the server.
+    leftovers: Leftovers,
 }
 
 /// `program` as the user that may run PostgreSQL.
@@ -51,7 +54,7 @@ impl Cluster {
             .output()
             .unwrap();
         assert!(made.status.success(), "{made:?}");
-        Some(Self { rig, data })
+        Some(Self { rig, data, leftovers: Leftovers::default() })
     }
 
     fn args(&self) -> Vec<String> {
@@ -90,6 +93,7 @@ impl Cluster {
 
     fn wait_ready(&self) {
         wait(|| self.ask("select 1").status.success());
+        self.rig.left().into_iter().for_each(|pid| self.leftovers.note(pid.cast_unsigned()));
     }
 
     fn log(&self) -> String {

@@ -14,7 +14,7 @@ const QUIT: Duration = Duration::from_millis(1_500);
 const GONE: Duration = Duration::from_secs(10);
 
 /// Ends proxies and everything of all instances; says how many agents and proxies there were.
-/// Nothing is removed.
+/// It frees their shared memory, and removes no file of the lab.
 ///
 /// # Errors
 /// A process could not be ended.
@@ -29,8 +29,8 @@ pub async fn end(lab: &Lab) -> Result<usize, DatabaseError> {
     futures::future::join_all(databases.instances.iter().map(|it| quit(lab, it))).await;
     for instance in &databases.instances {
         sweep(lab, instance).await?;
-        release_memory(instance).await;
     }
+    owned::free_memory(lab);
     Ok(count)
 }
 
@@ -41,23 +41,6 @@ async fn quit(lab: &Lab, instance: &LabInstance) {
     let deadline = Instant::now() + QUIT;
     while servers.iter().any(Process::is_alive) && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-/// Removes the System V segment of a server that was killed. Only the next start on the same directory would
-/// do that, and a machine has a few thousand of them.
-async fn release_memory(instance: &LabInstance) {
-    let read = |path| std::fs::read_to_string::<std::path::PathBuf>(path).unwrap_or_default();
-    let (pid_file, segments) =
-        (read(instance.data_dir().join("postmaster.pid")), read("/proc/sysvipc/shm".into()));
-    let own: Vec<_> = pid_file.lines().nth(6).unwrap_or_default().split_whitespace().collect();
-    // Key and id must both fit, and no process may be attached.
-    let is_left = |line: &str| {
-        let words: Vec<_> = line.split_whitespace().collect();
-        own.len() == 2 && words.starts_with(&own) && words.get(6) == Some(&"0")
-    };
-    if segments.lines().any(is_left) {
-        let _ = tokio::process::Command::new("ipcrm").args(["-m", own[1]]).output().await;
     }
 }
 

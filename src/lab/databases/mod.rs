@@ -6,6 +6,7 @@
 //!
 //! - `ground`: what this machine must have. `file`: the agent's configuration.
 //! - `make`: up and heal. `end`: nothing is left. `owned`: which processes are an instance's.
+//! - `segments`: the shared memory of a killed server.
 //! - [`proxy`]: HAProxy and Envoy in front of them.
 //! - `look`: how they are now, asked of the agents (`http`) and of the primary itself.
 
@@ -18,6 +19,7 @@ pub mod look;
 pub mod make;
 pub mod owned;
 pub mod proxy;
+pub(crate) mod segments;
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -4,14 +4,21 @@
 //! than the pids. So the processes are recognised by what the kernel says of them. The program must
 //! be the lab's own or one of PostgreSQL's. It must work in the instance's directory, or have a
 //! path below it as an argument. A person's shell or editor in there is neither.
+//!
+//! Whenever the lab recognises a postmaster, it notes that server's shared memory for [`free_memory`].
+//! So no caller can kill a server of which there is no note.
 
 use std::fs;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 
 use super::LabInstance;
+use super::segments::Segments;
 use crate::layout::Lab;
 use crate::process::{Fault, Process};
+
+/// The folder of a lab with an empty file for each start of a server, named after its shared memory.
+const SEGMENTS: &str = "segments";
 
 /// All processes of an instance that live.
 pub fn by(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
@@ -21,9 +28,8 @@ pub fn by(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
         .collect()
 }
 
-/// Tells the instance's servers to shut down at once, and returns them. A server that is killed
-/// leaves its shared memory in the machine until the next start on its directory, and there may be
-/// no next start.
+/// Tells the instance's servers to shut down at once, and returns them. They then remove their own
+/// shared memory.
 pub fn quit(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
     let all = by(lab, instance);
     let servers: Vec<_> = all.iter().filter(|it| is_postmaster(it)).cloned().collect();
@@ -39,11 +45,25 @@ pub fn quit(lab: &Lab, instance: &LabInstance) -> Vec<Process> {
 }
 
 fn is_postmaster(process: &Process) -> bool {
-    Seen::read(process.pid).is_some_and(|seen| {
-        let program = seen.program.as_deref().and_then(Path::file_name);
-        // The server's children show their task in place of the arguments.
-        program.is_some_and(|name| name == "postgres") && seen.words.iter().any(|word| word == "-D")
-    })
+    Seen::read(process.pid).is_some_and(|seen| seen.is_postmaster())
+}
+
+/// Removes the shared memory that the lab's dead servers have left.
+pub fn free_memory(lab: &Lab) {
+    let notes = fs::read_dir(lab.dir.join(SEGMENTS)).into_iter().flatten().flatten();
+    let noted = notes.filter_map(|note| Segments::named(note.file_name().to_str()?));
+    // A server may have started and died while the lab did not look.
+    let instances = lab.databases.iter().flat_map(|databases| &databases.instances);
+    let locks = instances.flat_map(|it| fs::read_to_string(it.data_dir().join("postmaster.pid")));
+    noted.chain(locks.filter_map(|text| Segments::of_lock_file(&text))).for_each(|it| it.free());
+}
+
+fn note_memory(lab: &Lab, postmaster: u32) {
+    let Some(segments) = Segments::of(postmaster) else { return };
+    let notes = lab.dir.join(SEGMENTS);
+    // Usually both exist already.
+    let _ = fs::create_dir(&notes);
+    let _ = fs::File::create_new(notes.join(segments.name()));
 }
 
 /// The process with this pid, if it is the instance's.
@@ -58,7 +78,11 @@ pub fn if_of(lab: &Lab, instance: &LabInstance, pid: u32) -> Option<Process> {
     let bin_dir = lab.databases.as_ref().map(|databases| databases.bin_dir.as_path());
     let others = lab.launcher.iter().flat_map(|launcher| &launcher.binaries);
     let mut binaries = [&lab.binary].into_iter().chain(others);
-    binaries.any(|binary| seen.is_of(&instance.dir, binary, bin_dir)).then_some(process)
+    let is_own = binaries.any(|binary| seen.is_of(&instance.dir, binary, bin_dir));
+    if is_own && seen.is_postmaster() {
+        note_memory(lab, pid);
+    }
+    is_own.then_some(process)
 }
 
 /// What the kernel says of a process.
@@ -81,6 +105,12 @@ impl Seen {
                 .map(|word| PathBuf::from(std::ffi::OsString::from_vec(word.to_vec())))
                 .collect(),
         })
+    }
+
+    fn is_postmaster(&self) -> bool {
+        let program = self.program.as_deref().and_then(Path::file_name);
+        // The server's children show their task in place of the arguments.
+        program.is_some_and(|name| name == "postgres") && self.words.iter().any(|word| word == "-D")
     }
 
     fn is_of(&self, dir: &Path, binary: &Path, bin_dir: Option<&Path>) -> bool {

@@ -10,6 +10,7 @@ use regent_core::spec::Mode;
 
 use super::ledger::Fate;
 use super::{Access, Pace, Prober, Table, Writer, verify};
+use crate::databases::segments::Segments;
 use crate::databases::{Front, Ground, Wanted};
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -110,8 +111,10 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         if let Some(postmaster) = &mut self.postmaster {
+            let segments = Segments::of(postmaster.id());
             let _ = postmaster.kill();
             let _ = postmaster.wait();
+            segments.inspect(Segments::free);
         }
         // Backends end within moments of their postmaster, and may write until then.
         let deadline = Instant::now() + PATIENCE;
@@ -213,4 +216,32 @@ async fn a_prober_finds_the_one_host_that_takes_writes_and_no_overlap() {
     assert!(ledger.errors().keys().any(|why| why.starts_with("host 0: connecting failed")));
     assert_eq!(ledger.overlaps(Duration::from_secs(1)), []);
     assert!(verify(&access, &table, &ledger, PATIENCE).await.unwrap().is_good());
+}
+
+#[tokio::test]
+async fn the_shared_memory_of_a_server_is_freed_after_its_death_and_not_before() {
+    let mut server = Server::new("memory");
+    Table::fresh("memory").create(&server.access(), PATIENCE).await.unwrap();
+    let pid = server.postmaster.as_ref().unwrap().id();
+    let segments = Segments::named(&Segments::of(pid).unwrap().name()).unwrap();
+    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
+    let lock_file = read(server.data().join("postmaster.pid").to_str().unwrap());
+    let id = lock_file.lines().nth(6).unwrap().split_whitespace().nth(1).unwrap();
+    let is_locked =
+        || read("/proc/sysvipc/shm").lines().any(|it| it.split_whitespace().nth(1) == Some(id));
+    // The server's children map further files.
+    let all = format!("{pid} {}", read(&format!("/proc/{pid}/task/{pid}/children")));
+    let maps: String = all.split_whitespace().map(|it| read(&format!("/proc/{it}/maps"))).collect();
+    let files: Vec<_> = maps.split_whitespace().filter(|it| it.starts_with("/dev/shm/")).collect();
+    let left = || files.iter().filter(|file| Path::new(file).exists()).count();
+
+    segments.free();
+    assert!(is_locked() && left() == files.len() && left() > 0);
+    server.kill();
+    until("the end of the segments", || {
+        segments.free();
+        !is_locked()
+    })
+    .await;
+    assert_eq!(left(), 0, "{files:?}");
 }

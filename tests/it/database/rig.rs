@@ -414,7 +414,6 @@ impl Drop for Rig {
         for instance in self.instances() {
             let _ = regent_lab::databases::signal_agent(instance, Fault::Kill);
         }
-        // What a killed server leaves in the machine's memory would stay there for good.
         let quit = |instance| owned::quit(&self.cluster.lab, instance);
         let servers: Vec<_> = self.instances().iter().flat_map(quit).collect();
         let soon = Instant::now() + Duration::from_millis(1_500);
@@ -433,6 +432,7 @@ impl Drop for Rig {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
+        owned::free_memory(&self.cluster.lab);
         if let Some(network) = &self.cluster.lab.network
             && let Err(error) = network.remove()
         {

@@ -17,7 +17,7 @@ use regent_engine::{
     Child as Process, Engine, MemberName, Observation, Secret, Secrets, ServerProcess, Source,
     StartAs, StartCommand, SyncNames, Upstream,
 };
-use regent_template::Template;
+use regent_template::{Leftovers, Template};
 use tokio_postgres::{Client, NoTls};
 
 /// Long enough for a machine that does other things too.
@@ -58,6 +58,7 @@ pub struct Node {
     pub pg: Postgres,
     pub options: Options,
     child: Option<Child>,
+    leftovers: Leftovers,
 }
 
 pub struct Rig {
@@ -142,7 +143,7 @@ impl Rig {
         }
         change(&mut options);
         let pg = Postgres::new(options.clone()).unwrap();
-        Node { name, pg, options, child: None }
+        Node { name, pg, options, child: None, leftovers: Leftovers::default() }
     }
 
     /// A running primary with a database for an application, open for clients, unprotected.
@@ -242,6 +243,7 @@ impl Node {
             assert!(began.elapsed() < LONG, "{} does not come up:\n{}", self.name, self.log());
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+        self.leftovers.note(self.pid().cast_unsigned());
         self.pg.after_start().await.unwrap();
     }
 
@@ -253,6 +255,7 @@ impl Node {
     pub fn crash(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         let pid = child.id().cast_signed();
+        self.leftovers.note(child.id());
         // Stopped first, so that none is born while they are counted.
         let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
         for child in children(pid) {
@@ -339,16 +342,6 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         self.crash();
-        // A killed server leaves its System V segment, and a machine has only a few thousand of them.
-        let pid_file =
-            fs::read_to_string(self.options.data_dir.join("postmaster.pid")).unwrap_or_default();
-        let own: Vec<_> = pid_file.lines().nth(6).unwrap_or_default().split_whitespace().collect();
-        let segments = fs::read_to_string("/proc/sysvipc/shm").unwrap_or_default();
-        if own.len() == 2
-            && segments.lines().any(|line| line.split_whitespace().take(2).eq(own.clone()))
-        {
-            let _ = Command::new("ipcrm").args(["-m", own[1]]).output();
-        }
     }
 }
 

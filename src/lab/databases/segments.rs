@@ -1,0 +1,109 @@
+//! The shared memory that a killed PostgreSQL server leaves in the machine.
+//!
+//! Only the next start on the same data directory removes it, and a lab or a test may have no next
+//! start. A dead server's segments do not say whose they are, so they are noted while it runs.
+//!
+//! The System V segment keeps a second postmaster off the data directory. It must never be removed
+//! while a process is attached. `tests/template` includes this file, so it uses only `std`.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+const POSIX: &str = "/dev/shm/PostgreSQL.";
+/// How long the processes of a killed server may take to detach.
+const DETACH: Duration = Duration::from_secs(2);
+
+/// The shared memory of one start of a server. The system reuses keys and names, so each has a second mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Segments {
+    key: u32,
+    id: u64,
+    /// The number in the name of the control segment, which lists the server's other files in `/dev/shm`.
+    control: u32,
+    inode: u64,
+}
+
+impl Segments {
+    /// What the postmaster `pid` has mapped. `None`: the process has no System V segment.
+    pub fn of(pid: u32) -> Option<Self> {
+        let maps = fs::read_to_string(format!("/proc/{pid}/maps")).ok()?;
+        let mapped = |prefix: &str, radix| {
+            maps.lines().filter(|line| line.contains(prefix)).find_map(|line| {
+                let mut words = line.split_whitespace().skip(4);
+                let inode = words.next()?.parse().ok()?;
+                Some((u32::from_str_radix(words.next()?.strip_prefix(prefix)?, radix).ok()?, inode))
+            })
+        };
+        // The kernel shows the id of a System V segment as its inode.
+        let (key, id) = mapped("/SYSV", 16)?;
+        let (control, inode) = mapped(POSIX, 10).unwrap_or_default();
+        Some(Self { key, id, control, inode })
+    }
+
+    /// The System V segment that the text of a `postmaster.pid` names.
+    pub fn of_lock_file(text: &str) -> Option<Self> {
+        let (key, id) = text.lines().nth(6)?.trim().split_once(' ')?;
+        let key = key.parse::<u64>().ok()? as u32;
+        Some(Self { key, id: id.trim().parse().ok()?, control: 0, inode: 0 })
+    }
+
+    /// A file name that [`Segments::named`] reads.
+    pub fn name(&self) -> String {
+        format!("{}-{}-{}-{}", self.key, self.id, self.control, self.inode)
+    }
+
+    /// The reverse of [`Segments::name`].
+    pub fn named(name: &str) -> Option<Self> {
+        let [key, id, control, inode] = name.split('-').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let (key, id) = (key.parse().ok()?, id.parse().ok()?);
+        Some(Self { key, id, control: control.parse().ok()?, inode: inode.parse().ok()? })
+    }
+
+    /// Removes what is left, unless the server still runs. Most segments are gone already, so errors
+    /// say nothing.
+    pub fn free(&self) {
+        let deadline = Instant::now() + DETACH;
+        while self.attached().is_some_and(|count| count > 0) {
+            if Instant::now() >= deadline {
+                return;
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        let control = format!("{POSIX}{}", self.control);
+        if fs::metadata(&control).is_ok_and(|found| found.ino() == self.inode) {
+            for number in listed(&fs::read(&control).unwrap_or_default()).unwrap_or_default() {
+                let _ = fs::remove_file(format!("{POSIX}{number}"));
+            }
+            let _ = fs::remove_file(control);
+        }
+        if self.attached() == Some(0) {
+            let _ = Command::new("ipcrm").args(["-m", &self.id.to_string()]).output();
+        }
+    }
+
+    /// How many processes use the System V segment. `None`: it is gone.
+    fn attached(&self) -> Option<u64> {
+        let own = [self.key.cast_signed().to_string(), self.id.to_string()];
+        fs::read_to_string("/proc/sysvipc/shm").ok()?.lines().find_map(|line| {
+            let words: Vec<_> = line.split_whitespace().collect();
+            words.get(6).filter(|_| words[..2] == own)?.parse().ok()
+        })
+    }
+}
+
+/// The segments in use that a control segment lists: `dsm_control_header` in PostgreSQL's `dsm.c`.
+fn listed(control: &[u8]) -> Option<Vec<u32>> {
+    const MAGIC: u32 = 0x9a50_3d32;
+    let word = |at: usize| Some(u32::from_ne_bytes(*control.get(at..)?.first_chunk()?));
+    word(0).filter(|magic| *magic == MAGIC)?;
+    let (count, room) = (word(4)? as usize, word(8)? as usize);
+    // The size of an item depends on the version. The header has fewer bytes than there are items.
+    let (size, header) = (control.len().checked_div(room)?, control.len() % room);
+    let items = (0..count.min(room)).map(|nth| header + nth * size);
+    // An item begins with the segment's number and its count of references.
+    Some(items.filter(|at| word(at + 4) > Some(0)).filter_map(word).collect())
+}
