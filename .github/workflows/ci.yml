@@ -1,4 +1,5 @@
-# The same make targets as .ci/run, on four runners. This workflow is checked with actionlint. It has not run on GitHub.
+# .ci/run for the change of a push or a pull request, and the whole check for a tag.
+# This workflow is checked with actionlint. It has not run on GitHub.
 name: CI
 
 on:
@@ -14,29 +15,30 @@ env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
-  make:
-    strategy:
-      fail-fast: false
-      matrix:
-        targets: [check, operator, demo test, test-rest]
+  check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
+        with:
+          # For the base.
+          fetch-depth: 0
       # The tests take PostgreSQL 18 and some tools from conda-forge.
       - uses: mamba-org/setup-micromamba@v2
-      - name: make ${{ matrix.targets }}
+      - name: .ci/run
         env:
-          TARGETS: ${{ matrix.targets }}
+          REGENT_CI_BASE: ${{ github.ref_type == 'tag' && 'none' || github.event.pull_request.base.sha || github.event.before }}
+          # A runner builds from the beginning, and no later run learns which labs did not fit.
+          REGENT_CI_CACHE: ""
+          REGENT_CI_MINUTES: "65"
         # As root, for network namespaces and mounts. PostgreSQL's user must be able to reach the program.
         run: |
           chmod o+x "$HOME"
-          read -ra targets <<<"$TARGETS"
-          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make "${targets[@]}"
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
 
   release:
     if: startsWith(github.ref, 'refs/tags/v')
-    needs: make
+    needs: check
     runs-on: ubuntu-22.04
     timeout-minutes: 60
     steps:
