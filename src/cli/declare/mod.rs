@@ -23,6 +23,8 @@ pub mod pair;
 mod reader;
 mod service;
 mod settings;
+#[cfg(test)]
+mod tests;
 pub mod writer;
 
 pub use service::{Declaration, TEMPLATE, parse};

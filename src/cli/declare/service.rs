@@ -111,7 +111,7 @@ pub fn parse(file: &str, text: &str) -> Outcome<Declaration> {
 }
 
 /// `None` only together with a problem.
-fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<Declaration> {
+pub(super) fn read<'t>(reader: &mut Reader<'t>, table: &DeTable<'t>) -> Option<Declaration> {
     let top = reader.enter("", table, &TOP);
     let name = name(reader, &top, "name", ServiceName::parse, "orders");
     let policy = policy(reader, &top);

@@ -144,28 +144,36 @@ pub fn read(given: &Value) -> Result<Policy, String> {
 
 #[cfg(test)]
 mod tests {
-    use regent_core::spec::KeyValue;
-
     use super::*;
 
     #[test]
-    fn each_key_of_the_declaration_changes_its_own_field() {
-        let usual = defaults(Mode::Quorum, |_| true);
-        for (key, old) in usual.keys() {
-            let mut policy = usual.clone();
-            let (_, field) = fields(&mut policy).into_iter().find(|it| it.0 == key).expect(key);
-            let new = match old {
-                KeyValue::Number(number) => json!(number + 1),
-                KeyValue::Flag(flag) => json!(!flag),
-                KeyValue::List(_) => json!(["other"]),
-                KeyValue::Text(text) => {
-                    let words = field.schema()["enum"].as_array().cloned().unwrap_or_default();
-                    words.into_iter().find(|word| *word != text).unwrap_or(json!("other"))
-                }
-            };
-            field.set(&new).expect(key);
-            let changed = policy.keys().into_iter().filter(|it| !usual.keys().contains(it));
-            assert_eq!(changed.map(|it| it.0).collect::<Vec<_>>(), [key]);
+    fn the_field_gives_each_key_the_value_that_a_declaration_gives_it() {
+        let file = include_str!("../../cli/testdata/policy/every-key.toml");
+        let given: Value = toml::from_str(file).expect("TOML");
+        let policy = read(&given).expect("good");
+        assert!(policy.read_weights.0.is_empty(), "the resource has no weights");
+        let keys = policy.keys();
+        let lines = file.lines().filter(|line| !line.starts_with("read_weights"));
+        for (key, value) in lines.filter_map(|line| line.split_once(" = ")) {
+            let (_, got) = keys.iter().find(|it| it.0 == key).expect(key);
+            assert_eq!(got.to_string().replace('\'', ""), value.replace('"', ""), "{key}");
+        }
+    }
+
+    #[test]
+    fn an_empty_table_has_its_defaults_and_a_value_must_fit_its_kind() {
+        let policy = read(&json!({ "check": {}, "verify": {} })).expect("good");
+        assert_eq!(policy.check.map(|it| it.timeout_ms), Some(5_000));
+        assert_eq!(policy.verify.map(|it| it.effort.max_mib_s), Some(50));
+        assert_eq!(read(&json!({ "check": 1 })), Ok(Policy::default_for(Mode::Quorum)));
+        for (key, value, schema) in [
+            ("tier", json!(1_u64 << 32), r#"{"format":"int32","minimum":0,"type":"integer"}"#),
+            ("ttl_ms", json!("3s"), r#"{"format":"int64","minimum":0,"type":"integer"}"#),
+            ("mode", json!("async"), r#"{"enum":["lease","quorum"],"type":"string"}"#),
+            ("tags", json!([1]), r#"{"items":{"type":"string"},"type":"array"}"#),
+        ] {
+            let error = format!("spec.policy.{key}: {value} does not fit; use {schema}");
+            assert_eq!(read(&json!({ key: value })), Err(error));
         }
     }
 
