@@ -11,6 +11,8 @@ mod keys;
 mod level;
 mod pair;
 mod placement;
+mod policy_key;
+mod policy_keys;
 mod safer;
 mod secrets;
 #[cfg(test)]
@@ -25,14 +27,16 @@ mod words;
 pub use approvals::Approvals;
 pub use bypass::{BYPASSES, Bypass, Countermeasure};
 pub use detection::{Check, Detection};
-pub use keys::{Declared, KeyChange, KeyValue, Keys, is_privileged};
+pub use keys::{Declared, KeyChange, is_privileged};
 pub use pair::{PairSpec, PartitionSpec};
 pub use placement::{LAST_TIER, OnRpo, Placement, SyncScope};
+pub use policy_key::{KeyKind, KeyValue, Keys, PolicyKey};
+pub use policy_keys::POLICY_KEYS;
 pub use secrets::{HIDDEN, Setting, has_reference};
 pub use settings::{InstanceSettings, Parameters, Settings};
 pub use verify::VerifyPolicy;
 pub use weights::ReadWeights;
-pub use words::WordError;
+pub use words::{Choice, WordError};
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -110,7 +114,8 @@ pub struct InstanceSpec {
     pub priority: u32,
 }
 
-/// How a service is to be run. Defaults are protocol.md's. [`legacy`] has its positional form.
+/// How a service is to be run. Defaults are protocol.md's. [`POLICY_KEYS`] has the key of each field, and
+/// [`legacy`] the positional form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "legacy::policy::Stored", into = "legacy::policy::Stored")]
 pub struct Policy {

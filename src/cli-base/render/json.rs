@@ -1,7 +1,7 @@
 //! The JSON form of what nodes answer: stable names, numbers in the unit that the name says.
 
-use regent_core::spec::Placement;
-use regent_rpc::convert::topology::detection_in;
+use regent_core::spec::KeyValue;
+use regent_rpc::convert::topology::policy_shown;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -131,8 +131,6 @@ pub fn status(status: &v1::StatusResponse) -> Value {
 /// One service.
 pub fn service(service: &v1::Service) -> Value {
     let spec = service.spec.clone().unwrap_or_default();
-    let policy = spec.policy.clone().unwrap_or_default();
-    let placement = policy.placement.clone().unwrap_or_default();
     let instances: Vec<Value> = spec
         .instances
         .iter()
@@ -164,53 +162,7 @@ pub fn service(service: &v1::Service) -> Value {
         "topology": text::word(spec.topology().as_str_name()),
         "instances": instances,
         "partitions": partitions,
-        "policy": {
-            "mode": text::word(policy.mode().as_str_name()),
-            "ttl_ms": policy.ttl_ms,
-            "sync_standbys": policy.sync_standbys,
-            "min_sync_standbys": policy.min_sync_standbys,
-            "on_lowered_sync": text::word(policy.on_lowered_sync().as_str_name()),
-            "on_too_few_sync": text::word(policy.on_too_few_sync().as_str_name()),
-            "on_coordinator_loss": text::word(policy.on_coordinator_loss().as_str_name()),
-            "loss_bound": {
-                "max_bytes": policy.loss_max_bytes,
-                "max_ms": policy.loss_max_ms,
-                "on_violation": text::word(policy.loss_on_violation().as_str_name()),
-            },
-            "max_failover_scope": text::word(policy.max_failover_scope().as_str_name()),
-            "survive": text::word(policy.survive().as_str_name().trim_start_matches("SURVIVE_")),
-            "restart_grace_ms": policy.restart_grace_ms,
-            "failover_cooldown_ms": policy.failover_cooldown_ms,
-            "await_routers": {
-                "percent": policy.await_routers.as_ref().map_or(0, |it| it.percent),
-                "within_ms": policy.await_routers.as_ref().and_then(|it| it.within_ms),
-            },
-            "sync_scope": text::word(
-                placement.sync_scope().as_str_name().trim_start_matches("SYNC_SCOPE_"),
-            ),
-            "hold_limit_ms": placement.hold_limit_ms,
-            "rpo_ms": placement.rpo_ms,
-            "on_rpo": text::word(placement.on_rpo().as_str_name().trim_start_matches("ON_RPO_")),
-            "primary_regions": placement.primary_regions,
-            "data_regions": placement.data_regions,
-            "tier": placement.tier.unwrap_or(Placement::USUAL_TIER),
-            "approvals": super::question::rules_json(policy.approvals.as_ref()),
-            "read_weights": policy.read_weights,
-            "tags": policy.tags,
-            "detection": detection_in(policy.detection.unwrap_or_default()),
-            "verify": policy.verify.map(|it| json!({
-                "every_ms": it.every_ms,
-                "after_failover": it.after_failover,
-                "deep": it.deep,
-                "max_mib_s": it.max_mib_s,
-            })),
-            "check": policy.check.as_ref().map(|it| json!({
-                "user": it.user,
-                "database": it.database,
-                "query": it.query,
-                "timeout_ms": it.timeout_ms,
-            })),
-        },
+        "policy": policy(spec.policy.clone().unwrap_or_default()),
         "postgresql": service.settings.as_ref().map(settings),
         "work": service.work.as_ref().map(work),
         "life": service.life,
@@ -218,6 +170,20 @@ pub fn service(service: &v1::Service) -> Value {
         "changed": service.changed,
         "quarantine": service.quarantine.as_ref().map(|q| json!({ "since": q.since, "why": q.why })),
     })
+}
+
+fn policy(policy: v1::Policy) -> Value {
+    let mut all = json!({ "read_weights": policy.read_weights });
+    for (key, value) in policy_shown(policy) {
+        *key.name.split('.').fold(&mut all, |table, name| &mut table[name]) = match value {
+            Some(KeyValue::Number(number)) => number.into(),
+            Some(KeyValue::Flag(flag)) => flag.into(),
+            Some(KeyValue::Text(text)) => text.into(),
+            Some(KeyValue::List(items)) => items.into(),
+            None => Value::Null,
+        };
+    }
+    all
 }
 
 fn parameters(parameters: &[v1::Parameter]) -> Value {

@@ -160,8 +160,8 @@ impl<'t> Reader<'t> {
         words: &'static [&'static str],
     ) -> Option<T> {
         let word = self.text(part, key)?;
-        if let Ok(value) = word.parse() {
-            return Some(value);
+        if words.contains(&word.as_str()) {
+            return word.parse().ok();
         }
         let fix = match suggest::nearest(&word, words.iter().copied()) {
             Some(near) => format!("did you mean {near:?}?"),

@@ -2,19 +2,17 @@
 
 use regent_core::id::{InstanceName, Locality, NameError, PartitionName, ServiceName};
 use regent_core::spec::{
-    Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, Engine, InstanceSpec, LossBound,
-    LoweredSync, Mode, OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec,
-    Settings, Survive, SyncScope, TooFewSync, TopologyKind, VerifyPolicy,
+    Engine, InstanceSpec, KeyKind, KeyValue, Mode, POLICY_KEYS, Policy, ReadWeights, ServiceSpec,
+    Settings, TopologyKind,
 };
 use regent_core::timing::Timing;
-use regent_core::verify::Effort;
 use toml::de::{DeTable, DeValue};
 
 use super::reader::{Part, Reader};
 use super::settings;
 use crate::error::{CliError, Outcome};
 
-/// A declaration to begin with; every key is in it.
+/// A declaration to begin with; every key is in it. `make fix` writes its policy from [`POLICY_KEYS`].
 pub const TEMPLATE: &str = include_str!("template.toml");
 
 const TOP: [&str; 8] = [
@@ -30,40 +28,11 @@ const TOP: [&str; 8] = [
 const INSTANCE: [&str; 7] =
     ["name", "locality", "address", "priority", "never_sync", "clone_source", "parameters"];
 const LOCALITY: [&str; 3] = ["region", "zone", "host"];
-const POLICY: [&str; 26] = [
-    "mode",
-    "ttl_ms",
-    "sync_standbys",
-    "min_sync_standbys",
-    "on_too_few_sync",
-    "on_lowered_sync",
-    "on_coordinator_loss",
-    "loss_bound",
-    "max_failover_scope",
-    "survive",
-    "restart_grace_ms",
-    "failover_cooldown_ms",
-    "await_routers",
-    "sync_scope",
-    "hold_limit_ms",
-    "rpo_ms",
-    "on_rpo",
-    "primary_regions",
-    "data_regions",
-    "tier",
-    "approvals",
-    "read_weights",
-    "tags",
-    "detection",
-    "check",
-    "verify",
-];
-const VERIFY: [&str; 4] = ["every_ms", "after_failover", "deep", "max_mib_s"];
-const DETECTION: [&str; 3] = ["silent_host_ms", "stalled_disk_ms", "no_login_ms"];
-const CHECK: [&str; 4] = ["user", "database", "query", "timeout_ms"];
-const APPROVALS: [&str; 4] = ["needed", "approvers", "two_person", "expire_ms"];
-const AWAIT_ROUTERS: [&str; 2] = ["percent", "within_ms"];
-const LOSS_BOUND: [&str; 3] = ["max_bytes", "max_ms", "on_violation"];
+/// A hint lists the keys of `[policy]` in this order, and any other key after them.
+const HINT_ORDER: &str = "mode ttl_ms sync_standbys min_sync_standbys on_too_few_sync on_lowered_sync \
+    on_coordinator_loss loss_bound max_failover_scope survive restart_grace_ms failover_cooldown_ms \
+    await_routers sync_scope hold_limit_ms rpo_ms on_rpo primary_regions data_regions tier approvals \
+    read_weights tags detection check verify";
 
 /// Which ttl is long enough (C6) depends on the cluster's Raft profile, and only the cluster knows
 /// it: here the ttl is judged by the fastest cluster there could be, so that nothing is refused
@@ -223,112 +192,56 @@ fn policy<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Option<Policy> {
         return None;
     }
     let table = reader.table(top, "policy")?;
-    let part = reader.enter("policy", table, &POLICY);
+    let mut names = names_in("");
+    names.sort_by_key(|name| HINT_ORDER.split(' ').take_while(|it| it != name).count());
+    let part = reader.enter("policy", table, &names);
     let mode = reader.choice(&part, "mode", Mode::WORDS);
     if part.table.get("mode").is_none() {
         reader.problem("policy.mode", "it is missing", MODE_FIX);
     }
     // With a mode that is not known the other keys are still read, for their problems.
-    let defaults = Policy::default_for(mode.unwrap_or(Mode::Quorum));
-    let loss_bound = loss_bound(reader, &part, defaults.loss_bound);
-    let await_routers = await_routers(reader, &part, defaults.await_routers);
-    let policy = Policy {
-        mode: defaults.mode,
-        ttl_ms: reader.number(&part, "ttl_ms").unwrap_or(defaults.ttl_ms),
-        sync_standbys: reader.small(&part, "sync_standbys").unwrap_or(defaults.sync_standbys),
-        min_sync_standbys: reader
-            .small(&part, "min_sync_standbys")
-            .unwrap_or(defaults.min_sync_standbys),
-        on_too_few_sync: reader
-            .choice(&part, "on_too_few_sync", TooFewSync::WORDS)
-            .unwrap_or(defaults.on_too_few_sync),
-        on_lowered_sync: reader
-            .choice(&part, "on_lowered_sync", LoweredSync::WORDS)
-            .unwrap_or(defaults.on_lowered_sync),
-        on_coordinator_loss: reader
-            .choice(&part, "on_coordinator_loss", CoordinatorLoss::WORDS)
-            .unwrap_or(defaults.on_coordinator_loss),
-        loss_bound,
-        max_failover_scope: reader
-            .choice(&part, "max_failover_scope", Scope::WORDS)
-            .unwrap_or(defaults.max_failover_scope),
-        survive: reader.choice(&part, "survive", Survive::WORDS).unwrap_or(defaults.survive),
-        restart_grace_ms: reader
-            .number(&part, "restart_grace_ms")
-            .unwrap_or(defaults.restart_grace_ms),
-        failover_cooldown_ms: reader
-            .number(&part, "failover_cooldown_ms")
-            .unwrap_or(defaults.failover_cooldown_ms),
-        await_routers,
-        placement: placement(reader, &part, defaults.placement),
-        approvals: approvals(reader, &part, defaults.approvals),
-        read_weights: read_weights(reader, &part),
-        tags: reader.texts(&part, "tags", "a word in quotes").unwrap_or_default(),
-        detection: detection(reader, &part, defaults.detection),
-        check: check(reader, &part),
-        verify: verify(reader, &part),
-    };
+    let mut policy = Policy::default_for(mode.unwrap_or(Mode::Quorum));
+    policy_table(reader, &part, "", &mut policy);
     mode.map(|_| policy)
 }
 
-fn placement<'t>(reader: &mut Reader<'t>, part: &Part<'_, 't>, usual: Placement) -> Placement {
-    let region = "the name of a region in quotes";
-    Placement {
-        sync_scope: reader.choice(part, "sync_scope", SyncScope::WORDS).unwrap_or(usual.sync_scope),
-        hold_limit_ms: reader.number(part, "hold_limit_ms").unwrap_or(usual.hold_limit_ms),
-        rpo_ms: reader.number(part, "rpo_ms").unwrap_or(usual.rpo_ms),
-        on_rpo: reader.choice(part, "on_rpo", OnRpo::WORDS).unwrap_or(usual.on_rpo),
-        primary_regions: reader.texts(part, "primary_regions", region).unwrap_or_default(),
-        data_regions: reader.texts(part, "data_regions", region).unwrap_or_default(),
-        tier: reader.small(part, "tier").unwrap_or(usual.tier),
+fn names_in(table: &str) -> Vec<&'static str> {
+    POLICY_KEYS.iter().map(|key| key.path()).filter(|it| it.0 == table).map(|it| it.1).collect()
+}
+
+/// Reads `[policy]`, whose `table` is empty, or one of its tables.
+fn policy_table<'t>(
+    reader: &mut Reader<'t>,
+    part: &Part<'_, 't>,
+    table: &str,
+    policy: &mut Policy,
+) {
+    for key in POLICY_KEYS.iter().filter(|key| key.path().0 == table && key.name != "mode") {
+        let name = key.path().1;
+        let value = match key.kind {
+            KeyKind::Number(_) => reader.number(part, name).map(KeyValue::Number),
+            KeyKind::Small(_) => reader.small(part, name).map(|it| KeyValue::Number(it.into())),
+            KeyKind::Flag(_) => reader.flag(part, name).map(KeyValue::Flag),
+            KeyKind::Text(_) => reader.text(part, name).map(KeyValue::Text),
+            KeyKind::Word(_) => reader.choice(part, name, key.words()).map(KeyValue::Text),
+            KeyKind::List(_, item) => reader.texts(part, name, item).map(KeyValue::List),
+            KeyKind::Weights => {
+                policy.read_weights = read_weights(reader, part);
+                continue;
+            }
+            KeyKind::Table | KeyKind::Optional(..) => {
+                let Some(inner) = reader.table(part, name) else { continue };
+                if let KeyKind::Optional(_, add) = key.kind {
+                    add(policy);
+                }
+                let inner = reader.enter(part.field(name), inner, &names_in(name));
+                policy_table(reader, &inner, name, policy);
+                continue;
+            }
+        };
+        // Each value was read by the kind of its key, so it fits.
+        _ = value.and_then(|value| key.declare(policy, value));
     }
-}
-
-fn approvals<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>, usual: Approvals) -> Approvals {
-    let Some(table) = reader.table(policy, "approvals") else { return usual };
-    let part = reader.enter("policy.approvals", table, &APPROVALS);
-    Approvals {
-        needed: reader.small(&part, "needed").unwrap_or(usual.needed),
-        approvers: reader
-            .texts(&part, "approvers", "the name of a person in quotes")
-            .unwrap_or_default(),
-        two_person: reader.flag(&part, "two_person").unwrap_or(usual.two_person),
-        expire_ms: reader.number(&part, "expire_ms").unwrap_or(usual.expire_ms),
-    }
-}
-
-fn detection<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>, usual: Detection) -> Detection {
-    let Some(table) = reader.table(policy, "detection") else { return usual };
-    let part = reader.enter("policy.detection", table, &DETECTION);
-    Detection {
-        silent_host_ms: reader.number(&part, "silent_host_ms").unwrap_or(usual.silent_host_ms),
-        stalled_disk_ms: reader.number(&part, "stalled_disk_ms").unwrap_or(usual.stalled_disk_ms),
-        no_login_ms: reader.number(&part, "no_login_ms").unwrap_or(usual.no_login_ms),
-    }
-}
-
-fn check<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> Option<Box<Check>> {
-    let table = reader.table(policy, "check")?;
-    let part = reader.enter("policy.check", table, &CHECK);
-    Some(Box::new(Check {
-        user: reader.text(&part, "user").unwrap_or_default(),
-        database: reader.text(&part, "database").unwrap_or_default(),
-        query: reader.text(&part, "query").unwrap_or_default(),
-        timeout_ms: reader.number(&part, "timeout_ms").unwrap_or(Check::USUAL_TIMEOUT_MS),
-    }))
-}
-
-fn verify<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> Option<VerifyPolicy> {
-    let table = reader.table(policy, "verify")?;
-    let part = reader.enter("policy.verify", table, &VERIFY);
-    Some(VerifyPolicy {
-        every_ms: reader.number(&part, "every_ms").unwrap_or(0),
-        after_failover: reader.flag(&part, "after_failover").unwrap_or(false),
-        effort: Effort {
-            is_deep: reader.flag(&part, "deep").unwrap_or(false),
-            max_mib_s: reader.small(&part, "max_mib_s").unwrap_or(VerifyPolicy::USUAL_MIB_S),
-        },
-    })
 }
 
 fn read_weights<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> ReadWeights {
@@ -351,33 +264,10 @@ fn read_weights<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>) -> ReadWeigh
 const MODE_FIX: &str =
     "write [policy] mode = \"quorum\" (synchronous replication) or \"lease\" (asynchronous)";
 
-fn loss_bound<'t>(reader: &mut Reader<'t>, policy: &Part<'_, 't>, default: LossBound) -> LossBound {
-    let Some(table) = reader.table(policy, "loss_bound") else { return default };
-    let part = reader.enter("policy.loss_bound", table, &LOSS_BOUND);
-    LossBound {
-        max_bytes: reader.number(&part, "max_bytes").unwrap_or(default.max_bytes),
-        max_ms: reader.number(&part, "max_ms").unwrap_or(default.max_ms),
-        on_violation: reader
-            .choice(&part, "on_violation", OnViolation::WORDS)
-            .unwrap_or(default.on_violation),
-    }
-}
-
-fn await_routers<'t>(
-    reader: &mut Reader<'t>,
-    policy: &Part<'_, 't>,
-    default: AwaitRouters,
-) -> AwaitRouters {
-    let Some(table) = reader.table(policy, "await_routers") else { return default };
-    let part = reader.enter("policy.await_routers", table, &AWAIT_ROUTERS);
-    AwaitRouters {
-        percent: reader.small(&part, "percent").unwrap_or(default.percent),
-        within_ms: reader.number(&part, "within_ms").unwrap_or(default.within_ms),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use regent_core::spec::Survive;
+
     use super::*;
 
     fn problems(text: &str) -> String {

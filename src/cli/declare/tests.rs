@@ -1,14 +1,16 @@
-//! Each form of a policy, pinned in `testdata/policy`. `UPDATE=1` rewrites the files.
+//! Each form of a policy, pinned in `testdata/policy`, and the template and the reference, which are made
+//! from the table of keys. `UPDATE=1` rewrites all these files.
 
 use std::fmt::Write as _;
 
-use regent_core::spec::{Declared, Policy};
+use regent_core::spec::{Declared, KeyKind, KeyValue, Mode, POLICY_KEYS, Policy, PolicyKey};
 use regent_rpc::convert::topology::{policy_in, policy_out};
 use regent_rpc::pb::v1;
+use serde_json::json;
 use toml::de::DeTable;
 
 use super::reader::Reader;
-use super::{Declaration, service, writer};
+use super::{Declaration, TEMPLATE, service, writer};
 use crate::render::json;
 
 /// No value is the default of quorum mode, and no two numbers are equal.
@@ -147,4 +149,111 @@ fn a_sparse_or_wrong_message_keeps_its_defaults_its_refusal_and_its_json() {
         }
     }
     is_current("testdata/policy/messages.txt", &text);
+}
+
+#[test]
+fn each_key_of_the_table_survives_the_file_and_the_message_and_shows_in_json() {
+    for key in POLICY_KEYS {
+        let value = match key.usual(Mode::Quorum) {
+            Some(KeyValue::Number(number)) => json!(number + 1),
+            Some(KeyValue::Flag(flag)) => json!(!flag),
+            Some(KeyValue::List(_)) => json!(["other"]),
+            Some(KeyValue::Text(text)) => {
+                json!(key.words().iter().find(|it| **it != text).unwrap_or(&"other"))
+            }
+            None => continue,
+        };
+        let declared = read(&format!("{} = {value}", key.name)).expect(key.name);
+        let (policy, file) = (&declared.spec.policy, writer::service(&declared));
+        assert!(file.contains(&format!("\n{} = {value}\n", key.name)), "{file}");
+        assert_eq!(&read_file(&file).expect(key.name).spec.policy, policy);
+        assert_eq!(&policy_in(&policy_out(policy)).expect(key.name), policy);
+        let pointer = format!("/{}", key.name.replace('.', "/"));
+        assert_eq!(as_json(policy_out(policy)).pointer(&pointer), Some(&value));
+    }
+}
+
+/// The conversion counts the words of a choice from 1. Each enum of the proto must do the same.
+#[test]
+fn the_proto_numbers_each_choice_in_the_order_of_its_words() {
+    let proto =
+        std::fs::read_to_string(path("../../proto/regent/v1/topology.proto")).expect("proto");
+    for key in POLICY_KEYS.iter().filter(|key| !key.words().is_empty()) {
+        let field = format!("{} = ", key.path().1);
+        let is_it = |line: &&str| line.contains(&field) && !line.contains("//");
+        let name = proto.lines().find(is_it).and_then(|it| it.split_whitespace().next());
+        let values = proto.split(&format!("enum {} {{", name.expect(key.name))).nth(1);
+        let values = values.and_then(|it| it.split('}').next()).expect(key.name);
+        for (number, word) in (1..).zip(key.words()) {
+            let value = format!("{} = {number};", word.to_uppercase().replace('-', "_"));
+            assert!(values.contains(&value), "{}: {value}", key.name);
+        }
+    }
+}
+
+fn is_table(key: &PolicyKey) -> bool {
+    matches!(key.kind, KeyKind::Table | KeyKind::Optional(..))
+}
+
+fn usual_toml(key: &PolicyKey, mode: Mode) -> String {
+    key.usual(mode).map_or_else(String::new, |it| it.to_string().replace('\'', "\""))
+}
+
+/// Replaces the part of a file from the first `from` up to the next `to`.
+fn has_part(file: &str, from: &str, to: &str, part: &str) {
+    let text = std::fs::read_to_string(path(file)).expect(file);
+    let (before, rest) = text.split_at(text.find(from).expect(from));
+    is_current(file, &format!("{before}{part}{}", &rest[rest.find(to).expect(to)..]));
+}
+
+#[test]
+fn the_template_has_the_keys_of_the_table() {
+    let mut tables: Vec<_> = POLICY_KEYS.chunk_by(|_, next| !is_table(next)).collect();
+    // The template keeps its own order of tables, and gets a new one at the end.
+    let place = |key: &PolicyKey| TEMPLATE.find(&format!("\n[policy.{}]", key.name));
+    let hidden = |key: &PolicyKey| TEMPLATE.find(&format!("\n# [policy.{}] ", key.name));
+    tables[1..].sort_by_key(|keys| place(&keys[0]).or(hidden(&keys[0])).unwrap_or(usize::MAX));
+    let mut text = String::new();
+    for keys in tables {
+        let mark = if matches!(keys[0].kind, KeyKind::Optional(..)) { "# " } else { "" };
+        for key in keys {
+            let line = match key.example {
+                _ if is_table(key) => format!("{mark}[policy.{}]", key.name),
+                "" => format!("{mark}{} = {}", key.path().1, usual_toml(key, Mode::Quorum)),
+                example => format!("{mark}{} = {example}", key.path().1),
+            };
+            let _ = match key.comment {
+                "" => writeln!(text, "{line}"),
+                comment => writeln!(text, "{line:31} # {comment}"),
+            };
+        }
+        text.push('\n');
+    }
+    has_part("declare/template.toml", "\nmode = ", "[postgresql]", &format!("\n{text}"));
+}
+
+#[test]
+fn the_reference_has_the_keys_of_the_table() {
+    let mut text = String::new();
+    for key in POLICY_KEYS {
+        let PolicyKey { name, meaning, .. } = key;
+        if is_table(key) {
+            let _ = writeln!(text, "| **`policy.{name}`** | optional | | **{meaning}** |");
+            continue;
+        }
+        let usual = |mode| match key.usual(mode) {
+            Some(KeyValue::Number(number)) => number.to_string(),
+            _ => format!("`{}`", usual_toml(key, mode)),
+        };
+        let default = match (key.default, usual(Mode::Quorum), usual(Mode::Lease)) {
+            ("", quorum, lease) if quorum == lease => quorum,
+            ("", quorum, lease) => format!("{quorum}; lease mode: {lease}"),
+            (text, ..) => text.to_owned(),
+        };
+        let words: Vec<_> = key.words().iter().map(|word| format!("`{word:?}`")).collect();
+        let allowed = if key.allowed.is_empty() { &words.join(", ") } else { key.allowed };
+        let row = format!("| `policy.{name}` | {default} | {allowed} | {meaning} |");
+        let _ = writeln!(text, "{}", row.replace("|  |", "| |"));
+    }
+    has_part("../../docs/config.md", "| `policy.mode` |", "\nIn lease mode:", &text);
 }

@@ -1,11 +1,14 @@
 //! Which people may allow a loss (protocol.md H1), and which changes of a policy would get around them (H5).
 
+use std::collections::BTreeSet;
+
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::LossBound;
+use super::policy_key::{Guarded, KeyValue, PolicyKey};
+use super::policy_keys::POLICY_KEYS;
 use super::validate::Problems;
-use super::{LoweredSync, Policy, ServiceSpec, TooFewSync};
+use super::{LossBound, Policy, ServiceSpec};
 use crate::limits::{MAX_APPROVERS, MAX_NAME_BYTES};
 use crate::reason;
 use crate::reason::{Field as _, Value};
@@ -47,6 +50,15 @@ impl Approvals {
     pub fn is_guarded(&self) -> bool {
         self.two_person || self.needed > 1 || !self.approvers.is_empty()
     }
+
+    pub(super) fn admits_more_than(&self, was: &Self) -> bool {
+        self.approvers.is_empty() && !was.approvers.is_empty()
+            || self.approvers.iter().any(|name| !was.admits(name))
+    }
+
+    pub(super) fn lasts_ms(&self) -> u64 {
+        if self.expire_ms == 0 { u64::MAX } else { self.expire_ms }
+    }
 }
 
 impl Policy {
@@ -58,46 +70,25 @@ impl Policy {
                 reason!(loss_bound_in_ms, max_ms, on_violation).value()
             }
             "loss_bound" => reason!(loss_bound_in_both, max_ms, max_bytes, on_violation).value(),
-            "approvals.two_person" => self.approvals.two_person.value(),
-            "approvals.needed" => self.approvals.needed.value(),
             "approvals.approvers" => reason!(targets, targets = self.approvals.approvers).value(),
-            "approvals.expire_ms" => self.approvals.expire_ms.value(),
-            "mode" => self.mode.value(),
-            "sync_standbys" => self.sync_standbys.value(),
-            "min_sync_standbys" => self.min_sync_standbys.value(),
-            "on_too_few_sync" => self.on_too_few_sync.value(),
-            "on_lowered_sync" => self.on_lowered_sync.value(),
-            "max_failover_scope" => self.max_failover_scope.value(),
-            "sync_scope" => self.placement.sync_scope.value(),
-            "hold_limit_ms" => self.placement.hold_limit_ms.value(),
-            _ => reason!(unknown).value(),
+            _ => match self.keys().into_iter().find(|it| it.0 == key).map(|it| it.1) {
+                Some(KeyValue::Number(number)) => number.value(),
+                Some(KeyValue::Flag(flag)) => flag.value(),
+                Some(KeyValue::Text(text)) => text.value(),
+                Some(KeyValue::List(items)) => reason!(list, items).value(),
+                None => reason!(unknown).value(),
+            },
         }
     }
 
     /// The fields in which `new` can lose more than this policy, or asks fewer people.
     pub fn weakened_by(&self, new: &Self) -> Vec<&'static str> {
-        let (was, now) = (&self.approvals, &new.approvals);
-        let more_people = now.approvers.is_empty() && !was.approvers.is_empty()
-            || now.approvers.iter().any(|name| !was.admits(name));
-        let lasts = |ms: u64| if ms == 0 { u64::MAX } else { ms };
-        let degrades = |policy: &Self| policy.on_too_few_sync == TooFewSync::Degrade;
-        let is_strict = |policy: &Self| policy.on_lowered_sync == LoweredSync::Strict;
-        let fields = [
-            ("loss_bound", new.safer(self).loss_bound != new.loss_bound),
-            ("approvals.two_person", was.two_person && !now.two_person),
-            ("approvals.needed", now.needed < was.needed),
-            ("approvals.approvers", more_people),
-            ("approvals.expire_ms", lasts(now.expire_ms) > lasts(was.expire_ms)),
-            ("mode", new.safer(self).mode != new.mode),
-            ("sync_standbys", new.sync_standbys < self.sync_standbys),
-            ("min_sync_standbys", new.min_sync_standbys < self.min_sync_standbys),
-            ("on_too_few_sync", degrades(new) && !degrades(self)),
-            ("on_lowered_sync", is_strict(self) && !is_strict(new)),
-            ("max_failover_scope", new.max_failover_scope > self.max_failover_scope),
-            ("sync_scope", new.placement.sync_scope != self.placement.sync_scope),
-            ("hold_limit_ms", new.placement.hold_limit_ms != self.placement.hold_limit_ms),
-        ];
-        fields.into_iter().filter(|(_, weaker)| *weaker).map(|(field, _)| field).collect()
+        let weaker = |key: &PolicyKey| match key.guard {
+            Guarded::IfWeaker(place, is_weaker) if is_weaker(self, new) => Some((place, key.name)),
+            _ => None,
+        };
+        let keys: BTreeSet<_> = POLICY_KEYS.iter().filter_map(weaker).collect();
+        keys.into_iter().map(|(_, name)| name).collect()
     }
 }
 

@@ -2,10 +2,10 @@
 //! approvers of a guarded service (protocol.md H5).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 
+use super::policy_key::{Guarded, KeyValue, Keys};
 use super::secrets::{Setting, has_reference};
-use super::{InstanceSpec, Policy, ServiceSpec, Settings};
+use super::{InstanceSpec, ServiceSpec, Settings};
 
 /// A parameter of PostgreSQL with one of these endings names a program, a library or a file.
 const PRIVILEGED_ENDINGS: [&str; 8] =
@@ -47,124 +47,6 @@ pub fn is_privileged(name: &str) -> bool {
     }
 }
 
-/// The value of a key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KeyValue {
-    /// A number.
-    Number(u64),
-    /// True or false.
-    Flag(bool),
-    /// A text.
-    Text(String),
-    /// A list of texts.
-    List(Vec<String>),
-}
-
-impl KeyValue {
-    fn text(value: impl ToString) -> Self {
-        Self::Text(value.to_string())
-    }
-
-    fn list(items: impl IntoIterator<Item: ToString>) -> Self {
-        Self::List(items.into_iter().map(|item| item.to_string()).collect())
-    }
-}
-
-impl fmt::Display for KeyValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Number(number) => number.fmt(f),
-            Self::Flag(flag) => flag.fmt(f),
-            Self::Text(text) => write!(f, "'{text}'"),
-            Self::List(items) => write!(f, "[{}]", items.join(", ")),
-        }
-    }
-}
-
-/// Keys as a file writes them, with dots for tables.
-pub type Keys = Vec<(&'static str, KeyValue)>;
-
-impl Policy {
-    /// The keys of `[policy]`, except `read_weights`.
-    pub fn keys(&self) -> Keys {
-        use KeyValue::{Flag, Number};
-        // No `..`: a new field must get its key here.
-        let Self {
-            mode,
-            ttl_ms,
-            sync_standbys,
-            min_sync_standbys,
-            on_too_few_sync,
-            on_lowered_sync,
-            on_coordinator_loss,
-            loss_bound,
-            max_failover_scope,
-            survive,
-            restart_grace_ms,
-            failover_cooldown_ms,
-            await_routers,
-            placement,
-            approvals,
-            read_weights: _,
-            tags,
-            detection,
-            check,
-            verify,
-        } = self;
-        let small = |number: &u32| Number((*number).into());
-        let mut keys = vec![
-            ("mode", KeyValue::text(mode)),
-            ("ttl_ms", Number(*ttl_ms)),
-            ("sync_standbys", small(sync_standbys)),
-            ("min_sync_standbys", small(min_sync_standbys)),
-            ("on_too_few_sync", KeyValue::text(on_too_few_sync)),
-            ("on_lowered_sync", KeyValue::text(on_lowered_sync)),
-            ("on_coordinator_loss", KeyValue::text(on_coordinator_loss)),
-            ("max_failover_scope", KeyValue::text(max_failover_scope)),
-            ("survive", KeyValue::text(survive)),
-            ("restart_grace_ms", Number(*restart_grace_ms)),
-            ("failover_cooldown_ms", Number(*failover_cooldown_ms)),
-            ("sync_scope", KeyValue::text(placement.sync_scope)),
-            ("primary_regions", KeyValue::list(&placement.primary_regions)),
-            ("data_regions", KeyValue::list(&placement.data_regions)),
-            ("rpo_ms", Number(placement.rpo_ms)),
-            ("on_rpo", KeyValue::text(placement.on_rpo)),
-            ("hold_limit_ms", Number(placement.hold_limit_ms)),
-            ("tier", small(&placement.tier)),
-            ("tags", KeyValue::list(tags)),
-            ("detection.silent_host_ms", Number(detection.silent_host_ms)),
-            ("detection.stalled_disk_ms", Number(detection.stalled_disk_ms)),
-            ("detection.no_login_ms", Number(detection.no_login_ms)),
-            ("loss_bound.max_bytes", Number(loss_bound.max_bytes)),
-            ("loss_bound.max_ms", Number(loss_bound.max_ms)),
-            ("loss_bound.on_violation", KeyValue::text(loss_bound.on_violation)),
-            ("approvals.needed", small(&approvals.needed)),
-            ("approvals.approvers", KeyValue::list(&approvals.approvers)),
-            ("approvals.two_person", Flag(approvals.two_person)),
-            ("approvals.expire_ms", Number(approvals.expire_ms)),
-            ("await_routers.percent", small(&await_routers.percent)),
-            ("await_routers.within_ms", Number(await_routers.within_ms)),
-        ];
-        if let Some(check) = check {
-            keys.extend([
-                ("check.user", KeyValue::text(&check.user)),
-                ("check.database", KeyValue::text(&check.database)),
-                ("check.query", KeyValue::text(&check.query)),
-                ("check.timeout_ms", Number(check.timeout_ms)),
-            ]);
-        }
-        if let Some(verify) = verify {
-            keys.extend([
-                ("verify.every_ms", Number(verify.every_ms)),
-                ("verify.after_failover", Flag(verify.after_failover)),
-                ("verify.deep", Flag(verify.effort.is_deep)),
-                ("verify.max_mib_s", small(&verify.effort.max_mib_s)),
-            ]);
-        }
-        keys
-    }
-}
-
 impl InstanceSpec {
     /// The keys of one of `[[instances]]`, except its name and its settings.
     pub fn keys(&self) -> Keys {
@@ -178,7 +60,7 @@ impl InstanceSpec {
     }
 }
 
-/// Which changes of a key need approvers, beside those that [`Policy::weakened_by`] names.
+/// Which changes of a key need approvers, beside those that [`super::Policy::weakened_by`] names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Guard {
     Never,
@@ -263,15 +145,10 @@ impl Declared<'_> {
         ] {
             add(key.to_owned(), value, Guard::Never, false);
         }
-        for (key, value) in spec.policy.keys() {
-            // The agents run the check's query with a password of their passfile.
-            let runs = key.starts_with("check.") && key != "check.timeout_ms";
-            add(
-                format!("policy.{key}"),
-                value,
-                if runs { Guard::Always } else { Guard::Never },
-                false,
-            );
+        for (key, value) in spec.policy.values() {
+            let guard =
+                if matches!(key.guard, Guarded::Always) { Guard::Always } else { Guard::Never };
+            add(format!("policy.{}", key.name), value, guard, false);
         }
         for (name, weight) in &spec.policy.read_weights.0 {
             add(

@@ -1,10 +1,9 @@
 //! The feature level that a policy needs.
 
-use super::{Approvals, AwaitRouters, Detection, LoweredSync, Placement, Policy};
-use crate::state::version::{
-    DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL,
-    REGIONS_LEVEL, STRICT_LEVEL, VERIFY_LEVEL,
-};
+use super::Policy;
+use super::policy_key::{KeyKind, PolicyKey};
+use super::policy_keys::POLICY_KEYS;
+use crate::state::version::{FIRST_FEATURE_LEVEL, REGIONS_LEVEL};
 
 impl Policy {
     /// The feature level at which a cluster does all that this policy says.
@@ -18,22 +17,18 @@ impl Policy {
 
     /// The feature level that every member must have before this policy may be in the log.
     pub fn level(&self) -> u32 {
-        if self.verify.is_some() {
-            VERIFY_LEVEL
-        } else if self.detection != Detection::default() || self.check.is_some() {
-            DETECTION_LEVEL
-        } else if !self.tags.is_empty() {
-            DRILLS_LEVEL
-        } else if self.approvals != Approvals::default() || !self.read_weights.0.is_empty() {
-            REGIONS_LEVEL
-        } else if self.placement != Placement::default() {
-            PLACEMENT_LEVEL
-        } else if self.await_routers != AwaitRouters::NONE {
-            DRAIN_LEVEL
-        } else if self.on_lowered_sync == LoweredSync::Strict {
-            STRICT_LEVEL
-        } else {
-            FIRST_FEATURE_LEVEL
-        }
+        self.newest_key().map_or(FIRST_FEATURE_LEVEL, |key| key.level)
+    }
+
+    /// A key that needs [`Self::level`]. `None`: the first feature level is enough.
+    pub fn newest_key(&self) -> Option<&'static PolicyKey> {
+        let (mut clone, mut usual) = (self.clone(), Self::default_for(self.mode));
+        let is_used = |key: &&PolicyKey| match key.kind {
+            KeyKind::Optional(is_set, _) => is_set(self),
+            KeyKind::Weights => !self.read_weights.0.is_empty(),
+            _ => key.get(&mut clone) != key.get(&mut usual),
+        };
+        let newer = POLICY_KEYS.iter().filter(|key| key.level > FIRST_FEATURE_LEVEL);
+        newer.filter(is_used).max_by_key(|key| key.level)
     }
 }

@@ -18,6 +18,14 @@ pub struct WordError {
     pub allowed: &'static [&'static str],
 }
 
+/// A field that holds one of a few words.
+pub trait Choice: fmt::Display {
+    /// Every word, in the order of the choices.
+    fn words(&self) -> &'static [&'static str];
+    /// Takes the choice of a word. `None`: there is no such word.
+    fn choose(&mut self, word: &str) -> Option<()>;
+}
+
 macro_rules! words {
     ($choice:ident { $($variant:ident = $word:literal),+ $(,)? }) => {
         impl $choice {
@@ -38,6 +46,14 @@ macro_rules! words {
         }
         crate::reason::fields_as_text!($choice);
 
+        impl Choice for $choice {
+            fn words(&self) -> &'static [&'static str] {
+                Self::WORDS
+            }
+            fn choose(&mut self, word: &str) -> Option<()> {
+                word.parse().ok().map(|it| *self = it)
+            }
+        }
         impl FromStr for $choice {
             type Err = WordError;
             fn from_str(text: &str) -> Result<Self, WordError> {

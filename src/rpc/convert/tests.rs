@@ -93,7 +93,6 @@ fn policy() -> impl Strategy<Value = Policy> {
         }),
         read_weights: ReadWeights([("pg1".parse().expect("a name"), k[0])].into()),
         placement,
-        mode: c.0,
         ttl_ms: n[0],
         sync_standbys: k[0],
         min_sync_standbys: k[1],
@@ -106,6 +105,7 @@ fn policy() -> impl Strategy<Value = Policy> {
         restart_grace_ms: n[3],
         failover_cooldown_ms: n[4],
         await_routers: AwaitRouters { percent: k[2], within_ms: n[5] },
+        ..Policy::default_for(c.0)
     })
 }
 

@@ -8,14 +8,11 @@ use std::collections::BTreeMap;
 use regent_core::id::{Revision, ServiceName};
 use regent_core::limits::{MAX_INSTANCES, MAX_PARTITIONS, MAX_TEXT_BYTES};
 use regent_core::spec::{
-    Approvals, AwaitRouters, Check, CoordinatorLoss, Detection, Engine, InstanceSpec, LossBound,
-    LoweredSync, Mode, OnRpo, OnViolation, Placement, Policy, ReadWeights, Scope, ServiceSpec,
-    Survive, SyncScope, TooFewSync, TopologyKind, VerifyPolicy,
+    Approvals, Detection, Engine, InstanceSpec, KeyKind, KeyValue, LossBound, Mode, POLICY_KEYS,
+    Policy, PolicyKey, ReadWeights, ServiceSpec, TopologyKind,
 };
 use regent_core::state::partition::Partition;
 use regent_core::state::service::{Life, Quarantine, Service};
-use regent_core::timing::TtlAsk;
-use regent_core::verify::Effort;
 
 use super::Invalid;
 use super::common::{
@@ -119,86 +116,55 @@ pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
     let Some(ttl_ms) = policy.ttl_ms else {
         return Err(Invalid::new("ttl_ms", "it is not set", "10 s is usual"));
     };
-    let few = policy.on_too_few_sync;
-    let on_too_few_sync = match known("on_too_few_sync", p::TooFewSync::try_from(few), few)? {
-        p::TooFewSync::Unspecified | p::TooFewSync::Block => TooFewSync::Block,
-        p::TooFewSync::Degrade => TooFewSync::Degrade,
-    };
-    let lowered = policy.on_lowered_sync;
-    let on_lowered_sync =
-        match known("on_lowered_sync", p::LoweredSync::try_from(lowered), lowered)? {
-            p::LoweredSync::Unspecified | p::LoweredSync::Report => LoweredSync::Report,
-            p::LoweredSync::Strict => LoweredSync::Strict,
-        };
-    let loss = policy.on_coordinator_loss;
-    let on_coordinator_loss =
-        match known("on_coordinator_loss", p::CoordinatorLoss::try_from(loss), loss)? {
-            p::CoordinatorLoss::Unspecified if mode == Mode::Quorum => CoordinatorLoss::Hold,
-            p::CoordinatorLoss::Unspecified | p::CoordinatorLoss::Stop => CoordinatorLoss::Stop,
-            p::CoordinatorLoss::Hold => CoordinatorLoss::Hold,
-        };
-    let scope = policy.max_failover_scope;
-    let max_failover_scope = match known("max_failover_scope", p::Scope::try_from(scope), scope)? {
-        p::Scope::Zone => Scope::Zone,
-        p::Scope::Unspecified | p::Scope::Region => Scope::Region,
-        p::Scope::Any => Scope::Any,
-    };
-    let survive = match known("survive", p::Survive::try_from(policy.survive), policy.survive)? {
-        p::Survive::Unspecified | p::Survive::Instance => Survive::Instance,
-        p::Survive::Zone => Survive::Zone,
-        p::Survive::Region => Survive::Region,
-    };
-    let usual = Policy::default_for(mode);
-    Ok(Policy {
-        mode,
-        ttl_ms,
-        sync_standbys: policy.sync_standbys.unwrap_or(usual.sync_standbys),
-        min_sync_standbys: policy.min_sync_standbys.unwrap_or(usual.min_sync_standbys),
-        on_too_few_sync,
-        on_lowered_sync,
-        on_coordinator_loss,
-        loss_bound: loss_in(policy, mode, ttl_ms)?,
-        max_failover_scope,
-        survive,
-        restart_grace_ms: policy.restart_grace_ms.unwrap_or(usual.restart_grace_ms),
-        failover_cooldown_ms: policy.failover_cooldown_ms.unwrap_or(usual.failover_cooldown_ms),
-        await_routers: policy.await_routers.as_ref().map_or(usual.await_routers, |it| {
-            let usual = usual.await_routers;
-            AwaitRouters { percent: it.percent, within_ms: it.within_ms.unwrap_or(usual.within_ms) }
-        }),
-        placement: match &policy.placement {
-            Some(placement) => placement_in(placement).map_err(|e| e.within("placement"))?,
-            None => usual.placement,
-        },
-        approvals: policy.approvals.as_ref().map(approvals_in).unwrap_or_default(),
-        read_weights: weights_in(&policy.read_weights)?,
-        tags: policy.tags.clone(),
-        detection: detection_in(policy.detection.unwrap_or_default()),
-        check: policy.check.clone().map(check_in),
-        verify: policy.verify.map(|it| VerifyPolicy {
-            every_ms: it.every_ms,
-            after_failover: it.after_failover,
-            effort: Effort {
-                is_deep: it.deep,
-                max_mib_s: it.max_mib_s.unwrap_or(VerifyPolicy::USUAL_MIB_S),
-            },
-        }),
-    })
+    let mut read = keys_in(policy.clone(), mode)?;
+    if mode == Mode::Lease {
+        // The default bound follows the lease. Bytes are only an estimate, and have no bound (protocol.md H).
+        read.loss_bound.max_ms = policy.loss_max_ms.unwrap_or(LossBound::usual_ms(ttl_ms));
+        read.loss_bound.max_bytes = policy.loss_max_bytes.unwrap_or(u64::MAX);
+    }
+    Ok(Policy { read_weights: weights_in(&policy.read_weights)?, ..read })
 }
 
 /// The times of detection, with the default for each one that is not set.
 pub fn detection_in(times: v1::Detection) -> Detection {
-    let usual = Detection::default();
-    Detection {
-        silent_host_ms: times.silent_host_ms.unwrap_or(usual.silent_host_ms),
-        stalled_disk_ms: times.stalled_disk_ms.unwrap_or(usual.stalled_disk_ms),
-        no_login_ms: times.no_login_ms.unwrap_or(usual.no_login_ms),
-    }
+    let message = v1::Policy { detection: Some(times), ..Default::default() };
+    keys_in(message, Mode::Quorum).map(|it| it.detection).unwrap_or_default()
 }
 
-fn check_in(v1::Check { user, database, query, timeout_ms }: v1::Check) -> Box<Check> {
-    let timeout_ms = timeout_ms.unwrap_or(Check::USUAL_TIMEOUT_MS);
-    Box::new(Check { user, database, query, timeout_ms })
+fn keys_in(mut message: v1::Policy, mode: Mode) -> Result<Policy, Invalid> {
+    let mut policy = Policy::default_for(mode);
+    for key in POLICY_KEYS {
+        if lacks_table(&message, key) {
+            continue;
+        }
+        if let KeyKind::Optional(_, add) = key.kind {
+            add(&mut policy);
+        }
+        // A refusal names the field of the message, which for these differs from the key.
+        let name = match key.name {
+            "loss_bound.on_violation" => "loss_on_violation",
+            "sync_scope" => "placement.sync_scope",
+            "on_rpo" => "placement.on_rpo",
+            "primary_regions" => "placement.primary_regions",
+            "data_regions" => "placement.data_regions",
+            name => name,
+        };
+        let Some(field) = field(&mut message, key) else { continue };
+        let value = field.get(key);
+        match field {
+            Field::List(items) if name.ends_with("_regions") => {
+                bounded(name, items.len(), MAX_INSTANCES)?
+            }
+            Field::Word(&mut number, _) if number != 0 && value.is_none() => {
+                return known(name, Err(()), number);
+            }
+            _ => {}
+        }
+        if value.is_some_and(|value| key.declare(&mut policy, value).is_none()) {
+            return Err(Invalid::new(name, "its value does not fit", "is the client newer?"));
+        }
+    }
+    Ok(policy)
 }
 
 fn weights_in(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, Invalid> {
@@ -208,164 +174,140 @@ fn weights_in(weights: &BTreeMap<String, u32>) -> Result<ReadWeights, Invalid> {
     weights.collect::<Result<_, _>>().map(ReadWeights)
 }
 
-fn approvals_in(rules: &v1::Approvals) -> Approvals {
-    let v1::Approvals { needed, approvers, two_person, expire_ms } = rules.clone();
-    Approvals { needed: needed.unwrap_or(1), approvers, two_person, expire_ms }
-}
-
 pub(super) fn approvals_out(rules: &Approvals) -> v1::Approvals {
     let Approvals { needed, approvers, two_person, expire_ms } = rules.clone();
     v1::Approvals { needed: Some(needed), approvers, two_person, expire_ms }
 }
 
-fn placement_in(placement: &v1::Placement) -> Result<Placement, Invalid> {
-    use v1::placement as p;
-    let (scope, on_rpo) = (placement.sync_scope, placement.on_rpo);
-    bounded("primary_regions", placement.primary_regions.len(), MAX_INSTANCES)?;
-    bounded("data_regions", placement.data_regions.len(), MAX_INSTANCES)?;
-    Ok(Placement {
-        sync_scope: match known("sync_scope", p::SyncScope::try_from(scope), scope)? {
-            p::SyncScope::Unspecified | p::SyncScope::Everywhere => SyncScope::Everywhere,
-            p::SyncScope::Region => SyncScope::Region,
-            p::SyncScope::Any => SyncScope::Regions,
-        },
-        hold_limit_ms: placement.hold_limit_ms,
-        rpo_ms: placement.rpo_ms,
-        on_rpo: match known("on_rpo", p::OnRpo::try_from(on_rpo), on_rpo)? {
-            p::OnRpo::Unspecified | p::OnRpo::Alarm => OnRpo::Alarm,
-            p::OnRpo::Block => OnRpo::Block,
-        },
-        primary_regions: placement.primary_regions.clone(),
-        data_regions: placement.data_regions.clone(),
-        tier: placement.tier.unwrap_or(Placement::USUAL_TIER),
-    })
-}
-
-fn placement_out(placement: &Placement) -> v1::Placement {
-    use v1::placement as p;
-    v1::Placement {
-        sync_scope: match placement.sync_scope {
-            SyncScope::Everywhere => p::SyncScope::Everywhere,
-            SyncScope::Region => p::SyncScope::Region,
-            SyncScope::Regions => p::SyncScope::Any,
-        }
-        .into(),
-        hold_limit_ms: placement.hold_limit_ms,
-        rpo_ms: placement.rpo_ms,
-        on_rpo: match placement.on_rpo {
-            OnRpo::Alarm => p::OnRpo::Alarm,
-            OnRpo::Block => p::OnRpo::Block,
-        }
-        .into(),
-        primary_regions: placement.primary_regions.clone(),
-        data_regions: placement.data_regions.clone(),
-        tier: Some(placement.tier),
-    }
-}
-
-/// The loss bound and its defaults (protocol.md H): quorum 0; lease `ttl + 2 renew intervals` and
-/// no bound in bytes, which are an estimate only; above it, ask.
-fn loss_in(policy: &v1::Policy, mode: Mode, ttl_ms: u64) -> Result<LossBound, Invalid> {
-    use v1::policy::OnViolation as V;
-    let (bytes, ms) = match mode {
-        Mode::Quorum => (0, 0),
-        Mode::Lease => {
-            let interval_ms = TtlAsk::default_interval_ms(ttl_ms);
-            (u64::MAX, ttl_ms.saturating_add(2 * interval_ms))
-        }
-    };
-    let wire = policy.loss_on_violation;
-    Ok(LossBound {
-        max_bytes: policy.loss_max_bytes.unwrap_or(bytes),
-        max_ms: policy.loss_max_ms.unwrap_or(ms),
-        on_violation: match known("loss_on_violation", V::try_from(wire), wire)? {
-            V::Unspecified | V::Ask => OnViolation::Ask,
-            V::Refuse => OnViolation::Refuse,
-            V::Accept => OnViolation::Accept,
-        },
-    })
-}
-
 /// A policy for the wire; everything is set.
 pub fn policy_out(policy: &Policy) -> v1::Policy {
-    use v1::policy as p;
-    v1::Policy {
-        mode: match policy.mode {
-            Mode::Lease => p::Mode::Lease,
-            Mode::Quorum => p::Mode::Quorum,
+    let weights = policy.read_weights.0.iter().map(|(name, it)| (name.to_string(), *it));
+    let mut message = v1::Policy { read_weights: weights.collect(), ..Default::default() };
+    for (key, value) in policy.values() {
+        match (field(&mut message, key), value) {
+            (Some(Field::Number(it)), KeyValue::Number(number)) => *it = number,
+            (Some(Field::MaybeNumber(it)), KeyValue::Number(number)) => *it = Some(number),
+            (Some(Field::Small(it)), KeyValue::Number(number)) => *it = number as u32,
+            (Some(Field::MaybeSmall(it)), KeyValue::Number(number)) => *it = Some(number as u32),
+            (Some(Field::Flag(it)), KeyValue::Flag(flag)) => *it = flag,
+            (Some(Field::Text(it)), KeyValue::Text(text)) => *it = text,
+            (Some(Field::List(it)), KeyValue::List(items)) => *it = items,
+            (Some(Field::Word(it, _)), KeyValue::Text(word)) => {
+                *it = (1..).zip(key.words()).find(|it| *it.1 == word).map_or(0, |it| it.0);
+            }
+            _ => debug_assert!(false, "the key {} has no field of its kind in `field`", key.name),
         }
-        .into(),
-        ttl_ms: Some(policy.ttl_ms),
-        sync_standbys: Some(policy.sync_standbys),
-        min_sync_standbys: Some(policy.min_sync_standbys),
-        on_too_few_sync: match policy.on_too_few_sync {
-            TooFewSync::Block => p::TooFewSync::Block,
-            TooFewSync::Degrade => p::TooFewSync::Degrade,
-        }
-        .into(),
-        on_lowered_sync: match policy.on_lowered_sync {
-            LoweredSync::Report => p::LoweredSync::Report,
-            LoweredSync::Strict => p::LoweredSync::Strict,
-        }
-        .into(),
-        on_coordinator_loss: match policy.on_coordinator_loss {
-            CoordinatorLoss::Stop => p::CoordinatorLoss::Stop,
-            CoordinatorLoss::Hold => p::CoordinatorLoss::Hold,
-        }
-        .into(),
-        loss_max_bytes: Some(policy.loss_bound.max_bytes),
-        loss_max_ms: Some(policy.loss_bound.max_ms),
-        loss_on_violation: match policy.loss_bound.on_violation {
-            OnViolation::Refuse => p::OnViolation::Refuse,
-            OnViolation::Ask => p::OnViolation::Ask,
-            OnViolation::Accept => p::OnViolation::Accept,
-        }
-        .into(),
-        max_failover_scope: match policy.max_failover_scope {
-            Scope::Zone => p::Scope::Zone,
-            Scope::Region => p::Scope::Region,
-            Scope::Any => p::Scope::Any,
-        }
-        .into(),
-        survive: match policy.survive {
-            Survive::Instance => p::Survive::Instance,
-            Survive::Zone => p::Survive::Zone,
-            Survive::Region => p::Survive::Region,
-        }
-        .into(),
-        restart_grace_ms: Some(policy.restart_grace_ms),
-        failover_cooldown_ms: Some(policy.failover_cooldown_ms),
-        await_routers: Some(p::AwaitRouters {
-            percent: policy.await_routers.percent,
-            within_ms: Some(policy.await_routers.within_ms),
-        }),
-        placement: Some(placement_out(&policy.placement)),
-        approvals: Some(approvals_out(&policy.approvals)),
-        detection: Some(v1::Detection {
-            silent_host_ms: Some(policy.detection.silent_host_ms),
-            stalled_disk_ms: Some(policy.detection.stalled_disk_ms),
-            no_login_ms: Some(policy.detection.no_login_ms),
-        }),
-        verify: policy.verify.map(|it| v1::VerifyPolicy {
-            every_ms: it.every_ms,
-            after_failover: it.after_failover,
-            deep: it.effort.is_deep,
-            max_mib_s: Some(it.effort.max_mib_s),
-        }),
-        check: policy.check.as_deref().cloned().map(|it| v1::Check {
-            user: it.user,
-            database: it.database,
-            query: it.query,
-            timeout_ms: Some(it.timeout_ms),
-        }),
-        tags: policy.tags.clone(),
-        read_weights: policy
-            .read_weights
-            .0
-            .iter()
-            .map(|(name, it)| (name.to_string(), *it))
-            .collect(),
     }
+    message
+}
+
+/// The keys of a message, for output. It refuses nothing, because a node may be of another release.
+/// `None`: the key or the table is not set.
+pub fn policy_shown(mut message: v1::Policy) -> Vec<(&'static PolicyKey, Option<KeyValue>)> {
+    let shown = |key: &'static PolicyKey| {
+        if lacks_table(&message, key) {
+            return key.path().0.is_empty().then_some((key, None));
+        }
+        let field = field(&mut message, key)?;
+        // Output has the default for these keys when an older node omits them, and `null` for others.
+        let shows_default = matches!(key.path(), ("detection", _) | (_, "tier" | "needed"));
+        let unset = match field {
+            Field::Word(_, unknown) => Some(KeyValue::Text(unknown.to_owned())),
+            _ => key.usual(Mode::Quorum).filter(|_| shows_default),
+        };
+        Some((key, field.get(key).or(unset)))
+    };
+    POLICY_KEYS.iter().filter_map(shown).collect()
+}
+
+/// A field of the message `Policy`.
+enum Field<'a> {
+    Number(&'a mut u64),
+    MaybeNumber(&'a mut Option<u64>),
+    Small(&'a mut u32),
+    MaybeSmall(&'a mut Option<u32>),
+    Flag(&'a mut bool),
+    Text(&'a mut String),
+    List(&'a mut Vec<String>),
+    /// An enum that numbers the key's words from 1, and the word that output has for any other number.
+    Word(&'a mut i32, &'static str),
+}
+
+impl Field<'_> {
+    /// `None`: the field is not set, or has an unknown number of an enum.
+    fn get(&self, key: &PolicyKey) -> Option<KeyValue> {
+        Some(match self {
+            Self::Number(it) => KeyValue::Number(**it),
+            Self::MaybeNumber(it) => KeyValue::Number((**it)?),
+            Self::Small(it) => KeyValue::Number((**it).into()),
+            Self::MaybeSmall(it) => KeyValue::Number((**it)?.into()),
+            Self::Flag(it) => KeyValue::Flag(**it),
+            Self::Text(it) => KeyValue::Text(it.to_string()),
+            Self::List(it) => KeyValue::List(it.to_vec()),
+            Self::Word(it, _) => {
+                KeyValue::Text((1..).zip(key.words()).find(|word| word.0 == **it)?.1.to_string())
+            }
+        })
+    }
+}
+
+/// Whether the key is an optional table that the message lacks, or belongs to such a table.
+fn lacks_table(message: &v1::Policy, key: &PolicyKey) -> bool {
+    match key.name.split('.').next() {
+        Some("check") => message.check.is_none(),
+        Some("verify") => message.verify.is_none(),
+        _ => false,
+    }
+}
+
+/// The field of each key. This adds the inner message that holds the field. `None`: the key is a table.
+fn field<'a>(it: &'a mut v1::Policy, key: &PolicyKey) -> Option<Field<'a>> {
+    use Field::{Flag, List, MaybeNumber, MaybeSmall, Number, Small, Text, Word};
+    fn of<T: Default>(inner: &mut Option<T>) -> &mut T {
+        inner.get_or_insert_default()
+    }
+    Some(match key.name {
+        "mode" => Word(&mut it.mode, "mode-unspecified"),
+        "ttl_ms" => MaybeNumber(&mut it.ttl_ms),
+        "sync_standbys" => MaybeSmall(&mut it.sync_standbys),
+        "min_sync_standbys" => MaybeSmall(&mut it.min_sync_standbys),
+        "on_too_few_sync" => Word(&mut it.on_too_few_sync, "too-few-sync-unspecified"),
+        "on_lowered_sync" => Word(&mut it.on_lowered_sync, "lowered-sync-unspecified"),
+        "on_coordinator_loss" => Word(&mut it.on_coordinator_loss, "coordinator-loss-unspecified"),
+        "max_failover_scope" => Word(&mut it.max_failover_scope, "scope-unspecified"),
+        "survive" => Word(&mut it.survive, "unspecified"),
+        "restart_grace_ms" => MaybeNumber(&mut it.restart_grace_ms),
+        "failover_cooldown_ms" => MaybeNumber(&mut it.failover_cooldown_ms),
+        "sync_scope" => Word(&mut of(&mut it.placement).sync_scope, "unspecified"),
+        "primary_regions" => List(&mut of(&mut it.placement).primary_regions),
+        "data_regions" => List(&mut of(&mut it.placement).data_regions),
+        "rpo_ms" => Number(&mut of(&mut it.placement).rpo_ms),
+        "on_rpo" => Word(&mut of(&mut it.placement).on_rpo, "unspecified"),
+        "hold_limit_ms" => Number(&mut of(&mut it.placement).hold_limit_ms),
+        "tier" => MaybeSmall(&mut of(&mut it.placement).tier),
+        "tags" => List(&mut it.tags),
+        "detection.silent_host_ms" => MaybeNumber(&mut of(&mut it.detection).silent_host_ms),
+        "detection.stalled_disk_ms" => MaybeNumber(&mut of(&mut it.detection).stalled_disk_ms),
+        "detection.no_login_ms" => MaybeNumber(&mut of(&mut it.detection).no_login_ms),
+        "loss_bound.max_bytes" => MaybeNumber(&mut it.loss_max_bytes),
+        "loss_bound.max_ms" => MaybeNumber(&mut it.loss_max_ms),
+        "loss_bound.on_violation" => Word(&mut it.loss_on_violation, "on-violation-unspecified"),
+        "approvals.needed" => MaybeSmall(&mut of(&mut it.approvals).needed),
+        "approvals.approvers" => List(&mut of(&mut it.approvals).approvers),
+        "approvals.two_person" => Flag(&mut of(&mut it.approvals).two_person),
+        "approvals.expire_ms" => Number(&mut of(&mut it.approvals).expire_ms),
+        "await_routers.percent" => Small(&mut of(&mut it.await_routers).percent),
+        "await_routers.within_ms" => MaybeNumber(&mut of(&mut it.await_routers).within_ms),
+        "check.user" => Text(&mut of(&mut it.check).user),
+        "check.database" => Text(&mut of(&mut it.check).database),
+        "check.query" => Text(&mut of(&mut it.check).query),
+        "check.timeout_ms" => MaybeNumber(&mut of(&mut it.check).timeout_ms),
+        "verify.every_ms" => Number(&mut of(&mut it.verify).every_ms),
+        "verify.after_failover" => Flag(&mut of(&mut it.verify).after_failover),
+        "verify.deep" => Flag(&mut of(&mut it.verify).deep),
+        "verify.max_mib_s" => MaybeSmall(&mut of(&mut it.verify).max_mib_s),
+        _ => return None,
+    })
 }
 
 /// A service for the wire, with its partitions.

@@ -193,7 +193,7 @@ impl From<Stored> for Policy {
             tags,
             detection,
             check,
-            verify: None,
+            ..Self::default_for(mode)
         }
     }
 }

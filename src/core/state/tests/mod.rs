@@ -119,13 +119,6 @@ pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> Se
         instances: instances.iter().enumerate().map(instance).collect(),
         partitions: partitions.iter().map(|name| PartitionName::parse(name).unwrap()).collect(),
         policy: Policy {
-            approvals: Default::default(),
-            read_weights: Default::default(),
-            detection: Default::default(),
-            check: None,
-            verify: None,
-            tags: Vec::new(),
-            mode: Mode::Lease,
             ttl_ms: 10_000,
             sync_standbys: 0,
             min_sync_standbys: 0,
@@ -138,7 +131,7 @@ pub(crate) fn service(name: &str, instances: &[&str], partitions: &[&str]) -> Se
             restart_grace_ms: 10_000,
             failover_cooldown_ms: 60_000,
             await_routers: AwaitRouters::NONE,
-            placement: crate::spec::Placement::default(),
+            ..Policy::default_for(Mode::Lease)
         },
     }
 }
