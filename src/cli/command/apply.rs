@@ -201,8 +201,9 @@ async fn apply_service(
     if settings.has_markers() {
         crate::level::needs_level(cluster, "secrets in settings", RIGHTS_LEVEL).await?;
     }
-    if spec.policy.verify.is_some() {
-        crate::level::needs_level(cluster, "policy.verify", spec.policy.level()).await?;
+    if let Some(key) = spec.policy.newest_key().filter(|_| spec.policy.level() > DETECTION_LEVEL) {
+        let what = format!("policy.{}", key.name);
+        crate::level::needs_level(cluster, &what, spec.policy.level()).await?;
     } else if spec.policy.level() >= DETECTION_LEVEL {
         crate::level::needs_level(cluster, "detection and check", DETECTION_LEVEL).await?;
     } else if !spec.policy.tags.is_empty() {
