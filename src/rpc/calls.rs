@@ -8,15 +8,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::uri::PathAndQuery;
 use prost::Message;
 use tokio::time::Instant;
-use tonic::client::Grpc;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Response, Status};
 
-use crate::codec::SmallCodec;
 use crate::limits::{MAX_ANSWER_BYTES, MAX_CARRIED_BYTES};
+use crate::method::{decode, encode, send};
 use crate::mux::{Ask, Asked, Mux, MuxLimits};
 use crate::pb::v1::call_service_client::CallServiceClient;
 
@@ -26,17 +24,19 @@ pub const REQUEST_ID: &str = "x-request-id";
 /// The methods that nodes carry over a stream.
 pub mod method {
     /// Opens a session.
-    pub const OPEN_SESSION: &str = "/regent.v1.ElectionService/OpenSession";
+    pub const OPEN_SESSION: &str = crate::method::OPEN_SESSION.path;
     /// Ends one.
-    pub const CLOSE_SESSION: &str = "/regent.v1.ElectionService/CloseSession";
+    pub const CLOSE_SESSION: &str = crate::method::CLOSE_SESSION.path;
     /// Asks for the lead.
-    pub const CAMPAIGN: &str = "/regent.v1.ElectionService/Campaign";
+    pub const CAMPAIGN: &str = crate::method::CAMPAIGN.path;
     /// Gives it up.
-    pub const RESIGN: &str = "/regent.v1.ElectionService/Resign";
+    pub const RESIGN: &str = crate::method::RESIGN.path;
     /// Publishes a value.
-    pub const PROCLAIM: &str = "/regent.v1.ElectionService/Proclaim";
+    pub const PROCLAIM: &str = crate::method::PROCLAIM.path;
     /// Reads one election.
-    pub const LEADER: &str = "/regent.v1.ElectionService/Leader";
+    pub const LEADER: &str = crate::method::LEADER.path;
+    /// All of them.
+    pub const ALL: [&str; 6] = [OPEN_SESSION, CLOSE_SESSION, CAMPAIGN, RESIGN, PROCLAIM, LEADER];
 }
 
 /// Requests in one message of the stream: far below the largest message a node takes there. Calls
@@ -91,20 +91,29 @@ impl Calls {
         Q: Message + Send + Sync + 'static,
         A: Message + Default + Send + Sync + 'static,
     {
-        if self.inner.alone.load(Ordering::Relaxed) || request.encoded_len() > MAX_SMALL {
-            return self.by_itself(method, request, left).await;
+        let answer = self.send(method, encode(&request), left).await?;
+        decode(answer.into_inner()).map(Response::new)
+    }
+
+    /// [`Calls::unary`] over bytes.
+    pub(crate) async fn send(
+        &self,
+        method: &'static str,
+        body: Bytes,
+        left: Duration,
+    ) -> Result<Response<Bytes>, Status> {
+        let by_itself = |body| send(self.channel(), method, body, Some(left));
+        if self.inner.alone.load(Ordering::Relaxed) || body.len() > MAX_SMALL {
+            return by_itself(body).await;
         }
-        let body = Bytes::from(request.encode_to_vec());
-        match self.carried(method, body, Instant::now() + left).await {
-            Asked::Answer(Ok(answer)) => A::decode(answer)
-                .map(Response::new)
-                .map_err(|e| Status::internal(format!("the answer cannot be read: {e}"))),
+        match self.carried(method, body.clone(), Instant::now() + left).await {
+            Asked::Answer(Ok(answer)) => Ok(Response::new(answer)),
             Asked::Lost(status) if status.code() == Code::Unimplemented => {
                 self.inner.alone.store(true, Ordering::Relaxed);
-                self.by_itself(method, request, left).await
+                by_itself(body).await
             }
             Asked::Answer(Err(status)) if status.code() == Code::Unimplemented => {
-                self.by_itself(method, request, left).await
+                by_itself(body).await
             }
             Asked::Answer(Err(status)) | Asked::Lost(status) | Asked::NotSent(status) => {
                 Err(status)
@@ -136,24 +145,6 @@ impl Calls {
             client.calls(calls).await.map(Response::into_inner)
         });
         (stream.insert(open).clone(), true)
-    }
-
-    async fn by_itself<Q, A>(
-        &self,
-        method: &'static str,
-        request: Q,
-        left: Duration,
-    ) -> Result<Response<A>, Status>
-    where
-        Q: Message + Send + Sync + 'static,
-        A: Message + Default + Send + Sync + 'static,
-    {
-        let mut grpc = Grpc::new(self.channel()).max_decoding_message_size(MAX_ANSWER_BYTES);
-        let mut request = Request::new(request);
-        request.set_timeout(left);
-        grpc.ready().await.map_err(|e| Status::from_error(e.into()))?;
-        let path = PathAndQuery::from_static(method);
-        grpc.unary(request, path, SmallCodec::default()).await
     }
 }
 

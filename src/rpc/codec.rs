@@ -10,9 +10,9 @@ use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstCodec, ProstDecoder, ProstEncoder};
 
 /// First size of a message's buffer.
-const BUFFER_BYTES: usize = 512;
+pub(crate) const BUFFER_BYTES: usize = 512;
 /// A stream hands on what it has encoded at this size, though more messages are ready.
-const YIELD_BYTES: usize = 32 * 1024;
+pub(crate) const YIELD_BYTES: usize = 32 * 1024;
 
 /// Encodes `T`, decodes `U`.
 #[derive(Debug, Clone)]

@@ -8,6 +8,7 @@
 //! - [`files`]: how many this process may open.
 //! - [`room`]: connections without a certificate yet, bounded.
 //! - [`channel`]: dialling one node; [`calls`]: asking it, many calls over one stream ([`mux`]).
+//! - [`method`]: each RPC as a typed constant, and one attempt of it.
 //! - [`client`]: talking to the cluster: leader hints, retries, watches, sessions and leases.
 //! - [`backoff`]: pauses between attempts.
 //! - [`codec`]: how messages get onto the wire; [`limits`]: how large and how many they may be.
@@ -28,6 +29,7 @@ pub mod convert;
 pub mod files;
 pub mod hook;
 pub mod limits;
+pub mod method;
 pub mod metrics;
 pub mod mux;
 pub mod notify;

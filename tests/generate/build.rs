@@ -1,6 +1,7 @@
 //! Compiles `proto/` with protox, so no `protoc` is needed. The descriptor set is for gRPC reflection.
 
 mod servers;
+mod methods;
 
 use std::path::PathBuf;
 
@@ -31,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(files, [&root])?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    std::fs::write(out.join("methods.rs"), methods::constants(&descriptors))?;
     // `Bytes` instead of `Vec<u8>`: a Raft body is passed on without a copy.
     tonic_prost_build::configure()
         .bytes(".")

@@ -1,17 +1,10 @@
 //! The audit chain.
 
 use tonic::Streaming;
-use tonic::transport::Channel;
 
-use super::call::request;
-use super::{CallError, Client};
-use crate::calls::Calls;
+use super::{CallError, Client, Safety};
+use crate::method;
 use crate::pb::v1;
-use crate::pb::v1::audit_service_client::AuditServiceClient;
-
-fn api(calls: &Calls) -> AuditServiceClient<Channel> {
-    AuditServiceClient::new(calls.channel())
-}
 
 impl Client {
     /// Records in order. The deadline is the caller's.
@@ -22,7 +15,7 @@ impl Client {
         &self,
         ask: v1::ListAuditRequest,
     ) -> Result<Streaming<v1::AuditRecord>, CallError> {
-        self.read(|calls, _| async move { api(&calls).list_audit(ask).await }).await
+        self.retry(Safety::Read, |calls, _| method::LIST_AUDIT.open(calls.channel(), &ask)).await
     }
 
     /// Number and hash of the newest record.
@@ -30,9 +23,6 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn audit_head(&self) -> Result<v1::AuditHeadResponse, CallError> {
-        self.read(|calls, left| async move {
-            api(&calls).audit_head(request(v1::AuditHeadRequest {}, left)).await
-        })
-        .await
+        self.read(method::AUDIT_HEAD, &v1::AuditHeadRequest {}).await
     }
 }

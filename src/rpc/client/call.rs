@@ -1,21 +1,32 @@
-//! One call: attempts, pauses, deadline.
+//! The retry loop behind every call of the library and of the CLI: attempts, pauses, deadline.
+//!
+//! The loop is not generic. An attempt is boxed and its answer is erased, so a program has one copy
+//! of the loop, and the compiler proves `Send` for it once.
 
+use std::any::Any;
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
-use tonic::{Code, ConnectError, Request, Response, Status};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, TryFutureExt as _};
+use prost::Message;
+use tokio::time::{Instant, sleep_until, timeout};
+use tonic::{Code, ConnectError, Response, Status};
 
+use super::lane::Taken;
+use super::nodes::{Node, Nodes};
 use super::{CallError, CallErrorKind, Client};
 use crate::backoff::Backoff;
-use crate::calls::Calls;
+use crate::calls::{Calls, method as carried};
+use crate::convert::common::request_out;
 use crate::convert::status::{Refused, rule};
+use crate::method::{Method, decode, encode, send};
 use crate::pb::v1;
 
-/// First pause between attempts; doubled each time.
-const FIRST_PAUSE: Duration = Duration::from_millis(10);
-/// Longest pause: a new leader is there within a second, and a call should notice.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// Pauses between attempts. A new leader is there within a second, and a call should notice.
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 /// An attempt with less time than this is not begun. It would only turn "no leader, nothing was done"
 /// into "the outcome is unknown".
 const SHORTEST_ATTEMPT: Duration = Duration::from_millis(20);
@@ -25,7 +36,7 @@ const MAX_HINTS_AT_ONCE: u32 = 2;
 
 /// What an attempt without an answer allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Safety {
+pub enum Safety {
     /// It changes nothing: repeating it does no harm.
     Read,
     /// It carries a request id: repeating it does no harm, but an attempt may have taken effect.
@@ -46,114 +57,220 @@ enum Next {
     },
 }
 
-/// A request that carries its deadline: the node stops its work when the caller stops waiting.
-pub(super) fn request<M>(message: M, left: Duration) -> Request<M> {
-    let mut request = Request::new(message);
-    request.set_timeout(left);
-    request
+/// How a call spends its time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pace {
+    /// For programs that hold leases. Each attempt is limited, so that a frozen node costs little.
+    Brisk,
+    /// For commands. See [`Client::in_turn`].
+    InTurn,
+}
+
+/// A call that is under way.
+pub type Pending<'a, T> = BoxFuture<'a, Result<T, CallError>>;
+
+/// An answer whose type only the caller of the loop knows.
+type Erased = Box<dyn Any + Send>;
+type Attempts<'a> = dyn Fn(Calls, Duration) -> BoxFuture<'a, Result<Erased, Status>> + Send + 'a;
+
+fn restore<T: 'static>(answer: Pending<'_, Erased>) -> Pending<'_, T> {
+    Box::pin(async { Ok(*answer.await?.downcast().expect("each attempt returns this type")) })
 }
 
 impl Client {
+    /// Sends a unary RPC until a node answers, as often as `safety` allows.
+    pub fn call<Q: Message, A: Message + Default + 'static>(
+        &self,
+        safety: Safety,
+        method: Method<Q, A>,
+        request: &Q,
+    ) -> Pending<'_, A> {
+        let read = |answer| Ok(Box::new(decode::<A>(answer)?) as Erased);
+        restore(self.unary(safety, method.path, encode(request), read))
+    }
+
+    /// The same for a stream, or for an answer that each attempt must check. `attempt` gets the node
+    /// and the time that it has.
+    pub fn retry<'a, T, F>(
+        &'a self,
+        safety: Safety,
+        attempt: impl Fn(Calls, Duration) -> F + Send + 'a,
+    ) -> Pending<'a, T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
+    {
+        let erase = |answer: Response<T>| Box::new(answer.into_inner()) as Erased;
+        restore(
+            self.run(
+                safety,
+                Box::new(move |calls, left| attempt(calls, left).map_ok(erase).boxed()),
+            ),
+        )
+    }
+
     /// A read: any node, repeated at will.
-    pub(super) async fn read<T, F, A>(&self, attempt: F) -> Result<T, CallError>
-    where
-        F: Fn(Calls, Duration) -> A,
-        A: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.call(Safety::Read, attempt).await
+    pub(super) fn read<Q: Message, A: Message + Default + 'static>(
+        &self,
+        method: Method<Q, A>,
+        request: &Q,
+    ) -> Pending<'_, A> {
+        self.call(Safety::Read, method, request)
     }
 
-    /// A write: every attempt carries the same request id.
-    pub(super) async fn write<T, F, A>(&self, attempt: F) -> Result<T, CallError>
-    where
-        F: Fn(Calls, Duration, v1::RequestId) -> A,
-        A: Future<Output = Result<Response<T>, Status>>,
-    {
+    /// A write: `request` gets the request id that every attempt carries.
+    pub(super) fn write<Q: Message, A: Message + Default + 'static>(
+        &self,
+        method: Method<Q, A>,
+        request: impl FnOnce(Option<v1::RequestId>) -> Q,
+    ) -> Pending<'_, A> {
+        let (lane, id) = self.lane();
+        Box::pin(self.call(Safety::Write, method, &request(id)).inspect(move |_| drop(lane)))
+    }
+
+    /// A free lane and the id of its next write. The caller keeps the lane until the write has ended.
+    pub(super) fn lane(&self) -> (Taken<'_>, Option<v1::RequestId>) {
         let lane = self.inner.lanes.take();
-        let id = crate::convert::common::request_out(self.inner.nodes.own(lane.request()));
-        self.call(Safety::Write, |calls, left| attempt(calls, left, id)).await
+        let id = request_out(self.inner.nodes.own(lane.request()));
+        (lane, Some(id))
     }
 
-    /// The loop behind every call.
-    pub(super) async fn call<T, F, A>(&self, safety: Safety, attempt: F) -> Result<T, CallError>
-    where
-        F: Fn(Calls, Duration) -> A,
-        A: Future<Output = Result<Response<T>, Status>>,
-    {
+    fn unary(
+        &self,
+        safety: Safety,
+        path: &'static str,
+        body: Bytes,
+        read: fn(Bytes) -> Result<Erased, Status>,
+    ) -> Pending<'_, Erased> {
+        let is_brisk = self.pace == Pace::Brisk;
+        let attempt = move |calls: Calls, left| {
+            let body = body.clone();
+            let answer = async move {
+                match is_brisk && carried::ALL.contains(&path) {
+                    true => calls.send(path, body, left).await,
+                    false => send(calls.channel(), path, body, is_brisk.then_some(left)).await,
+                }
+            };
+            answer.map(move |answer| read(answer?.into_inner())).boxed()
+        };
+        self.run(safety, Box::new(attempt))
+    }
+
+    fn run<'a>(&'a self, safety: Safety, attempt: Box<Attempts<'a>>) -> Pending<'a, Erased> {
+        Box::pin(self.until_answered(safety, attempt))
+    }
+
+    async fn until_answered(
+        &self,
+        safety: Safety,
+        attempt: Box<Attempts<'_>>,
+    ) -> Result<Erased, CallError> {
         let deadline = Instant::now() + self.options.timeout;
-        let nodes = &self.inner.nodes;
-        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        let mut patience = self.options.attempt;
-        let (mut attempts, mut hints) = (0, 0);
+        let (nodes, pace) = (&*self.inner.nodes, self.pace);
+        let mut course = Course { nodes, backoff: PAUSES, hints: 0, turns: 0, hinted: None };
+        let (mut patience, mut attempts) = (self.options.attempt, 0);
         // The first attempt of a write that may have taken effect.
         let mut lost: Option<CallError> = None;
         loop {
             let (at, node) = nodes.current();
+            let node = course.hinted.clone().unwrap_or(node);
             let left = deadline.saturating_duration_since(Instant::now());
-            let given = match safety {
-                Safety::Read | Safety::Write => patience.min(left),
-                Safety::Once => left,
-            };
+            let is_limited = pace == Pace::Brisk && safety != Safety::Once;
+            let given = if is_limited { patience.min(left) } else { left };
             attempts += 1;
             let call = attempt(node.calls.clone(), given);
-            let status = match timeout_at(Instant::now() + given, call).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
+            let status = match timeout(given, call).await {
+                Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(status)) => status,
-                Err(_) => {
-                    Status::deadline_exceeded(format!("no answer within {} ms", given.as_millis()))
-                }
+                Err(_) => Status::deadline_exceeded(match pace {
+                    Pace::Brisk => format!("no answer within {} ms", given.as_millis()),
+                    Pace::InTurn => "no answer in time".to_owned(),
+                }),
             };
             let refused = Refused::from_status(&status);
-            let next = judge(&status, refused.as_ref(), safety);
-            let wait = match &next {
-                Next::GiveUp => {
-                    // The call is not repeated, and the next one must not wait for the same node.
-                    if refused.is_none() && safety == Safety::Once {
-                        nodes.leave(at);
-                    }
-                    None
-                }
-                Next::Follow(address) if hints < MAX_HINTS_AT_ONCE => {
-                    hints += 1;
-                    nodes.follow(address);
-                    Some(Duration::ZERO)
-                }
-                Next::Follow(address) => {
-                    nodes.follow(address);
-                    Some(jittered(&mut backoff))
-                }
-                Next::Again { elsewhere, at_least } => {
-                    if *elsewhere {
-                        nodes.leave(at);
-                    }
-                    if refused.is_none() {
-                        patience *= 2;
-                    }
-                    Some(jittered(&mut backoff).max(*at_least))
-                }
-            };
-            match wait {
-                Some(wait) if Instant::now() + wait + SHORTEST_ATTEMPT <= deadline => {
-                    tokio::time::sleep(wait).await;
-                }
-                _ => {
-                    let endpoint = node.address.clone();
-                    let last = CallError { status, refused, endpoint, attempts };
-                    return Err(match lost {
-                        // The last attempt reached no node. An earlier attempt may still have taken
-                        // effect.
-                        Some(lost) if last.kind() == CallErrorKind::Unreachable => {
-                            CallError { attempts, ..lost }
-                        }
-                        _ => last,
-                    });
-                }
+            if refused.is_none() {
+                patience = patience.saturating_mul(2);
             }
-            if safety == Safety::Write && lost.is_none() && may_have_arrived(&status, &refused) {
-                let endpoint = node.address.clone();
-                lost = Some(CallError { status, refused, endpoint, attempts });
+            let next = judge(&status, refused.as_ref(), safety, pace);
+            if next == Next::GiveUp && refused.is_none() && safety == Safety::Once {
+                // The call is not repeated, and the next one must not wait for the same node.
+                nodes.leave(at);
+            }
+            let pause = match pace {
+                Pace::Brisk => course.brisk(at, next),
+                Pace::InTurn => course.in_turn(at, next),
+            };
+            let may_be_done = safety == Safety::Write && may_have_arrived(&status, &refused);
+            let last = CallError { status, refused, endpoint: node.address.clone(), attempts };
+            match pause.map(|pause| Instant::now() + pause) {
+                Some(again) if again + SHORTEST_ATTEMPT <= deadline => sleep_until(again).await,
+                // Commands call again at once when no node answers, and must not spin.
+                Some(_) if pace == Pace::InTurn => {
+                    sleep_until(deadline).await;
+                    return Err(last);
+                }
+                // The last attempt reached no node. An earlier attempt may still have taken effect.
+                _ if last.kind() == CallErrorKind::Unreachable => {
+                    return Err(CallError { attempts, ..lost.unwrap_or(last) });
+                }
+                _ => return Err(last),
+            }
+            lost = lost.or(may_be_done.then_some(last));
+        }
+    }
+}
+
+/// The way of one call from node to node. Its functions choose the next node after a failed attempt
+/// at the place `at`, and return the pause before it. `None` ends the call.
+struct Course<'a> {
+    nodes: &'a Nodes,
+    backoff: Backoff,
+    /// Hints that were followed without a pause.
+    hints: u32,
+    /// Nodes that had their turn.
+    turns: usize,
+    /// The leader that the node whose turn it is has named.
+    hinted: Option<Arc<Node>>,
+}
+
+impl Course<'_> {
+    fn brisk(&mut self, at: usize, next: Next) -> Option<Duration> {
+        match next {
+            Next::GiveUp => None,
+            Next::Follow(address) => {
+                self.nodes.follow(&address);
+                self.hints += 1;
+                Some(if self.hints <= MAX_HINTS_AT_ONCE { Duration::ZERO } else { self.pause() })
+            }
+            Next::Again { elsewhere, at_least } => {
+                if elsewhere {
+                    self.nodes.leave(at);
+                }
+                Some(self.pause().max(at_least))
             }
         }
+    }
+
+    /// A hint is followed once and then forgotten. It may be old, or name an address that this host
+    /// cannot reach, so the turn then passes to the node after the one that gave it.
+    fn in_turn(&mut self, at: usize, next: Next) -> Option<Duration> {
+        self.hinted = match (next, &self.hinted) {
+            (Next::GiveUp, _) => return None,
+            (Next::Follow(address), None) => self.nodes.find(&address).ok(),
+            _ => None,
+        };
+        if self.hinted.is_some() {
+            return Some(Duration::ZERO);
+        }
+        self.nodes.leave(at);
+        self.turns += 1;
+        let ends_round = self.turns.is_multiple_of(self.nodes.all().len());
+        Some(if ends_round { self.pause() } else { Duration::ZERO })
+    }
+
+    /// Full jitter: clients that failed together do not come back together.
+    fn pause(&mut self) -> Duration {
+        self.backoff.pause().mul_f64(rand::random_range(0.0..1.0))
     }
 }
 
@@ -171,12 +288,7 @@ pub(super) fn never_connected(status: &Status) -> bool {
     std::iter::successors(first, |error| error.source()).any(|error| error.is::<ConnectError>())
 }
 
-/// Full jitter: clients that failed together do not come back together.
-fn jittered(backoff: &mut Backoff) -> Duration {
-    backoff.pause().mul_f64(rand::random_range(0.0..1.0))
-}
-
-fn judge(status: &Status, refused: Option<&Refused>, safety: Safety) -> Next {
+fn judge(status: &Status, refused: Option<&Refused>, safety: Safety, pace: Pace) -> Next {
     let advice = refused.and_then(|refused| refused.retry_after);
     let at_least = advice.unwrap_or(Duration::ZERO);
     match (status.code(), refused) {
@@ -184,6 +296,11 @@ fn judge(status: &Status, refused: Option<&Refused>, safety: Safety) -> Next {
             Some(leader) => Next::Follow(leader.address.clone()),
             None => Next::Again { elsewhere: true, at_least },
         },
+        // A command reports these two at once, each with its own exit code.
+        (Code::Internal, _) if pace == Pace::InTurn => Next::GiveUp,
+        (Code::ResourceExhausted, _) if pace == Pace::InTurn && safety == Safety::Once => {
+            Next::GiveUp
+        }
         // Too much is under way there; another node would only pass it on to the same leader.
         (Code::ResourceExhausted, Some(refused)) if refused.rule == rule::OVERLOADED => {
             Next::Again { elsewhere: false, at_least }
@@ -204,7 +321,7 @@ fn judge(status: &Status, refused: Option<&Refused>, safety: Safety) -> Next {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::cell::Cell;
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
     use crate::client::ClientOptions;
     use crate::convert::status::{Leader, not_leader, outcome_unknown, overloaded, refused};
@@ -224,20 +341,19 @@ mod tests {
 
     /// A write of which each attempt fails as `answer` says for its number, on a clock that does not
     /// run while the test does.
-    async fn fails(answer: impl Fn(u32) -> Status) -> CallError {
+    async fn fails(answer: impl Fn(u32) -> Status + Sync) -> CallError {
         let endpoints = ["127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned()];
         let tls = Pki::new().tls(Role::Client, "app");
         let client = Client::new(&endpoints, tls, ClientOptions::default()).expect("a client");
         let client = client.with_timeout(Duration::from_millis(300));
-        let attempts = Cell::new(0);
+        let attempts = AtomicU32::new(0);
         let begun = Instant::now();
-        let attempt = |_, _, _| {
-            attempts.set(attempts.get() + 1);
-            std::future::ready(Err::<Response<()>, _>(answer(attempts.get())))
+        let attempt = |_, _| {
+            std::future::ready(Err::<Response<()>, _>(answer(attempts.fetch_add(1, Relaxed) + 1)))
         };
-        let error = client.write(attempt).await.expect_err("each attempt fails");
+        let error = client.retry(Safety::Write, attempt).await.expect_err("each attempt fails");
         assert!(begun.elapsed() <= Duration::from_millis(300), "{:?}", begun.elapsed());
-        assert!(attempts.get() >= 2 && error.attempts == attempts.get(), "{error:?}");
+        assert!(error.attempts >= 2 && error.attempts == attempts.load(Relaxed), "{error:?}");
         error
     }
 
@@ -274,7 +390,7 @@ mod tests {
     }
 
     fn judged(status: &Status, safety: Safety) -> Next {
-        judge(status, Refused::from_status(status).as_ref(), safety)
+        judge(status, Refused::from_status(status).as_ref(), safety, Pace::Brisk)
     }
 
     #[test]
@@ -286,6 +402,19 @@ mod tests {
         let later = not_leader(None, Duration::from_millis(40));
         let again = Next::Again { elsewhere: true, at_least: Duration::from_millis(40) };
         assert_eq!(judged(&later, Safety::Once), again);
+    }
+
+    #[test]
+    fn a_command_does_not_repeat_a_defect_or_an_act_that_met_an_overloaded_node() {
+        let next = |status: Status, safety| {
+            judge(&status, Refused::from_status(&status).as_ref(), safety, Pace::InTurn)
+        };
+        let busy = || overloaded("busy", Duration::ZERO);
+        assert_eq!(next(Status::internal("a defect"), Safety::Read), Next::GiveUp);
+        assert_eq!(next(Status::unavailable("it broke"), Safety::Once), Next::GiveUp);
+        assert_eq!(next(busy(), Safety::Once), Next::GiveUp);
+        assert_ne!(next(busy(), Safety::Read), Next::GiveUp);
+        assert_ne!(next(connection_refused(), Safety::Once), Next::GiveUp);
     }
 
     #[test]

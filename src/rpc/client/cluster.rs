@@ -2,20 +2,12 @@
 
 use regent_core::id::NodeId;
 use tonic::Streaming;
-use tonic::transport::Channel;
 
-use super::call::{Safety, request};
-use super::{CallError, Client};
-use crate::calls::Calls;
+use super::{CallError, Client, Safety};
 use crate::convert::cluster::NewMember;
 use crate::convert::common::locality_out;
-use crate::limits::MAX_ANSWER_BYTES;
+use crate::method;
 use crate::pb::v1;
-use crate::pb::v1::cluster_service_client::ClusterServiceClient;
-
-fn api(calls: &Calls) -> ClusterServiceClient<Channel> {
-    ClusterServiceClient::new(calls.channel()).max_decoding_message_size(MAX_ANSWER_BYTES)
-}
 
 /// A node that was added, as a learner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,10 +22,7 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn status(&self) -> Result<v1::StatusResponse, CallError> {
-        self.read(|calls, left| async move {
-            api(&calls).status(request(v1::StatusRequest {}, left)).await
-        })
-        .await
+        self.read(method::STATUS, &v1::StatusRequest {}).await
     }
 
     /// All members.
@@ -41,10 +30,7 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn list_members(&self) -> Result<v1::ListMembersResponse, CallError> {
-        self.read(|calls, left| async move {
-            api(&calls).list_members(request(v1::ListMembersRequest {}, left)).await
-        })
-        .await
+        self.read(method::LIST_MEMBERS, &v1::ListMembersRequest {}).await
     }
 
     /// Adds a node as a learner.
@@ -52,21 +38,16 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn add_member(&self, member: &NewMember) -> Result<AddedMember, CallError> {
-        let lane = self.inner.lanes.take();
-        let id = crate::convert::common::request_out(self.inner.nodes.own(lane.request()));
+        let (_lane, request) = self.lane();
+        let request = v1::AddMemberRequest {
+            request,
+            address: member.address.clone(),
+            http_address: member.http_address.clone(),
+            locality: Some(locality_out(&member.locality)),
+            label: member.label.clone(),
+        };
         // Long by nature (the new node must answer), so one attempt has all the time.
-        let response = self
-            .call(Safety::Once, |calls, left| {
-                let message = v1::AddMemberRequest {
-                    request: Some(id),
-                    address: member.address.clone(),
-                    http_address: member.http_address.clone(),
-                    locality: Some(locality_out(&member.locality)),
-                    label: member.label.clone(),
-                };
-                async move { api(&calls).add_member(request(message, left)).await }
-            })
-            .await?;
+        let response = self.call(Safety::Once, method::ADD_MEMBER, &request).await?;
         Ok(AddedMember { node: NodeId(response.node) })
     }
 
@@ -75,12 +56,8 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn promote_member(&self, node: NodeId) -> Result<(), CallError> {
-        self.call(Safety::Once, |calls, left| async move {
-            let message = v1::PromoteMemberRequest { node: node.0, replaces: 0 };
-            api(&calls).promote_member(request(message, left)).await
-        })
-        .await
-        .map(|_| ())
+        let request = v1::PromoteMemberRequest { node: node.0, replaces: 0 };
+        self.call(Safety::Once, method::PROMOTE_MEMBER, &request).await.map(drop)
     }
 
     /// Removes a node.
@@ -88,12 +65,8 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn remove_member(&self, node: NodeId) -> Result<(), CallError> {
-        self.call(Safety::Once, |calls, left| async move {
-            let message = v1::RemoveMemberRequest { node: node.0 };
-            api(&calls).remove_member(request(message, left)).await
-        })
-        .await
-        .map(|_| ())
+        let request = v1::RemoveMemberRequest { node: node.0 };
+        self.call(Safety::Once, method::REMOVE_MEMBER, &request).await.map(drop)
     }
 
     /// Hands leadership to `to`, or to the most caught-up other voter. Returns the new leader.
@@ -101,13 +74,8 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<NodeId, CallError> {
-        let response = self
-            .call(Safety::Once, |calls, left| async move {
-                let message = v1::TransferLeaderRequest { to: to.map_or(0, |node| node.0) };
-                api(&calls).transfer_leader(request(message, left)).await
-            })
-            .await?;
-        Ok(NodeId(response.leader))
+        let request = v1::TransferLeaderRequest { to: to.map_or(0, |node| node.0) };
+        Ok(NodeId(self.call(Safety::Once, method::TRANSFER_LEADER, &request).await?.leader))
     }
 
     /// A consistent copy of the replicated state, in chunks. The deadline is the caller's.
@@ -115,6 +83,7 @@ impl Client {
     /// # Errors
     /// [`CallError`] when no node begins; later the stream's own status.
     pub async fn backup(&self) -> Result<Streaming<v1::BackupChunk>, CallError> {
-        self.read(|calls, _| async move { api(&calls).backup(v1::BackupRequest {}).await }).await
+        let request = v1::BackupRequest {};
+        self.retry(Safety::Read, |calls, _| method::BACKUP.open(calls.channel(), &request)).await
     }
 }

@@ -3,19 +3,16 @@
 
 use regent_core::command::{Expect, Request};
 use regent_core::id::{ElectionName, Epoch, Locality, Nonce, SessionId};
-use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::call::request;
 use super::watch::{ElectionEvents, Watch};
-use super::{CallError, Client};
-use crate::calls::{Calls, method};
+use super::{CallError, Client, Safety};
+use crate::calls::Calls;
 use crate::convert::common::{self, Freshness, epoch_out, expect_out, freshness_out, locality_out};
 use crate::convert::election::ObserveScope;
 use crate::convert::page::gets_on;
-use crate::limits::MAX_ANSWER_BYTES;
+use crate::method;
 use crate::pb::v1;
-use crate::pb::v1::election_service_client::ElectionServiceClient;
 
 /// Refuses the answer of a node that does not know the incarnation in which the session was opened.
 /// With a wrong incarnation, no grant would ever seem to belong to the session. The client then
@@ -30,10 +27,6 @@ fn in_a_life(
     Ok(opened)
 }
 
-pub(super) fn api(calls: &Calls) -> ElectionServiceClient<Channel> {
-    ElectionServiceClient::new(calls.channel()).max_decoding_message_size(MAX_ANSWER_BYTES)
-}
-
 impl Client {
     /// One election. If the answer names no holder, the election has no leader, or the node cannot
     /// prove that the leader's lease still runs (C3).
@@ -45,12 +38,9 @@ impl Client {
         election: &ElectionName,
         read: Freshness,
     ) -> Result<v1::LeaderResponse, CallError> {
-        self.read(|calls, left| {
-            let (election, read) = (election.to_string(), freshness_out(read));
-            let message = v1::LeaderRequest { election, read };
-            async move { calls.unary(method::LEADER, message, left).await }
-        })
-        .await
+        let (election, read) = (election.to_string(), freshness_out(read));
+        let request = v1::LeaderRequest { election, read };
+        self.read(method::LEADER, &request).await
     }
 
     /// Elections whose names begin with `prefix`: all of them, page after page. The stamp is the
@@ -83,15 +73,16 @@ impl Client {
         after: &str,
         read: Freshness,
     ) -> Result<v1::ListElectionsResponse, CallError> {
-        self.read(|calls, left| {
-            let (prefix, after) = (prefix.to_owned(), after.to_owned());
-            let message = v1::ListElectionsRequest { prefix, read: freshness_out(read), after };
-            async move {
-                let after = message.after.clone();
-                gets_on(&after, api(&calls).list_elections(request(message, left)).await?)
-            }
-        })
-        .await
+        let request = v1::ListElectionsRequest {
+            prefix: prefix.to_owned(),
+            read: freshness_out(read),
+            after: after.to_owned(),
+        };
+        let page = |calls: Calls, left| {
+            let page = method::LIST_ELECTIONS.call_within(calls.channel(), &request, left);
+            async { gets_on(after, page.await?) }
+        };
+        self.retry(Safety::Read, page).await
     }
 
     /// Sets the preferred locality of an election's leader.
@@ -104,16 +95,13 @@ impl Client {
         preferred: &Locality,
         expect: Expect,
     ) -> Result<v1::PutElectionResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::PutElectionRequest {
-                request: Some(id),
-                election: election.to_string(),
-                preferred: Some(locality_out(preferred)),
-                expect: expect_out(expect),
-            };
-            async move { api(&calls).put_election(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::PutElectionRequest {
+            request,
+            election: election.to_string(),
+            preferred: Some(locality_out(preferred)),
+            expect: expect_out(expect),
+        };
+        self.write(method::PUT_ELECTION, message).await
     }
 
     /// Removes an election. Refused while a session holds it or waits for it.
@@ -125,12 +113,9 @@ impl Client {
         election: &ElectionName,
         expect: Expect,
     ) -> Result<v1::DeleteElectionResponse, CallError> {
-        self.write(|calls, left, id| {
-            let (election, expect) = (election.to_string(), expect_out(expect));
-            let message = v1::DeleteElectionRequest { request: Some(id), election, expect };
-            async move { api(&calls).delete_election(request(message, left)).await }
-        })
-        .await
+        let (election, expect) = (election.to_string(), expect_out(expect));
+        let message = |request| v1::DeleteElectionRequest { request, election, expect };
+        self.write(method::DELETE_ELECTION, message).await
     }
 
     /// Sees every change of elections.
@@ -142,11 +127,12 @@ impl Client {
         &self,
         ask: &v1::OpenSessionRequest,
     ) -> Result<v1::OpenSessionResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::OpenSessionRequest { request: Some(id), ..ask.clone() };
-            async move { in_a_life(calls.unary(method::OPEN_SESSION, message, left).await?) }
-        })
-        .await
+        let (_lane, request) = self.lane();
+        let request = &v1::OpenSessionRequest { request, ..ask.clone() };
+        let open = |calls: Calls, left| async move {
+            in_a_life(calls.unary(method::OPEN_SESSION.path, request.clone(), left).await?)
+        };
+        self.retry(Safety::Write, open).await
     }
 
     pub(super) async fn close_session(
@@ -154,12 +140,9 @@ impl Client {
         session: SessionId,
         nonce: Nonce,
     ) -> Result<v1::CloseSessionResponse, CallError> {
-        self.write(|calls, left, id| {
-            let (session, nonce) = (session.0, nonce.0);
-            let message = v1::CloseSessionRequest { request: Some(id), session, nonce };
-            async move { calls.unary(method::CLOSE_SESSION, message, left).await }
-        })
-        .await
+        let (session, nonce) = (session.0, nonce.0);
+        let message = |request| v1::CloseSessionRequest { request, session, nonce };
+        self.write(method::CLOSE_SESSION, message).await
     }
 
     /// On the caller's own lane: see [`super::seat`].
@@ -169,11 +152,8 @@ impl Client {
         bid: &v1::CampaignRequest,
     ) -> Result<v1::CampaignResponse, CallError> {
         let id = Some(common::request_out(id));
-        self.read(|calls, left| {
-            let message = v1::CampaignRequest { request: id, ..bid.clone() };
-            async move { calls.unary(method::CAMPAIGN, message, left).await }
-        })
-        .await
+        let request = v1::CampaignRequest { request: id, ..bid.clone() };
+        self.read(method::CAMPAIGN, &request).await
     }
 
     /// On the caller's own lane: see [`super::seat`].
@@ -186,13 +166,10 @@ impl Client {
         epoch: Option<Epoch>,
     ) -> Result<v1::ResignResponse, CallError> {
         let id = Some(common::request_out(id));
-        self.read(|calls, left| {
-            let (election, session, nonce) = (election.to_string(), session.0, nonce.0);
-            let epoch = epoch.map(epoch_out);
-            let message = v1::ResignRequest { request: id, election, session, nonce, epoch };
-            async move { calls.unary(method::RESIGN, message, left).await }
-        })
-        .await
+        let (election, session, nonce) = (election.to_string(), session.0, nonce.0);
+        let epoch = epoch.map(epoch_out);
+        let request = v1::ResignRequest { request: id, election, session, nonce, epoch };
+        self.read(method::RESIGN, &request).await
     }
 
     pub(super) async fn proclaim(
@@ -202,17 +179,13 @@ impl Client {
         epoch: Epoch,
         value: &[u8],
     ) -> Result<v1::ProclaimResponse, CallError> {
-        let value = bytes::Bytes::copy_from_slice(value);
-        self.write(|calls, left, id| {
-            let message = v1::ProclaimRequest {
-                request: Some(id),
-                election: election.to_string(),
-                session: session.0,
-                epoch: Some(epoch_out(epoch)),
-                value: value.clone(),
-            };
-            async move { calls.unary(method::PROCLAIM, message, left).await }
-        })
-        .await
+        let message = |request| v1::ProclaimRequest {
+            request,
+            election: election.to_string(),
+            session: session.0,
+            epoch: Some(epoch_out(epoch)),
+            value: bytes::Bytes::copy_from_slice(value),
+        };
+        self.write(method::PROCLAIM, message).await
     }
 }

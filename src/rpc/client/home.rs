@@ -17,8 +17,8 @@ use tonic::{Code, Status};
 use super::Client;
 use super::nodes::Node;
 use crate::convert::common::{Freshness, freshness_out};
+use crate::method;
 use crate::pb::v1;
-use crate::pb::v1::topology_service_client::TopologyServiceClient;
 
 /// A node is left when it answers nothing for so long. Until its agents speak to another one, they neither
 /// hear of a fence nor count as witnesses.
@@ -207,9 +207,8 @@ async fn answers(node: &Node, service: &ServiceName) -> bool {
 
 async fn read(node: &Node, service: &ServiceName, freshness: Freshness) -> Result<(), Status> {
     let (name, read) = (service.to_string(), freshness_out(freshness));
-    let mut ask = tonic::Request::new(v1::GetServiceRequest { name, read });
-    ask.set_timeout(ANSWER_WITHIN);
-    TopologyServiceClient::new(node.calls.channel()).get_service(ask).await.map(drop)
+    let request = v1::GetServiceRequest { name, read };
+    method::GET_SERVICE.call_within(node.calls.channel(), &request, ANSWER_WITHIN).await.map(drop)
 }
 
 #[cfg(test)]

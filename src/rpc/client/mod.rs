@@ -8,6 +8,8 @@
 //! - An *act* without a request id (membership) is tried again only after an answer that says it
 //!   was not done.
 //!
+//! The CLI uses the same loop at another pace: [`Client::in_turn`].
+//!
 //! Sessions and leases are in [`lease`], watches in [`watch`], an agent's stream is
 //! [`AgentStream`], and what it holds [`SessionLease`].
 
@@ -43,11 +45,13 @@ use crate::clock::{Clock, SystemClock};
 use crate::convert::status::{Refused, rule};
 use crate::tls::{Tls, Watching};
 
+use call::Pace;
 use keeper::Keeper;
 use lane::Lanes;
 use nodes::Nodes;
 
 pub use agent::{AgentReceiver, AgentSender, AgentStream, StreamBroken};
+pub use call::{Pending, Safety};
 pub use cluster::AddedMember;
 pub use hold::{Deadline, SessionLease};
 pub use lease::{CampaignOptions, Lease, LeaseError, Session, SessionOptions};
@@ -85,6 +89,7 @@ impl Default for ClientOptions {
 pub struct Client {
     inner: Arc<Inner>,
     options: ClientOptions,
+    pace: Pace,
 }
 
 struct Inner {
@@ -167,14 +172,35 @@ impl Client {
         let keeper = OnceLock::new();
         let (lanes, agent) = (Lanes::default(), agent::AgentLane::default());
         let inner = Inner { nodes, lanes, clock, keeper, agent, _fresh: fresh };
-        Ok(Self { inner: Arc::new(inner), options })
+        Ok(Self { inner: Arc::new(inner), options, pace: Pace::Brisk })
     }
 
     /// The same client with another deadline.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         let options = ClientOptions { timeout, ..self.options };
-        Self { inner: Arc::clone(&self.inner), options }
+        Self { options, ..self.clone() }
+    }
+
+    /// The client of a command. It asks the endpoints in their order, and pauses only after a whole
+    /// round. An attempt gets all the remaining time, so an RPC that takes long is not cut and
+    /// repeated. Each RPC is a call of its own, to which the node applies its default deadline.
+    #[must_use]
+    pub fn in_turn(self) -> Self {
+        self.prefer(&self.endpoints()[0]);
+        Self { pace: Pace::InTurn, ..self }
+    }
+
+    /// Begins the next call at this endpoint, if it is a known one.
+    pub fn prefer(&self, endpoint: &str) {
+        if self.endpoints().iter().any(|known| known == endpoint) {
+            self.inner.nodes.follow(endpoint);
+        }
+    }
+
+    /// Begins the next call at another node than the last one.
+    pub fn prefer_next(&self) {
+        self.inner.nodes.leave(self.inner.nodes.current().0);
     }
 
     /// Addresses of the nodes known by now: those given, and those that hints named.

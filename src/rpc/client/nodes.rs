@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 use super::OpenError;
 use crate::calls::Calls;
-use crate::channel::{ChannelOptions, connect_with};
+use crate::channel::{BadAddress, ChannelOptions, connect_with};
 use crate::tls::{ExpectPeer, Tls};
 
 /// Nodes remembered at most: hints of a cluster that replaces its members again and again must not
@@ -25,6 +25,19 @@ const NOBODY: usize = usize::MAX;
 pub(super) struct Node {
     pub address: String,
     pub calls: Calls,
+}
+
+impl Node {
+    fn new(
+        address: &str,
+        tls: &Arc<Tls>,
+        options: ChannelOptions,
+        patience: Option<Duration>,
+    ) -> Result<Arc<Self>, BadAddress> {
+        let channel =
+            connect_with(address, Arc::clone(tls), ExpectPeer::AnyNode, options, patience)?;
+        Ok(Arc::new(Self { address: address.to_owned(), calls: Calls::new(channel) }))
+    }
 }
 
 #[derive(Debug)]
@@ -55,12 +68,8 @@ impl Nodes {
         options: ChannelOptions,
         patience: Option<Duration>,
     ) -> Result<Self, OpenError> {
-        let make = |address: &String| -> Result<_, OpenError> {
-            let channel =
-                connect_with(address, Arc::clone(&tls), ExpectPeer::AnyNode, options, patience)?;
-            Ok(Arc::new(Node { address: address.clone(), calls: Calls::new(channel) }))
-        };
-        let list = endpoints.iter().map(make).collect::<Result<Vec<_>, _>>()?;
+        let dial = |address: &String| Node::new(address, &tls, options, patience);
+        let list = endpoints.iter().map(dial).collect::<Result<Vec<_>, _>>()?;
         if list.is_empty() {
             return Err(OpenError::NoEndpoint);
         }
@@ -95,6 +104,12 @@ impl Nodes {
 
     pub fn channels(&self) -> Vec<(String, Channel)> {
         self.read().iter().map(|node| (node.address.clone(), node.calls.channel())).collect()
+    }
+
+    /// The node at `address`. An unknown one is not remembered.
+    pub fn find(&self, address: &str) -> Result<Arc<Node>, BadAddress> {
+        let known = self.read().iter().find(|node| node.address == address).cloned();
+        known.map_or_else(|| Node::new(address, &self.tls, self.options, self.patience), Ok)
     }
 
     /// The node to ask now, and its place for [`Nodes::leave`].
@@ -180,15 +195,11 @@ impl Nodes {
         let at = match list.iter().position(|node| node.address == address) {
             Some(at) => at,
             None if list.len() < MAX_NODES => {
-                let tls = Arc::clone(&self.tls);
-                match connect_with(address, tls, ExpectPeer::AnyNode, self.options, self.patience) {
-                    Ok(channel) => {
-                        let calls = Calls::new(channel);
-                        list.push(Arc::new(Node { address: address.to_owned(), calls }));
-                        list.len() - 1
-                    }
-                    Err(_) => return,
-                }
+                let Ok(node) = Node::new(address, &self.tls, self.options, self.patience) else {
+                    return;
+                };
+                list.push(node);
+                list.len() - 1
             }
             None => return,
         };

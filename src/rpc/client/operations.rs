@@ -3,20 +3,13 @@
 use regent_core::id::{Epoch, InstanceName, Revision, ServiceName};
 use regent_core::role::WorkKind;
 use tonic::Streaming;
-use tonic::transport::Channel;
 
-use super::call::request;
-use super::{CallError, Client};
+use super::{CallError, Client, Safety};
 use crate::calls::Calls;
 use crate::convert::common::{Freshness, epoch_out, freshness_out};
 use crate::convert::upkeep::kind_out;
-use crate::limits::MAX_ANSWER_BYTES;
+use crate::method;
 use crate::pb::v1;
-use crate::pb::v1::operation_service_client::OperationServiceClient;
-
-fn api(calls: &Calls) -> OperationServiceClient<Channel> {
-    OperationServiceClient::new(calls.channel()).max_decoding_message_size(MAX_ANSWER_BYTES)
-}
 
 fn named<T: ToString>(name: Option<&T>) -> String {
     name.map(ToString::to_string).unwrap_or_default()
@@ -54,19 +47,16 @@ impl Client {
         wanted: &Wanted,
         region: &str,
     ) -> Result<v1::SwitchoverResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::SwitchoverRequest {
-                request: Some(id),
-                service: wanted.service.to_string(),
-                to: named(wanted.to.as_ref()),
-                reason: wanted.reason.clone(),
-                seen: wanted.seen.map(epoch_out),
-                to_region: region.to_owned(),
-                override_freeze: false,
-            };
-            async move { api(&calls).switchover(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::SwitchoverRequest {
+            request,
+            service: wanted.service.to_string(),
+            to: named(wanted.to.as_ref()),
+            reason: wanted.reason.clone(),
+            seen: wanted.seen.map(epoch_out),
+            to_region: region.to_owned(),
+            override_freeze: false,
+        };
+        self.write(method::SWITCHOVER, message).await
     }
 
     /// Changes the primary because the old one is gone.
@@ -74,19 +64,16 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn failover(&self, wanted: &Wanted) -> Result<v1::FailoverResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::FailoverRequest {
-                request: Some(id),
-                service: wanted.service.to_string(),
-                to: named(wanted.to.as_ref()),
-                reason: wanted.reason.clone(),
-                seen: wanted.seen.map(epoch_out),
-                to_region: String::new(),
-                override_freeze: false,
-            };
-            async move { api(&calls).failover(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::FailoverRequest {
+            request,
+            service: wanted.service.to_string(),
+            to: named(wanted.to.as_ref()),
+            reason: wanted.reason.clone(),
+            seen: wanted.seen.map(epoch_out),
+            to_region: String::new(),
+            override_freeze: false,
+        };
+        self.write(method::FAILOVER, message).await
     }
 
     /// Gives up the role change that is open; with `operation` only if it is that one.
@@ -99,16 +86,13 @@ impl Client {
         operation: Option<Revision>,
         reason: &str,
     ) -> Result<v1::AbortOperationResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::AbortOperationRequest {
-                request: Some(id),
-                service: service.to_string(),
-                operation: operation.map_or(0, |operation| operation.0),
-                reason: reason.to_owned(),
-            };
-            async move { api(&calls).abort_operation(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::AbortOperationRequest {
+            request,
+            service: service.to_string(),
+            operation: operation.map_or(0, |operation| operation.0),
+            reason: reason.to_owned(),
+        };
+        self.write(method::ABORT_OPERATION, message).await
     }
 
     /// Restarts, reloads or copies instances of a service; none: all of them.
@@ -123,19 +107,16 @@ impl Client {
         reason: &str,
     ) -> Result<v1::BeginWorkResponse, CallError> {
         let (kind, in_place, discard) = kind_out(kind);
-        self.write(|calls, left, id| {
-            let message = v1::BeginWorkRequest {
-                request: Some(id),
-                service: service.to_string(),
-                kind: kind.into(),
-                instances: instances.iter().map(ToString::to_string).collect(),
-                reason: reason.to_owned(),
-                in_place,
-                discard,
-            };
-            async move { api(&calls).begin_work(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::BeginWorkRequest {
+            request,
+            service: service.to_string(),
+            kind: kind.into(),
+            instances: instances.iter().map(ToString::to_string).collect(),
+            reason: reason.to_owned(),
+            in_place,
+            discard,
+        };
+        self.write(method::BEGIN_WORK, message).await
     }
 
     /// Gives work up.
@@ -148,16 +129,13 @@ impl Client {
         work: Revision,
         reason: &str,
     ) -> Result<v1::EndWorkResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::EndWorkRequest {
-                request: Some(id),
-                service: service.to_string(),
-                work: work.0,
-                reason: reason.to_owned(),
-            };
-            async move { api(&calls).end_work(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::EndWorkRequest {
+            request,
+            service: service.to_string(),
+            work: work.0,
+            reason: reason.to_owned(),
+        };
+        self.write(method::END_WORK, message).await
     }
 
     /// All operations of a service, or of all services: by service, the oldest first; page after
@@ -188,18 +166,15 @@ impl Client {
         read: Freshness,
     ) -> Result<v1::ListOperationsResponse, CallError> {
         let (after_service, after) = after.unwrap_or_default();
-        self.read(|calls, left| {
-            let message = v1::ListOperationsRequest {
-                service: named(service),
-                read: freshness_out(read),
-                after_service: after_service.clone(),
-                after,
-                all_kinds: false,
-                open_since: None,
-            };
-            async move { api(&calls).list_operations(request(message, left)).await }
-        })
-        .await
+        let request = v1::ListOperationsRequest {
+            service: named(service),
+            read: freshness_out(read),
+            after_service,
+            after,
+            all_kinds: false,
+            open_since: None,
+        };
+        self.read(method::LIST_OPERATIONS, &request).await
     }
 
     /// One operation; `None`: the newest of the service.
@@ -212,16 +187,13 @@ impl Client {
         operation: Option<Revision>,
         read: Freshness,
     ) -> Result<v1::ShowOperationResponse, CallError> {
-        self.read(|calls, left| {
-            let message = v1::ShowOperationRequest {
-                service: service.to_string(),
-                operation: operation.map_or(0, |operation| operation.0),
-                read: freshness_out(read),
-                all_kinds: false,
-            };
-            async move { api(&calls).show_operation(request(message, left)).await }
-        })
-        .await
+        let request = v1::ShowOperationRequest {
+            service: service.to_string(),
+            operation: operation.map_or(0, |operation| operation.0),
+            read: freshness_out(read),
+            all_kinds: false,
+        };
+        self.read(method::SHOW_OPERATION, &request).await
     }
 
     /// A service's role and newest operation, now and each time one of them changes. Every message
@@ -233,11 +205,9 @@ impl Client {
         &self,
         service: &ServiceName,
     ) -> Result<Streaming<v1::WatchOperationsResponse>, CallError> {
-        self.read(|calls, _| {
-            let message = v1::WatchOperationsRequest { service: service.to_string() };
-            async move { api(&calls).watch_operations(message).await }
-        })
-        .await
+        let request = v1::WatchOperationsRequest { service: service.to_string() };
+        let open = |calls: Calls, _| method::WATCH_OPERATIONS.open(calls.channel(), &request);
+        self.retry(Safety::Read, open).await
     }
 
     /// The roles of all services, or of one: page after page. The stamp is the first page's.
@@ -249,13 +219,12 @@ impl Client {
         service: Option<&ServiceName>,
         read: Freshness,
     ) -> Result<v1::ListRolesResponse, CallError> {
-        let page = async |after: String| {
-            self.read(|calls, left| {
-                let (service, after) = (named(service), after.clone());
-                let message = v1::ListRolesRequest { service, read: freshness_out(read), after };
-                async move { api(&calls).list_roles(request(message, left)).await }
-            })
-            .await
+        let (service, read) = (named(service), freshness_out(read));
+        let page = |after| {
+            self.read(
+                method::LIST_ROLES,
+                &v1::ListRolesRequest { service: service.clone(), read, after },
+            )
         };
         let mut all = page(String::new()).await?;
         while let (true, Some(last)) = (all.more, all.roles.last()) {
@@ -271,11 +240,8 @@ impl Client {
     /// # Errors
     /// [`CallError`].
     pub async fn explain(&self, service: &ServiceName) -> Result<v1::ExplainResponse, CallError> {
-        self.read(|calls, left| {
-            let message = v1::ExplainRequest { service: service.to_string() };
-            async move { api(&calls).explain(request(message, left)).await }
-        })
-        .await
+        let request = v1::ExplainRequest { service: service.to_string() };
+        self.read(method::EXPLAIN, &request).await
     }
 
     /// Keeps Regent's hands off a service.
@@ -287,12 +253,9 @@ impl Client {
         service: &ServiceName,
         reason: &str,
     ) -> Result<v1::PauseResponse, CallError> {
-        self.write(|calls, left, id| {
-            let (service, reason) = (service.to_string(), reason.to_owned());
-            let message = v1::PauseRequest { request: Some(id), service, reason };
-            async move { api(&calls).pause(request(message, left)).await }
-        })
-        .await
+        let (service, reason) = (service.to_string(), reason.to_owned());
+        let message = |request| v1::PauseRequest { request, service, reason };
+        self.write(method::PAUSE, message).await
     }
 
     /// Ends a pause.
@@ -304,12 +267,9 @@ impl Client {
         service: &ServiceName,
         reason: &str,
     ) -> Result<v1::ResumeResponse, CallError> {
-        self.write(|calls, left, id| {
-            let (service, reason) = (service.to_string(), reason.to_owned());
-            let message = v1::ResumeRequest { request: Some(id), service, reason };
-            async move { api(&calls).resume(request(message, left)).await }
-        })
-        .await
+        let (service, reason) = (service.to_string(), reason.to_owned());
+        let message = |request| v1::ResumeRequest { request, service, reason };
+        self.write(method::RESUME, message).await
     }
 
     /// Operations that ask people, of a service or of all; with `all` those that were answered, too.
@@ -322,12 +282,9 @@ impl Client {
         all: bool,
         read: Freshness,
     ) -> Result<v1::ListApprovalsResponse, CallError> {
-        self.read(|calls, left| {
-            let (service, read) = (named(service), freshness_out(read));
-            let message = v1::ListApprovalsRequest { service, read, all };
-            async move { api(&calls).list_approvals(request(message, left)).await }
-        })
-        .await
+        let (service, read) = (named(service), freshness_out(read));
+        let request = v1::ListApprovalsRequest { service, read, all };
+        self.read(method::LIST_APPROVALS, &request).await
     }
 
     /// Answers an approval.
@@ -341,17 +298,14 @@ impl Client {
         granted: bool,
         reason: &str,
     ) -> Result<v1::AnswerApprovalResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::AnswerApprovalRequest {
-                request: Some(id),
-                service: service.to_string(),
-                approval: approval.0,
-                granted,
-                unproven_fence: false,
-                reason: reason.to_owned(),
-            };
-            async move { api(&calls).answer_approval(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::AnswerApprovalRequest {
+            request,
+            service: service.to_string(),
+            approval: approval.0,
+            granted,
+            unproven_fence: false,
+            reason: reason.to_owned(),
+        };
+        self.write(method::ANSWER_APPROVAL, message).await
     }
 }

@@ -3,23 +3,16 @@
 use regent_core::command::Expect;
 use regent_core::id::{Epoch, InstanceName, PartitionName, ServiceName};
 use regent_core::spec::{ServiceSpec, Settings};
-use tonic::transport::Channel;
 
-use super::call::request;
 use super::watch::{ServiceEvents, Watch};
-use super::{CallError, Client};
+use super::{CallError, Client, Safety};
 use crate::calls::Calls;
 use crate::convert::common::{self, Freshness, epoch_out, expect_out, freshness_out};
 use crate::convert::page::gets_on;
 use crate::convert::topology::spec_out;
 use crate::convert::upkeep::settings_out;
-use crate::limits::MAX_ANSWER_BYTES;
+use crate::method;
 use crate::pb::v1;
-use crate::pb::v1::topology_service_client::TopologyServiceClient;
-
-pub(super) fn api(calls: &Calls) -> TopologyServiceClient<Channel> {
-    TopologyServiceClient::new(calls.channel()).max_decoding_message_size(MAX_ANSWER_BYTES)
-}
 
 impl Client {
     /// Declares or changes a service; with `dry_run` only says whether it would change anything.
@@ -46,19 +39,11 @@ impl Client {
         expect: Expect,
         dry_run: bool,
     ) -> Result<v1::ApplyServiceResponse, CallError> {
-        let (spec, expect) = (spec_out(spec), expect_out(expect));
+        let (spec, expect) = (Some(spec_out(spec)), expect_out(expect));
         let settings = settings.map(settings_out);
-        self.write(|calls, left, id| {
-            let message = v1::ApplyServiceRequest {
-                request: Some(id),
-                spec: Some(spec.clone()),
-                expect,
-                dry_run,
-                settings: settings.clone(),
-            };
-            async move { api(&calls).apply_service(request(message, left)).await }
-        })
-        .await
+        let message =
+            |request| v1::ApplyServiceRequest { request, spec, expect, dry_run, settings };
+        self.write(method::APPLY_SERVICE, message).await
     }
 
     /// One service.
@@ -70,12 +55,9 @@ impl Client {
         name: &ServiceName,
         read: Freshness,
     ) -> Result<v1::GetServiceResponse, CallError> {
-        self.read(|calls, left| {
-            let (name, read) = (name.to_string(), freshness_out(read));
-            let message = v1::GetServiceRequest { name, read };
-            async move { api(&calls).get_service(request(message, left)).await }
-        })
-        .await
+        let (name, read) = (name.to_string(), freshness_out(read));
+        let request = v1::GetServiceRequest { name, read };
+        self.read(method::GET_SERVICE, &request).await
     }
 
     /// All services, page after page. The stamp is the first page's: nothing in the answer is older.
@@ -106,15 +88,13 @@ impl Client {
         after: &str,
         read: Freshness,
     ) -> Result<v1::ListServicesResponse, CallError> {
-        self.read(|calls, left| {
-            let (read, after) = (freshness_out(read), after.to_owned());
-            let message = v1::ListServicesRequest { read, after };
-            async move {
-                let after = message.after.clone();
-                gets_on(&after, api(&calls).list_services(request(message, left)).await?)
-            }
-        })
-        .await
+        let request =
+            v1::ListServicesRequest { read: freshness_out(read), after: after.to_owned() };
+        let page = |calls: Calls, left| {
+            let page = method::LIST_SERVICES.call_within(calls.channel(), &request, left);
+            async { gets_on(after, page.await?) }
+        };
+        self.retry(Safety::Read, page).await
     }
 
     /// Removes a service.
@@ -126,12 +106,9 @@ impl Client {
         name: &ServiceName,
         expect: Expect,
     ) -> Result<v1::DeleteServiceResponse, CallError> {
-        self.write(|calls, left, id| {
-            let (name, expect) = (name.to_string(), expect_out(expect));
-            let message = v1::DeleteServiceRequest { request: Some(id), name, expect };
-            async move { api(&calls).delete_service(request(message, left)).await }
-        })
-        .await
+        let (name, expect) = (name.to_string(), expect_out(expect));
+        let message = |request| v1::DeleteServiceRequest { request, name, expect };
+        self.write(method::DELETE_SERVICE, message).await
     }
 
     /// Lets a quarantined service go on.
@@ -143,12 +120,9 @@ impl Client {
         service: &ServiceName,
         reason: &str,
     ) -> Result<v1::ReleaseQuarantineResponse, CallError> {
-        self.write(|calls, left, id| {
-            let (service, reason) = (service.to_string(), reason.to_owned());
-            let message = v1::ReleaseQuarantineRequest { request: Some(id), service, reason };
-            async move { api(&calls).release_quarantine(request(message, left)).await }
-        })
-        .await
+        let (service, reason) = (service.to_string(), reason.to_owned());
+        let message = |request| v1::ReleaseQuarantineRequest { request, service, reason };
+        self.write(method::RELEASE_QUARANTINE, message).await
     }
 
     /// Says that the host of an instance is lost for good, and that another one takes its place.
@@ -161,16 +135,13 @@ impl Client {
         instance: &InstanceName,
         reason: &str,
     ) -> Result<v1::ReplaceInstanceResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::ReplaceInstanceRequest {
-                request: Some(id),
-                service: service.to_string(),
-                instance: instance.to_string(),
-                reason: reason.to_owned(),
-            };
-            async move { api(&calls).replace_instance(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::ReplaceInstanceRequest {
+            request,
+            service: service.to_string(),
+            instance: instance.to_string(),
+            reason: reason.to_owned(),
+        };
+        self.write(method::REPLACE_INSTANCE, message).await
     }
 
     /// Gives a partition to an instance under a new epoch; `None`: the partition has no owner from
@@ -185,17 +156,14 @@ impl Client {
         to: Option<&InstanceName>,
         seen: Epoch,
     ) -> Result<v1::AssignPartitionResponse, CallError> {
-        self.write(|calls, left, id| {
-            let message = v1::AssignPartitionRequest {
-                request: Some(id),
-                service: service.to_string(),
-                partition: partition.to_string(),
-                to: to.map(ToString::to_string).unwrap_or_default(),
-                seen: Some(epoch_out(seen)),
-            };
-            async move { api(&calls).assign_partition(request(message, left)).await }
-        })
-        .await
+        let message = |request| v1::AssignPartitionRequest {
+            request,
+            service: service.to_string(),
+            partition: partition.to_string(),
+            to: to.map(ToString::to_string).unwrap_or_default(),
+            seen: Some(epoch_out(seen)),
+        };
+        self.write(method::ASSIGN_PARTITION, message).await
     }
 
     /// Sees every change of one service, or of all.

@@ -10,11 +10,12 @@ use std::time::Duration;
 use regent_core::id::{Revision, ServiceName};
 use tonic::{Code, Status, Streaming};
 
-use super::{CallError, Client, election, topology};
+use super::{CallError, Client, Safety};
 use crate::backoff::Backoff;
 use crate::calls::Calls;
 use crate::convert::common::{From, stamp_in, watch_from_out};
 use crate::convert::election::ObserveScope;
+use crate::method;
 use crate::pb::v1;
 
 /// Pauses between attempts to go on.
@@ -82,7 +83,7 @@ impl Events for ServiceEvents {
     async fn begin(&self, calls: Calls, from: From) -> Result<Streaming<Self::Message>, Status> {
         let name = self.name.as_ref().map(ToString::to_string).unwrap_or_default();
         let request = v1::WatchServicesRequest { name, from: watch_from_out(from) };
-        Ok(topology::api(&calls).watch_services(request).await?.into_inner())
+        Ok(method::WATCH_SERVICES.open(calls.channel(), &request).await?.into_inner())
     }
     fn read(message: Self::Message) -> Option<WatchMessage<Self::Change>> {
         use v1::watch_services_response::Event;
@@ -108,7 +109,7 @@ impl Events for ElectionEvents {
     type Change = v1::ElectionChange;
     async fn begin(&self, calls: Calls, from: From) -> Result<Streaming<Self::Message>, Status> {
         let request = v1::ObserveRequest { from: watch_from_out(from), ..self.scope.request() };
-        Ok(election::api(&calls).observe(request).await?.into_inner())
+        Ok(method::OBSERVE.open(calls.channel(), &request).await?.into_inner())
     }
     fn read(message: Self::Message) -> Option<WatchMessage<Self::Change>> {
         use v1::observe_response::Event;
@@ -255,12 +256,9 @@ impl<E: Events> Watch<E> {
             tokio::time::sleep(PAUSES.after(earlier).mul_f64(rand::random_range(0.5..1.0))).await;
         }
         let (events, from) = (&self.events, self.from);
-        let begun = self
-            .client
-            .read(
-                |calls, _| async move { events.begin(calls, from).await.map(tonic::Response::new) },
-            )
-            .await;
+        let begin =
+            |calls, _| async move { events.begin(calls, from).await.map(tonic::Response::new) };
+        let begun = self.client.retry(Safety::Read, begin).await;
         match begun {
             Ok(stream) => self.stream = Some(stream),
             Err(error) => match error.status.code() {

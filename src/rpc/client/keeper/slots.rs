@@ -8,9 +8,10 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Event, QUEUE, Slot, Task};
-use crate::client::election::api;
 use crate::client::nodes::Node;
+use crate::limits::MAX_ANSWER_BYTES;
 use crate::pb::v1;
+use crate::pb::v1::election_service_client::ElectionServiceClient;
 
 /// A node whose stream broke gets another one after this.
 const REOPEN_AFTER: Duration = Duration::from_millis(250);
@@ -93,7 +94,9 @@ async fn read_stream(
     rx: mpsc::Receiver<v1::KeepAliveRequest>,
     events: mpsc::Sender<Event>,
 ) {
-    let opened = api(&node.calls).keep_alive(ReceiverStream::new(rx)).await;
+    let api = ElectionServiceClient::new(node.calls.channel());
+    let opened =
+        api.max_decoding_message_size(MAX_ANSWER_BYTES).keep_alive(ReceiverStream::new(rx)).await;
     let end = match opened {
         Ok(response) => {
             let mut answers = response.into_inner();

@@ -4,8 +4,10 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use super::fake::{Fake, Mode};
-use crate::client::{ClientOptions, Session, SessionOptions};
+use crate::client::{CallError, Client, ClientOptions, Safety, Session, SessionOptions};
 use crate::convert::common::Freshness;
+use crate::method;
+use crate::pb::v1;
 
 fn requests(fake: &Fake, call: &str) -> Vec<(usize, u64, u64)> {
     let state = fake.state();
@@ -94,4 +96,35 @@ async fn a_client_looks_at_its_certificate_files_for_as_long_as_it_lives() {
     drop(two);
     let ended = || shared.upgrade().is_none() && std::sync::Arc::strong_count(&tls) == 1;
     crate::testing::eventually("nobody looks any more", ended).await;
+}
+
+async fn close_in_turn(
+    client: &Client,
+    safety: Safety,
+) -> Result<v1::CloseSessionResponse, CallError> {
+    let request = v1::CloseSessionRequest { request: client.lane().1, ..Default::default() };
+    client.call(safety, method::CLOSE_SESSION, &request).await
+}
+
+#[tokio::test]
+async fn a_command_reaches_each_endpoint_in_order_although_hints_name_an_unreachable_address() {
+    let fake = Fake::start(3).await;
+    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    fake.state().modes[..2].fill(Mode::Hint(closed.to_string()));
+    let client = fake.any().in_turn();
+    close_in_turn(&client, Safety::Once).await.unwrap();
+    let asked = Vec::from_iter(requests(&fake, "close_session").iter().map(|it| it.0));
+    assert_eq!(asked, [0, 1, 2]);
+    assert_eq!(client.endpoints(), fake.addresses, "the hint is forgotten");
+}
+
+#[tokio::test]
+async fn a_command_gives_one_attempt_all_its_time_and_begins_the_next_call_elsewhere() {
+    let fake = Fake::start(2).await;
+    fake.state().modes[0] = Mode::Frozen;
+    let client = fake.any().in_turn();
+    let hurried = client.with_timeout(3 * ClientOptions::default().attempt);
+    let error = close_in_turn(&hurried, Safety::Read).await.unwrap_err();
+    assert_eq!((error.attempts, error.status.message()), (1, "no answer in time"));
+    close_in_turn(&client, Safety::Read).await.unwrap();
 }

@@ -1,0 +1,150 @@
+//! The RPCs of `regent.v1` as typed constants, and one attempt of an RPC at one node.
+//!
+//! A request becomes bytes before tonic sees it. So a program has one copy of tonic's generic
+//! client, and only prost's encoder and decoder are compiled for each RPC.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::future::BoxFuture;
+use http::uri::PathAndQuery;
+pub use prost::Message;
+use tonic::client::Grpc;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status, Streaming};
+
+use crate::codec::{BUFFER_BYTES, SmallCodec, YIELD_BYTES};
+use crate::limits::MAX_ANSWER_BYTES;
+use crate::pb::v1;
+
+include!("generated/methods.rs");
+
+/// One attempt that is under way.
+pub type Attempt<T> = BoxFuture<'static, Result<Response<T>, Status>>;
+
+/// An RPC with the request `Q` and the answer `A`.
+#[derive(Debug)]
+pub struct Method<Q, A> {
+    /// As in `/regent.v1.ClusterService/Status`.
+    pub path: &'static str,
+    types: PhantomData<fn(Q) -> A>,
+}
+
+impl<Q, A> Copy for Method<Q, A> {}
+
+impl<Q, A> Clone for Method<Q, A> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<Q, A> Method<Q, A> {
+    const fn new(path: &'static str) -> Self {
+        Self { path, types: PhantomData }
+    }
+}
+
+impl<Q: Message, A: Message + Default + 'static> Method<Q, A> {
+    /// Asks one node once. The node applies its default deadline, and the caller bounds its own wait.
+    pub fn call(self, channel: Channel, request: &Q) -> Attempt<A> {
+        decoded(send(channel, self.path, encode(request), None))
+    }
+
+    /// The same, and the node stops its work after `left`.
+    pub fn call_within(self, channel: Channel, request: &Q, left: Duration) -> Attempt<A> {
+        decoded(send(channel, self.path, encode(request), Some(left)))
+    }
+}
+
+impl<Q: Message, A: Message + Default + Clone + 'static> Method<Q, Streaming<A>> {
+    /// Opens the stream of answers at one node.
+    pub fn open(self, channel: Channel, request: &Q) -> Attempt<Streaming<A>> {
+        let (path, request) = (PathAndQuery::from_static(self.path), Request::new(encode(request)));
+        let codec = Encoded(SmallCodec::<(), A>::default().decoder());
+        Box::pin(async move { ready(channel).await?.server_streaming(request, path, codec).await })
+    }
+}
+
+pub(crate) fn encode<Q: Message>(request: &Q) -> Bytes {
+    request.encode_to_vec().into()
+}
+
+pub(crate) fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Status> {
+    A::decode(answer).map_err(|error| Status::internal(error.to_string()))
+}
+
+fn decoded<A: Message + Default + 'static>(attempt: Attempt<Bytes>) -> Attempt<A> {
+    Box::pin(async { decode(attempt.await?.into_inner()).map(Response::new) })
+}
+
+/// Sends a unary RPC as a call of its own. Every unary RPC that shares no stream passes here.
+pub(crate) fn send(
+    channel: Channel,
+    path: &'static str,
+    body: Bytes,
+    left: Option<Duration>,
+) -> Attempt<Bytes> {
+    let mut request = Request::new(body);
+    if let Some(left) = left {
+        request.set_timeout(left);
+    }
+    let path = PathAndQuery::from_static(path);
+    Box::pin(async move { ready(channel).await?.unary(request, path, Encoded(Raw)).await })
+}
+
+async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MAX_ANSWER_BYTES);
+    grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
+    Ok(grpc)
+}
+
+/// Sends a request that is encoded already, and reads answers with `D`.
+struct Encoded<D>(D);
+
+impl<D: Decoder<Error = Status, Item: Send> + Clone + Send + 'static> Codec for Encoded<D> {
+    type Encode = Bytes;
+    type Decode = D::Item;
+    type Encoder = Raw;
+    type Decoder = D;
+
+    fn encoder(&mut self) -> Raw {
+        Raw
+    }
+
+    fn decoder(&mut self) -> D {
+        self.0.clone()
+    }
+}
+
+/// Passes the bytes of a message on unchanged.
+#[derive(Clone)]
+struct Raw;
+
+impl Encoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, body: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(body);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
+    }
+}
+
+impl Decoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        Encoder::buffer_settings(self)
+    }
+}
