@@ -1,7 +1,7 @@
 //! Reads the audit chain from a node.
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::audit_service_client::AuditServiceClient;
 
 use crate::connect::{Cluster, from_status};
 use crate::error::Outcome;
@@ -13,12 +13,7 @@ pub async fn stream(
     mut each: impl FnMut(v1::AuditRecord) -> Outcome,
 ) -> Outcome {
     let what = "read the audit chain";
-    let mut records = cluster
-        .ask(
-            what,
-            |channel| async move { AuditServiceClient::new(channel).list_audit(request).await },
-        )
-        .await?;
+    let mut records = cluster.stream(what, method::LIST_AUDIT, &request).await?;
     loop {
         match records.message().await {
             Ok(Some(record)) => each(record)?,
@@ -30,8 +25,6 @@ pub async fn stream(
 
 pub async fn head(cluster: &Cluster) -> Outcome<v1::AuditHeadResponse> {
     cluster
-        .ask("read the head of the audit chain", |channel| async move {
-            AuditServiceClient::new(channel).audit_head(v1::AuditHeadRequest {}).await
-        })
+        .call("read the head of the audit chain", method::AUDIT_HEAD, &v1::AuditHeadRequest {})
         .await
 }

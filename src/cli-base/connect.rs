@@ -1,34 +1,32 @@
 //! From flags, environment and `client.toml` to answers: settings, channels, and one way to ask.
 //!
-//! [`Cluster::ask`] tries the nodes in turn until one answers or the time is up. A write carries a
-//! request id, so asking a second node after a lost answer cannot do a thing twice.
+//! [`Cluster::call`] tries the nodes in turn, through the client library's retry loop. A write carries
+//! a request id, so asking a second node after a lost answer cannot do a thing twice.
 
-use std::error::Error as _;
 use std::future::Future;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use rand::RngExt as _;
-use regent_rpc::backoff::Backoff;
 use regent_rpc::calls::REQUEST_ID;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
-use regent_rpc::client::{CallError, Client, ClientOptions};
-use regent_rpc::convert::status::{Refused, rule};
+use regent_rpc::client::{CallError, Client, ClientOptions, OpenError, Pending, Safety};
+use regent_rpc::convert::status::Refused;
+use regent_rpc::method::{Message, Method};
 use regent_rpc::pb::v1;
-use regent_rpc::tls::{ExpectPeer, Tls, TlsFiles, Watching};
+use regent_rpc::tls::{ExpectPeer, Tls, TlsFiles};
 use tonic::transport::Channel;
-use tonic::{Code, ConnectError, Response, Status};
+use tonic::{Code, Response, Status, Streaming};
 
 use crate::config::ClientFile;
 use crate::context::Globals;
-use crate::error::{CliError, Context as _, Outcome};
+use crate::error::{CliError, Context as _, Kind, Outcome};
 
-/// First pause before the nodes are asked again; doubled each round, up to [`LONGEST_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(20);
-/// An election takes a few hundred milliseconds, so longer pauses between tries are of no use.
-const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+/// A request that is under way.
+pub type Asked<'a, T> = Pin<Box<dyn Future<Output = Outcome<T>> + Send + 'a>>;
 
 /// Everything needed to reach a cluster, from all sources together.
 #[derive(Clone, Debug)]
@@ -94,10 +92,7 @@ pub struct Cluster {
     nodes: Vec<(String, Channel)>,
     /// For nodes that only a hint names.
     dialer: Dialer,
-    /// Verbs that run for long (watches, followers) outlive certificates.
-    _fresh: Arc<Watching>,
-    /// Which node to ask first: the one that answered last.
-    first: AtomicUsize,
+    client: Client,
     lane: u64,
     serial: AtomicU64,
 }
@@ -117,16 +112,17 @@ impl Cluster {
     /// A certificate cannot be used, or an endpoint is no `host:port`.
     pub fn with(settings: Settings) -> Outcome<Self> {
         let dialer = Dialer::new(&settings)?;
-        let nodes = settings
-            .endpoints
-            .iter()
-            .map(|endpoint| Ok((endpoint.clone(), dialer.channel(endpoint)?)))
-            .collect::<Outcome<Vec<_>>>()?;
+        let options = ClientOptions { timeout: settings.timeout, ..ClientOptions::default() };
+        let client = match Client::new(&settings.endpoints, Arc::clone(&dialer.tls), options) {
+            Err(OpenError::Address(bad)) => {
+                Err(&bad).or_usage(|| format!("{:?} is no endpoint", bad.address))
+            }
+            client => client.or_usage(|| "cannot use these endpoints".to_owned()),
+        }?
+        .in_turn();
         // A random lane: two runs of this program must never share one.
-        let lane = rand::rng().random();
-        let (first, serial) = (AtomicUsize::new(0), AtomicU64::new(0));
-        let fresh = dialer.tls.keep_fresh();
-        Ok(Self { settings, nodes, dialer, _fresh: fresh, first, lane, serial })
+        let (lane, serial) = (rand::rng().random(), AtomicU64::new(0));
+        Ok(Self { settings, nodes: client.channels(), dialer, client, lane, serial })
     }
 
     /// The node at this address, whether it was given or only named by another one.
@@ -186,14 +182,12 @@ impl Cluster {
 
     /// Begins the next question at another node than the last one.
     pub fn prefer_next(&self) {
-        self.first.fetch_add(1, Ordering::Relaxed);
+        self.client.prefer_next();
     }
 
     /// Later requests go to this endpoint first, if it is one of the list.
     pub fn prefer(&self, endpoint: &str) {
-        if let Some(at) = self.nodes.iter().position(|(known, _)| known == endpoint) {
-            self.first.store(at, Ordering::Relaxed);
-        }
+        self.client.prefer(endpoint);
     }
 
     /// Asks the nodes in turn until one answers, within the timeout of the settings. `what` says
@@ -201,90 +195,90 @@ impl Cluster {
     ///
     /// # Errors
     /// The first answer that is a refusal, or the last reason why no node answered.
-    pub async fn ask<T, F, Answer>(&self, what: &str, call: F) -> Outcome<T>
-    where
-        F: Fn(Channel) -> Answer,
-        Answer: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.until_answered(what, call, is_worth_another_try).await
+    pub fn call<Q: Message, A: Message + Default + 'static>(
+        &self,
+        what: &str,
+        method: Method<Q, A>,
+        request: &Q,
+    ) -> Asked<'_, A> {
+        self.worded(what, Safety::Read, self.client.call(Safety::Read, method, request))
     }
 
     /// The same for an act that carries no request id: asked again only after an answer that says
     /// that nothing was done.
     ///
     /// # Errors
-    /// As [`Self::ask`]; an unknown outcome is an error too.
-    pub async fn act<T, F, Answer>(&self, what: &str, call: F) -> Outcome<T>
-    where
-        F: Fn(Channel) -> Answer,
-        Answer: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.until_answered(what, call, was_not_done).await
-    }
-
-    async fn until_answered<T, F, Answer>(
+    /// As [`Self::call`]; an unknown outcome is an error too.
+    pub fn call_once<Q: Message, A: Message + Default + 'static>(
         &self,
         what: &str,
-        call: F,
-        again: fn(&Status) -> bool,
-    ) -> Outcome<T>
+        method: Method<Q, A>,
+        request: &Q,
+    ) -> Asked<'_, A> {
+        self.worded(what, Safety::Once, self.client.call(Safety::Once, method, request))
+    }
+
+    /// Opens a stream of answers. It fails as [`Self::call`] does.
+    pub fn stream<'a, Q: Message, A: Message + Default + Clone + 'static>(
+        &'a self,
+        what: &str,
+        method: Method<Q, Streaming<A>>,
+        request: &'a Q,
+    ) -> Asked<'a, Streaming<A>> {
+        self.ask(what, move |channel| method.open(channel, request))
+    }
+
+    /// [`Self::call`] for an attempt that is more than one plain RPC.
+    pub fn ask<'a, T: Send + 'static, F>(
+        &'a self,
+        what: &str,
+        call: impl Fn(Channel) -> F + Send + 'a,
+    ) -> Asked<'a, T>
     where
-        F: Fn(Channel) -> Answer,
-        Answer: Future<Output = Result<Response<T>, Status>>,
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
     {
-        let deadline = Instant::now() + self.settings.timeout;
-        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        let mut last: Option<(String, Status)> = None;
-        loop {
-            for _ in 0..self.nodes.len() {
-                let at = self.first.load(Ordering::Relaxed) % self.nodes.len();
-                let mut asked = Some(self.nodes[at].clone());
-                // A hint is followed once: it may be as old as what its giver knows.
-                let mut hinted = false;
-                while let Some((endpoint, channel)) = asked.take() {
-                    let left = deadline.saturating_duration_since(Instant::now());
-                    if left.is_zero() {
-                        return Err(self.nobody_answered(what, last));
-                    }
-                    let answer = tokio::time::timeout(left, call(channel)).await;
-                    let status = match answer {
-                        Ok(Ok(response)) => return Ok(response.into_inner()),
-                        Ok(Err(status)) => status,
-                        Err(_) => Status::deadline_exceeded("no answer in time"),
-                    };
-                    if !again(&status) {
-                        return Err(from_status(what, &endpoint, &status));
-                    }
-                    if !std::mem::replace(&mut hinted, true) {
-                        asked = self.leader_named_by(&status);
-                    }
-                    last = Some((endpoint, status));
-                }
-                self.first.store(at + 1, Ordering::Relaxed);
-            }
-            let jitter = rand::rng().random_range(0.5..1.0);
-            tokio::time::sleep(backoff.pause().mul_f64(jitter)).await;
-        }
+        let answer = self.client.retry(Safety::Read, move |node, _| call(node.channel()));
+        self.worded(what, Safety::Read, answer)
     }
 
-    /// Where the leader is, if an answer says so: a node that was added later may be in no list of
-    /// endpoints.
-    fn leader_named_by(&self, status: &Status) -> Option<(String, Channel)> {
-        let leader = Refused::from_status(status)?.leader?;
-        self.node_at(&leader.address).ok()
+    /// [`Self::call_once`] for an attempt that is more than one plain RPC.
+    pub fn act<'a, T: Send + 'static, F>(
+        &'a self,
+        what: &str,
+        call: impl Fn(Channel) -> F + Send + 'a,
+    ) -> Asked<'a, T>
+    where
+        F: Future<Output = Result<Response<T>, Status>> + Send + 'a,
+    {
+        let answer = self.client.retry(Safety::Once, move |node, _| call(node.channel()));
+        self.worded(what, Safety::Once, answer)
     }
 
-    fn nobody_answered(&self, what: &str, last: Option<(String, Status)>) -> CliError {
-        match last {
-            Some((endpoint, status)) => {
-                let mut error = from_status(what, &endpoint, &status);
-                error.kind = crate::error::Kind::Unreachable;
-                error
+    fn worded<'a, T: 'static>(
+        &self,
+        what: &str,
+        safety: Safety,
+        answer: Pending<'a, T>,
+    ) -> Asked<'a, T> {
+        let (what, has_time) = (what.to_owned(), !self.settings.timeout.is_zero());
+        Box::pin(async move {
+            match has_time {
+                true => answer.await.map_err(|error| failure(&what, safety, &error)),
+                false => Err(no_time(&what)),
             }
-            None => CliError::unreachable(format!("cannot {what}"))
-                .because(format!("{:?} is too short a --timeout", self.settings.timeout)),
-        }
+        })
     }
+}
+
+fn no_time(what: &str) -> CliError {
+    CliError::unreachable(format!("cannot {what}")).because("0ns is too short a --timeout")
+}
+
+/// A call that was repeated until its time was up has reached no node, even if overloaded nodes answered.
+fn failure(what: &str, safety: Safety, error: &CallError) -> CliError {
+    let failure = from_call(what, error);
+    let nobody_answered = safety != Safety::Once && error.is_transient();
+    CliError { kind: if nobody_answered { Kind::Unreachable } else { failure.kind }, ..failure }
 }
 
 /// Makes channels with one identity.
@@ -328,38 +322,6 @@ impl Dialer {
         connect_lazy(endpoint, Arc::clone(&self.tls), ExpectPeer::AnyNode, self.options)
             .or_usage(|| format!("{endpoint:?} is no endpoint"))
     }
-}
-
-/// Whether another node, or the same one a little later, may answer. `Unknown` is how a connection
-/// that was refused after the TLS handshake (TLS 1.3 rejects a client late) or broke in mid-call
-/// arrives. An unknown outcome is asked for again: the request id makes that harmless.
-fn is_worth_another_try(status: &Status) -> bool {
-    match status.code() {
-        Code::Unavailable | Code::Unknown | Code::Cancelled | Code::DeadlineExceeded => true,
-        Code::ResourceExhausted => {
-            Refused::from_status(status).is_some_and(|refused| refused.rule == rule::OVERLOADED)
-        }
-        _ => false,
-    }
-}
-
-/// Whether it is certain that nothing was done: a node refused, with its details, or no node was
-/// reached. A member is often removed because it is dead, and it may be the first one asked.
-fn was_not_done(status: &Status) -> bool {
-    let refused = || Refused::from_status(status).is_some();
-    status.code() == Code::Unavailable && (never_connected(status) || refused())
-}
-
-/// Whether there was no connection on which anything could have been sent.
-fn never_connected(status: &Status) -> bool {
-    let mut cause = status.source();
-    while let Some(error) = cause {
-        if error.is::<ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
 }
 
 /// What a failed call of the client library means to a person.
@@ -499,12 +461,11 @@ mod tests {
     }
 
     #[test]
-    fn an_act_without_a_request_id_is_not_repeated_after_an_unknown_outcome() {
-        assert!(!was_not_done(&Status::unavailable("the connection broke")));
-        assert!(!was_not_done(&Status::deadline_exceeded("no answer")));
-        let refused = Refused::of(rule::NOT_LEADER).into_status(Code::Unavailable, "not leader");
-        assert!(was_not_done(&refused));
-        let unreached = ConnectError("connection refused".into());
-        assert!(was_not_done(&Status::from_error(Box::new(unreached))));
+    fn overloaded_nodes_count_as_unreachable_only_after_repeated_attempts() {
+        let status = regent_rpc::convert::status::overloaded("busy", Duration::ZERO);
+        let refused = Refused::from_status(&status);
+        let error = CallError { status, refused, endpoint: "db1:7400".into(), attempts: 1 };
+        assert_eq!(failure("list", Safety::Read, &error).kind.exit_code(), 3);
+        assert_eq!(failure("remove", Safety::Once, &error).kind.exit_code(), 1);
     }
 }

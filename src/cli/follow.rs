@@ -72,7 +72,7 @@ impl Place {
 ///
 /// # Errors
 /// A refusal, or no node answered within the timeout.
-pub async fn follow<T, F, Answer>(
+pub async fn follow<T: 'static, F, Answer>(
     cluster: &Cluster,
     what: &str,
     open: F,
@@ -80,8 +80,8 @@ pub async fn follow<T, F, Answer>(
     mut each: impl FnMut(Step<T>) -> Outcome<ControlFlow<()>>,
 ) -> Outcome
 where
-    F: Fn(Channel, v1::WatchFrom) -> Answer,
-    Answer: Future<Output = Result<Response<Streaming<T>>, Status>>,
+    F: Fn(Channel, v1::WatchFrom) -> Answer + Sync,
+    Answer: Future<Output = Result<Response<Streaming<T>>, Status>> + Send,
 {
     let mut place = Place::default();
     let mut why = String::new();

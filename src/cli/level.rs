@@ -1,8 +1,8 @@
 //! The feature level of the cluster, for verbs that older nodes do not know.
 
 use regent_core::state::version::DRILLS_LEVEL;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 
 use crate::connect::Cluster;
 use crate::context::Context;
@@ -10,9 +10,7 @@ use crate::error::{CliError, Outcome};
 
 /// The feature level of the cluster.
 pub async fn feature_level(cluster: &Cluster) -> Outcome<u32> {
-    let answer = cluster.ask("ask for the feature level", |channel| async move {
-        ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
-    });
+    let answer = cluster.call("ask for the feature level", method::STATUS, &v1::StatusRequest {});
     Ok(answer.await?.feature_level)
 }
 

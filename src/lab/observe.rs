@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
+use regent_rpc::method;
 use regent_rpc::pb::v1::{StatusRequest, StatusResponse};
 use regent_rpc::tls::{ExpectPeer, Tls, TlsError, TlsFiles};
 use serde::Serialize;
@@ -114,8 +114,8 @@ impl Connections {
 
     /// A node's own view; `None` when it does not answer in time.
     pub async fn status(&self, id: u64) -> Option<StatusResponse> {
-        let mut client = ClusterServiceClient::new(self.channel(id)?);
-        let answer = tokio::time::timeout(PATIENCE, client.status(StatusRequest {})).await;
+        let asked = method::STATUS.call(self.channel(id)?, &StatusRequest {});
+        let answer = tokio::time::timeout(PATIENCE, asked).await;
         answer.ok()?.ok().map(tonic::Response::into_inner)
     }
 }
@@ -153,13 +153,10 @@ async fn look(node: LabNode, channel: Option<Channel>) -> NodeView {
     let (status, ready) = match channel {
         Some(channel) => {
             let mut health = HealthClient::new(channel.clone());
-            let mut client = ClusterServiceClient::new(channel);
+            let status = method::STATUS.call(channel, &StatusRequest {});
             // Both at once: a node that does not answer costs the patience once.
             let asked = tokio::time::timeout(PATIENCE, async {
-                tokio::join!(
-                    client.status(StatusRequest {}),
-                    health.check(HealthCheckRequest::default())
-                )
+                tokio::join!(status, health.check(HealthCheckRequest::default()))
             });
             match asked.await {
                 Ok((status, health)) => {

@@ -9,8 +9,8 @@ mod tests;
 
 use std::path::Path;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -69,9 +69,7 @@ pub struct Origin {
 impl Origin {
     /// Asks a node. A report is of use without the answer, so a failure is no error.
     pub async fn of(cluster: &Cluster) -> Self {
-        let status = cluster.ask("ask for the status", |channel| async move {
-            ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
-        });
+        let status = cluster.call("ask for the status", method::STATUS, &v1::StatusRequest {});
         let Ok(status) = status.await else { return Self::default() };
         Self { cluster: Some(status.cluster), version: status.node.map(|node| node.version) }
     }

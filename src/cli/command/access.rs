@@ -2,8 +2,8 @@
 
 use regent_core::authz::Verb as Right;
 use regent_core::state::version::RIGHTS_LEVEL;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::access_service_client::AccessServiceClient;
 use serde_json::{Value, json};
 
 use crate::connect::Cluster;
@@ -139,12 +139,8 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     match verb {
         Verb::Set(args) => set(context, &cluster, args).await,
         Verb::List => {
-            let answer = cluster.ask("list the bindings", |channel| async move {
-                let client = AccessServiceClient::new(channel);
-                let mut client =
-                    client.max_decoding_message_size(regent_rpc::limits::MAX_ANSWER_BYTES);
-                client.list_bindings(v1::ListBindingsRequest {}).await
-            });
+            let request = v1::ListBindingsRequest {};
+            let answer = cluster.call("list the bindings", method::LIST_BINDINGS, &request);
             let v1::BindingsResponse { stamp, bindings, .. } = answer.await?;
             let all = || bindings.iter().map(as_json).collect::<Vec<_>>();
             context.out.table(
@@ -157,10 +153,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             let identity = short(&identity);
             let request =
                 v1::RemoveBindingRequest { request: cluster.request(), identity: identity.clone() };
-            let answer = cluster.ask("remove the binding", |channel| {
-                let request = request.clone();
-                async move { AccessServiceClient::new(channel).remove_binding(request).await }
-            });
+            let answer = cluster.call("remove the binding", method::REMOVE_BINDING, &request);
             let stamp = answer.await?.stamp;
             context.out.value(
                 || json!({ "stamp": json::stamp(&stamp), "removed": identity }),
@@ -182,10 +175,7 @@ async fn set(context: &Context, cluster: &Cluster, args: Set) -> Outcome {
     };
     let request =
         v1::SetBindingRequest { request: cluster.request(), binding: Some(binding.clone()) };
-    let answer = cluster.ask("set the binding", |channel| {
-        let request = request.clone();
-        async move { AccessServiceClient::new(channel).set_binding(request).await }
-    });
+    let answer = cluster.call("set the binding", method::SET_BINDING, &request);
     let v1::BindingsResponse { stamp, changed, .. } = answer.await?;
     context.out.table(
         || json!({ "stamp": json::stamp(&stamp), "changed": changed, "binding": as_json(&binding) }),
@@ -218,10 +208,7 @@ pub async fn can(context: &Context, args: Can) -> Outcome {
         resource: args.resource.clone(),
         identity: args.identity.as_deref().map(short).unwrap_or_default(),
     };
-    let answer = cluster.ask("ask for the right", |channel| {
-        let request = request.clone();
-        async move { AccessServiceClient::new(channel).can(request).await }
-    });
+    let answer = cluster.call("ask for the right", method::CAN, &request);
     let v1::CanResponse { stamp, identity, allowed, why } = answer.await?;
     context.out.value(
         || {

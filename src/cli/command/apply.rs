@@ -8,8 +8,8 @@ use regent_core::spec::PairSpec;
 use regent_core::state::version::{DETECTION_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL};
 use regent_rpc::convert::topology;
 use regent_rpc::convert::upkeep::settings_out;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
 use serde_json::{Value, json};
 
 use super::declaration::text_of;
@@ -225,10 +225,7 @@ async fn apply_service(
     };
     let before = present(cluster, spec.name.as_str()).await;
     let answer = cluster
-        .ask(&format!("declare service {}", spec.name), |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).apply_service(request).await }
-        })
+        .call(&format!("declare service {}", spec.name), method::APPLY_SERVICE, &request)
         .await?;
     let changed = answer.changed;
     let after = answer.service.as_ref().map(json::service);
@@ -280,9 +277,6 @@ async fn apply_service(
 /// The service as it is declared now, if it is.
 async fn present(cluster: &Cluster, name: &str) -> Option<Value> {
     let request = v1::GetServiceRequest { name: name.to_owned(), read: None };
-    let answer = cluster.ask("read the present declaration", |channel| {
-        let request = request.clone();
-        async move { TopologyServiceClient::new(channel).get_service(request).await }
-    });
+    let answer = cluster.call("read the present declaration", method::GET_SERVICE, &request);
     answer.await.ok()?.service.as_ref().map(json::service)
 }

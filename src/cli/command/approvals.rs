@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use regent_rpc::convert::topology::spec_out;
 use regent_rpc::convert::upkeep::settings_out;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
 
 use super::database;
@@ -121,11 +121,7 @@ async fn list(
     cluster: &Cluster,
     request: v1::ListApprovalsRequest,
 ) -> Outcome<v1::ListApprovalsResponse> {
-    let call = |channel| {
-        let request = request.clone();
-        async move { OperationServiceClient::new(channel).list_approvals(request).await }
-    };
-    cluster.ask("list the approvals", call).await
+    cluster.call("list the approvals", method::LIST_APPROVALS, &request).await
 }
 
 /// The screens of the open requests that belong to no role change.
@@ -247,10 +243,7 @@ async fn answer(context: &Context, args: VoteArgs, granted: bool, unproven_fence
     };
     let approval = args.approval;
     let answered = cluster
-        .ask(&format!("answer approval {approval}"), |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).answer_approval(request).await }
-        })
+        .call(&format!("answer approval {approval}"), method::ANSWER_APPROVAL, &request)
         .await?;
     answered_so(context, approval, granted, &answered);
     Ok(())
@@ -301,10 +294,7 @@ async fn withdraw(context: &Context, cluster: &Cluster, args: VoteArgs) -> Outco
     let VoteArgs { service, approval, reason } = args;
     let request =
         v1::WithdrawApprovalRequest { request: cluster.request(), service, approval, reason };
-    let answered = cluster.ask("withdraw the yes", |channel| {
-        let request = request.clone();
-        async move { OperationServiceClient::new(channel).withdraw_approval(request).await }
-    });
+    let answered = cluster.call("withdraw the yes", method::WITHDRAW_APPROVAL, &request);
     answered_so(context, approval, false, &answered.await?);
     Ok(())
 }
@@ -317,12 +307,7 @@ async fn allow(context: &Context, cluster: &Cluster, file: &Path, reason: String
         reason,
         settings: Some(settings_out(&settings)),
     };
-    let answer = cluster
-        .ask("allow the change", |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).allow_policy(request).await }
-        })
-        .await?;
+    let answer = cluster.call("allow the change", method::ALLOW_POLICY, &request).await?;
     let asked = || answer.approval.as_ref().map(question::as_json);
     context.out.value(
         || json!({ "weaker": answer.weaker, "question": asked(), "stamp": json::stamp(&answer.stamp) }),

@@ -12,8 +12,8 @@ use regent_core::state::State;
 use regent_core::state::snapshot::SnapshotError;
 use regent_core::state::version::AUDIT_BACKUP_LEVEL;
 use regent_node::backup::{BackupError, Coverage, Writer};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 
 use super::audit::{named, record_in};
@@ -108,11 +108,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 
 async fn fetch_state(context: &Context, cluster: &Cluster) -> Outcome<(v1::BackupHeader, Vec<u8>)> {
     let what = "take a backup";
-    let mut chunks = cluster
-        .ask(what, |channel| async move {
-            ClusterServiceClient::new(channel).backup(v1::BackupRequest {}).await
-        })
-        .await?;
+    let request = v1::BackupRequest {};
+    let mut chunks = cluster.stream(what, method::BACKUP, &request).await?;
     let (mut header, mut snapshot, mut bar) = (None, Vec::new(), progress::hidden());
     let ended = loop {
         let chunk = match chunks.message().await {

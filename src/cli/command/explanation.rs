@@ -1,7 +1,7 @@
 //! Asks the leader for its explanation of a service.
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::{Value, json};
 
 use crate::connect::Cluster;
@@ -15,11 +15,7 @@ use crate::render::{health, json, role};
 pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<v1::ExplainResponse> {
     let request = v1::ExplainRequest { service: service.to_owned() };
     let what = format!("explain {service:?}");
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { OperationServiceClient::new(channel).explain(request).await }
-    });
-    answer.await
+    cluster.call(&what, method::EXPLAIN, &request).await
 }
 
 /// The whole answer for programs.

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde_json::json;
 use tokio::time::Instant;
@@ -36,10 +35,7 @@ pub struct Follow {
 /// Shows the forecast of a role change.
 pub async fn preview(context: &Context, cluster: &Cluster, change: Change) -> Outcome {
     let request = v1::PreviewRoleChangeRequest { change: Some(change) };
-    let answer = cluster.ask("try the role change", |channel| {
-        let request = request.clone();
-        async move { DrillServiceClient::new(channel).preview_role_change(request).await }
-    });
+    let answer = cluster.call("try the role change", method::PREVIEW_ROLE_CHANGE, &request);
     let v1::PreviewRoleChangeResponse { forecast, missed, .. } = answer.await?;
     let forecast = forecast.unwrap_or_default();
     // A request that the log refuses has no plan, and stops no writes.
@@ -72,10 +68,7 @@ fn miss(row: &v1::Operation) -> Option<String> {
 async fn look(cluster: &Cluster, service: &str, operation: u64) -> Outcome<(v1::Operation, bool)> {
     let request =
         v1::ShowOperationRequest { service: service.to_owned(), operation, ..Default::default() };
-    let answer = cluster.ask("show the operation", |channel| {
-        let request = request.clone();
-        async move { OperationServiceClient::new(channel).show_operation(request).await }
-    });
+    let answer = cluster.call("show the operation", method::SHOW_OPERATION, &request);
     let row = answer.await?.operation.unwrap_or_default();
     let role = explanation::ask(cluster, service).await?.role.unwrap_or_default();
     let takes_writes = role.epoch == row.epoch && role.holder_live && role.routes_open;

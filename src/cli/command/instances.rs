@@ -5,8 +5,8 @@
 use regent_core::id::{InstanceName, Locality};
 use regent_core::spec::{InstanceSpec, ServiceSpec};
 use regent_rpc::convert::topology::{service_in, spec_out};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
 use serde_json::json;
 
 use crate::connect::Cluster;
@@ -169,12 +169,7 @@ async fn replace(
         instance: instance.to_owned(),
         reason,
     };
-    let answer = cluster
-        .ask(&what, |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).replace_instance(request).await }
-        })
-        .await?;
+    let answer = cluster.call(&what, method::REPLACE_INSTANCE, &request).await?;
     let done = format!("start the agent of {instance} on its new host, without any data there");
     if let Some(address) = address {
         let change = |spec: &mut ServiceSpec| spec.instances[at].address = address;
@@ -189,10 +184,7 @@ async fn replace(
 async fn read(cluster: &Cluster, service: &str) -> Outcome<(ServiceSpec, u64)> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
     let answer = cluster
-        .ask(&format!("read the declaration of {service:?}"), |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).get_service(request).await }
-        })
+        .call(&format!("read the declaration of {service:?}"), method::GET_SERVICE, &request)
         .await?;
     let row = answer.service.unwrap_or_default();
     let changed = row.changed;
@@ -220,12 +212,7 @@ async fn send(
         dry_run,
         settings: None,
     };
-    cluster
-        .ask(what, |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).apply_service(request).await }
-        })
-        .await
+    cluster.call(what, method::APPLY_SERVICE, &request).await
 }
 
 async fn edit(

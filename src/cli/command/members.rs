@@ -6,8 +6,8 @@ use std::time::Duration;
 use regent_core::state::version::REGIONS_LEVEL;
 use regent_core::timing::Timing;
 use regent_rpc::convert::cluster::timing_out;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::json;
 
 use super::restore::load;
@@ -144,34 +144,24 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 crate::level::needs_level(&cluster, "--replaces", REGIONS_LEVEL).await?;
             }
             let what = format!("make node {node} a voter");
-            let answer = cluster
-                .act(&what, |channel| async move {
-                    let request = v1::PromoteMemberRequest { node, replaces };
-                    ClusterServiceClient::new(channel).promote_member(request).await
-                })
-                .await?;
+            let request = v1::PromoteMemberRequest { node, replaces };
+            let answer = cluster.call_once(&what, method::PROMOTE_MEMBER, &request).await?;
             let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
             context.out.value(value, || format!("node {node} votes now"));
             Ok(())
         }
         Verb::Remove { node } => {
             let what = format!("remove node {node}");
-            let answer = cluster
-                .act(&what, |channel| async move {
-                    let request = v1::RemoveMemberRequest { node };
-                    ClusterServiceClient::new(channel).remove_member(request).await
-                })
-                .await?;
+            let request = v1::RemoveMemberRequest { node };
+            let answer = cluster.call_once(&what, method::REMOVE_MEMBER, &request).await?;
             let value = || json!({ "node": node, "stamp": json::stamp(&answer.stamp) });
             context.out.value(value, || format!("node {node} is no member any more; stop it"));
             Ok(())
         }
         Verb::TransferLeader { to } => {
+            let request = v1::TransferLeaderRequest { to };
             let answer = cluster
-                .act("transfer the leadership", |channel| async move {
-                    let request = v1::TransferLeaderRequest { to };
-                    ClusterServiceClient::new(channel).transfer_leader(request).await
-                })
+                .call_once("transfer the leadership", method::TRANSFER_LEADER, &request)
                 .await?;
             let leader = answer.leader;
             let value = || json!({ "leader": leader, "stamp": json::stamp(&answer.stamp) });
@@ -183,11 +173,8 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 async fn list(context: &Context, cluster: &Cluster) -> Outcome {
-    let mut answer = cluster
-        .ask("list the members", |channel| async move {
-            ClusterServiceClient::new(channel).list_members(v1::ListMembersRequest {}).await
-        })
-        .await?;
+    let mut answer =
+        cluster.call("list the members", method::LIST_MEMBERS, &v1::ListMembersRequest {}).await?;
     if let Some(better) = from_the_leader(cluster, &answer).await {
         answer = better;
     }
@@ -236,8 +223,7 @@ async fn from_the_leader(
     }
     let leader = answer.members.iter().find(|member| member.leader)?;
     let (_, channel) = cluster.node_at(&leader.address).ok()?;
-    let mut client = ClusterServiceClient::new(channel);
-    let asked = client.list_members(v1::ListMembersRequest {});
+    let asked = method::LIST_MEMBERS.call(channel, &v1::ListMembersRequest {});
     let patience = cluster.settings().timeout.min(LEADER_PATIENCE);
     Some(tokio::time::timeout(patience, asked).await.ok()?.ok()?.into_inner())
 }
@@ -245,11 +231,7 @@ async fn from_the_leader(
 async fn set_timing(context: &Context, cluster: &Cluster, timing: Timing) -> Outcome {
     let request =
         v1::SetTimingRequest { request: cluster.request(), timing: Some(timing_out(&timing)) };
-    let answer = cluster
-        .ask("change the timing", |channel| async move {
-            ClusterServiceClient::new(channel).set_timing(request).await
-        })
-        .await?;
+    let answer = cluster.call("change the timing", method::SET_TIMING, &request).await?;
     let least = answer.least_ttl_ms;
     let value = || json!({ "least_ttl_ms": least, "stamp": json::stamp(&answer.stamp) });
     context.out.value(value, || format!("the smallest ttl is {} now", duration::human(least)));
@@ -265,12 +247,7 @@ async fn add(context: &Context, cluster: &Cluster, add: Add) -> Outcome {
         label: add.label,
     };
     let what = format!("add the node at {}", add.address);
-    let answer = cluster
-        .ask(&what, |channel| {
-            let request = request.clone();
-            async move { ClusterServiceClient::new(channel).add_member(request).await }
-        })
-        .await?;
+    let answer = cluster.call(&what, method::ADD_MEMBER, &request).await?;
     let node = answer.node;
     context.out.value(
         || json!({ "node": node, "stamp": json::stamp(&answer.stamp) }),

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
-use regent_rpc::pb::v1::notify_service_client::NotifyServiceClient;
 use serde_json::json;
 
 use crate::connect::{Cluster, from_status};
@@ -42,10 +41,8 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 async fn test(context: &Context, cluster: &Cluster, receiver: Option<String>) -> Outcome {
-    let status = |channel| async move {
-        ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
-    };
-    let members = cluster.ask("cannot list the nodes", status).await?.members;
+    let members =
+        cluster.call("cannot list the nodes", method::STATUS, &v1::StatusRequest {}).await?.members;
     context.out.note("Each node sends a test alert. A receiver has 15 s to answer.");
     let wanted = receiver.as_deref().unwrap_or_default();
     let tests = Vec::from_iter(members.iter().map(|it| test_node(cluster, &it.address, wanted)));
@@ -87,10 +84,8 @@ async fn test_node(
     receiver: &str,
 ) -> Outcome<BTreeMap<String, String>> {
     let (endpoint, channel) = cluster.node_at(address)?;
-    let mut request =
-        tonic::Request::new(v1::TestReceiversRequest { receiver: receiver.to_owned() });
-    request.set_timeout(TEST_WITHIN);
-    let answer = NotifyServiceClient::new(channel).test_receivers(request).await;
+    let request = v1::TestReceiversRequest { receiver: receiver.to_owned() };
+    let answer = method::TEST_RECEIVERS.call_within(channel, &request, TEST_WITHIN).await;
     Ok(answer
         .map_err(|it| from_status("cannot run the test", &endpoint, &it))?
         .into_inner()
@@ -98,10 +93,9 @@ async fn test_node(
 }
 
 async fn status(context: &Context, cluster: &Cluster) -> Outcome {
-    let list = |channel| async move {
-        NotifyServiceClient::new(channel).list_alerts(v1::ListAlertsRequest {}).await
-    };
-    let found = cluster.ask("cannot list the alerts", list).await?;
+    let found = cluster
+        .call("cannot list the alerts", method::LIST_ALERTS, &v1::ListAlertsRequest {})
+        .await?;
     let alerts = Vec::from_iter(found.alerts.iter().map(|it| {
         let v1::OpenAlert { id, kind, severity, opened_at_ms, title } = it;
         json!({ "id": id, "kind": kind, "severity": severity, "opened_at_ms": opened_at_ms, "title": title })

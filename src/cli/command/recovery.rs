@@ -1,8 +1,8 @@
 //! `regent slo`: the targets of tiers, and how each service has met them.
 
 use regent_core::state::recovery::ALWAYS_PPM;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
 use serde_json::{Value, json};
 
 use crate::connect::Cluster;
@@ -70,11 +70,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             };
             let request =
                 v1::SetTargetsRequest { request: cluster.request(), targets: Some(targets) };
-            cluster
-                .ask("set the targets", |channel| async move {
-                    DrillServiceClient::new(channel).set_targets(request).await
-                })
-                .await?;
+            cluster.call("set the targets", method::SET_TARGETS, &request).await?;
             context.out.table(|| targets_json(targets), || targets_table([targets]));
             Ok(())
         }
@@ -89,12 +85,9 @@ pub(super) async fn fetch(
 ) -> Outcome<Vec<v1::Recovery>> {
     let (mut all, mut more) = (Vec::<v1::Recovery>::new(), true);
     while more {
-        let answer = cluster.ask("read the outages", |channel| {
-            let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
-            let request = v1::ShowRecoveryRequest { service: service.to_owned(), days, after };
-            async move { DrillServiceClient::new(channel).show_recovery(request).await }
-        });
-        let answer = answer.await?;
+        let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
+        let request = v1::ShowRecoveryRequest { service: service.to_owned(), days, after };
+        let answer = cluster.call("read the outages", method::SHOW_RECOVERY, &request).await?;
         all.extend(answer.services);
         more = answer.more;
     }

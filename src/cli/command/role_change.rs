@@ -1,8 +1,8 @@
 //! `regent switchover`, `failover`, `pause` and `resume`: changes the primary, or stops Regent from doing so.
 
 use regent_core::state::version::PLACEMENT_LEVEL;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde_json::json;
 
@@ -159,10 +159,7 @@ pub async fn switchover(context: &Context, args: Switchover) -> Outcome {
         return goal::preview(context, &cluster, Change::Switchover(request)).await;
     }
     let answer = cluster
-        .ask(&format!("switch {} over", args.service), |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).switchover(request).await }
-        })
+        .call(&format!("switch {} over", args.service), method::SWITCHOVER, &request)
         .await?;
     if args.follow.wait {
         let begun = (args.service.as_str(), answer.operation, &answer.stamp);
@@ -195,12 +192,8 @@ pub async fn failover(context: &Context, args: Failover) -> Outcome {
     if args.follow.dry_run {
         return goal::preview(context, &cluster, Change::Failover(request)).await;
     }
-    let answer = cluster
-        .ask(&format!("fail {} over", args.service), |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).failover(request).await }
-        })
-        .await?;
+    let answer =
+        cluster.call(&format!("fail {} over", args.service), method::FAILOVER, &request).await?;
     if args.follow.wait {
         let begun = (args.service.as_str(), answer.operation, &answer.stamp);
         return goal::wait(context, &cluster, begun, args.follow.within).await;
@@ -224,20 +217,13 @@ pub async fn pause(context: &Context, args: Pause, paused: bool) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let (id, Pause { service, reason }) = (cluster.request(), args);
     let what = format!("{} {service:?}", if paused { "pause" } else { "resume" });
-    let stamp = cluster.ask(&what, |channel| {
-        let (service, reason) = (service.clone(), reason.clone());
-        let mut client = OperationServiceClient::new(channel);
-        async move {
-            if paused {
-                let request = v1::PauseRequest { request: id, service, reason };
-                Ok(client.pause(request).await?.map(|answer| answer.stamp))
-            } else {
-                let request = v1::ResumeRequest { request: id, service, reason };
-                Ok(client.resume(request).await?.map(|answer| answer.stamp))
-            }
-        }
-    });
-    let stamp = stamp.await?;
+    let stamp = if paused {
+        let request = v1::PauseRequest { request: id, service: service.clone(), reason };
+        cluster.call(&what, method::PAUSE, &request).await?.stamp
+    } else {
+        let request = v1::ResumeRequest { request: id, service: service.clone(), reason };
+        cluster.call(&what, method::RESUME, &request).await?.stamp
+    };
     context.out.value(
         || json!({ "service": service, "paused": paused, "stamp": json::stamp(&stamp) }),
         || match paused {
@@ -258,11 +244,7 @@ pub async fn roles(cluster: &Cluster, service: &str, read: &Read) -> Option<Vec<
     };
     let mut roles = Vec::new();
     loop {
-        let page = cluster.ask("list the roles", |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).list_roles(request).await }
-        });
-        let page = page.await.ok()?;
+        let page = cluster.call("list the roles", method::LIST_ROLES, &request).await.ok()?;
         let last = page.roles.last().map(|role| role.service.clone());
         roles.extend(page.roles);
         match last {

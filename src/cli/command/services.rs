@@ -6,9 +6,8 @@ use regent_rpc::convert::page::gets_on;
 use regent_rpc::convert::pairs::pair_spec_in;
 use regent_rpc::convert::topology::spec_in;
 use regent_rpc::convert::upkeep::settings_in;
-use regent_rpc::limits::MAX_ANSWER_BYTES;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
 use regent_rpc::pb::v1::watch_services_response::Event;
 use serde_json::{Value, json};
 
@@ -107,16 +106,8 @@ async fn list_page(
     cluster: &Cluster,
     request: &v1::ListServicesRequest,
 ) -> Outcome<v1::ListServicesResponse> {
-    let ask = |channel| {
-        let request = request.clone();
-        async move {
-            let after = request.after.clone();
-            let page = TopologyServiceClient::new(channel)
-                .max_decoding_message_size(MAX_ANSWER_BYTES)
-                .list_services(request)
-                .await?;
-            gets_on(&after, page)
-        }
+    let ask = |channel| async {
+        gets_on(&request.after, method::LIST_SERVICES.call(channel, request).await?)
     };
     cluster.ask("list the services", ask).await
 }
@@ -177,12 +168,7 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let request = v1::GetServiceRequest { name: name.clone(), read: read.to_wire() };
     let what = format!("show service {name:?}");
-    let answer = cluster
-        .ask(&what, |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).get_service(request).await }
-        })
-        .await?;
+    let answer = cluster.call(&what, method::GET_SERVICE, &request).await?;
     let unreadable = || format!("the declaration of {name} cannot be read");
     let Some(row) = answer.service else {
         if let pairs @ [pair] = &partitions::find(&cluster, &name, read.to_wire()).await[..] {
@@ -295,12 +281,8 @@ async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -
         name: name.clone(),
         expect: expect(expect_revision),
     };
-    let answer = cluster
-        .ask(&format!("delete service {name:?}"), |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).delete_service(request).await }
-        })
-        .await?;
+    let answer =
+        cluster.call(&format!("delete service {name:?}"), method::DELETE_SERVICE, &request).await?;
     let result = || json!({ "deleted": name, "stamp": json::stamp(&answer.stamp) });
     context.out.value(result, || format!("{name} is deleted"));
     Ok(())
@@ -311,10 +293,7 @@ async fn release(context: &Context, name: String, reason: String) -> Outcome {
     let request =
         v1::ReleaseQuarantineRequest { request: cluster.request(), service: name.clone(), reason };
     let answer = cluster
-        .ask(&format!("lift the quarantine of {name:?}"), |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).release_quarantine(request).await }
-        })
+        .call(&format!("lift the quarantine of {name:?}"), method::RELEASE_QUARANTINE, &request)
         .await?;
     let result = || json!({ "released": name, "stamp": json::stamp(&answer.stamp) });
     context.out.value(result, || format!("{name} is no longer quarantined"));
@@ -328,7 +307,7 @@ async fn watch(context: &Context, name: String) -> Outcome {
         "watch services",
         |channel, from| {
             let request = v1::WatchServicesRequest { name: name.clone(), from: Some(from) };
-            async move { TopologyServiceClient::new(channel).watch_services(request).await }
+            method::WATCH_SERVICES.open(channel, &request)
         },
         |message: &v1::WatchServicesResponse| match &message.event {
             Some(Event::Change(change)) => Mark::Change(change.revision),

@@ -1,7 +1,7 @@
 //! `regent simulate`: what the leader would do after a failure, on the live state. It changes nothing.
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
 use serde_json::{Value, json};
 
 use crate::context::Context;
@@ -74,14 +74,11 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     };
     let mut all: Vec<v1::Forecast> = Vec::new();
     let has_majority = loop {
-        let answer = cluster.ask("simulate", |channel| {
-            let request = v1::SimulateRequest {
-                after: all.last().map(|it| it.service.clone()).unwrap_or_default(),
-                ..request.clone()
-            };
-            async move { DrillServiceClient::new(channel).simulate(request).await }
-        });
-        let answer = answer.await?;
+        let request = v1::SimulateRequest {
+            after: all.last().map(|it| it.service.clone()).unwrap_or_default(),
+            ..request.clone()
+        };
+        let answer = cluster.call("simulate", method::SIMULATE, &request).await?;
         all.extend(answer.forecasts);
         if !answer.more {
             break answer.nodes_keep_majority;

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use regent_core::state::version::VERIFY_LEVEL;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::verify_service_client::VerifyServiceClient;
 use serde_json::{Value, json};
 
 use crate::connect::Cluster;
@@ -92,24 +92,14 @@ async fn begin(cluster: &Cluster, args: &Args) -> Outcome<v1::Verification> {
         effort: Some(v1::VerifyEffort { deep: args.deep, max_mib_s: args.max_mib_s.unwrap_or(0) }),
         reason: args.reason.clone(),
     };
-    let answer = cluster.ask("begin the verification", |channel| {
-        let request = request.clone();
-        async move { VerifyServiceClient::new(channel).begin_verification(request).await }
-    });
+    let answer = cluster.call("begin the verification", method::BEGIN_VERIFICATION, &request);
     Ok(answer.await?.verification.unwrap_or_default())
 }
 
 async fn newest(cluster: &Cluster, service: &str, with_keys: bool) -> Outcome<v1::Verification> {
-    let answer = cluster.ask("show the verification", |channel| {
-        let mut client = VerifyServiceClient::new(channel);
-        let request = v1::ShowVerificationRequest { service: service.to_owned() };
-        async move {
-            match with_keys {
-                true => client.show_verification_keys(request).await,
-                false => client.show_verification(request).await,
-            }
-        }
-    });
+    let method = if with_keys { method::SHOW_VERIFICATION_KEYS } else { method::SHOW_VERIFICATION };
+    let request = v1::ShowVerificationRequest { service: service.to_owned() };
+    let answer = cluster.call("show the verification", method, &request);
     answer.await?.verification.ok_or_else(|| {
         CliError::refused(format!("{service} has had no verification"))
             .hint(format!("run `regent verify {service}`"))

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use regent_rpc::pb::v1::observation::Run;
 use serde_json::json;
 use tokio::time::Instant;
@@ -89,8 +89,7 @@ pub(super) async fn for_primary(cluster: &Cluster, service: &str, within: Durati
 
 async fn status(cluster: &Cluster, address: &str) -> Result<v1::StatusResponse, String> {
     let (_, channel) = cluster.node_at(address).map_err(|error| error.what)?;
-    let mut client = ClusterServiceClient::new(channel);
-    let asked = client.status(v1::StatusRequest {});
+    let asked = method::STATUS.call(channel, &v1::StatusRequest {});
     match tokio::time::timeout(cluster.settings().timeout, asked).await {
         Ok(Ok(answer)) => Ok(answer.into_inner()),
         Ok(Err(status)) => Err(format!("{address} does not answer: {}", status.message())),

@@ -1,7 +1,7 @@
 //! `regent freeze` and `regent maintenance`. Scheduled switchovers are listed with the times of maintenance.
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::window_service_client::WindowServiceClient;
 use serde_json::{Value, json};
 
 use crate::connect::Cluster;
@@ -149,11 +149,7 @@ pub async fn run(context: &Context, kind: &str, verb: Verb) -> Outcome {
                     .hint(format!("see `regent {kind} list`")));
             }
             let request = v1::RemoveWindowRequest { request: cluster.request(), id, reason };
-            let answer = cluster.ask("end the window", |channel| {
-                let request = request.clone();
-                async move { WindowServiceClient::new(channel).remove_window(request).await }
-            });
-            answer.await?.windows
+            cluster.call("end the window", method::REMOVE_WINDOW, &request).await?.windows
         }
     };
     context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
@@ -165,11 +161,7 @@ pub async fn add(context: &Context, spec: v1::WindowSpec) -> Outcome {
     let (cluster, what) =
         (with_drills(context, "a window").await?, format!("add the {}", spec.kind));
     let request = v1::AddWindowRequest { request: cluster.request(), spec: Some(spec) };
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { WindowServiceClient::new(channel).add_window(request).await }
-    });
-    let windows = answer.await?.windows;
+    let windows = cluster.call(&what, method::ADD_WINDOW, &request).await?.windows;
     context.out.table(|| json!({ "windows": as_json(&windows) }), || table(&windows));
     for window in &windows {
         context.out.note(&format!(
@@ -183,9 +175,8 @@ pub async fn add(context: &Context, spec: v1::WindowSpec) -> Outcome {
 
 /// All windows that are kept.
 pub async fn list(cluster: &Cluster, read: Option<v1::Read>) -> Outcome<Vec<v1::Window>> {
-    let answer = cluster.ask("list the windows", |channel| async move {
-        WindowServiceClient::new(channel).list_windows(v1::ListWindowsRequest { read }).await
-    });
+    let answer =
+        cluster.call("list the windows", method::LIST_WINDOWS, &v1::ListWindowsRequest { read });
     Ok(answer.await?.windows)
 }
 

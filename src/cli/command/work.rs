@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
-use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
 use serde_json::json;
 
 use crate::connect::Cluster;
@@ -144,12 +143,7 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     let request =
         v1::BeginWorkRequest { request: cluster.request(), reason: common.reason, ..request };
     let what = format!("{} {}", name(request.kind), request.service);
-    let answer = cluster
-        .ask(&what, |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).begin_work(request).await }
-        })
-        .await?;
+    let answer = cluster.call(&what, method::BEGIN_WORK, &request).await?;
     let (service, id) = (request.service.as_str(), answer.work);
     if common.no_wait {
         context.out.value(
@@ -194,12 +188,7 @@ pub async fn give_up(
         reason: reason.to_owned(),
     };
     let what = format!("{} {} of {service}", name(work.kind), work.id);
-    let answer = cluster
-        .ask(&format!("abort {what}"), |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).end_work(request).await }
-        })
-        .await?;
+    let answer = cluster.call(&format!("abort {what}"), method::END_WORK, &request).await?;
     context.out.value(
         || json!({ "service": service, "work": work.id, "stamp": json::stamp(&answer.stamp) }),
         || format!("{what} is aborted; what is done stays done"),
@@ -210,12 +199,7 @@ pub async fn give_up(
 /// The newest work of a service.
 async fn newest(cluster: &Cluster, service: &str) -> Outcome<Option<v1::Work>> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
-    let row = cluster
-        .ask("see how far the work is", |channel| {
-            let request = request.clone();
-            async move { TopologyServiceClient::new(channel).get_service(request).await }
-        })
-        .await?;
+    let row = cluster.call("see how far the work is", method::GET_SERVICE, &request).await?;
     Ok(row.service.and_then(|row| row.work))
 }
 
@@ -247,12 +231,7 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
 /// What the leader and the instances say of the work.
 async fn news(cluster: &Cluster, service: &str, work: &v1::Work) -> Outcome<Vec<String>> {
     let request = v1::ExplainRequest { service: service.to_owned() };
-    let answer = cluster
-        .ask("explain the work", |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).explain(request).await }
-        })
-        .await?;
+    let answer = cluster.call("explain the work", method::EXPLAIN, &request).await?;
     let mut lines: Vec<String> = answer.report.into_iter().map(|line| line.text).collect();
     let concerned = answer.instances.iter().filter(|one| work.instances.contains(&one.instance));
     for one in concerned {

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use futures::stream::{StreamExt as _, TryStreamExt as _};
 use regent_core::command::Expect;
 use regent_rpc::client::Client;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use serde_json::{Map, json};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -89,8 +89,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let told = Arc::new(FollowCounts::default());
     let mut tasks = JoinSet::new();
     for at in 0..common.clients {
-        let routing = RoutingServiceClient::new(target.channel(at));
-        tasks.spawn(follow(routing, spec("bench", at, 0)?.name.to_string(), at == 0, told.clone()));
+        let service = spec("bench", at, 0)?.name.to_string();
+        tasks.spawn(follow(target.channel(at), service, at == 0, told.clone()));
     }
     all_follow(&told, common.clients as u64).await?;
     let before = target.usage();
@@ -155,14 +155,9 @@ async fn all_follow(told: &FollowCounts, wanted: u64) -> Outcome {
     }
 }
 
-async fn follow(
-    mut routing: RoutingServiceClient<Channel>,
-    service: String,
-    is_changed: bool,
-    told: Arc<FollowCounts>,
-) {
+async fn follow(channel: Channel, service: String, is_changed: bool, told: Arc<FollowCounts>) {
     let ask = v1::WatchRoutesRequest { service, router: String::new(), client: None };
-    let Ok(opened) = routing.watch(ask).await else { return };
+    let Ok(opened) = method::WATCH.open(channel, &ask).await else { return };
     let mut stream = opened.into_inner();
     let mut is_first = true;
     while let Ok(Some(message)) = stream.message().await {

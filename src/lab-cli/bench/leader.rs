@@ -16,8 +16,8 @@ use regent_lab::process::Fault as Act;
 use regent_lab::{Connections, Lab, View};
 use regent_rpc::calls::Calls;
 use regent_rpc::client::{CampaignOptions, Lease, Session, SessionOptions};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
@@ -260,11 +260,9 @@ async fn round(
         Fault::Transfer => {
             let channel = to_nodes.channel(leader).expect("one per node");
             let request = v1::TransferLeaderRequest { to: 0 };
-            ClusterServiceClient::new(channel).transfer_leader(request).await.map_err(
-                |status| {
-                    crate::connect::from_status("transfer the leadership", &node.grpc, &status)
-                },
-            )?;
+            method::TRANSFER_LEADER.call(channel, &request).await.map_err(|status| {
+                crate::connect::from_status("transfer the leadership", &node.grpc, &status)
+            })?;
         }
     }
     let gap = successes.gap().await;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use futures::stream::{StreamExt as _, TryStreamExt as _};
-use regent_rpc::calls::{Calls, method};
+use regent_rpc::calls::Calls;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use tonic::{Response, Status};
 
 use super::load::{PATIENCE, answered};
@@ -52,7 +52,7 @@ impl Holder {
         message: v1::ProclaimRequest,
         patience: Duration,
     ) -> Result<(), Status> {
-        let call = self.calls.unary(method::PROCLAIM, message, patience);
+        let call = self.calls.unary(method::PROCLAIM.path, message, patience);
         answered::<v1::ProclaimResponse>(call, patience).await
     }
 
@@ -87,7 +87,7 @@ async fn open(
             nonce,
             label: label.to_owned(),
         };
-        let answer = calls.unary(method::OPEN_SESSION, request, PATIENCE).await;
+        let answer = calls.unary(method::OPEN_SESSION.path, request, PATIENCE).await;
         match answer.map(Response::<v1::OpenSessionResponse>::into_inner) {
             Ok(opened) => {
                 let (session, ttl_ms) = (opened.session, opened.ttl_ms);
@@ -155,7 +155,7 @@ pub async fn holders(
                     locality: None,
                     value: bytes::Bytes::new(),
                 };
-                let answer = calls.unary(method::CAMPAIGN, request, PATIENCE).await;
+                let answer = calls.unary(method::CAMPAIGN.path, request, PATIENCE).await;
                 let epoch = answer
                     .map(Response::<v1::CampaignResponse>::into_inner)?
                     .epoch
@@ -179,18 +179,15 @@ pub async fn clean_up(target: &Target, sessions: Vec<(u64, u64)>, elections: Vec
             let calls = target.calls(at);
             async move {
                 let request = v1::CloseSessionRequest { request: None, session, nonce };
-                let closed = calls.unary(method::CLOSE_SESSION, request, PATIENCE).await;
+                let closed = calls.unary(method::CLOSE_SESSION.path, request, PATIENCE).await;
                 let _: Result<Response<v1::CloseSessionResponse>, Status> = closed;
             }
         })
         .await;
     futures::stream::iter(elections.into_iter().enumerate())
-        .for_each_concurrent(AT_ONCE, |(at, election)| {
-            let mut client = ElectionServiceClient::new(target.calls(at).channel());
-            async move {
-                let request = v1::DeleteElectionRequest { request: None, election, expect: None };
-                let _ = client.delete_election(request).await;
-            }
+        .for_each_concurrent(AT_ONCE, |(at, election)| async move {
+            let request = v1::DeleteElectionRequest { request: None, election, expect: None };
+            let _ = method::DELETE_ELECTION.call(target.calls(at).channel(), &request).await;
         })
         .await;
 }

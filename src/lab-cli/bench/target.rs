@@ -3,8 +3,8 @@
 use regent_lab::process::{Process, Usage};
 use regent_lab::{Connections, Lab};
 use regent_rpc::calls::Calls;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 
@@ -101,11 +101,7 @@ pub fn settings_of(lab: &Lab, context: &Context) -> Settings {
 
 /// The leader's endpoint.
 async fn leader(cluster: &Cluster) -> Outcome<String> {
-    let status = cluster
-        .ask("find the leader", |channel| async move {
-            ClusterServiceClient::new(channel).status(v1::StatusRequest {}).await
-        })
-        .await?;
+    let status = cluster.call("find the leader", method::STATUS, &v1::StatusRequest {}).await?;
     match status.leader {
         0 => Err(CliError::unreachable("cannot find the leader").because("there is none")),
         _ => Ok(status.leader_address),

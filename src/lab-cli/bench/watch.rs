@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use regent_rpc::pb::v1::observe_response::Event;
 use serde_json::{Map, json};
 use tokio::sync::Notify;
@@ -122,9 +122,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 /// missing the measurement says so.
 async fn watch(channel: Channel, election: String, round: Arc<Round>) -> Outcome {
     let request = v1::ObserveRequest { election, prefix: String::new(), all: false, from: None };
-    let mut client = ElectionServiceClient::new(channel);
-    let opened = client.observe(request).await;
-    let mut stream = match opened {
+    let mut stream = match method::OBSERVE.open(channel, &request).await {
         Ok(response) => response.into_inner(),
         Err(status) => {
             round.broken.fetch_add(1, Ordering::Relaxed);

@@ -10,8 +10,8 @@ use regent_core::id::Epoch;
 use regent_core::timing::TtlAsk;
 use regent_lab::process::Fault;
 use regent_lab::{Connections, Lab, Plan, Profile};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use regent_rpc::pb::v1::observe_response::Event;
 use serde_json::json;
 
@@ -144,8 +144,8 @@ async fn smallest_ttl(connections: &Connections, node: u64) -> Outcome<Duration>
 async fn read(connections: &Connections, node: u64) -> Outcome<v1::Election> {
     let channel = connections.channel(node).ok_or_else(|| CliError::internal("no such node"))?;
     let request = v1::LeaderRequest { election: ELECTION.to_owned(), read: None };
-    let answer = ElectionServiceClient::new(channel)
-        .leader(request)
+    let answer = method::LEADER
+        .call(channel, &request)
         .await
         .map_err(|status| from_status("read the election", "the node", &status))?;
     Ok(answer.into_inner().election.unwrap_or_default())
@@ -171,8 +171,8 @@ async fn observe(channel: Option<tonic::transport::Channel>, timeline: Arc<Timel
         all: false,
         from: None,
     };
-    let mut stream = ElectionServiceClient::new(channel)
-        .observe(request)
+    let mut stream = method::OBSERVE
+        .open(channel, &request)
         .await
         .map_err(|status| from_status("observe", "the node", &status))?
         .into_inner();

@@ -5,6 +5,7 @@ use std::time::Duration;
 use kube::api::{DeleteParams, Preconditions};
 use regent_core::id::NodeId;
 use regent_rpc::convert::common::locality_out;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -105,12 +106,12 @@ impl Pass<'_> {
         };
         let client = self.client("admin", facts).await?;
         let leader = facts.slots.iter().find(|it| it.is_leader());
-        let Some(mut leader) = leader.and_then(|it| gather::node_at(&client, &it.address)) else {
+        let Some(leader) = leader.and_then(|it| gather::node_at(&client, &it.address)) else {
             return Ok(());
         };
         let failed = |why: &str| Error::other(format!("cannot add {}: {why}", slot.name));
-        let answer =
-            timeout(TIMEOUT, leader.add_member(request)).await.map_err(|_| failed("no answer"))?;
+        let asked = method::ADD_MEMBER.call(leader, &request);
+        let answer = timeout(TIMEOUT, asked).await.map_err(|_| failed("no answer"))?;
         let id = answer.map_err(|status| failed(status.message()))?.into_inner().node;
         match claim.id {
             None => self.assign(slot, claim, id).await,

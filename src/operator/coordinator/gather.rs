@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use regent_rpc::client::Client;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use serde_json::Value;
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -95,30 +95,21 @@ impl Pass<'_> {
     }
 }
 
-pub fn node_at(client: &Client, address: &str) -> Option<ClusterServiceClient<Channel>> {
-    client
-        .channels()
-        .into_iter()
-        .find(|it| it.0 == address)
-        .map(|it| ClusterServiceClient::new(it.1))
+pub fn node_at(client: &Client, address: &str) -> Option<Channel> {
+    client.channels().into_iter().find(|it| it.0 == address).map(|it| it.1)
 }
 
 async fn status(client: &Client, slot: &Slot) -> Option<v1::StatusResponse> {
     let id = slot.claim.as_ref()?.id?;
-    let mut node = node_at(client, &slot.address)?;
-    let answer =
-        timeout(ANSWER_WITHIN, node.status(v1::StatusRequest {})).await.ok()?.ok()?.into_inner();
+    let asked = method::STATUS.call(node_at(client, &slot.address)?, &v1::StatusRequest {});
+    let answer = timeout(ANSWER_WITHIN, asked).await.ok()?.ok()?.into_inner();
     // An open connection may still lead to the slot's previous node.
     (answer.node.as_ref()?.id == id).then_some(answer)
 }
 
 /// `None` while a removal is not committed: the next leader could undo it, and would need the volume.
 async fn members(client: &Client, leader: &str) -> Option<v1::ListMembersResponse> {
-    let mut node = node_at(client, leader)?;
-    let list = timeout(ANSWER_WITHIN, node.list_members(v1::ListMembersRequest {}))
-        .await
-        .ok()?
-        .ok()?
-        .into_inner();
+    let asked = method::LIST_MEMBERS.call(node_at(client, leader)?, &v1::ListMembersRequest {});
+    let list = timeout(ANSWER_WITHIN, asked).await.ok()?.ok()?.into_inner();
     list.committed.iter().all(|id| list.members.iter().any(|it| it.id == *id)).then_some(list)
 }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use regent_rpc::backoff::Backoff;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -184,14 +184,14 @@ impl Watch {
     }
 
     async fn listen(&mut self, has_heard: &mut bool) -> Result<(), tonic::Status> {
-        let mut node = RoutingServiceClient::new(self.router.nodes[self.node].1.clone());
+        let node = self.router.nodes[self.node].1.clone();
         let (service, router) = (self.service.clone(), self.router.name.clone());
         let request = v1::WatchRoutesRequest {
             service: service.clone(),
             client: None,
             router: router.clone(),
         };
-        let mut stream = node.watch(request).await?.into_inner();
+        let mut stream = method::WATCH.open(node.clone(), &request).await?.into_inner();
         let mut unacknowledged = None;
         loop {
             tokio::select! {
@@ -209,7 +209,8 @@ impl Watch {
                 .take_if(|it| it.0 == applied.incarnation_id && it.1 <= applied.revision);
             if let Some((_, revision, epoch)) = due {
                 let (service, router) = (service.clone(), router.clone());
-                node.ack(v1::AckRoutesRequest { service, router, epoch, revision }).await?;
+                let ack = v1::AckRoutesRequest { service, router, epoch, revision };
+                method::ACK.call(node.clone(), &ack).await?;
             }
         }
     }

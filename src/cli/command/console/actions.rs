@@ -2,9 +2,8 @@
 //!
 //! The log refuses an old epoch, an old approval id and an empty reason. The forecast is compared here.
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -68,11 +67,9 @@ async fn foresee(cluster: &Cluster, Wish { service, to }: Wish) -> Outcome<(Plan
     let epoch = role.epoch.map_or((0, 0), |it| (it.incarnation, it.revision));
     let mut plan = Plan { service, epoch, from: role.holder, to, ..Plan::default() };
     loop {
-        let answer = cluster.ask("preview the switchover", |channel| {
-            let change = Some(Change::Switchover(plan.request("a preview")));
-            let request = v1::PreviewRoleChangeRequest { change };
-            async move { DrillServiceClient::new(channel).preview_role_change(request).await }
-        });
+        let change = Some(Change::Switchover(plan.request("a preview")));
+        let request = v1::PreviewRoleChangeRequest { change };
+        let answer = cluster.call("preview the switchover", method::PREVIEW_ROLE_CHANGE, &request);
         let v1::PreviewRoleChangeResponse { forecast, missed, .. } = answer.await?;
         let forecast = forecast.unwrap_or_default();
         // The best candidate may change until the click, so the plan names one.
@@ -108,10 +105,7 @@ pub async fn switchover(nodes: &Nodes, Order { plan, reason }: Order) -> Outcome
         return Err(CliError::refused("the switchover would miss its goal").because(plan.missed));
     }
     let request = v1::SwitchoverRequest { request: cluster.request(), ..plan.request(&reason) };
-    let answer = cluster.ask("begin the switchover", |channel| {
-        let request = request.clone();
-        async move { OperationServiceClient::new(channel).switchover(request).await }
-    });
+    let answer = cluster.call("begin the switchover", method::SWITCHOVER, &request);
     Ok(json!({ "operation": answer.await?.operation }))
 }
 
@@ -128,9 +122,6 @@ pub async fn answer(
         unproven_fence: say == Say::ApproveUnproven,
         reason,
     };
-    let answer = cluster.ask("answer the request", |channel| {
-        let request = request.clone();
-        async move { OperationServiceClient::new(channel).answer_approval(request).await }
-    });
+    let answer = cluster.call("answer the request", method::ANSWER_APPROVAL, &request);
     Ok(json!({ "approval": answer.await?.approval.as_ref().map(question::as_json) }))
 }

@@ -1,7 +1,7 @@
 //! Approval requests, each with the answers that can succeed now, their effects and their risks.
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -32,11 +32,8 @@ pub struct Offer {
 
 /// The open requests, and the granted ones whose approvers can still waive a missing proof.
 pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operation>> {
-    let open = cluster.ask("list the approvals", |channel| {
-        let request =
-            v1::ListApprovalsRequest { service: service.to_owned(), ..Default::default() };
-        async move { OperationServiceClient::new(channel).list_approvals(request).await }
-    });
+    let request = v1::ListApprovalsRequest { service: service.to_owned(), ..Default::default() };
+    let open = cluster.call("list the approvals", method::LIST_APPROVALS, &request);
     let mut rows = open.await?.operations;
     for row in screens::operations(cluster, service, true).await? {
         let Some(asked) = row.approval.as_ref().filter(|it| !it.without_out && !is_frozen(it))

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
@@ -84,9 +84,9 @@ impl Nodes {
 
     async fn watch(self: Arc<Self>, alone: Arc<Cluster>) {
         let (address, channel) = &alone.nodes()[0];
-        let mut client = ClusterServiceClient::new(channel.clone());
         loop {
-            let status = match timeout(PATIENCE, client.status(v1::StatusRequest {})).await {
+            let asked = method::STATUS.call(channel.clone(), &v1::StatusRequest {});
+            let status = match timeout(PATIENCE, asked).await {
                 // The health summaries have the restore windows too, and views are copied often.
                 Ok(Ok(it)) => {
                     Ok(v1::StatusResponse { restorable: Default::default(), ..it.into_inner() })

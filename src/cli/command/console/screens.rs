@@ -2,10 +2,8 @@
 
 use std::cmp::Reverse;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
-use regent_rpc::pb::v1::topology_service_client::TopologyServiceClient;
 use serde_json::{Value, json};
 
 use super::fleet::{self, ANY_AGE, PAGE_ROWS, Page};
@@ -52,10 +50,8 @@ pub fn coordinators(nodes: &Nodes, unknown: Option<&CliError>) -> Option<Value> 
 
 pub async fn service(source: Source, name: &str) -> Outcome<Value> {
     let cluster = &*source.cluster;
-    let declared = cluster.ask("read the service", |channel| {
-        let request = v1::GetServiceRequest { name: name.to_owned(), read: ANY_AGE.to_wire() };
-        async move { TopologyServiceClient::new(channel).get_service(request).await }
-    });
+    let request = v1::GetServiceRequest { name: name.to_owned(), read: ANY_AGE.to_wire() };
+    let declared = cluster.call("read the service", method::GET_SERVICE, &request);
     let explained = async { explanation::ask(source.leader()?, name).await };
     let (declared, explained, recent) =
         tokio::join!(declared, explained, operations(cluster, name, false));
@@ -96,11 +92,9 @@ pub fn history(rows: &[v1::Operation], page: &Page) -> Value {
 }
 
 pub async fn operation(source: Source, service: &str, operation: u64) -> Outcome<Value> {
-    let answer = source.cluster.ask("show the operation", |channel| {
-        let (service, read) = (service.to_owned(), ANY_AGE.to_wire());
-        let request = v1::ShowOperationRequest { service, operation, read, all_kinds: true };
-        async move { OperationServiceClient::new(channel).show_operation(request).await }
-    });
+    let (service, read) = (service.to_owned(), ANY_AGE.to_wire());
+    let request = v1::ShowOperationRequest { service, operation, read, all_kinds: true };
+    let answer = source.cluster.call("show the operation", method::SHOW_OPERATION, &request);
     Ok(role::operation(&answer.await?.operation.unwrap_or_default()))
 }
 
@@ -121,10 +115,8 @@ pub fn recoveries(all: &[v1::Recovery], page: &Page) -> Value {
 
 pub async fn recovery(source: Source, service: &str) -> Outcome<Value> {
     let cluster = source.leader()?;
-    let drills = cluster.ask("list the drills", |channel| {
-        let request = v1::ListDrillsRequest { service: service.to_owned() };
-        async move { DrillServiceClient::new(channel).list_drills(request).await }
-    });
+    let request = v1::ListDrillsRequest { service: service.to_owned() };
+    let drills = cluster.call("list the drills", method::LIST_DRILLS, &request);
     let (figures, drills, health) = tokio::join!(
         recovery::fetch(cluster, service, DAYS),
         drills,

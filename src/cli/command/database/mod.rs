@@ -5,9 +5,9 @@ mod show;
 use std::time::{Duration, Instant};
 
 use regent_core::state::version::{BACKUP_LEVEL, CUTOVERS_LEVEL};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
-use regent_rpc::pb::v1::cutover_service_client::CutoverServiceClient;
 
 pub use self::show::headline;
 use crate::connect::Cluster;
@@ -207,10 +207,8 @@ async fn open(context: &Context) -> Outcome<Cluster> {
 
 /// The newest cutover of a service.
 pub async fn newest(cluster: &Cluster, service: &str) -> Outcome<v1::Cutover> {
-    let answer = cluster.ask("show the cutover", |channel| {
-        let request = v1::ShowCutoverRequest { service: service.to_owned() };
-        async move { CutoverServiceClient::new(channel).show_cutover(request).await }
-    });
+    let request = v1::ShowCutoverRequest { service: service.to_owned() };
+    let answer = cluster.call("show the cutover", method::SHOW_CUTOVER, &request);
     answer
         .await?
         .cutover
@@ -234,10 +232,7 @@ async fn begin(context: &Context, common: Common, goal: Goal, rehearses: bool) -
         depth: depth.into(),
         reason: common.reason.unwrap_or_else(|| usual.to_owned()),
     };
-    let answer = cluster.ask("begin the cutover", |channel| {
-        let request = request.clone();
-        async move { CutoverServiceClient::new(channel).begin_cutover(request).await }
-    });
+    let answer = cluster.call("begin the cutover", method::BEGIN_CUTOVER, &request);
     let begun = answer.await?.cutover.unwrap_or_default();
     if common.no_wait {
         show::print(context, &common.service, &begun);
@@ -258,17 +253,11 @@ async fn steer(context: &Context, service: String, id: Option<u64>, reason: Stri
         None => newest(&cluster, &service).await?.id,
     };
     let request = v1::SteerCutoverRequest { request: cluster.request(), service, id, reason };
-    let what = if approves { "approve the cutover" } else { "give the cutover up" };
-    let answer = cluster.ask(what, |channel| {
-        let (mut client, request) = (CutoverServiceClient::new(channel), request.clone());
-        async move {
-            if approves {
-                client.approve_cutover(request).await
-            } else {
-                client.abort_cutover(request).await
-            }
-        }
-    });
+    let (what, method) = match approves {
+        true => ("approve the cutover", method::APPROVE_CUTOVER),
+        false => ("give the cutover up", method::ABORT_CUTOVER),
+    };
+    let answer = cluster.call(what, method, &request);
     show::print(context, &request.service, &answer.await?.cutover.unwrap_or_default());
     Ok(())
 }

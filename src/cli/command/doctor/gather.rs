@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 
 use regent_core::decide::doctor::{ClusterRisk, Finding, Flaw, Severity};
 use regent_rpc::convert::doctor::finding_out;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use regent_rpc::tls::expiry_of_file;
 
 use super::nodes;
@@ -43,13 +43,7 @@ impl Checkup {
             let after = self.services.last().cloned().unwrap_or_default();
             let request = v1::ListFindingsRequest { service: service.to_owned(), after };
             let page =
-                cluster.ask("examine the services", |channel| {
-                    let (request, client) = (request.clone(), OperationServiceClient::new(channel));
-                    async move {
-                        client.max_decoding_message_size(32 << 20).list_findings(request).await
-                    }
-                });
-            let page = page.await?;
+                cluster.call("examine the services", method::LIST_FINDINGS, &request).await?;
             self.services.extend(page.services);
             self.findings.extend(page.findings);
             if !page.more {

@@ -8,8 +8,8 @@ mod run;
 use std::path::{Path, PathBuf};
 
 use regent_cli_base::page::Origin;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
 use serde_json::json;
 
 use crate::connect::Cluster;
@@ -62,11 +62,9 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
         Verb::List { service } => {
             let cluster = with_drills(context, "drill").await?;
-            let answer = cluster.ask("list the drills", |channel| {
-                let request = v1::ListDrillsRequest { service: service.clone() };
-                async move { DrillServiceClient::new(channel).list_drills(request).await }
-            });
-            let drills = answer.await?.drills;
+            let request = v1::ListDrillsRequest { service: service.clone() };
+            let drills =
+                cluster.call("list the drills", method::LIST_DRILLS, &request).await?.drills;
             context.out.table(
                 || json!({ "drills": drills.iter().map(render::as_json).collect::<Vec<_>>() }),
                 || render::table(&drills),
@@ -74,9 +72,8 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
         Verb::Show { id, page } => {
             let cluster = with_drills(context, "drill").await?;
-            let answer = cluster.ask("show the drill", |channel| async move {
-                DrillServiceClient::new(channel).show_drill(v1::ShowDrillRequest { id }).await
-            });
+            let answer =
+                cluster.call("show the drill", method::SHOW_DRILL, &v1::ShowDrillRequest { id });
             let drill = answer.await?.drill.unwrap_or_default();
             page.as_deref().map(check_writable).transpose()?;
             publish(context, &cluster, &drill, page.as_deref()).await?;
@@ -85,10 +82,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             let cluster = with_drills(context, "drill").await?;
             let request =
                 v1::AbortDrillRequest { request: cluster.request(), id, stays: stay, reason };
-            let answer = cluster.ask("abort the drill", |channel| {
-                let request = request.clone();
-                async move { DrillServiceClient::new(channel).abort_drill(request).await }
-            });
+            let answer = cluster.call("abort the drill", method::ABORT_DRILL, &request);
             let drill = answer.await?.drill.unwrap_or_default();
             context
                 .out

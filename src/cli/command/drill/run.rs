@@ -10,8 +10,8 @@ use regent_core::state::drills::Stage;
 use regent_core::state::version::CUTOVERS_LEVEL;
 use regent_engine::postgres::probe_table::Login;
 use regent_rpc::convert::drills::measured_out;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
 
 use super::probe::Probe;
 use super::{check_writable, publish, restore};
@@ -91,10 +91,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         probe: probe.run.into(),
         waits: args.wait,
     };
-    let answer = cluster.ask("begin the drill", |channel| {
-        let request = request.clone();
-        async move { DrillServiceClient::new(channel).begin_drill(request).await }
-    });
+    let answer = cluster.call("begin the drill", method::BEGIN_DRILL, &request);
     let drill = answer.await?.drill.unwrap_or_default();
     let (id, counts) = (drill.id, AtomicBool::new(false));
     let is_mine = drill.probe == request.probe;
@@ -160,13 +157,13 @@ async fn follow(
         tokio::time::sleep(REPORT_EACH).await;
         let sent_ms = probe.map_or(0, |(probe, _)| probe.now_ms());
         let answer = cluster.ask("follow the drill", |channel| async move {
-            let mut client = DrillServiceClient::new(channel);
-            let call = async {
-                let Some((probe, measured)) = figures.map(|figures| figures()) else {
-                    return client.show_drill(v1::ShowDrillRequest { id }).await;
-                };
-                let measured = Some(measured_out(measured));
-                client.measure_drill(v1::MeasureDrillRequest { id, probe, measured }).await
+            let call = match figures.map(|figures| figures()) {
+                None => method::SHOW_DRILL.call(channel, &v1::ShowDrillRequest { id }),
+                Some((probe, measured)) => {
+                    let measured = Some(measured_out(measured));
+                    method::MEASURE_DRILL
+                        .call(channel, &v1::MeasureDrillRequest { id, probe, measured })
+                }
             };
             tokio::time::timeout(ANSWER_WITHIN, call)
                 .await

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use regent_core::id::{ElectionName, Locality};
 use regent_core::lease::holder::VoidReason;
 use regent_rpc::client::{CampaignOptions, Lease, LeaseError, Session, SessionOptions};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use regent_rpc::pb::v1::renewed::Outcome as Renewal;
@@ -101,12 +102,7 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
         nonce,
         label: args.label.clone(),
     };
-    let opened = cluster
-        .ask("open a session", |channel| {
-            let open = open.clone();
-            async move { ElectionServiceClient::new(channel).open_session(open).await }
-        })
-        .await?;
+    let opened = cluster.call("open a session", method::OPEN_SESSION, &open).await?;
     let session = opened.session;
     let bid = v1::CampaignRequest {
         request: cluster.request(),
@@ -121,12 +117,7 @@ async fn once(context: &Context, cluster: &Cluster, args: &Args) -> Outcome {
         }),
         value: args.value.clone().into_bytes().into(),
     };
-    let answer = cluster
-        .ask(&what, |channel| {
-            let bid = bid.clone();
-            async move { ElectionServiceClient::new(channel).campaign(bid).await }
-        })
-        .await;
+    let answer = cluster.call(&what, method::CAMPAIGN, &bid).await;
     let epoch = match answer {
         Ok(v1::CampaignResponse { epoch: Some(epoch), .. }) => epoch,
         Ok(queued) => {
@@ -205,11 +196,7 @@ async fn confirm(cluster: &Cluster, session: u64, nonce: u64, epoch: &v1::Epoch)
 /// Best effort: what cannot be closed lapses by itself.
 async fn close(cluster: &Cluster, session: u64, nonce: u64) {
     let request = v1::CloseSessionRequest { request: cluster.request(), session, nonce };
-    let closed = cluster
-        .ask("close the session", |channel| async move {
-            ElectionServiceClient::new(channel).close_session(request).await
-        })
-        .await;
+    let closed = cluster.call("close the session", method::CLOSE_SESSION, &request).await;
     if let Err(error) = closed {
         tracing::debug!(%error, "the session was not closed; it lapses");
     }

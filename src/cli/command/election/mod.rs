@@ -5,9 +5,8 @@ mod observe;
 mod prefer;
 
 use regent_rpc::convert::page::gets_on;
-use regent_rpc::limits::MAX_ANSWER_BYTES;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use serde_json::json;
 
 use crate::connect::Cluster;
@@ -143,12 +142,8 @@ async fn resign(
         nonce,
         epoch,
     };
-    let answer = cluster
-        .ask(&format!("resign from {election:?}"), |channel| {
-            let request = request.clone();
-            async move { ElectionServiceClient::new(channel).resign(request).await }
-        })
-        .await?;
+    let answer =
+        cluster.call(&format!("resign from {election:?}"), method::RESIGN, &request).await?;
     context.out.value(
         || json!({ "election": election, "session": session, "stamp": json::stamp(&answer.stamp) }),
         || format!("session {session} has resigned from {election}"),
@@ -172,10 +167,7 @@ async fn proclaim(
         value: value.into_bytes().into(),
     };
     let answer = cluster
-        .ask(&format!("proclaim a value in {election:?}"), |channel| {
-            let request = request.clone();
-            async move { ElectionServiceClient::new(channel).proclaim(request).await }
-        })
+        .call(&format!("proclaim a value in {election:?}"), method::PROCLAIM, &request)
         .await?;
     let revision = answer.stamp.map(|stamp| stamp.revision).unwrap_or_default();
     context.out.value(
@@ -188,12 +180,8 @@ async fn proclaim(
 async fn show(context: &Context, election: String, read: Read) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
     let request = v1::LeaderRequest { election: election.clone(), read: read.to_wire() };
-    let answer = cluster
-        .ask(&format!("show election {election:?}"), |channel| {
-            let request = request.clone();
-            async move { ElectionServiceClient::new(channel).leader(request).await }
-        })
-        .await?;
+    let answer =
+        cluster.call(&format!("show election {election:?}"), method::LEADER, &request).await?;
     let Some(row) = answer.election else {
         return Err(CliError::refused(format!("cannot show election {election:?}"))
             .because("there is no such election")
@@ -247,16 +235,8 @@ async fn list_page(
     cluster: &Cluster,
     request: &v1::ListElectionsRequest,
 ) -> Outcome<v1::ListElectionsResponse> {
-    let ask = |channel| {
-        let request = request.clone();
-        async move {
-            let after = request.after.clone();
-            let page = ElectionServiceClient::new(channel)
-                .max_decoding_message_size(MAX_ANSWER_BYTES)
-                .list_elections(request)
-                .await?;
-            gets_on(&after, page)
-        }
+    let ask = |channel| async {
+        gets_on(&request.after, method::LIST_ELECTIONS.call(channel, request).await?)
     };
     cluster.ask("list the elections", ask).await
 }

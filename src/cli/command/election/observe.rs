@@ -3,8 +3,8 @@
 use std::ops::ControlFlow;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use regent_rpc::pb::v1::observe_response::Event;
 use serde_json::json;
 
@@ -48,7 +48,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         |channel, from| {
             let (election, prefix) = (election.clone(), prefix.clone());
             let request = v1::ObserveRequest { election, prefix, all, from: Some(from) };
-            async move { ElectionServiceClient::new(channel).observe(request).await }
+            method::OBSERVE.open(channel, &request)
         },
         |message: &v1::ObserveResponse| match &message.event {
             Some(Event::Change(change)) => Mark::Change(change.revision),

@@ -1,7 +1,7 @@
 //! `regent election prefer|delete`: the row of an election, apart from its leader.
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::election_service_client::ElectionServiceClient;
 use serde_json::json;
 
 use crate::connect::Cluster;
@@ -62,12 +62,8 @@ pub async fn prefer(context: &Context, args: Prefer) -> Outcome {
         preferred: preferred.clone(),
         expect: expect(expect_revision),
     };
-    let answer = cluster
-        .ask(&format!("set the preference of election {election:?}"), |channel| {
-            let request = request.clone();
-            async move { ElectionServiceClient::new(channel).put_election(request).await }
-        })
-        .await?;
+    let what = format!("set the preference of election {election:?}");
+    let answer = cluster.call(&what, method::PUT_ELECTION, &request).await?;
     let place = text::locality(&preferred);
     context.out.value(
         || json!({ "election": election, "preferred": place, "stamp": json::stamp(&answer.stamp) }),
@@ -89,10 +85,7 @@ pub async fn delete(context: &Context, args: Delete) -> Outcome {
         expect: expect(expect_revision),
     };
     let answer = cluster
-        .ask(&format!("delete election {election:?}"), |channel| {
-            let request = request.clone();
-            async move { ElectionServiceClient::new(channel).delete_election(request).await }
-        })
+        .call(&format!("delete election {election:?}"), method::DELETE_ELECTION, &request)
         .await?;
     context.out.value(
         || json!({ "election": election, "stamp": json::stamp(&answer.stamp) }),

@@ -8,8 +8,8 @@ use regent_core::spec::ServiceSpec;
 use regent_core::state::moves::{MoveKind, Wish};
 use regent_rpc::convert::moves::step_out;
 use regent_rpc::convert::topology::service_in;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
 
 use super::run;
 use crate::command::election::Read;
@@ -84,10 +84,8 @@ pub(super) async fn go(
 
 /// Hands the leadership to a node outside. Without the right to do that, the last lines name the leader.
 async fn lead(context: &Context, cluster: &Cluster, to: u64) {
-    let moved = cluster.act("transfer the leadership", |channel| async move {
-        let request = v1::TransferLeaderRequest { to };
-        ClusterServiceClient::new(channel).transfer_leader(request).await
-    });
+    let request = v1::TransferLeaderRequest { to };
+    let moved = cluster.call_once("transfer the leadership", method::TRANSFER_LEADER, &request);
     match moved.await {
         Ok(answer) => context.out.note(&format!("node {} leads now", answer.leader)),
         Err(error) => context.out.note(&error.to_string()),
@@ -130,9 +128,7 @@ async fn look(cluster: &Cluster) -> Outcome<Vec<Answers>> {
 
 /// The voters, the most current one first.
 pub async fn voters(cluster: &Cluster) -> Outcome<Vec<Voter>> {
-    let answer = cluster.ask("list the nodes", |channel| async move {
-        ClusterServiceClient::new(channel).list_members(v1::ListMembersRequest {}).await
-    });
+    let answer = cluster.call("list the nodes", method::LIST_MEMBERS, &v1::ListMembersRequest {});
     let mut members = answer.await?.members;
     members.sort_by_key(|member| member.behind.unwrap_or(u64::MAX));
     let voters = members.into_iter().filter(|member| member.voter).map(|member| {

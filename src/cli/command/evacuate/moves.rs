@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use regent_core::state::moves::{Area, Wish};
 use regent_rpc::convert::moves::{wish_in, wish_out};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::move_service_client::MoveServiceClient;
 use serde_json::{Value, json};
 
 use crate::connect::Cluster;
@@ -86,18 +86,12 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Skip { which: Which { id, reason }, service } => {
             let request =
                 v1::SkipServiceRequest { request: cluster.request(), id, service, reason };
-            let answer = cluster.ask("leave the service out", |channel| {
-                let request = request.clone();
-                async move { MoveServiceClient::new(channel).skip_service(request).await }
-            });
+            let answer = cluster.call("leave the service out", method::SKIP_SERVICE, &request);
             answer.await?.state.unwrap_or_default()
         }
         Verb::Abort(Which { id, reason }) => {
             let request = v1::AbortMoveRequest { request: cluster.request(), id, reason };
-            let answer = cluster.ask("abort the move", |channel| {
-                let request = request.clone();
-                async move { MoveServiceClient::new(channel).abort_move(request).await }
-            });
+            let answer = cluster.call("abort the move", method::ABORT_MOVE, &request);
             answer.await?.state.unwrap_or_default()
         }
         Verb::Approve { which: Which { id, reason }, max_loss, unproven_fence } => {
@@ -120,11 +114,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 
 pub(super) async fn plan(cluster: &Cluster, wish: &Wish) -> Outcome<v1::Move> {
     let request = v1::PlanMoveRequest { wish: Some(wish_out(wish)) };
-    let answer = cluster.ask("plan the move", |channel| {
-        let request = request.clone();
-        async move { MoveServiceClient::new(channel).plan_move(request).await }
-    });
-    Ok(answer.await?.state.unwrap_or_default())
+    Ok(cluster.call("plan the move", method::PLAN_MOVE, &request).await?.state.unwrap_or_default())
 }
 
 pub(super) async fn begin(
@@ -137,24 +127,17 @@ pub(super) async fn begin(
         wish: Some(wish_out(wish)),
         override_freeze,
     };
-    let answer = cluster.ask("begin the move", |channel| {
-        let request = request.clone();
-        async move { MoveServiceClient::new(channel).begin_move(request).await }
-    });
+    let answer = cluster.call("begin the move", method::BEGIN_MOVE, &request);
     Ok(answer.await?.state.unwrap_or_default())
 }
 
 pub(super) async fn show(cluster: &Cluster, id: u64) -> Outcome<v1::Move> {
-    let answer = cluster.ask("show the move", |channel| async move {
-        MoveServiceClient::new(channel).show_move(v1::ShowMoveRequest { id }).await
-    });
+    let answer = cluster.call("show the move", method::SHOW_MOVE, &v1::ShowMoveRequest { id });
     Ok(answer.await?.state.unwrap_or_default())
 }
 
 async fn list(context: &Context, cluster: &Cluster) -> Outcome {
-    let answer = cluster.ask("list the moves", |channel| async move {
-        MoveServiceClient::new(channel).list_moves(v1::ListMovesRequest {}).await
-    });
+    let answer = cluster.call("list the moves", method::LIST_MOVES, &v1::ListMovesRequest {});
     let moves = answer.await?.moves;
     context.out.table(
         || json!({ "moves": moves.iter().map(as_json).collect::<Vec<_>>() }),
@@ -164,10 +147,7 @@ async fn list(context: &Context, cluster: &Cluster) -> Outcome {
 }
 
 async fn approve(context: &Context, cluster: &Cluster, request: v1::ApproveMoveRequest) -> Outcome {
-    let answer = cluster.ask("approve the move", |channel| {
-        let request = request.clone();
-        async move { MoveServiceClient::new(channel).approve_move(request).await }
-    });
+    let answer = cluster.call("approve the move", method::APPROVE_MOVE, &request);
     let v1::ApproveMoveResponse { approved, refused, .. } = answer.await?;
     if approved.is_empty() && refused.is_empty() {
         return Err(CliError::refused(format!("move {} has no open approval request", request.id))

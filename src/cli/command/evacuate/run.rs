@@ -7,8 +7,8 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use regent_cli_base::page::count;
 use regent_core::decide::moves::plan::Step;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use tokio::time::sleep;
 
 use crate::connect::Cluster;
@@ -86,11 +86,7 @@ async fn one(cluster: &Cluster, step: &Step, to: &str, reason: &str) -> Outcome<
     };
     let begun = Instant::now();
     let what = format!("switch {} over", step.service);
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { api(channel).switchover(request).await }
-    });
-    let id = answer.await?.operation;
+    let id = cluster.call(&what, method::SWITCHOVER, &request).await?.operation;
     while begun.elapsed() < OVER_WITHIN {
         if let Some(row) =
             operation(cluster, step.service.as_str(), id).await?.filter(|row| row.over)
@@ -117,16 +113,5 @@ pub async fn operation(
         ..Default::default()
     };
     let what = format!("show an operation of {service:?}");
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { api(channel).show_operation(request).await }
-    });
-    Ok(answer.await?.operation)
-}
-
-/// A client of the service that runs operations.
-pub fn api(
-    channel: tonic::transport::Channel,
-) -> OperationServiceClient<tonic::transport::Channel> {
-    OperationServiceClient::new(channel)
+    Ok(cluster.call(&what, method::SHOW_OPERATION, &request).await?.operation)
 }

@@ -2,8 +2,8 @@
 
 mod watch;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::json;
 
 use super::election::Read;
@@ -123,12 +123,7 @@ pub(crate) async fn fetch(
     };
     let mut all = v1::ListOperationsResponse::default();
     loop {
-        let page = cluster
-            .ask("list the operations", |channel| {
-                let request = request.clone();
-                async move { OperationServiceClient::new(channel).list_operations(request).await }
-            })
-            .await?;
+        let page = cluster.call("list the operations", method::LIST_OPERATIONS, &request).await?;
         all.stamp = all.stamp.or(page.stamp);
         all.operations.extend(page.operations);
         match all.operations.last() {
@@ -163,12 +158,7 @@ async fn show(
     };
     let request =
         v1::ShowOperationRequest { service, operation, read: read.to_wire(), all_kinds: true };
-    let answer = cluster
-        .ask(&what, |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).show_operation(request).await }
-        })
-        .await?;
+    let answer = cluster.call(&what, method::SHOW_OPERATION, &request).await?;
     let row = answer.operation.unwrap_or_default();
     context.out.value(
         || json!({ "stamp": json::stamp(&answer.stamp), "operation": role::operation(&row) }),
@@ -227,12 +217,7 @@ async fn abort(
         operation,
         reason,
     };
-    let answer = cluster
-        .ask(&format!("abort {what}"), |channel| {
-            let request = request.clone();
-            async move { OperationServiceClient::new(channel).abort_operation(request).await }
-        })
-        .await;
+    let answer = cluster.call(&format!("abort {what}"), method::ABORT_OPERATION, &request).await;
     // Most work has no role change under way.
     let answer = match answer {
         Err(_) if was_work => {

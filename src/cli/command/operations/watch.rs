@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use serde_json::{Value, json};
 
 use super::super::partitions;
@@ -110,10 +110,7 @@ async fn follow_role(
     loop {
         let request = v1::WatchOperationsRequest { service: service.to_owned() };
         let mut stream = cluster
-            .ask(&format!("watch {service:?}"), |channel| {
-                let request = request.clone();
-                async move { OperationServiceClient::new(channel).watch_operations(request).await }
-            })
+            .stream(&format!("watch {service:?}"), method::WATCH_OPERATIONS, &request)
             .await?;
         while let Ok(Some(message)) = stream.message().await {
             let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);

@@ -2,8 +2,8 @@
 
 use regent_core::spec::PairSpec;
 use regent_rpc::convert::pairs::pair_spec_out;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::partition_service_client::PartitionServiceClient;
 use serde_json::json;
 
 use super::{open, show};
@@ -37,10 +37,7 @@ pub async fn declare(
         dry_run,
     };
     let what = format!("declare pair {name}");
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { PartitionServiceClient::new(channel).apply_pair(request).await }
-    });
+    let answer = cluster.call(&what, method::APPLY_PAIR, &request);
     let v1::PairsResponse { stamp, pairs, changed, revision } = answer.await?;
     let pair = pairs.first().map(show::as_json);
     context.out.value(
@@ -68,11 +65,7 @@ pub async fn delete(
 ) -> Outcome {
     let request = v1::DeletePairRequest { request: cluster.request(), name: name.clone(), expect };
     let what = format!("delete pair {name:?}");
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { PartitionServiceClient::new(channel).delete_pair(request).await }
-    });
-    let stamp = answer.await?.stamp;
+    let stamp = cluster.call(&what, method::DELETE_PAIR, &request).await?.stamp;
     context.out.value(
         || json!({ "deleted": name, "stamp": json::stamp(&stamp) }),
         || format!("{name} is deleted"),

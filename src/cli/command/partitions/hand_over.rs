@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::partition_service_client::PartitionServiceClient;
 use serde_json::json;
 
 use super::get;
@@ -86,10 +86,7 @@ async fn hand_over(
     request: &v1::MovePartitionRequest,
 ) -> Outcome<bool> {
     let (what, until) = (format!("move {route} to {}", request.to), Instant::now() + ENDS_WITHIN);
-    let answer = cluster.ask(&what, |channel| {
-        let request = request.clone();
-        async move { PartitionServiceClient::new(channel).move_partition(request).await }
-    });
+    let answer = cluster.call(&what, method::MOVE_PARTITION, request);
     let v1::PairsResponse { changed, revision, .. } = answer.await?;
     while Instant::now() < until {
         let pair = get(cluster, &request.pair).await?;

@@ -7,8 +7,8 @@ mod hand_over;
 pub mod show;
 
 use regent_core::state::version::PAIRS_LEVEL;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::partition_service_client::PartitionServiceClient;
 
 use super::election::Read;
 use crate::connect::Cluster;
@@ -88,11 +88,8 @@ fn unknown(name: &str) -> CliError {
 }
 
 async fn list(cluster: &Cluster, name: &str, read: Option<v1::Read>) -> Outcome<Vec<v1::Pair>> {
-    let answer = cluster.ask("list the pairs", |channel| {
-        let request = v1::ListPairsRequest { name: name.to_owned(), read };
-        async move { PartitionServiceClient::new(channel).list_pairs(request).await }
-    });
-    Ok(answer.await?.pairs)
+    let request = v1::ListPairsRequest { name: name.to_owned(), read };
+    Ok(cluster.call("list the pairs", method::LIST_PAIRS, &request).await?.pairs)
 }
 
 async fn get(cluster: &Cluster, name: &str) -> Outcome<v1::Pair> {
@@ -107,18 +104,10 @@ pub async fn find(cluster: &Cluster, name: &str, read: Option<v1::Read>) -> Vec<
 
 async fn of_site(context: &Context, args: OfSite, is_takeover: bool) -> Outcome<Vec<v1::Pair>> {
     let (cluster, OfSite { pair, site, reason }) = (open(context).await?, args);
-    let what =
-        if is_takeover { format!("ask to give {site} up") } else { format!("refill {site}") };
+    let (what, method) = match is_takeover {
+        true => (format!("ask to give {site} up"), method::ASK_TAKEOVER),
+        false => (format!("refill {site}"), method::REFILL_SITE),
+    };
     let request = v1::SiteRequest { request: cluster.request(), pair, site, reason };
-    let answer = cluster.ask(&what, |channel| {
-        let (mut client, request) = (PartitionServiceClient::new(channel), request.clone());
-        async move {
-            if is_takeover {
-                client.ask_takeover(request).await
-            } else {
-                client.refill_site(request).await
-            }
-        }
-    });
-    Ok(answer.await?.pairs)
+    Ok(cluster.call(&what, method, &request).await?.pairs)
 }

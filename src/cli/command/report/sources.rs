@@ -4,10 +4,8 @@ use std::collections::BTreeMap;
 
 use regent_cli_base::page::Origin;
 use regent_rpc::clock::{Clock as _, SystemClock};
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::drill_service_client::DrillServiceClient;
-use regent_rpc::pb::v1::move_service_client::MoveServiceClient;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use tonic::Code;
 
 use super::trail::{self, Trail};
@@ -87,21 +85,17 @@ pub async fn read(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<
     let (origin, drafted_at_ms) = (Origin::of(cluster).await, SystemClock.wall().0);
     let mut all = Sources { operation, origin, drafted_at_ms, ..Sources::default() };
     if service.is_empty() {
-        let answer = cluster.ask("read the services of the move", |channel| async move {
-            MoveServiceClient::new(channel).show_move(v1::ShowMoveRequest { id }).await
-        });
+        let request = v1::ShowMoveRequest { id };
+        let answer = cluster.call("read the services of the move", method::SHOW_MOVE, &request);
         all.steps = all.or_unread("services", answer.await).state.unwrap_or_default().steps;
     } else {
-        let answer = cluster.ask("read the present health", |channel| {
-            let request = v1::ListHealthRequest { service: service.clone(), ..Default::default() };
-            async move { OperationServiceClient::new(channel).list_health(request).await }
-        });
+        let request = v1::ListHealthRequest { service: service.clone(), ..Default::default() };
+        let answer = cluster.call("read the present health", method::LIST_HEALTH, &request);
         all.health = all.or_unread("health", or_empty(answer.await)).services.pop();
     }
     if all.operation.kind == "drill" {
-        let answer = cluster.ask("read the drill's measurements", |channel| async move {
-            DrillServiceClient::new(channel).show_drill(v1::ShowDrillRequest { id }).await
-        });
+        let request = v1::ShowDrillRequest { id };
+        let answer = cluster.call("read the drill's measurements", method::SHOW_DRILL, &request);
         all.drill = all.or_unread("drill", answer.await).drill;
     }
     let mut recoveries = all.or_unread("outages", or_empty(recoveries(cluster, &service).await));
@@ -121,11 +115,9 @@ fn or_empty<T: Default>(answer: Outcome<T>) -> Outcome<T> {
 }
 
 async fn show(cluster: &Cluster, service: &str, operation: u64) -> Outcome<v1::Operation> {
-    let answer = cluster.ask("read the operation", |channel| {
-        let service = service.to_owned();
-        let request = v1::ShowOperationRequest { service, operation, read: None, all_kinds: true };
-        async move { OperationServiceClient::new(channel).show_operation(request).await }
-    });
+    let (read, all_kinds) = (None, true);
+    let request = v1::ShowOperationRequest { service: service.into(), operation, read, all_kinds };
+    let answer = cluster.call("read the operation", method::SHOW_OPERATION, &request);
     or_empty(answer.await)?.operation.ok_or_else(|| match operation {
         0 => not_found(format!("no operation of {service:?} is found")),
         id => not_found(format!("operation {id} of {service:?} is not found")),
@@ -148,13 +140,11 @@ async fn find(cluster: &Cluster, id: u64) -> Outcome<v1::Operation> {
 async fn recoveries(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Recovery>> {
     let mut all: Vec<v1::Recovery> = Vec::new();
     loop {
-        let answer = cluster.ask("read the outages and targets", |channel| {
-            let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
-            let request =
-                v1::ShowRecoveryRequest { service: service.to_owned(), days: ALL_DAYS, after };
-            async move { DrillServiceClient::new(channel).show_recovery(request).await }
-        });
-        let page = answer.await?;
+        let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
+        let request =
+            v1::ShowRecoveryRequest { service: service.to_owned(), days: ALL_DAYS, after };
+        let page =
+            cluster.call("read the outages and targets", method::SHOW_RECOVERY, &request).await?;
         let is_last = !page.more || page.services.is_empty();
         all.extend(page.services);
         if is_last {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use tonic::Streaming;
 use tonic::transport::Channel;
 
@@ -40,7 +40,7 @@ pub struct Wanted {
 pub struct Follower<'a> {
     cluster: &'a Cluster,
     wanted: Wanted,
-    at: Option<(Streaming<v1::WatchRoutesResponse>, RoutingServiceClient<Channel>)>,
+    at: Option<(Streaming<v1::WatchRoutesResponse>, Channel)>,
     last: Option<v1::Routes>,
     reached: Place,
     /// Nothing has come over this stream yet. Its node does not know what other nodes got
@@ -84,18 +84,14 @@ impl<'a> Follower<'a> {
         }
     }
 
-    async fn open(
-        &self,
-    ) -> Outcome<(Streaming<v1::WatchRoutesResponse>, RoutingServiceClient<Channel>)> {
+    async fn open(&self) -> Outcome<(Streaming<v1::WatchRoutesResponse>, Channel)> {
         let what = format!("watch the routes of {:?}", self.wanted.service);
-        let ask = |channel| {
-            let Wanted { service, client, router } = self.wanted.clone();
-            let router = router.unwrap_or_default();
-            async move {
-                let mut routing = RoutingServiceClient::new(channel);
-                let stream = routing.watch(v1::WatchRoutesRequest { service, client, router });
-                Ok(stream.await?.map(|stream| (stream, routing)))
-            }
+        let Wanted { service, client, router } = self.wanted.clone();
+        let request =
+            v1::WatchRoutesRequest { service, client, router: router.unwrap_or_default() };
+        let ask = |channel: Channel| {
+            let stream = method::WATCH.open(channel.clone(), &request);
+            async { Ok(stream.await?.map(|stream| (stream, channel))) }
         };
         self.cluster.ask(&what, ask).await
     }
@@ -109,11 +105,11 @@ impl<'a> Follower<'a> {
 
     /// Acknowledges that these routes were applied. If that fails, the router is only not counted.
     pub async fn applied(&mut self, routes: &v1::Routes) {
-        let Some((_, routing)) = &mut self.at else { return };
+        let Some((_, channel)) = &self.at else { return };
         let Wanted { service, router, .. } = self.wanted.clone();
         let (router, epoch) = (router.unwrap_or_default(), routes.epoch);
         let ack = v1::AckRoutesRequest { service, router, epoch, revision: routes.revision };
-        if let Err(status) = routing.ack(ack).await {
+        if let Err(status) = method::ACK.call(channel.clone(), &ack).await {
             tracing::debug!(%status, "the routes are applied, but that was not acknowledged");
         }
     }

@@ -7,8 +7,8 @@ mod export;
 pub mod follow;
 mod grpc;
 
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use serde_json::{Value, json};
 
 use crate::connect::Cluster;
@@ -90,12 +90,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 
 /// The routers that follow a service.
 pub(super) async fn routers(cluster: &Cluster, service: &str) -> Outcome<v1::ListRoutersResponse> {
-    cluster
-        .ask(&format!("list the routers of {service:?}"), |channel| {
-            let request = v1::ListRoutersRequest { service: service.to_owned() };
-            async move { RoutingServiceClient::new(channel).list_routers(request).await }
-        })
-        .await
+    let request = v1::ListRoutersRequest { service: service.to_owned() };
+    cluster.call(&format!("list the routers of {service:?}"), method::LIST_ROUTERS, &request).await
 }
 
 /// The routes of a service, now.
@@ -104,13 +100,8 @@ pub(super) async fn resolve(
     service: &str,
     client: Option<v1::Locality>,
 ) -> Outcome<v1::ResolveResponse> {
-    cluster
-        .ask(&format!("resolve {service:?}"), |channel| {
-            let request =
-                v1::ResolveRequest { service: service.to_owned(), client: client.clone() };
-            async move { RoutingServiceClient::new(channel).resolve(request).await }
-        })
-        .await
+    let request = v1::ResolveRequest { service: service.to_owned(), client: client.clone() };
+    cluster.call(&format!("resolve {service:?}"), method::RESOLVE, &request).await
 }
 
 async fn watch(

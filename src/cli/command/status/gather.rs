@@ -5,9 +5,8 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use regent_core::state::version::DRILLS_LEVEL;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::cluster_service_client::ClusterServiceClient;
-use regent_rpc::pb::v1::operation_service_client::OperationServiceClient;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::leaderless::{self, LastKnown};
@@ -190,8 +189,7 @@ async fn ask_all(
 }
 
 async fn ask_one(cluster: &Cluster, endpoint: &str) -> Outcome<v1::StatusResponse> {
-    let mut client = ClusterServiceClient::new(cluster.node_at(endpoint)?.1);
-    let answer = client.status(v1::StatusRequest {}).await;
+    let answer = method::STATUS.call(cluster.node_at(endpoint)?.1, &v1::StatusRequest {}).await;
     answer
         .map(tonic::Response::into_inner)
         .map_err(|it| from_status("ask for the status", endpoint, &it))
@@ -200,15 +198,10 @@ async fn ask_one(cluster: &Cluster, endpoint: &str) -> Outcome<v1::StatusRespons
 pub async fn health(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::ServiceHealth>> {
     let mut all = Vec::<v1::ServiceHealth>::new();
     loop {
-        let page = cluster.ask("read the health of services", |channel| {
-            let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
-            let request = v1::ListHealthRequest { service: service.to_owned(), after };
-            // A page ends only after it has passed tonic's default limit.
-            let mut client =
-                OperationServiceClient::new(channel).max_decoding_message_size(16 << 20);
-            async move { client.list_health(request).await }
-        });
-        let page = page.await?;
+        let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
+        let request = v1::ListHealthRequest { service: service.to_owned(), after };
+        let page =
+            cluster.call("read the health of services", method::LIST_HEALTH, &request).await?;
         all.extend(page.services);
         if !page.more {
             return Ok(all);

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use regent_rpc::method;
 use regent_rpc::pb::v1;
-use regent_rpc::pb::v1::routing_service_client::RoutingServiceClient;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 
@@ -37,8 +37,8 @@ impl Watchers {
         let last = Arc::new(Mutex::new(vec![Last::default(); count]));
         let mut tasks = JoinSet::new();
         for at in 0..count {
-            let routing = RoutingServiceClient::new(channels[at % channels.len()].clone());
-            tasks.spawn(watch(routing, service.to_owned(), at, last.clone()));
+            let channel = channels[at % channels.len()].clone();
+            tasks.spawn(watch(channel, service.to_owned(), at, last.clone()));
         }
         let watchers = Self { last, _tasks: tasks };
         let deadline = Instant::now() + BEGIN_WITHIN;
@@ -70,14 +70,9 @@ impl Watchers {
     }
 }
 
-async fn watch(
-    mut routing: RoutingServiceClient<Channel>,
-    service: String,
-    at: usize,
-    last: Arc<Mutex<Vec<Last>>>,
-) {
+async fn watch(channel: Channel, service: String, at: usize, last: Arc<Mutex<Vec<Last>>>) {
     let ask = v1::WatchRoutesRequest { service, router: String::new(), client: None };
-    let Ok(opened) = routing.watch(ask).await else { return };
+    let Ok(opened) = method::WATCH.open(channel, &ask).await else { return };
     let mut stream = opened.into_inner();
     while let Ok(Some(message)) = stream.message().await {
         let Some(routes) = message.routes else { continue };
