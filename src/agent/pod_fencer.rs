@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::role::condition::ConditionKind;
 use regent_fencer::{ClientError, Container, Fencer, Protection, clock};
+use regent_rpc::convert::sentences::WEAK_FENCER;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde::Deserialize;
 
@@ -61,7 +62,7 @@ pub(crate) fn attach(options: &GuardOptions, silence: &Silence) -> Result<Fencer
 pub(crate) fn weakness(guard: &Guard) -> Option<Report> {
     guard.namespace().0?;
     let Protection::Weak { reason } = guard.status().protection else { return None };
-    Some(Report::Condition(ConditionKind::Other, Some(format!("the fencer is weak: {reason}"))))
+    Some(Report::Condition(ConditionKind::Other, Some(format!("{WEAK_FENCER}{reason}"))))
 }
 
 /// The PID namespace of [`regent_engine::procfs`]: the agent's own, or that of the fencer's container. Each

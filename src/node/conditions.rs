@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use regent_core::decide::roles::verdict::is_fresh;
+use regent_core::reason;
+use regent_core::reason::Reason;
 use regent_rpc::convert::observe::restorable_out;
 use regent_rpc::pb::v1;
 
@@ -26,7 +28,7 @@ impl NodeContext {
 
     /// Every condition that agents report, by service and instance. Facts are the leader's alone: another
     /// node has none.
-    pub fn conditions(&self) -> Vec<String> {
+    pub fn conditions(&self) -> Vec<Reason> {
         if !self.leadership.is_here() {
             return Vec::new();
         }
@@ -39,12 +41,15 @@ impl NodeContext {
                 let fact = facts.of(service, instance).filter(|fact| is_fresh(fact, now));
                 let held = fact.into_iter().flat_map(|fact| &fact.observation.conditions);
                 let is_primary = role.holder.as_ref() == Some(instance);
-                let which = if is_primary { "the primary " } else { "" };
                 lines.extend(held.map(|it| {
-                    (
-                        !is_primary,
-                        format!("{service}: {which}{instance}: {}: {}", it.kind, it.detail),
-                    )
+                    let (kind, detail) = (it.kind.as_str(), &it.detail);
+                    match is_primary {
+                        true => (
+                            false,
+                            reason!(warn_primary_condition, service, instance, kind, detail),
+                        ),
+                        false => (true, reason!(warn_condition, service, instance, kind, detail)),
+                    }
                 }));
             }
         }
@@ -53,7 +58,7 @@ impl NodeContext {
         let more = lines.len().saturating_sub(MAX_LINES);
         let mut lines: Vec<_> = lines.into_iter().take(MAX_LINES).map(|(_, line)| line).collect();
         if more > 0 {
-            lines.push(format!("{more} more conditions of instances: `regent explain SERVICE`"));
+            lines.push(reason!(warn_more_conditions, count = more));
         }
         lines
     }

@@ -4,12 +4,16 @@ use regent_core::decide::roles::verdict::SILENT_AFTER;
 use regent_core::reason;
 use regent_core::role::Lsn;
 use regent_rpc::convert::reason::reason_in;
+use regent_rpc::convert::sentences;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::table::Table;
 use super::text;
 use crate::duration;
+
+/// The operator whose approval `two_person` usually discounts.
+const REQUESTER: &str = "the requester";
 
 /// The approval request of a role change. It says first whether the service takes writes.
 pub fn screen(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> String {
@@ -127,25 +131,29 @@ pub fn goes_on(terms: &v1::ApprovalTerms) -> String {
 
 /// Whose yes is there, and whose is needed.
 pub fn needs(terms: &v1::ApprovalTerms) -> String {
+    needs_without(terms, REQUESTER)
+}
+
+fn needs_without(terms: &v1::ApprovalTerms, discounted: &str) -> String {
     let given: Vec<_> = terms.votes.iter().map(|vote| vote.by.as_str()).collect();
     let given = if given.is_empty() { "none".to_owned() } else { given.join(", ") };
-    format!("{}; yes so far: {given}", approvers(terms))
+    format!("{}; yes so far: {given}", approvers_without(terms, discounted))
 }
 
 /// [`needs`] for a request of any kind. `two_person` discounts the operator who applies a policy.
 pub fn needs_of(asked: &v1::Approval, terms: &v1::ApprovalTerms) -> String {
     let is_policy = asked.question_reason.as_ref().is_some_and(|it| it.code == "ask_policy");
-    if is_policy {
-        needs(terms).replace("the requester", "the one who applies it")
-    } else {
-        needs(terms)
-    }
+    needs_without(terms, if is_policy { "the one who applies it" } else { REQUESTER })
 }
 
 /// Whose yes is needed.
 pub fn approvers(terms: &v1::ApprovalTerms) -> String {
+    approvers_without(terms, REQUESTER)
+}
+
+fn approvers_without(terms: &v1::ApprovalTerms, discounted: &str) -> String {
     let rules = terms.rules.clone().unwrap_or_default();
-    let but = if rules.two_person { ", not the requester" } else { "" };
+    let but = if rules.two_person { format!(", not {discounted}") } else { String::new() };
     match (rules.needed.unwrap_or(1), &rules.approvers[..]) {
         (1, []) => format!("1 approver{but}"),
         (needed, []) => format!("{needed} approvers{but}"),
@@ -319,10 +327,9 @@ pub fn parts(asked: &v1::Approval) -> (Vec<String>, String) {
     };
     let (missing, likely) = match field("why").or_else(|| field("freeze")) {
         Some(why) => (why, field("likely").unwrap_or_default()),
-        // A request without a code has the frozen sentence of `ask_promotion` or `ask_despite_freeze`.
         None => {
-            let (text, likely) = asked.question.split_once('?').unwrap_or((&asked.question, ""));
-            (text.split_once(", though ").map_or(text, |it| it.1).to_owned(), likely.to_owned())
+            let (missing, likely) = sentences::question_parts(&asked.question);
+            (missing.to_owned(), likely.to_owned())
         }
     };
     (missing.split("; ").map(str::to_owned).collect(), likely.trim().to_owned())

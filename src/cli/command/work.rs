@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use regent_rpc::convert::sentences;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
@@ -158,9 +159,8 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
         return Ok(());
     }
     let work = follow(context, &cluster, service, id).await?;
-    let end = work.end.clone();
-    if end != "done" {
-        return Err(CliError::refused(format!("{what} did not end well")).because(end));
+    if !sentences::is_done(&work) {
+        return Err(CliError::refused(format!("{what} did not end well")).because(work.end));
     }
     context.out.value(
         || json!({ "service": service, "work": json::work(&work) }),

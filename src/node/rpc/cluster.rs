@@ -12,6 +12,7 @@ use regent_raft::api::{ConsensusStatus, Member};
 use regent_rpc::convert::cluster::{new_member, node_id, timing_in, timing_out};
 use regent_rpc::convert::common::{locality_out, request as request_id};
 use regent_rpc::convert::election::FENCE_BUDGET_MS;
+use regent_rpc::convert::reason::{reason_out, sentences};
 use regent_rpc::limits::CHUNK_BYTES;
 use regent_rpc::pb::v1::cluster_service_server::ClusterService;
 use regent_rpc::pb::v1::{
@@ -67,6 +68,12 @@ impl ClusterHandler {
         } else {
             status.role
         };
+        let warnings: Vec<_> = (self.0.tls.problem().into_iter().map(Into::into))
+            .chain(self.0.tls.expiry_reasons())
+            .chain(self.0.tls.peer_expiry_reasons(is_told_here_alone))
+            .chain(self.0.history.warning().map(Into::into))
+            .chain(self.0.conditions())
+            .collect();
         NodeStatus {
             id: self.0.node.0,
             version: regent_rpc::release::version().to_owned(),
@@ -81,12 +88,8 @@ impl ClusterHandler {
             uptime_ms: ms(self.0.started.elapsed()),
             clock_skew_ppm: self.0.comparison.worst_ppm(),
             timing: Some(timing_out(&self.0.config.timing())),
-            warnings: (self.0.tls.problem().into_iter())
-                .chain(self.0.tls.expiry_warnings())
-                .chain(self.0.tls.expiring_peers(is_told_here_alone))
-                .chain(self.0.history.warning())
-                .chain(self.0.conditions())
-                .collect(),
+            warnings: sentences(&warnings),
+            warning_reasons: warnings.iter().filter_map(reason_out).collect(),
             warns_of_expiry: true,
             audit_history: Some(v1::AuditHistory {
                 bytes: size.bytes,

@@ -4,6 +4,7 @@
 
 use regent_core::id::Locality;
 use regent_core::spec::{ServiceSpec, Settings};
+use regent_rpc::convert::sentences::WEAK_FENCER;
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -196,8 +197,7 @@ impl Instance {
     }
 
     pub fn weakness(&self) -> Option<String> {
-        let why =
-            self.conditions.iter().find_map(|it| it.detail.strip_prefix("the fencer is weak: "));
+        let why = self.conditions.iter().find_map(|it| it.detail.strip_prefix(WEAK_FENCER));
         let slow = self.has_slow_fence.then_some("a fence took longer than spec.fenceBudgetMs");
         let why = why.or(slow).unwrap_or("see `regent explain`");
         (self.is_armed == Some(false)).then(|| format!("{} is weak: {why}", self.name))

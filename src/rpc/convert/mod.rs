@@ -23,6 +23,7 @@ pub mod role;
 #[cfg(test)]
 mod role_tests;
 pub mod routing;
+pub mod sentences;
 pub mod standard;
 pub mod status;
 pub mod summary;
@@ -31,6 +32,7 @@ mod tests;
 pub mod topology;
 pub mod upkeep;
 pub mod verify;
+pub mod warnings;
 pub mod windows;
 
 use tonic::Status;

@@ -4576,7 +4576,7 @@ pub struct Timing {
     #[prost(uint64, tag = "6")]
     pub dial_ms: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeStatus {
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -4620,6 +4620,10 @@ pub struct NodeStatus {
     /// Absent: the node runs an older release.
     #[prost(message, optional, tag = "16")]
     pub audit_history: ::core::option::Option<AuditHistory>,
+    /// `warnings` again, in the same order, with codes for programs. A warning may have no code. Empty
+    /// although there are warnings: the node runs an older release.
+    #[prost(message, repeated, tag = "17")]
+    pub warning_reasons: ::prost::alloc::vec::Vec<Reason>,
 }
 /// A node's store of audit records.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

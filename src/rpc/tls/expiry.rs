@@ -4,6 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use regent_core::reason;
+use regent_core::reason::Reason;
+
 use super::identity::{Facts, until};
 use super::{Expiry, Tls, facts, material};
 
@@ -18,55 +21,65 @@ fn is_soon(left: Duration, life: Duration) -> bool {
     left < if life < SHORT_LIFE { life / 3 } else { WARN_BEFORE }
 }
 
-fn warning(what: &str, left: Duration) -> String {
+fn when(left: Duration) -> Reason {
     match left.as_secs() {
-        0 => format!("{what} has expired"),
-        seconds if left < 2 * DAY => format!("{what} expires in {} hours", seconds / 3_600),
-        seconds => format!("{what} expires in {} days", seconds / 86_400),
+        0 => reason!(has_expired),
+        seconds if left < 2 * DAY => reason!(expires_in_hours, hours = seconds / 3_600),
+        seconds => reason!(expires_in_days, days = seconds / 86_400),
     }
 }
 
-fn of(what: &str, facts: &Facts) -> Option<String> {
+/// When the certificate expires, if that is soon.
+fn soon(facts: &Facts) -> Option<Reason> {
     let left = until(facts.not_after);
-    is_soon(left, facts.life()).then(|| warning(what, left))
+    is_soon(left, facts.life()).then(|| when(left))
 }
 
 /// Says that the first certificate of a PEM file ends soon; `what` names it. Silent where the file cannot be
 /// read: its user says that.
 pub fn expiry_of_file(what: &str, path: &Path) -> Option<String> {
     let chain = material::chain(path).ok()?;
-    of(what, &facts(chain.first()?).ok()?)
+    expiry_of_der(what, chain.first()?)
 }
 
 /// The same for a certificate in DER.
 pub fn expiry_of_der(what: &str, certificate: &[u8]) -> Option<String> {
-    of(what, &facts(certificate).ok()?)
+    soon(&facts(certificate).ok()?).map(|when| format!("{what} {when}"))
 }
 
 impl Tls {
     /// Says that a certificate of this process, or an authority, ends soon. For people.
     pub fn expiry_warnings(&self) -> Vec<String> {
-        let material = self.material.load();
+        self.expiry_reasons().iter().map(Reason::to_string).collect()
+    }
+
+    /// The same with codes.
+    pub fn expiry_reasons(&self) -> Vec<Reason> {
         let Expiry { ca, .. } = self.expires_in();
-        let own = of("its certificate", &material.own);
-        let ca = (ca < WARN_BEFORE).then(|| warning("its certificate authority", ca));
+        let own = soon(&self.material.load().own).map(|when| reason!(warn_certificate, when));
+        let ca = (ca < WARN_BEFORE).then(|| reason!(warn_authority, when = when(ca)));
         own.into_iter().chain(ca).collect()
     }
 
     /// Says which certificates of connected peers end soon; each once, the most urgent first.
     pub fn expiring_peers(&self, counts: impl Fn(&str) -> bool) -> Vec<String> {
+        self.peer_expiry_reasons(counts).iter().map(Reason::to_string).collect()
+    }
+
+    /// The same with codes.
+    pub fn peer_expiry_reasons(&self, counts: impl Fn(&str) -> bool) -> Vec<Reason> {
         let mut soon: Vec<(Duration, String)> = Vec::new();
         self.registry.each(|facts| {
             let left = until(facts.not_after);
             let named =
                 facts.uris.first().filter(|name| is_soon(left, facts.life()) && counts(name));
-            soon.extend(
-                named.map(|name| (left, warning(&format!("the certificate of {name}"), left))),
-            );
+            soon.extend(named.map(|name| (left, name.clone())));
         });
         soon.sort();
-        soon.dedup_by(|one, other| one.1 == other.1);
-        soon.into_iter().map(|(_, text)| text).collect()
+        let warning = |(left, name)| reason!(warn_peer_certificate, name, when = when(left));
+        let mut warnings: Vec<_> = soon.into_iter().map(warning).collect();
+        warnings.dedup();
+        warnings
     }
 }
 
@@ -86,8 +99,8 @@ mod tests {
         ] {
             assert_eq!(is_soon(left, life), soon, "{left:?} of {life:?}");
         }
-        assert_eq!(warning("it", 12 * DAY + DAY / 2), "it expires in 12 days");
-        assert_eq!(warning("it", DAY), "it expires in 24 hours");
-        assert_eq!(warning("it", Duration::ZERO), "it has expired");
+        assert_eq!(when(12 * DAY + DAY / 2).to_string(), "expires in 12 days");
+        assert_eq!(when(DAY).to_string(), "expires in 24 hours");
+        assert_eq!(when(Duration::ZERO).to_string(), "has expired");
     }
 }

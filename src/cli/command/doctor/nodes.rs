@@ -5,6 +5,7 @@ use regent_core::decide::voters::Voter;
 use regent_core::id::NodeId;
 use regent_core::limits::RHO_ALARM_PPM;
 use regent_rpc::convert::common::locality;
+use regent_rpc::convert::warnings::{WarningKind, warnings_in};
 use regent_rpc::pb::v1;
 
 use crate::command::status::gather::View;
@@ -42,15 +43,15 @@ fn own_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
     ];
     // Only the node knows the lifetime of a certificate, so its warning decides. Other warnings may name
     // services outside the caller's binding.
-    let expiring = node.warnings.iter().filter_map(|text| {
-        if let Some(when) = text.strip_prefix("its certificate authority ") {
+    let expiring = warnings_in(node).into_iter().filter_map(|(kind, text)| match kind {
+        WarningKind::Authority { when } => {
             Some(ClusterRisk::AuthorityExpires(format!("the authority of the nodes {when}")))
-        } else if let Some(when) = text.strip_prefix("its certificate ") {
-            Some(ClusterRisk::CertificateExpires(format!("the certificate of node {id} {when}")))
-        } else {
-            let is_of_client = text.starts_with("the certificate of ");
-            is_of_client.then(|| ClusterRisk::CertificateExpires(text.clone()))
         }
+        WarningKind::Certificate { when } => {
+            Some(ClusterRisk::CertificateExpires(format!("the certificate of node {id} {when}")))
+        }
+        WarningKind::PeerCertificate => Some(ClusterRisk::CertificateExpires(text.to_owned())),
+        WarningKind::Condition | WarningKind::Other => None,
     });
     let impaired = impaired.into_iter().flatten().map(|why| ClusterRisk::NodeImpaired(id, why));
     let history = node.audit_history.and_then(|it| {
@@ -89,6 +90,37 @@ mod tests {
         assert_eq!(fix(1_023, 9_000, None), None);
         assert_eq!(fix(2_000, 9_000, Some(5_000_000)), None, "the operator chose this size");
         assert_eq!(fix(10, 0, None), None, "other files fill this disk");
+    }
+
+    #[test]
+    fn rewording_a_warning_loses_no_finding() {
+        use ClusterRisk::{AuthorityExpires, CertificateExpires};
+        use regent_core::reason;
+        let when = reason!(expires_in_days, days = 9_u64);
+        let warnings = [
+            reason!(warn_certificate, when),
+            reason!(warn_authority, when),
+            reason!(warn_peer_certificate, name = "app", when),
+            "its certificate file cannot be read".into(),
+        ];
+        let found = |text: Option<&str>| {
+            let mut warning_reasons: Vec<_> =
+                warnings.iter().filter_map(regent_rpc::convert::reason::reason_out).collect();
+            if let Some(text) = text {
+                warning_reasons[..3].iter_mut().for_each(|it| it.text = text.to_owned());
+            }
+            let warnings = warning_reasons.iter().map(|it| it.text.clone()).collect();
+            own_risks(&v1::NodeStatus { id: 2, warnings, warning_reasons, ..Default::default() })
+        };
+        let expected = |of_peer: &str| {
+            [
+                CertificateExpires("the certificate of node 2 expires in 9 days".into()),
+                AuthorityExpires("the authority of the nodes expires in 9 days".into()),
+                CertificateExpires(of_peer.into()),
+            ]
+        };
+        assert_eq!(found(None), expected("the certificate of app expires in 9 days"));
+        assert_eq!(found(Some("renew it")), expected("renew it"));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use regent_core::site::Side;
 use regent_engine::postgres::dsn::Login;
 use regent_engine::postgres::site::install::{Added, Unsettled, Wish, add};
 use regent_rpc::convert::pairs::pair_spec_in;
+use regent_rpc::convert::sentences;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
@@ -181,7 +182,7 @@ async fn wait(context: &Context, cluster: &Cluster, name: &str, awaited: Awaited
             return Ok(());
         }
         // Until the agents have seen this command's work, their problem is the advice to run it.
-        let text = |site: &v1::PairSite| match site.problem.contains("partitions add") {
+        let text = |site: &v1::PairSite| match sentences::advises_partitions_add(site) {
             true => show::state_text(&v1::PairSite { problem: String::new(), ..site.clone() }),
             false => show::state_text(site),
         };

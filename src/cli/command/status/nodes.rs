@@ -1,6 +1,6 @@
 //! The own view of each coordinator, side by side. A node that does not answer has a row too.
 
-use regent_core::role::condition::ConditionKind;
+use regent_rpc::convert::warnings::{WarningKind, warnings_in};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -29,7 +29,7 @@ pub fn as_json(best: &v1::StatusResponse, views: &[View]) -> Value {
         .collect();
     let mut whole = json::status(best);
     whole["nodes"] = json!(nodes);
-    whole["warnings"] = json!(warnings(best, views));
+    whole["warnings"] = json!(warnings(best, views, true));
     whole
 }
 
@@ -97,13 +97,13 @@ pub fn as_text(best: &v1::StatusResponse, views: &[View]) -> String {
             ]),
         }
     }
-    let warnings = warnings(best, views);
+    let warnings = warnings(best, views, true);
     let warned: String = warnings.iter().map(|text| format!("warning: {text}\n")).collect();
     format!("{head}\n{table}{}{warned}", if warnings.is_empty() { "" } else { "\n" })
 }
 
 /// What a person should look at, most urgent first.
-pub fn warnings(best: &v1::StatusResponse, views: &[View]) -> Vec<String> {
+pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool) -> Vec<String> {
     let mut warnings = Vec::new();
     for view in views {
         match &view.answer {
@@ -113,8 +113,10 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View]) -> Vec<String> {
                 if !node.storage_problem.is_empty() {
                     warnings.push(format!("node {id}: storage: {}", node.storage_problem));
                 }
-                for warning in &node.warnings {
-                    warnings.push(format!("node {id}: {warning}"));
+                for (kind, warning) in warnings_in(&node) {
+                    if with_conditions || kind != WarningKind::Condition {
+                        warnings.push(format!("node {id}: {warning}"));
+                    }
                 }
                 if node.role == "removed" {
                     warnings.push(format!("node {id} is no member any more: stop it"));
@@ -165,13 +167,4 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View]) -> Vec<String> {
         }
     }
     warnings
-}
-
-/// Whether a line of [`warnings`] is about an instance: `node 1: SERVICE: INSTANCE: CONDITION: DETAIL`.
-pub fn is_condition(line: &str) -> bool {
-    line.contains(" more conditions of instances: ")
-        || line
-            .split(": ")
-            .nth(3)
-            .is_some_and(|it| ConditionKind::parse(it) != ConditionKind::Other)
 }

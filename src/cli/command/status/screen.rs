@@ -89,9 +89,7 @@ fn restorable(status: &Status) -> BTreeMap<&String, &v1::Restorable> {
 
 /// The summaries have the conditions of instances, which the leader also sends as its own warnings.
 pub fn warnings(status: &Status) -> Vec<String> {
-    let mut all = nodes::warnings(&status.best, &status.views);
-    all.retain(|line| status.health.is_err() || !nodes::is_condition(line));
-    all
+    nodes::warnings(&status.best, &status.views, status.health.is_err())
 }
 
 pub fn coordinators(status: &Status) -> String {

@@ -1,0 +1,97 @@
+//! A node's warnings, classified by their codes.
+
+use regent_core::reason::Value;
+use regent_core::role::condition::ConditionKind;
+
+use super::reason::reason_in;
+use super::sentences;
+use crate::pb::v1;
+
+/// The subject of a warning.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WarningKind {
+    /// The node's own certificate expires soon.
+    Certificate {
+        /// As in "expires in 9 days".
+        when: String,
+    },
+    /// The node's certificate authority expires soon.
+    Authority {
+        /// As in "has expired".
+        when: String,
+    },
+    /// The certificate of a connected client expires soon.
+    PeerCertificate,
+    /// Conditions of instances that the health summaries show too.
+    Condition,
+    /// Any other warning, also one of a later release.
+    Other,
+}
+
+/// Each warning of a node with its sentence.
+pub fn warnings_in(node: &v1::NodeStatus) -> Vec<(WarningKind, &str)> {
+    if node.warning_reasons.is_empty() {
+        return node.warnings.iter().map(|it| (sentences::warning_kind(it), it.as_str())).collect();
+    }
+    node.warning_reasons.iter().map(|it| (kind(it), it.text.as_str())).collect()
+}
+
+fn kind(warning: &v1::Reason) -> WarningKind {
+    let field = |name| match reason_in(warning.clone()).field(name) {
+        Some(Value::Reason(it)) => it.to_string(),
+        _ => String::new(),
+    };
+    match warning.code.as_str() {
+        "warn_certificate" => WarningKind::Certificate { when: field("when") },
+        "warn_authority" => WarningKind::Authority { when: field("when") },
+        "warn_peer_certificate" => WarningKind::PeerCertificate,
+        "warn_more_conditions" => WarningKind::Condition,
+        "warn_condition" | "warn_primary_condition"
+            if ConditionKind::parse(&field("kind")) != ConditionKind::Other =>
+        {
+            WarningKind::Condition
+        }
+        _ => WarningKind::Other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::reason;
+
+    use super::super::reason::reason_out;
+    use super::*;
+
+    #[test]
+    fn a_node_of_the_previous_release_has_the_same_kinds_without_codes() {
+        let (when, detail) = (reason!(expires_in_days, days = 9_u64), "its certificate expires");
+        let (service, instance) = ("orders", "pg1");
+        let all = [
+            reason!(warn_certificate, when),
+            reason!(warn_authority, when),
+            reason!(warn_peer_certificate, name = "spiffe://a/client/b", when),
+            reason!(warn_condition, service, instance, kind = "commits_wait", detail),
+            reason!(warn_primary_condition, service, instance, kind = "commits_wait", detail),
+            reason!(warn_more_conditions, count = 3_u64),
+            reason!(warn_condition, service, instance, kind = "of_a_later_release", detail),
+            "the disk is full".into(),
+        ];
+        let previous = [
+            "its certificate expires in 9 days",
+            "its certificate authority expires in 9 days",
+            "the certificate of spiffe://a/client/b expires in 9 days",
+            "orders: pg1: commits_wait: its certificate expires",
+            "orders: the primary pg1: commits_wait: its certificate expires",
+            "3 more conditions of instances: `regent explain SERVICE`",
+            "orders: pg1: of_a_later_release: its certificate expires",
+            "the disk is full",
+        ];
+        let warning_reasons = all.iter().filter_map(reason_out).collect();
+        let new = v1::NodeStatus { warning_reasons, ..Default::default() };
+        let old =
+            v1::NodeStatus { warnings: previous.map(str::to_owned).into(), ..Default::default() };
+        // The sentences are equal too, because the CLI of the previous release reads them.
+        assert_eq!(warnings_in(&new), warnings_in(&old));
+        assert_eq!(warnings_in(&new).iter().filter(|it| it.0 == WarningKind::Other).count(), 2);
+    }
+}
