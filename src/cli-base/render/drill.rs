@@ -1,6 +1,7 @@
 //! The report of a drill: JSON for programs, and a page for people.
 
 use regent_rpc::convert::drills::{guards_in, step_in};
+use regent_rpc::convert::words::{DrillAction, DrillOutcome};
 use regent_rpc::pb::v1;
 use serde_json::{Map, Value, json};
 
@@ -21,7 +22,7 @@ fn figures(drill: &v1::Drill) -> (Option<u64>, Option<u64>) {
     let rto = drill
         .worst
         .and_then(|worst| worst.probe_gap_ms)
-        .filter(|_| drill.outcome != "not-started" && has_begun);
+        .filter(|_| drill.outcome() != Some(DrillOutcome::NotStarted) && has_begun);
     (rto, drill.measured.as_ref().and_then(|it| it.lost_rows.map(|_| it.lost_ms)))
 }
 
@@ -118,6 +119,10 @@ fn state(drill: &v1::Drill) -> &str {
     if drill.ended_revision > 0 { &drill.outcome } else { &drill.stage }
 }
 
+fn outcome(drill: &v1::Drill) -> Option<DrillOutcome> {
+    drill.outcome().filter(|_| drill.ended_revision > 0)
+}
+
 /// The report as Markdown, for a caller that does not know the cluster.
 pub fn page(drill: &v1::Drill) -> String {
     report(drill, Origin::default()).markdown()
@@ -126,13 +131,15 @@ pub fn page(drill: &v1::Drill) -> String {
 /// For people, and for their files.
 pub fn report(drill: &v1::Drill, origin: Origin) -> Page {
     let plan = drill.plan.clone().unwrap_or_default();
-    let is_restore = plan.steps.iter().any(|step| step.action == "restore");
+    let is_restore = plan.steps.iter().any(|step| step.action() == DrillAction::Restore);
     let mut page = Page {
         title: format!("Drill {}, {}", drill.id, plan.name),
         status: state(drill).to_owned(),
-        tone: match state(drill) {
-            "passed" => Tone::Good,
-            "missed-target" | "aborted" | "interrupted" => Tone::Bad,
+        tone: match outcome(drill) {
+            Some(DrillOutcome::Passed) => Tone::Good,
+            Some(
+                DrillOutcome::MissedTarget | DrillOutcome::Aborted | DrillOutcome::Interrupted,
+            ) => Tone::Bad,
             _ => Tone::Warn,
         },
         origin,
@@ -152,12 +159,12 @@ pub fn report(drill: &v1::Drill, origin: Origin) -> Page {
 }
 
 fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<String> {
-    let outcome = match state(drill) {
-        "passed" => "passed",
-        "missed-target" => "ran all its steps, and missed a target",
-        "aborted" => "was aborted",
-        "interrupted" => "was interrupted",
-        "not-started" => "did not start, and changed nothing",
+    let outcome = match outcome(drill) {
+        Some(DrillOutcome::Passed) => "passed",
+        Some(DrillOutcome::MissedTarget) => "ran all its steps, and missed a target",
+        Some(DrillOutcome::Aborted) => "was aborted",
+        Some(DrillOutcome::Interrupted) => "was interrupted",
+        Some(DrillOutcome::NotStarted) => "did not start, and changed nothing",
         _ => "is still running",
     };
     let colon = if drill.reason.is_empty() { "" } else { ": " };
@@ -178,7 +185,8 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
 
 fn headline(drill: &v1::Drill, targets: v1::RecoveryTargets, is_restore: bool) -> Vec<Figure> {
     let (seen, (rto, rpo)) = (drill.measured.clone().unwrap_or_default(), figures(drill));
-    let is_whole = matches!(state(drill), "passed" | "missed-target");
+    let is_whole =
+        matches!(outcome(drill), Some(DrillOutcome::Passed | DrillOutcome::MissedTarget));
     let figure = |label, meaning, value: Option<u64>, target: Option<u64>| {
         // A part of a drill can miss a target, and cannot meet it.
         let is_met = value.zip(target).map(|(ms, most)| ms <= most).filter(|met| is_whole || !met);

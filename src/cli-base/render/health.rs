@@ -1,5 +1,6 @@
 //! Health summaries as screens and as JSON. The leader has judged; this module only words and sorts.
 
+use regent_rpc::convert::words::{ExposureKind, InstanceState, Run, Severity, Writes};
 use regent_rpc::pb::v1::ServiceHealth;
 use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, Problem};
 use serde_json::{Value, json};
@@ -83,9 +84,9 @@ pub fn headline(it: &ServiceHealth) -> String {
         true => format!("{} (since {})", lasts(it), text::second(it.since_ms)),
         false => format!("at least {}", span(it.at_ms.saturating_sub(it.since_ms))),
     };
-    match it.writes.as_str() {
-        "ok" => format!("{} takes writes.", it.service),
-        "down" => format!("{} is DOWN: no confirmed write for {since}.", it.service),
+    match it.writes() {
+        Some(Writes::Ok) => format!("{} takes writes.", it.service),
+        Some(Writes::Down) => format!("{} is DOWN: no confirmed write for {since}.", it.service),
         _ => format!("{}: writes are UNKNOWN for {since}.", it.service),
     }
 }
@@ -142,11 +143,11 @@ fn has_problem(it: &ServiceHealth, code: &str) -> bool {
 
 /// A warning is named only if it is about the writes themselves.
 fn writes(it: &ServiceHealth) -> String {
-    match it.writes.as_str() {
-        "ok" if has_problem(it, "health_unprotected") => "ok, UNPROTECTED".to_owned(),
-        "ok" if it.severity != "ok" => "ok, see notes".to_owned(),
-        "ok" => "ok".to_owned(),
-        word => format!("{} {}", word.to_uppercase(), lasts(it)),
+    match it.writes() {
+        Some(Writes::Ok) if has_problem(it, "health_unprotected") => "ok, UNPROTECTED".to_owned(),
+        Some(Writes::Ok) if it.severity() != Some(Severity::Ok) => "ok, see notes".to_owned(),
+        Some(Writes::Ok) => "ok".to_owned(),
+        _ => format!("{} {}", it.writes.to_uppercase(), lasts(it)),
     }
 }
 
@@ -156,14 +157,14 @@ fn primary(it: &ServiceHealth) -> String {
         return String::new();
     };
     let (name, place) = (&one.name, one.locality.clone().unwrap_or_default());
-    match one.state.as_str() {
+    match one.state() {
         _ if has_problem(it, "health_host_silent") || has_problem(it, "health_region_silent") => {
             format!("{name}: unreachable")
         }
-        "running" => format!("{name} ({})", place.region),
-        "unknown" => format!("{name}: no report"),
-        "disconnected" => format!("{name}: in recovery"),
-        state => format!("{name}: {state}"),
+        Some(InstanceState::Runs(Run::Primary)) => format!("{name} ({})", place.region),
+        Some(InstanceState::Silent) => format!("{name}: no report"),
+        Some(InstanceState::Runs(Run::Standby)) => format!("{name}: in recovery"),
+        _ => format!("{name}: {}", one.state),
     }
 }
 
@@ -184,26 +185,28 @@ fn backup(it: &ServiceHealth) -> String {
 }
 
 fn state(one: &Instance) -> String {
-    match (one.state.as_str(), one.report_age_ms) {
-        ("unknown", Some(ms)) => format!("no report for {}", span(ms)),
-        ("unknown", None) => "no report".to_owned(),
-        (state, _) => state.to_owned(),
+    match (one.state(), one.report_age_ms) {
+        (Some(InstanceState::Silent), Some(ms)) => format!("no report for {}", span(ms)),
+        (Some(InstanceState::Silent), None) => "no report".to_owned(),
+        _ => one.state.clone(),
     }
 }
 
 fn exposure(it: Option<&Exposure>) -> String {
-    match it.map(|it| (it.kind.as_str(), it.lag)) {
-        Some(("nothing", _)) => "none; a standby has each acknowledged commit".to_owned(),
-        Some(("about", Some(behind))) if behind.lower_bound && behind.ms == 0 => {
+    match it.map(|it| (it.kind(), it.lag)) {
+        Some((ExposureKind::Nothing, _)) => {
+            "none; a standby has each acknowledged commit".to_owned()
+        }
+        Some((ExposureKind::About, Some(behind))) if behind.lower_bound && behind.ms == 0 => {
             "unknown; the primary may have committed since its last report".to_owned()
         }
-        Some(("about", Some(behind))) => {
+        Some((ExposureKind::About, Some(behind))) => {
             let how = if behind.lower_bound { "more than" } else { "about" };
             let note =
                 if behind.lower_bound { "it may be much more" } else { "asynchronous replication" };
             format!("{how} {} of commits ({note})", span(behind.ms))
         }
-        Some(("no-standby", _)) => {
+        Some((ExposureKind::NoStandby, _)) => {
             "all data that is in no backup; no standby would be left".to_owned()
         }
         _ => "unknown".to_owned(),

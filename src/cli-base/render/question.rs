@@ -5,6 +5,7 @@ use regent_core::reason;
 use regent_core::role::Lsn;
 use regent_rpc::convert::reason::reason_in;
 use regent_rpc::convert::sentences;
+use regent_rpc::convert::words::{Cause, InstanceState, OperationKind, Phase};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -33,14 +34,17 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         .as_ref()
         .map(|terms| terms.asked_at_ms)
         .or(row.history.last().map(|phase| phase.at_ms));
-    let is_fenced = row.phase != "prepare";
+    let is_fenced = row.phase() != Phase::Prepare;
     let fence = if is_fenced { "the fence is open" } else { "nothing is fenced yet" };
     head.pair("since", format!("{}; {fence}", text::second(since.unwrap_or(0))));
     if terms.replaces > 0 {
         head.pair("replaces", format!("{}: {}", terms.replaces, terms.replaced_because));
     }
-    let cause =
-        if row.verdict == "operator" { format!("{} asked for it", row.by) } else { row.verdict };
+    let cause = if row.verdict() == Cause::Operator {
+        format!("{} asked for it", row.by)
+    } else {
+        row.verdict
+    };
     let cause = format!("{cause}: {}", row.reason);
     let (cause, evidence) = cause.split_once("; ").unwrap_or((&cause, ""));
     head.pair("cause", cause);
@@ -89,8 +93,10 @@ pub fn plain_screen(row: &v1::Operation, asked: &v1::Approval, notes: &[String])
         head.pair(if at == 0 { "findings" } else { " " }, note);
     }
     head.pair("needs", needs_of(asked, &terms));
-    let (yes, no, later) = match row.kind.as_str() {
-        "policy" => ("an operator may apply this change", "the declaration stays", "it ends at"),
+    let (yes, no, later) = match row.kind() {
+        OperationKind::Policy => {
+            ("an operator may apply this change", "the declaration stays", "it ends at")
+        }
         _ => (
             "the data of the service is replaced or removed",
             "the operation is aborted",
@@ -207,8 +213,12 @@ fn answers_in_a_freeze(service: &str, asked: &v1::Approval) -> Table {
 /// it has a hook.
 pub fn expects_proof(seen: &v1::ExplainResponse, old: &str, terms: &v1::ApprovalTerms) -> bool {
     let (Some(health), Some(role)) = (&seen.health, &seen.role) else { return true };
-    let is_silent =
-        |name: &str| health.instances.iter().any(|it| it.name == name && it.state == "unknown");
+    let is_silent = |name: &str| {
+        health
+            .instances
+            .iter()
+            .any(|it| it.name == name && it.state() == Some(InstanceState::Silent))
+    };
     let could_commit = role.set.as_ref().is_some_and(|set| {
         set.k > 0 && set.members.iter().filter(|it| is_silent(it)).count() >= set.k as usize
     });

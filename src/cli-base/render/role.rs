@@ -1,6 +1,7 @@
 //! Roles, operations and facts, for programs and for people.
 
 use regent_core::decide::summary::RECENT_MS;
+use regent_rpc::convert::words::{Cause, OperationKind, Phase};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -227,10 +228,10 @@ pub fn note(role: &v1::Role) -> String {
     if let Some(fence) = &role.fence {
         notes.push(format!("{} {} is open", fence.kind, fence.operation));
     }
-    if role.phase == "approval" || role.phase == "prepare" && !role.holder_live {
+    if role.phase() == Phase::Approval || role.phase() == Phase::Prepare && !role.holder_live {
         notes.push(format!("operation {} waits: see `regent approvals list`", role.operation));
     }
-    if role.phase == "missed" {
+    if role.phase() == Phase::Missed {
         notes.push(format!("operation {} missed its goal", role.operation));
     }
     notes.join("; ")
@@ -259,7 +260,7 @@ pub fn roles(roles: &[v1::Role]) -> Table {
 
 /// Whether the operation is a failover or a switchover.
 pub fn is_role_change(row: &v1::Operation) -> bool {
-    matches!(row.kind.as_str(), "failover" | "switchover")
+    matches!(row.kind(), OperationKind::Failover | OperationKind::Switchover)
 }
 
 /// A cluster below feature level 18 keeps no time for some stages.
@@ -273,10 +274,11 @@ pub fn operations(rows: &[v1::Operation]) -> Table {
         Table::new(["service", "id", "kind", "phase", "from", "to", "began", "why"]).fitted();
     for row in rows {
         let began = row.history.first().filter(|it| it.at_ms > 0).map(|it| text::second(it.at_ms));
-        let why = match row.verdict.as_str() {
-            "" | "operator" if row.by.is_empty() => row.reason.clone(),
-            "" | "operator" => format!("{}: {}", row.by, row.reason),
-            verdict => verdict.to_owned(),
+        let is_asked = row.verdict.is_empty() || row.verdict() == Cause::Operator;
+        let why = match is_asked {
+            true if row.by.is_empty() => row.reason.clone(),
+            true => format!("{}: {}", row.by, row.reason),
+            false => row.verdict.clone(),
         };
         table.row([
             row.service.clone(),

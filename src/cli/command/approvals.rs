@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use regent_rpc::convert::topology::spec_out;
 use regent_rpc::convert::upkeep::settings_out;
+use regent_rpc::convert::words::{OperationKind, Phase};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
@@ -128,8 +129,8 @@ async fn list(
 async fn other_screens(cluster: &Cluster, rows: &[v1::Operation]) -> Outcome<Vec<String>> {
     let mut screens = Vec::new();
     for (row, asked) in rows.iter().filter_map(|row| Some((row, row.approval.as_ref()?))) {
-        let notes = match row.kind.as_str() {
-            "policy" => Vec::new(),
+        let notes = match row.kind() {
+            OperationKind::Policy => Vec::new(),
             _ => database::newest(cluster, &row.service).await?.notes,
         };
         screens.push(question::plain_screen(row, asked, &notes));
@@ -168,8 +169,10 @@ pub async fn show_if_asked(context: &Context, cluster: &Cluster, service: &str, 
     const LOOKS: u32 = 40;
     for _ in 0..LOOKS {
         let Ok(seen) = explanation::ask(cluster, service).await else { return };
-        let Some(row) =
-            seen.operation.as_ref().filter(|row| row.id == operation && row.phase == "prepare")
+        let Some(row) = seen
+            .operation
+            .as_ref()
+            .filter(|row| row.id == operation && row.phase() == Phase::Prepare)
         else {
             return;
         };
@@ -204,7 +207,7 @@ fn listing(rows: &[v1::Operation]) -> String {
         table.row([
             row.service.clone(),
             approval.id.to_string(),
-            if row.kind == "policy" { String::new() } else { row.id.to_string() },
+            if row.kind() == OperationKind::Policy { String::new() } else { row.id.to_string() },
             row.kind.clone(),
             approval.candidate.clone(),
             if row.from.is_empty() {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use regent_rpc::convert::words::CutoverState;
 use regent_rpc::pb::v1;
 
 pub use super::explanation::as_json;
@@ -40,7 +41,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     };
     context.out.screen(|| as_json(&answer), || as_text(&args.service, &answer));
     let cutover = super::database::newest(&cluster, &args.service).await;
-    if let Some(open) = cutover.ok().filter(|it| !it.due.is_empty() || it.state == "open") {
+    if let Some(open) =
+        cutover.ok().filter(|it| !it.due.is_empty() || it.state() == CutoverState::Open)
+    {
         context.out.note(&super::database::headline(&args.service, &open));
     }
     Ok(())

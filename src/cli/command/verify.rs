@@ -3,6 +3,8 @@
 use std::time::{Duration, Instant};
 
 use regent_core::state::version::VERIFY_LEVEL;
+use regent_core::verify::Aspect;
+use regent_rpc::convert::words::VerificationState;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -61,11 +63,13 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         now = follow(context, &cluster, service, now).await?;
     }
     // Nodes and agents of 0.2.0 call a report with busy rows equal.
-    if now.state == "equal" && now.findings.as_ref().is_some_and(|it| it.busy_row_count > 0) {
-        "incomplete".clone_into(&mut now.state);
+    if now.state() == VerificationState::Equal
+        && now.findings.as_ref().is_some_and(|it| it.busy_row_count > 0)
+    {
+        now.state = VerificationState::Incomplete.into();
     }
     let mut no_keys = None;
-    if now.state == "differs" {
+    if now.state() == VerificationState::Differs {
         match newest(&cluster, service, true).await {
             Ok(with_keys) if with_keys.id == now.id => now = with_keys,
             Ok(_) => {}
@@ -74,12 +78,16 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     }
     context.out.value(|| as_json(service, &now), || as_text(service, &now, no_keys.as_deref()));
     let id = now.id;
-    match now.state.as_str() {
-        "open" => Ok(()),
-        "equal" if now.earlier.is_empty() => Ok(()),
-        "aborted" => Err(CliError::refused(format!("verification {id} was aborted"))),
-        "incomplete" => Err(CliError::refused(format!("a part of {service} was not compared"))
-            .hint("remove the causes that the report names, and verify again")),
+    match now.state() {
+        VerificationState::Open => Ok(()),
+        VerificationState::Equal if now.earlier.is_empty() => Ok(()),
+        VerificationState::Aborted => {
+            Err(CliError::refused(format!("verification {id} was aborted")))
+        }
+        VerificationState::Incomplete => {
+            Err(CliError::refused(format!("a part of {service} was not compared"))
+                .hint("remove the causes that the report names, and verify again"))
+        }
         _ => Err(CliError::refused(format!("the copies of {service} differ"))
             .hint("repair them as the report says, and verify again")),
     }
@@ -114,7 +122,7 @@ async fn follow(
 ) -> Outcome<v1::Verification> {
     let (id, begun, mut said) = (now.id, Instant::now(), String::new());
     let mut heard = begun;
-    while now.state == "open" {
+    while now.state() == VerificationState::Open {
         if now.summary != said {
             said.clone_from(&now.summary);
             context.out.note(&format!("verification {id}: {said}"));
@@ -174,7 +182,7 @@ fn as_text(service: &str, it: &v1::Verification, no_keys: Option<&str>) -> Strin
     for (at, (when, one)) in all.iter().enumerate() {
         lines.push(format!("{when}{} on {}: {}: {}", one.aspect, one.at, one.object, one.detail));
         lines.extend(one.keys.iter().map(|key| format!("  {key}")));
-        if one.aspect == "rows" && one.keys.is_empty() && when.is_empty() {
+        if one.aspect() == Some(Aspect::Rows) && one.keys.is_empty() && when.is_empty() {
             let gone = "the table has no key, or the agent has restarted since";
             lines.push(format!("  no keys: {}", no_keys.unwrap_or(gone)));
         }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use regent_core::role::condition::ConditionKind;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::observation::Run;
@@ -157,7 +158,8 @@ fn lack(view: &v1::InstanceView, role: &v1::Role, waited: Duration) -> Option<St
         (seen.run() == Run::Primary && seen.serving == role.epoch, "does not serve yet")
     } else {
         let streams = seen.receiver.as_ref().is_some_and(|it| it.streams);
-        let waits = seen.conditions.iter().any(|it| it.kind == "replay_delayed");
+        let waits =
+            seen.conditions.iter().any(|it| it.kind() == Some(ConditionKind::ReplayDelayed));
         (seen.run() == Run::Standby && (streams || waits), "does not stream")
     };
     let said = [&seen.problem, &seen.doing].into_iter().find(|it| !it.is_empty());

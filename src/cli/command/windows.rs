@@ -1,5 +1,6 @@
 //! `regent freeze` and `regent maintenance`. Scheduled switchovers are listed with the times of maintenance.
 
+use regent_rpc::convert::words::WindowKind;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
@@ -121,7 +122,7 @@ impl Add {
 
 /// The verb that lists and removes this window.
 fn verb_of(window: &v1::Window) -> &'static str {
-    if window.spec.as_ref().is_some_and(|spec| spec.kind == "freeze") {
+    if window.spec.as_ref().is_some_and(|spec| spec.kind() == WindowKind::Freeze) {
         "freeze"
     } else {
         "maintenance"

@@ -12,6 +12,7 @@ use regent_lab::databases::{
 use regent_lab::process::Fault;
 use regent_lab::writer::{Access, Ledger, Pace, Table, Writer, verify};
 use regent_lab::{Lab, Plan, Profile};
+use regent_rpc::convert::words::Phase;
 use regent_rpc::pb::v1;
 use tokio::task::JoinSet;
 
@@ -210,7 +211,7 @@ async fn watch_nodes(operator: Operator, kill: Kill, timeline: Arc<Timeline>) {
             // One of before the kill is how the lab came to its first primary.
             let ours = is_after(&operation, kill);
             for began in operation.history.iter().skip(told).filter(|_| ours) {
-                timeline.say(phase_text(&operation, &began.phase));
+                timeline.say(phase_text(&operation, began));
                 told += 1;
             }
         })
@@ -218,15 +219,15 @@ async fn watch_nodes(operator: Operator, kill: Kill, timeline: Arc<Timeline>) {
 }
 
 /// A phase, explained for a person without any knowledge of Regent.
-fn phase_text(operation: &v1::Operation, phase: &str) -> String {
+fn phase_text(operation: &v1::Operation, began: &v1::PhaseBegan) -> String {
     let from = &operation.from;
-    match phase {
-        "fence" => {
+    match began.phase() {
+        Phase::Fence => {
             format!("detected: {}; {from} is fenced: standbys let go of it", operation.verdict)
         }
-        "promote" => format!("{from} is proven out: {} may be primary", operation.to),
-        "repair" => format!("{} is promoted, and verified", operation.to),
-        other => format!("the {} is in phase {other}", operation.kind),
+        Phase::Promote => format!("{from} is proven out: {} may be primary", operation.to),
+        Phase::Repair => format!("{} is promoted, and verified", operation.to),
+        _ => format!("the {} is in phase {}", operation.kind, began.phase),
     }
 }
 

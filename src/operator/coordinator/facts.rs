@@ -6,6 +6,7 @@
 //! finds its cluster.
 
 use regent_core::id::Locality;
+use regent_rpc::convert::words::NodeRole;
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -152,8 +153,8 @@ impl Slot {
         self.pod.as_ref()?.failure.as_deref()
     }
 
-    pub fn role(&self) -> &str {
-        self.answer.as_ref().map_or("unknown", |it| &it.role)
+    pub fn role(&self) -> NodeRole {
+        self.answer.as_ref().map_or(NodeRole::Other, v1::NodeStatus::role)
     }
 
     pub fn is_voter(&self) -> bool {
@@ -178,7 +179,9 @@ impl Slot {
 
     /// By the answers of the node and of the leader. The pod's readiness can be a minute old.
     pub fn serves(&self) -> bool {
-        self.is_voter() && self.has_caught_up() && ["leader", "follower"].contains(&self.role())
+        self.is_voter()
+            && self.has_caught_up()
+            && matches!(self.role(), NodeRole::Leader | NodeRole::Follower)
     }
 
     /// The cluster can rely on this node while another one is taken away.

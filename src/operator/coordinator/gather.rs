@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use regent_rpc::client::Client;
+use regent_rpc::convert::words::NodeRole;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::Value;
@@ -72,7 +73,7 @@ impl Pass<'_> {
         for (slot, answer) in facts.slots.iter_mut().zip(answers) {
             let Some(answer) = answer else { continue };
             (slot.answer, slot.knows_leader) = (answer.node, answer.leader != 0);
-            if slot.role() == "leader" {
+            if slot.role() == NodeRole::Leader {
                 let incarnation = answer.stamp.unwrap_or_default().incarnation;
                 leader = leader.max(Some((incarnation, answer.term, slot.address.clone())));
             }

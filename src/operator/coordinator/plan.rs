@@ -6,6 +6,7 @@
 
 use super::facts::{Claim, Facts, Slot};
 use super::resource::MIN_NODES;
+use regent_rpc::convert::words::NodeRole;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -117,7 +118,7 @@ fn flaw(slot: &Slot, claim: &Claim) -> Option<Flaw> {
         None if claim.is_deleted => Some(Flaw::Deleted),
         None => claim.has_joined.then_some(Flaw::NoMember),
         Some(member) if claim.id != Some(member.id) => Some(Flaw::NoMember),
-        Some(_) if slot.role() == "quarantined" => Some(Flaw::Quarantined),
+        Some(_) if slot.role() == NodeRole::Quarantined => Some(Flaw::Quarantined),
         Some(member) => (member.voter && slot.is_wiped()).then_some(Flaw::Wiped),
     }
 }

@@ -1,5 +1,6 @@
 //! The status of a Coordinator, from the answers of its nodes.
 
+use regent_rpc::convert::words::NodeRole;
 use serde_json::Value;
 
 use super::facts::{ADDRESS, Facts, Slot};
@@ -52,7 +53,7 @@ pub fn fields(facts: &Facts, before: Status, image: &str) -> Status {
     let node = |slot: &Slot| NodeStatus {
         name: slot.name.clone(),
         id: slot.claim.as_ref().and_then(|it| it.id),
-        role: slot.role().to_owned(),
+        role: slot.answer.as_ref().map_or("unknown", |it| &it.role).to_owned(),
         zone: slot.place().map(|it| it.zone.clone()),
         version: slot.answer.as_ref().map(|it| it.version.clone()),
         claim: slot.claim.as_ref().map(|it| it.name().to_owned()),
@@ -153,7 +154,7 @@ fn loss(facts: &Facts) -> Option<Finding> {
     let intact = facts.count(|it| {
         it.usable_claim().is_some_and(|it| it.id.is_some())
             && !it.is_wiped()
-            && it.role() != "quarantined"
+            && it.role() != NodeRole::Quarantined
     });
     let fix = match intact {
         0 => "keep the claims of the databases, and give a new Coordinator another name",

@@ -3,8 +3,10 @@
 //! Roles and health come only from the nodes. Kubernetes tells where a pod runs, and why it does not.
 
 use regent_core::id::Locality;
+use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{ServiceSpec, Settings};
 use regent_rpc::convert::sentences::WEAK_FENCER;
+use regent_rpc::convert::words::{InstanceState, Run, Word as _};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -141,8 +143,9 @@ impl Instance {
         let pod = objects.pod(name);
         let worker = pod.and_then(|it| named(&objects.workers, text(it, "/spec/nodeName")));
         let health = nodes.health.instances.iter().find(|it| it.name == name);
-        let state = health.map_or("unknown", |it| &it.state);
-        let view = nodes.views.iter().find(|it| it.instance == name && state != "unknown");
+        let state = health.map_or(InstanceState::Silent.as_str(), |it| &it.state);
+        let reports = health.is_some_and(|it| it.state() != Some(InstanceState::Silent));
+        let view = nodes.views.iter().find(|it| it.instance == name && reports);
         let seen = view.and_then(|it| it.fact.as_ref()?.observation.clone()).unwrap_or_default();
         let row = nodes.row(name);
         let quarantine = row.map(|it| it.quarantined.clone()).filter(|it| !it.is_empty());
@@ -160,7 +163,10 @@ impl Instance {
                 .iter()
                 .any(|it| named(&objects.claims, it).map_or(row.is_some(), is_deleted)),
             is_primary: nodes.role.holder == name,
-            state: if quarantine.is_some() { "quarantined" } else { state }.to_owned(),
+            state: quarantine
+                .as_ref()
+                .map_or(state, |_| InstanceState::Quarantined.as_str())
+                .to_owned(),
             state_age_s: 0,
             is_sync: health.is_some_and(|it| it.sync),
             is_armed: seen
@@ -177,9 +183,9 @@ impl Instance {
     /// By the nodes' word alone.
     pub fn serves(&self) -> bool {
         if self.is_primary {
-            self.state == "running"
+            self.state() == Some(InstanceState::Runs(Run::Primary))
         } else {
-            matches!(&*self.state, "streaming" | "delayed")
+            matches!(self.state(), Some(InstanceState::Streaming | InstanceState::Delayed))
         }
     }
 
@@ -192,8 +198,13 @@ impl Instance {
         self.pod.as_ref()?.trouble.as_deref()
     }
 
-    pub fn condition(&self, kind: &str) -> Option<&str> {
-        self.conditions.iter().find(|it| it.kind == kind).map(|it| it.detail.as_str())
+    pub fn condition(&self, kind: ConditionKind) -> Option<&str> {
+        self.conditions.iter().find(|it| it.kind() == Some(kind)).map(|it| it.detail.as_str())
+    }
+
+    /// `None` for the word of a later release, which `state` keeps for the status.
+    pub fn state(&self) -> Option<InstanceState> {
+        Option::from_word(&self.state)
     }
 
     pub fn weakness(&self) -> Option<String> {

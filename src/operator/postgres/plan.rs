@@ -3,8 +3,10 @@
 //! No step is a failover. An instance that serves is stopped only while the instances that stay are
 //! healthy, and a primary only after a switchover, unless it is alone.
 
+use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{Mode, SyncScope, TooFewSync};
 use regent_core::timing::Timing;
+use regent_rpc::convert::words::{InstanceState, Run, Writes};
 
 use super::declaration;
 use super::facts::{Instance, Nodes};
@@ -114,7 +116,7 @@ impl Facts<'_> {
         {
             return Some(why);
         }
-        if self.nodes.health.writes != "ok" {
+        if self.nodes.health.writes() != Some(Writes::Ok) {
             return Some(format!("writes are not confirmed: {}", self.nodes.problem()));
         }
         if let Some(work) = self.nodes.work.as_ref().filter(|it| it.end.is_empty()) {
@@ -141,8 +143,10 @@ impl Facts<'_> {
             && !self.nodes.is_established
             && self.instances.iter().any(|it| it.is_armed != Some(true));
         // After a re-creation, a primary whose pod is only slow must not be failed over.
-        let is_back =
-            self.instances.iter().all(|it| it.state != "unknown" || it.state_age_s >= PATIENCE_S);
+        let is_back = self
+            .instances
+            .iter()
+            .all(|it| it.state() != Some(InstanceState::Silent) || it.state_age_s >= PATIENCE_S);
         match self.nodes.role.paused.as_ref().map(|it| it.reason.as_str()) {
             None if must_wait => Some(Next::Do(Step::PauseUntilArmed)),
             Some(UNTIL_ARMED | WHILE_DELETED) if !must_wait && is_back => {
@@ -174,7 +178,7 @@ impl Facts<'_> {
             let fits =
                 spec?.may_lead(&declared) && Some(&declared.locality.region) == region.as_ref();
             let stays = it.is_healthy() && !it.is_drained && !it.lacks_claim;
-            (fits && stays && it.condition("application_refused").is_none())
+            (fits && stays && it.condition(ConditionKind::ApplicationRefused).is_none())
                 .then_some((it.is_sync, declared.priority))
         };
         match self.standbys().filter_map(|it| Some((rank(it)?, &it.name))).max() {
@@ -211,8 +215,10 @@ impl Facts<'_> {
 
     /// A lost or restored volume gets a new instance, and only while another instance is the running primary.
     fn volumes(&self) -> Option<Next> {
-        let is_old =
-            |it: &Instance| it.state == "quarantined" && it.state_age_s >= QUARANTINE_PATIENCE_S;
+        let is_old = |it: &Instance| {
+            it.state() == Some(InstanceState::Quarantined)
+                && it.state_age_s >= QUARANTINE_PATIENCE_S
+        };
         let all = self.instances.iter().filter(|it| it.lacks_claim || is_old(it));
         let lost = all.min_by_key(|it| (it.is_primary, it.serves()))?;
         let cause = if lost.lacks_claim { Retired::ClaimDeleted } else { Retired::Quarantined };
@@ -307,8 +313,12 @@ impl Facts<'_> {
         };
         let is_stuck = |it: &Instance| {
             // A silent primary may still take writes.
-            let is_down = it.state == "down"
-                || !it.is_primary && matches!(&*it.state, "unknown" | "disconnected");
+            let is_down = it.state() == Some(InstanceState::Runs(Run::Down))
+                || !it.is_primary
+                    && matches!(
+                        it.state(),
+                        Some(InstanceState::Silent | InstanceState::Runs(Run::Standby))
+                    );
             !it.serves()
                 && (it.trouble().is_some()
                     || (is_down || it.pod.is_none()) && it.state_age_s >= PATIENCE_S)
@@ -330,7 +340,10 @@ impl Facts<'_> {
             Next::Do(Step::UpgradeAgent(one.name.clone()))
         };
         // The change may be the repair of a stuck instance, unless it has already failed on another one.
-        let has_failed = self.instances.iter().any(|it| is_current(it) && it.state == "unknown");
+        let has_failed = self
+            .instances
+            .iter()
+            .any(|it| is_current(it) && it.state() == Some(InstanceState::Silent));
         Some(if is_new || is_stuck(one) && !has_failed {
             step
         } else if !needs_pod {
@@ -348,7 +361,7 @@ impl Facts<'_> {
     /// A primary that lowers a setting restarts before its standbys. One standby therefore tries the
     /// settings first: they may keep PostgreSQL from starting.
     fn restart(&self) -> Option<Next> {
-        let is_pending = |it: &Instance| it.condition("restart_pending").is_some();
+        let is_pending = |it: &Instance| it.condition(ConditionKind::RestartPending).is_some();
         let first = &self.instances.iter().find(|it| is_pending(it))?.name;
         let settings = format!("the settings of revision {}", self.nodes.revision);
         let (reason, trial) =
@@ -378,7 +391,7 @@ impl Facts<'_> {
 
     fn failing(&self) -> Option<Next> {
         let has_new_settings =
-            self.instances.iter().any(|it| it.condition("restart_pending").is_some());
+            self.instances.iter().any(|it| it.condition(ConditionKind::RestartPending).is_some());
         let suspect = match has_new_settings {
             true => "spec.postgresql.parameters: take the last change back if it causes this. ",
             false => "",
@@ -387,12 +400,13 @@ impl Facts<'_> {
             let said = |kind, reason, field: &str| {
                 Some(Next::Stall(reason, format!("{field}{}: {}", it.name, it.condition(kind)?)))
             };
-            let is_silent = it.state == "unknown" && self.nodes.row(&it.name).is_some();
+            let is_silent =
+                it.state() == Some(InstanceState::Silent) && self.nodes.row(&it.name).is_some();
             let is_failing = !it.serves()
                 && (is_silent || it.trouble().is_some() || it.pod.is_none())
                 && it.state_age_s >= PATIENCE_S;
-            said("settings_differ", "Refused", "spec.postgresql: ")
-                .or_else(|| said("starts_fail", "InstanceFails", suspect))
+            said(ConditionKind::SettingsDiffer, "Refused", "spec.postgresql: ")
+                .or_else(|| said(ConditionKind::StartsFail, "InstanceFails", suspect))
                 .or_else(|| is_failing.then(|| Next::Stall("InstanceFails", it.describe())))
         })
     }
@@ -403,7 +417,9 @@ impl Facts<'_> {
 pub fn must_run(member: &Member, nodes: &Nodes) -> bool {
     let role = &nodes.role;
     let has_primary =
-        nodes.health.instances.iter().any(|it| it.name == role.holder && it.state == "running");
+        nodes.health.instances.iter().any(|it| {
+            it.name == role.holder && it.state() == Some(InstanceState::Runs(Run::Primary))
+        });
     let counts = !role.covered || role.set.iter().any(|it| it.members.contains(&member.name));
     let is_needed = role.holder == member.name || !has_primary && counts;
     member.retired.is_none_or(|cause| cause == Retired::Surplus && is_needed)

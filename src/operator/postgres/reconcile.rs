@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use regent_core::id::ServiceName;
+use regent_core::state::service::Life;
 use regent_core::timing::Timing;
 use regent_rpc::client::{CallErrorKind, Client};
 use regent_rpc::convert::common::Freshness;
@@ -246,7 +247,7 @@ async fn read_nodes(client: &Client, name: &ServiceName) -> Result<Nodes> {
     Ok(Nodes {
         declared: Some((spec, settings)),
         revision: service.changed,
-        is_established: explained.life == "established",
+        is_established: explained.life() == Some(Life::Established),
         role: explained.role.unwrap_or_default(),
         health: explained.health.unwrap_or_default(),
         views: explained.instances,

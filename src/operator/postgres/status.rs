@@ -1,6 +1,8 @@
 //! The status of a `Postgres`. It says what the nodes say now, and Unknown where they say nothing.
 
+use regent_core::role::condition::ConditionKind;
 use regent_core::spec::Mode;
+use regent_rpc::convert::words::{InstanceState, Writes};
 use serde_json::Value;
 
 use super::facts::{Instance, Nodes};
@@ -96,21 +98,25 @@ impl Report {
 
     fn ready(&self, nodes: &Nodes) -> Condition {
         let primary = &nodes.role.holder;
-        let (holds, reason, message) = match nodes.health.writes.as_str() {
-            "ok" if self.is_routed => {
+        let (holds, reason, message) = match nodes.health.writes() {
+            Some(Writes::Ok) if self.is_routed => {
                 (Some(true), "TakesWrites", format!("{primary} takes writes"))
             }
-            "ok" => {
+            Some(Writes::Ok) => {
                 (Some(false), "NotRouted", format!("the Service -rw does not lead to {primary}"))
             }
             _ if nodes.declared.is_none() => {
                 (Some(false), "NoPrimaryYet", "the service is not declared yet".to_owned())
             }
             _ if !nodes.is_established => (Some(false), "NoPrimaryYet", nodes.problem()),
-            "down" => (Some(false), "WritesDown", nodes.problem()),
+            Some(Writes::Down) => (Some(false), "WritesDown", nodes.problem()),
             // A quarantined agent sends no reports, so the nodes do not know about writes.
             _ => {
-                match self.instances.iter().find(|it| it.is_primary && it.state == "quarantined") {
+                match self
+                    .instances
+                    .iter()
+                    .find(|it| it.is_primary && it.state() == Some(InstanceState::Quarantined))
+                {
                     Some(it) => (Some(false), "PrimaryQuarantined", it.describe()),
                     None => (None, "WritesUnknown", nodes.problem()),
                 }
@@ -156,9 +162,14 @@ impl Report {
     }
 
     fn backed_up(&self) -> Condition {
-        let kinds = ["archive_fails", "archive_gap", "archive_unreadable", "backup_damaged"];
+        let kinds = [
+            ConditionKind::ArchiveFails,
+            ConditionKind::ArchiveGap,
+            ConditionKind::ArchiveUnreadable,
+            ConditionKind::BackupDamaged,
+        ];
         let problem =
-            self.instances.iter().find_map(|it| kinds.iter().find_map(|kind| it.condition(kind)));
+            self.instances.iter().find_map(|it| kinds.iter().find_map(|kind| it.condition(*kind)));
         let restorable = self.nodes.as_ref().and_then(|it| it.health.restorable.as_ref());
         let (holds, reason, message) = match (problem, restorable) {
             (Some(problem), _) => (Some(false), "ArchiveFails", problem),

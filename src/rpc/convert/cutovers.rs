@@ -8,6 +8,7 @@ use regent_core::time::WallMs;
 use super::Invalid;
 use super::common::{instance_name, service_name};
 use super::reason::sentences;
+use super::words::CutoverState;
 use crate::pb::v1;
 use crate::pb::v1::begin_cutover_request as begin;
 
@@ -96,9 +97,9 @@ pub fn cutover_out(row: &Cutover) -> v1::Cutover {
         |(stage, at): &(_, WallMs)| v1::CutoverStage { name: format!("{stage}"), at_ms: at.0 };
     let said = |name| row.progress.get(name).cloned().unwrap_or_default();
     let state = match &row.end {
-        None => "open",
-        Some(end) if end.given_up.is_empty() => "done",
-        Some(_) => "given-up",
+        None => CutoverState::Open,
+        Some(end) if end.given_up.is_empty() => CutoverState::Done,
+        Some(_) => CutoverState::GivenUp,
     };
     v1::Cutover {
         id: row.id.0,
@@ -112,7 +113,7 @@ pub fn cutover_out(row: &Cutover) -> v1::Cutover {
         notes: sentences(&row.notes),
         approvers: row.approvers.iter().cloned().collect(),
         approval: row.binding_approval().filter(|it| it.answer.is_none()).map_or(0, |it| it.id.0),
-        state: state.to_owned(),
+        state: state.into(),
         given_up: row.end.as_ref().map(|end| sentences(&end.given_up)).unwrap_or_default(),
         ended_ms: row.end.as_ref().map_or(0, |end| end.at.0),
         kept: row.kept.as_ref().map_or(0, |kept| kept.id.0),

@@ -34,6 +34,7 @@ pub mod upkeep;
 pub mod verify;
 pub mod warnings;
 pub mod windows;
+pub mod words;
 
 use tonic::Status;
 

@@ -9,6 +9,7 @@ use regent_core::state::moves::{Area, Move, MoveKind, Wish};
 use super::Invalid;
 use super::common::text;
 use super::operation::approval_out;
+use super::words::StepProgress;
 use crate::pb::v1;
 use crate::pb::v1::move_wish::Kind;
 
@@ -75,7 +76,7 @@ pub fn step_out(step: &Step) -> v1::MoveStep {
         to: step.to.as_ref().map(|(to, _)| to.to_string()).unwrap_or_default(),
         obstacle: step.to.clone().err().unwrap_or_default().to_string(),
         forced: step.forced,
-        progress: "waiting".to_owned(),
+        progress: StepProgress::Waiting.into(),
         approval: None,
     }
 }
@@ -95,17 +96,17 @@ pub fn steps_out(state: &State, row: &Move, known: &[Known<'_>]) -> Vec<v1::Move
         obstacle: String::new(),
         forced: !operation.kind.is_planned(),
         progress: String::from(match progress {
-            Progress::Running => "running",
-            Progress::Asking => "asking",
-            Progress::Moved => "moved",
-            Progress::Failed => "failed",
+            Progress::Running => StepProgress::Running,
+            Progress::Asking => StepProgress::Asking,
+            Progress::Moved => StepProgress::Moved,
+            Progress::Failed => StepProgress::Failed,
         }),
         approval: operation.approval.as_ref().map(approval_out),
     });
     let steps = plan::steps(&row.wish, known);
     let waiting = steps.iter().filter(|step| !row.begun.contains_key(&step.service)).map(|step| {
         match row.skipped.contains(&step.service) {
-            true => v1::MoveStep { progress: "skipped".to_owned(), ..step_out(step) },
+            true => v1::MoveStep { progress: StepProgress::Skipped.into(), ..step_out(step) },
             false => step_out(step),
         }
     });

@@ -9,6 +9,7 @@ use regent_core::state::pair::row::{HandOver, HandOverStage, Pair, Takeover, Tak
 use super::Invalid;
 use super::common::{epoch_out, partition_name, service_name};
 use super::operation::approval_out;
+use super::words::{HandOverStep, OperationKind, Phase, SiteState};
 use crate::pb::v1;
 
 /// A declaration from the wire. The core judges whether it makes sense.
@@ -95,14 +96,16 @@ pub fn site_out(state: &State, pair: &Pair, side: Side) -> v1::PairSite {
     let (name, site) = (&pair.spec.sites[side], &pair.sites[side]);
     let other = state.roles().get(&pair.spec.sites[side.other()]).map(|role| role.epoch);
     let (word, why) = match state.stream_of(pair, side) {
-        _ if pair.closed() == Some(side) => ("lost", ""),
-        _ if pair.is_surveying() && site.survey.is_none() => ("unreported", ""),
-        Some(Stream::Stalled { why, .. }) if site.refill.is_some() => ("refilling", why.as_str()),
-        _ if site.refill.is_some() => ("refilling", ""),
-        _ if pair.closed().is_some() => ("alone", ""),
-        Some(Stream::Stalled { why, .. }) => ("stalled", why.as_str()),
-        Some(Stream::Flows { source }) if Some(*source) == other => ("streaming", ""),
-        _ => ("attaching", ""),
+        _ if pair.closed() == Some(side) => (SiteState::Lost, ""),
+        _ if pair.is_surveying() && site.survey.is_none() => (SiteState::Unreported, ""),
+        Some(Stream::Stalled { why, .. }) if site.refill.is_some() => {
+            (SiteState::Refilling, why.as_str())
+        }
+        _ if site.refill.is_some() => (SiteState::Refilling, ""),
+        _ if pair.closed().is_some() => (SiteState::Alone, ""),
+        Some(Stream::Stalled { why, .. }) => (SiteState::Stalled, why.as_str()),
+        Some(Stream::Flows { source }) if Some(*source) == other => (SiteState::Streaming, ""),
+        _ => (SiteState::Attaching, ""),
     };
     let primary = || {
         let holder = state.roles().get(name)?.holder.as_ref().filter(|_| state.is_serving(name))?;
@@ -110,7 +113,7 @@ pub fn site_out(state: &State, pair: &Pair, side: Side) -> v1::PairSite {
     };
     v1::PairSite {
         name: name.to_string(),
-        state: word.to_owned(),
+        state: word.into(),
         why: why.to_owned(),
         problem: site.problem.clone(),
         primary: primary().unwrap_or_default(),
@@ -119,16 +122,16 @@ pub fn site_out(state: &State, pair: &Pair, side: Side) -> v1::PairSite {
 
 fn hand_over_out(pair: &Pair, open: &HandOver) -> v1::HandOver {
     let (stage, why) = match &open.stage {
-        HandOverStage::Checks => ("checks", None),
-        HandOverStage::Shuts { .. } => ("shuts", None),
-        HandOverStage::Assigned => ("assigned", None),
-        HandOverStage::GivenUp(why) => ("given-up", Some(why)),
+        HandOverStage::Checks => (HandOverStep::Checks, None),
+        HandOverStage::Shuts { .. } => (HandOverStep::Shuts, None),
+        HandOverStage::Assigned => (HandOverStep::Assigned, None),
+        HandOverStage::GivenUp(why) => (HandOverStep::GivenUp, Some(why)),
     };
     v1::HandOver {
         id: open.id.0,
         partition: open.partition.to_string(),
         to: pair.spec.sites[open.to].to_string(),
-        stage: stage.to_owned(),
+        stage: stage.into(),
         why: why.map(ToString::to_string).unwrap_or_default(),
     }
 }
@@ -136,12 +139,12 @@ fn hand_over_out(pair: &Pair, open: &HandOver) -> v1::HandOver {
 /// A takeover, in the form of an operation with a question. `out` has the proof, or what it lacks.
 pub fn takeover_out(state: &State, pair: &Pair, open: &Takeover) -> v1::Operation {
     let (phase, is_taken, over) = match &open.stage {
-        TakeoverStage::Asked => ("approval", false, open.asked.is_denied()),
-        TakeoverStage::Fenced => ("fence", false, false),
-        TakeoverStage::Out => ("pledge", false, false),
-        TakeoverStage::Taken(_) => ("return", true, false),
-        TakeoverStage::Returned(_) => ("done", true, true),
-        TakeoverStage::Withdrawn(_) => ("given-up", false, true),
+        TakeoverStage::Asked => (Phase::Approval, false, open.asked.is_denied()),
+        TakeoverStage::Fenced => (Phase::Fence, false, false),
+        TakeoverStage::Out => (Phase::Pledge, false, false),
+        TakeoverStage::Taken(_) => (Phase::Return, true, false),
+        TakeoverStage::Returned(_) => (Phase::Done, true, true),
+        TakeoverStage::Withdrawn(_) => (Phase::GivenUp, false, true),
     };
     let (heir, mut approval) =
         (pair.spec.sites[open.lost.other()].to_string(), approval_out(&open.asked));
@@ -151,7 +154,7 @@ pub fn takeover_out(state: &State, pair: &Pair, open: &Takeover) -> v1::Operatio
     v1::Operation {
         service: pair.spec.name.to_string(),
         id: open.asked.id.0,
-        kind: "takeover".to_owned(),
+        kind: OperationKind::Takeover.into(),
         by: open.by.clone(),
         reason: open.reason.to_string(),
         from: pair.spec.sites[open.lost].to_string(),
@@ -162,7 +165,7 @@ pub fn takeover_out(state: &State, pair: &Pair, open: &Takeover) -> v1::Operatio
             .map(|it| it.unwrap_or_else(|why| why).to_string())
             .unwrap_or_default(),
         loss: approval.loss,
-        phase: phase.to_owned(),
+        phase: phase.into(),
         over,
         approval: Some(approval),
         ..Default::default()

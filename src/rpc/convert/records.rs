@@ -11,6 +11,7 @@ use super::operation::{approval_out, operation_out};
 use super::pairs::takeover_out;
 use super::reason::reason_out;
 use super::summary::losses_out;
+use super::words::Phase;
 use crate::pb::v1;
 
 /// What only the row of the family has: instances, proofs, the loss and the approval request.
@@ -114,7 +115,7 @@ pub fn request_out(state: &State, request: &ApprovalRequest<'_>) -> v1::Operatio
             id: asked.id.0,
             by: first.map(|vote| vote.by.to_string()).unwrap_or_default(),
             reason: first.map(|vote| vote.reason.to_string()).unwrap_or_default(),
-            phase: "approval".to_owned(),
+            phase: Phase::Approval.into(),
             over: !request.is_open,
             ..Default::default()
         }

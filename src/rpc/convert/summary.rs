@@ -9,6 +9,7 @@ use regent_core::time::WallMs;
 use super::common::locality_out;
 use super::observe::{discarded_out, restorable_out};
 use super::reason::reason_out;
+use super::words::ExposureKind;
 use crate::pb::v1;
 use crate::pb::v1::service_health as wire;
 
@@ -56,12 +57,12 @@ fn lag_out(lag: Lag) -> wire::Lag {
 
 fn exposure_out(exposure: Exposure) -> wire::Exposure {
     let (kind, lag) = match exposure {
-        Exposure::Nothing => ("nothing", None),
-        Exposure::About(lag) => ("about", Some(lag_out(lag))),
-        Exposure::Unknown => ("unknown", None),
-        Exposure::NoStandby => ("no-standby", None),
+        Exposure::Nothing => (ExposureKind::Nothing, None),
+        Exposure::About(lag) => (ExposureKind::About, Some(lag_out(lag))),
+        Exposure::Unknown => (ExposureKind::Unknown, None),
+        Exposure::NoStandby => (ExposureKind::NoStandby, None),
     };
-    wire::Exposure { kind: kind.to_owned(), lag }
+    wire::Exposure { kind: kind.into(), lag }
 }
 
 /// The losses that rewinds have measured after one operation.

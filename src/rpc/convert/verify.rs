@@ -10,6 +10,7 @@ use regent_core::verify::{
 use super::Invalid;
 use super::common::{service_name, text};
 use super::observe::clipped_to;
+use super::words::VerificationState;
 use crate::pb::v1;
 
 /// The keys of a verification, in the order of its differences.
@@ -152,15 +153,15 @@ pub fn verification_out(subject: &ServiceName, row: &Verification, keys: Keys) -
         ..difference_out(it)
     };
     let (state, summary, found) = match &row.end {
-        None => ("open", row.progress.clone(), None),
-        Some((Ending::Aborted(why), _)) => ("aborted", why.to_string(), None),
+        None => (VerificationState::Open, row.progress.clone(), None),
+        Some((Ending::Aborted(why), _)) => (VerificationState::Aborted, why.to_string(), None),
         Some((Ending::Finished(found), _)) => {
             // A node of 0.2.0 may have taken the report.
             let found = found.clone().with_busy_rows_left_out();
             let state = match (found.difference_count, found.omission_count) {
-                (0, 0) => "equal",
-                (0, _) => "incomplete",
-                _ => "differs",
+                (0, 0) => VerificationState::Equal,
+                (0, _) => VerificationState::Incomplete,
+                _ => VerificationState::Differs,
             };
             (state, Verification::summary(&found).to_string(), Some(found))
         }
@@ -179,7 +180,7 @@ pub fn verification_out(subject: &ServiceName, row: &Verification, keys: Keys) -
         reason: row.reason.to_string(),
         effort: effort_out(row.effort),
         runner: row.runner.to_string(),
-        state: state.to_owned(),
+        state: state.into(),
         summary,
         began_ms: row.at.0,
         ended_ms: row.end.as_ref().map_or(0, |(_, at)| at.0),

@@ -1,5 +1,6 @@
 //! Approval requests, each with the answers that can succeed now, their effects and their risks.
 
+use regent_rpc::convert::words::{OperationKind, Phase};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde::{Deserialize, Serialize};
@@ -41,7 +42,7 @@ pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operat
             continue;
         };
         let is_granted = asked.answer.as_ref().is_some_and(|it| it.granted);
-        if is_granted && promotes(&row) && matches!(row.phase.as_str(), "approval" | "fence") {
+        if is_granted && promotes(&row) && matches!(row.phase(), Phase::Approval | Phase::Fence) {
             rows.retain(|it| (&it.service, it.id) != (&row.service, row.id));
             rows.push(row);
         }
@@ -50,7 +51,7 @@ pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operat
 }
 
 fn promotes(row: &v1::Operation) -> bool {
-    role::is_role_change(row) || row.kind == "takeover"
+    role::is_role_change(row) || row.kind() == OperationKind::Takeover
 }
 
 fn is_frozen(asked: &v1::Approval) -> bool {
@@ -68,7 +69,7 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
     if role::is_role_change(row) {
         seen = explanation::ask(cluster, service).await?;
         notes = question::parts(asked).0;
-    } else if !promotes(row) && row.kind != "policy" {
+    } else if !promotes(row) && row.kind() != OperationKind::Policy {
         notes = database::newest(cluster, service).await?.notes;
     }
     let terms = asked.terms.clone().unwrap_or_default();
@@ -94,7 +95,7 @@ fn offer(say: Say, effect: &str, risk: &str) -> Offer {
 
 pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) -> Vec<Offer> {
     let [yes, yes_risk, no, no_risk] = match () {
-        () if row.kind == "policy" => [
+        () if row.kind() == OperationKind::Policy => [
             "An operator may apply this change.",
             "The change weakens or alters a setting that approvers guard.",
             "The declaration stays as it is.",
@@ -118,8 +119,10 @@ pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
 }
 
 fn promotions(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) -> Vec<Offer> {
-    let (old, new) =
-        (&row.from, if row.kind == "takeover" { &row.wanted } else { &asked.candidate });
+    let (old, new) = (
+        &row.from,
+        if row.kind() == OperationKind::Takeover { &row.wanted } else { &asked.candidate },
+    );
     let loss = format!("Commits that {new} has not received are lost.");
     let (is_open, mut all) = (asked.answer.is_none(), Vec::new());
     if is_open && expects_proof && !asked.without_out {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use regent_rpc::convert::words::{Severity, Writes};
 use regent_rpc::pb::v1;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -70,17 +71,16 @@ impl Fleet {
     }
 
     pub fn totals(&self) -> Value {
-        let with =
-            |writes: &'static str| self.services.iter().filter(move |it| it.writes == writes);
-        let (ok, down) = (with("ok").count(), with("down").count());
+        let with = |writes| self.services.iter().filter(move |it| it.writes() == Some(writes));
+        let (ok, down) = (with(Writes::Ok).count(), with(Writes::Down).count());
         json!({
             "services": self.services.len(),
             "ok": ok,
             "down": down,
             "unknown": self.services.len() - ok - down,
-            "warnings": with("ok").filter(|it| it.severity != "ok").count(),
+            "warnings": with(Writes::Ok).filter(|it| it.severity() != Some(Severity::Ok)).count(),
             "approvals": self.requests.as_ref().ok().map(Vec::len),
-            "worst": self.services.iter().find(|it| it.writes != "ok").map(summary),
+            "worst": self.services.iter().find(|it| it.writes() != Some(Writes::Ok)).map(summary),
         })
     }
 

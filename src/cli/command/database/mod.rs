@@ -5,6 +5,7 @@ mod show;
 use std::time::{Duration, Instant};
 
 use regent_core::state::version::{BACKUP_LEVEL, CUTOVERS_LEVEL};
+use regent_rpc::convert::words::CutoverState;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
@@ -269,7 +270,7 @@ async fn follow(
     mut now: v1::Cutover,
 ) -> Outcome {
     let (id, mut heard, mut said) = (now.id, Instant::now(), String::new());
-    while now.state == "open" {
+    while now.state() == CutoverState::Open {
         let line = headline(service, &now);
         if line != said {
             context.out.note(&line);
@@ -292,7 +293,7 @@ async fn follow(
         }
     }
     show::print(context, service, &now);
-    if now.state != "done" {
+    if now.state() != CutoverState::Done {
         let error =
             CliError::refused(format!("cutover {id} was aborted, and {service} has kept its data"));
         // The text above has the reasons already. A program that reads only the error needs them there.

@@ -1,5 +1,6 @@
 //! A cutover for people and for programs.
 
+use regent_rpc::convert::words::{CutoverStage, CutoverState};
 use regent_rpc::pb::v1;
 use serde_json::json;
 
@@ -10,20 +11,24 @@ fn stage(it: &v1::Cutover) -> &str {
     it.stages.last().map_or("", |stage| &stage.name)
 }
 
+fn is_in(it: &v1::Cutover, stage: CutoverStage) -> bool {
+    it.stages.last().is_some_and(|last| last.name() == Some(stage))
+}
+
 /// Whether the service has other data by now.
 pub(super) fn has_swapped(it: &v1::Cutover) -> bool {
-    stage(it) == "swap"
+    is_in(it, CutoverStage::Swap)
 }
 
 /// One line: where an open cutover stands, and what it waits for.
 pub fn headline(service: &str, it: &v1::Cutover) -> String {
     let id = it.id;
-    if it.state != "open" {
+    if it.state() != CutoverState::Open {
         let mut due: Vec<_> = it.due.keys().map(String::as_str).collect();
         due.sort_unstable();
         return format!("after cutover {id}, these have yet to swap: {}", due.join(", "));
     }
-    if stage(it) == "ask" || it.approval > 0 {
+    if is_in(it, CutoverStage::Ask) || it.approval > 0 {
         return format!(
             "cutover {id} waits for approvers: `regent database show {service}`, then \
              `regent database approve {service} {id} --reason ...`"
@@ -67,7 +72,9 @@ pub(super) fn print(context: &Context, service: &str, it: &v1::Cutover) {
         lines.extend(it.notes.iter().map(|note| format!("  {note}")));
         lines.extend(it.approvers.iter().map(|name| format!("approved by {name}")));
         lines.extend(it.given_up.iter().map(|why| format!("aborted: {why}")));
-        lines.extend((it.state == "open" || !it.due.is_empty()).then(|| headline(service, it)));
+        lines.extend(
+            (it.state() == CutoverState::Open || !it.due.is_empty()).then(|| headline(service, it)),
+        );
         lines.join("\n")
     };
     context.out.value(value, page);

@@ -6,6 +6,7 @@ use regent_core::id::NodeId;
 use regent_core::limits::RHO_ALARM_PPM;
 use regent_rpc::convert::common::locality;
 use regent_rpc::convert::warnings::{WarningKind, warnings_in};
+use regent_rpc::convert::words::NodeRole;
 use regent_rpc::pb::v1;
 
 use crate::command::status::gather::View;
@@ -38,7 +39,7 @@ fn own_risks(node: &v1::NodeStatus) -> Vec<ClusterRisk> {
     let (id, ppm) = (NodeId(node.id), node.clock_skew_ppm);
     let impaired = [
         (!node.storage_problem.is_empty()).then(|| format!("storage: {}", node.storage_problem)),
-        (node.role == "quarantined").then(|| "its disk went back in time".to_owned()),
+        (node.role() == NodeRole::Quarantined).then(|| "its disk went back in time".to_owned()),
         (ppm > RHO_ALARM_PPM).then(|| format!("its clock's rate is {ppm} ppm off a peer's")),
     ];
     // Only the node knows the lifetime of a certificate, so its warning decides. Other warnings may name

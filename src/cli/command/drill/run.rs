@@ -10,6 +10,7 @@ use regent_core::state::drills::Stage;
 use regent_core::state::version::CUTOVERS_LEVEL;
 use regent_engine::postgres::probe_table::Login;
 use regent_rpc::convert::drills::measured_out;
+use regent_rpc::convert::words::{DrillAction, DrillOutcome};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 
@@ -68,7 +69,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     let name = args.file.display().to_string();
     let text = regent_rpc::text::read(&args.file).or_usage(|| format!("cannot read {name}"))?;
     let plan = declare::drill::parse(&name, &text)?;
-    let restore = plan.steps.iter().find(|step| step.action == "restore");
+    let restore = plan.steps.iter().find(|step| step.action() == DrillAction::Restore);
     let recipe =
         restore.map(|it| restore::recipe(args.recipes.as_deref(), &it.recipe, &plan.service));
     let recipe = recipe.transpose()?;
@@ -78,7 +79,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         error.hint("write --dsn 'user=... dbname=...'; for TLS add --dsn-ca FILE")
     })?);
     args.page.as_deref().map(check_writable).transpose()?;
-    if plan.steps.iter().any(|step| step.action != "restore") {
+    if plan.steps.iter().any(|step| step.action() != DrillAction::Restore) {
         context.out.note(crate::command::work::UNLOGGED);
     }
     let (cluster, service) = (with_drills(context, "drill").await?, plan.service.clone());
@@ -131,7 +132,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         follow(context, &cluster, drill, None, None).await?
     };
     publish(context, &cluster, &drill, args.page.as_deref()).await?;
-    if drill.outcome == "passed" {
+    if drill.outcome() == Some(DrillOutcome::Passed) {
         return Ok(());
     }
     let error = CliError::refused(format!("drill {id}: {}", drill.outcome)).because(&drill.reason);
@@ -153,7 +154,7 @@ async fn follow(
     figures: Option<&(dyn Fn() -> (u64, Measured) + Sync)>,
 ) -> Outcome<v1::Drill> {
     let (id, mut heard) = (drill.id, Instant::now());
-    while drill.stage != Stage::Over.as_str() {
+    while drill.stage() != Some(Stage::Over) {
         tokio::time::sleep(REPORT_EACH).await;
         let sent_ms = probe.map_or(0, |(probe, _)| probe.now_ms());
         let answer = cluster.ask("follow the drill", |channel| async move {
@@ -181,13 +182,13 @@ async fn follow(
             }
         };
         match probe {
-            Some((probe, _)) if now.stage == Stage::Waiting.as_str() => probe.count_from(sent_ms),
+            Some((probe, _)) if now.stage() == Some(Stage::Waiting) => probe.count_from(sent_ms),
             Some((_, counts)) => {
-                counts.store(now.stage == Stage::Counting.as_str(), Ordering::Relaxed)
+                counts.store(now.stage() == Some(Stage::Counting), Ordering::Relaxed)
             }
             None => {}
         }
-        if now.reason != drill.reason && now.stage != Stage::Over.as_str() {
+        if now.reason != drill.reason && now.stage() != Some(Stage::Over) {
             context.out.note(&format!("it stops: {}", now.reason));
         }
         for taken in now.taken.iter().skip(drill.taken.len()) {

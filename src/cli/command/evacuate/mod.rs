@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use regent_core::state::moves::{Area, MoveKind, Wish};
 use regent_core::state::version::REGIONS_LEVEL;
+use regent_rpc::convert::words::StepProgress;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
@@ -178,7 +179,9 @@ async fn go(context: &Context, wish: &Wish, mode: Mode, override_freeze: bool) -
 }
 
 fn has_moved_all(seen: &v1::Move) -> bool {
-    seen.steps.iter().all(|step| matches!(&*step.progress, "moved" | "skipped"))
+    seen.steps
+        .iter()
+        .all(|step| matches!(step.progress(), StepProgress::Moved | StepProgress::Skipped))
 }
 
 fn show_plan(context: &Context, wish: &Wish, steps: &[v1::MoveStep], mode: Mode) -> Outcome {
@@ -223,14 +226,14 @@ async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Mo
     loop {
         let seen = moves::show(cluster, id).await?;
         for step in &seen.steps {
-            let what = match &*step.progress {
-                "moved" => {
+            let what = match step.progress() {
+                StepProgress::Moved => {
                     format!("{} is primary after {:.1} s", step.to, begun.elapsed().as_secs_f64())
                 }
-                "asking" => {
+                StepProgress::Asking => {
                     format!("it may lose {}; see `regent moves approve --help`", moves::loss(step))
                 }
-                "failed" => "it did not move; see `regent operations show`".to_owned(),
+                StepProgress::Failed => "it did not move; see `regent operations show`".to_owned(),
                 _ => continue,
             };
             if told.insert(step.service.clone(), step.progress.clone()).as_ref()

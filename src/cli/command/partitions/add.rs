@@ -8,6 +8,7 @@ use regent_engine::postgres::dsn::Login;
 use regent_engine::postgres::site::install::{Added, Unsettled, Wish, add};
 use regent_rpc::convert::pairs::pair_spec_in;
 use regent_rpc::convert::sentences;
+use regent_rpc::convert::words::SiteState;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
@@ -55,7 +56,11 @@ pub struct Args {
 fn login(args: &Args, side: Side, site: &v1::PairSite) -> Outcome<Option<(Login, String)>> {
     if site.primary.is_empty() {
         let why = format!("{} has no primary now", site.name);
-        return if site.state == "lost" { Ok(None) } else { Err(CliError::refused(why)) };
+        return if site.state() == SiteState::Lost {
+            Ok(None)
+        } else {
+            Err(CliError::refused(why))
+        };
     }
     let dsn = args.second_dsn.as_ref().filter(|_| side == Side::Second).unwrap_or(&args.dsn);
     let second = std::env::var("REGENT_SECOND_PASSWORD").ok().filter(|_| side == Side::Second);
@@ -128,9 +133,10 @@ async fn settle(
 pub(super) async fn run(context: &Context, cluster: &Cluster, args: Args) -> Outcome {
     let (pair, mut added) = pass(context, cluster, &args).await?;
     let refilled = settle(context, cluster, &args, added.unsettled.take()).await?;
-    if !args.no_wait && pair.sites.iter().all(|site| site.state != "lost") {
+    if !args.no_wait && pair.sites.iter().all(|site| site.state() != SiteState::Lost) {
         // The log hears of a dropped subscription only a moment later.
-        let refills = added.refills.filter(|side| pair.sites[*side as usize].state == "streaming");
+        let refills =
+            added.refills.filter(|side| pair.sites[*side as usize].state() == SiteState::Streaming);
         wait(context, cluster, &args.pair, Awaited::HandOvers { refills }).await?;
     }
     let name = &args.pair;
@@ -171,11 +177,11 @@ async fn wait(context: &Context, cluster: &Cluster, name: &str, awaited: Awaited
     loop {
         let pair = get(cluster, name).await?;
         refills.take_if(|side| {
-            pair.sites.get(*side as usize).is_none_or(|site| site.state != "streaming")
+            pair.sites.get(*side as usize).is_none_or(|site| site.state() != SiteState::Streaming)
         });
         let is_there = match awaited {
             // The next pass finds a stream that is stalled too.
-            Awaited::Streams => pair.sites.iter().all(|site| site.state != "refilling"),
+            Awaited::Streams => pair.sites.iter().all(|site| site.state() != SiteState::Refilling),
             _ => pair.busy.is_empty() && pair.sites.iter().all(|site| site.problem.is_empty()),
         };
         if refills.is_none() && is_there {
@@ -189,7 +195,10 @@ async fn wait(context: &Context, cluster: &Cluster, name: &str, awaited: Awaited
         let now = pair.sites.iter().map(|site| format!("{}: {}", site.name, text(site)));
         let now = now.collect::<Vec<_>>().join("; ");
         if now != said
-            && pair.sites.iter().all(|site| site.state != "unreported" || !said.is_empty())
+            && pair
+                .sites
+                .iter()
+                .all(|site| site.state() != SiteState::Unreported || !said.is_empty())
         {
             context.out.note(&now);
         }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use regent_rpc::convert::words::HandOverStep;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
@@ -94,7 +95,7 @@ async fn hand_over(
         let owner = pair.partitions.iter().find(|it| it.name == request.partition);
         match (open, owner) {
             (_, Some(it)) if it.owner == request.to && it.open => return Ok(changed),
-            (Some(open), _) if open.stage == "given-up" => {
+            (Some(open), _) if open.stage() == HandOverStep::GivenUp => {
                 let error = CliError::refused(format!("cannot {what}")).because(open.why);
                 return Err(error.hint("the owner has stayed, and nothing is lost"));
             }

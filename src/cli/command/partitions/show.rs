@@ -1,5 +1,6 @@
 //! Pairs and their approval requests, for operators and for programs.
 
+use regent_rpc::convert::words::Phase;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -56,15 +57,17 @@ pub fn state_text(site: &v1::PairSite) -> String {
 pub fn takeover_text(pair: &v1::Pair) -> Option<String> {
     let open = pair.takeover.as_ref()?;
     let v1::Operation { service, id, from, wanted, out, .. } = open;
-    Some(match (open.phase.as_str(), &pair.lost) {
-        ("approval", _) if !open.over => {
+    Some(match (open.phase(), &pair.lost) {
+        (Phase::Approval, _) if !open.over => {
             format!("approval request {id} is open: see `regent approvals show {service}`")
         }
-        ("fence", _) => {
+        (Phase::Fence, _) => {
             format!("{from} is declared lost; {wanted} waits for proof that it has stopped: {out}")
         }
-        ("pledge", _) => format!("{from} is declared lost; {wanted} is stopping its stream"),
-        ("return", _) => format!(
+        (Phase::Pledge, _) => {
+            format!("{from} is declared lost; {wanted} is stopping its stream")
+        }
+        (Phase::Return, _) => format!(
             "{from} is declared lost. When it is back, it exports what was lost, and is refilled"
         ),
         (_, Some(v1::LostTransactions { transaction_count, row_count, file, site, takeover })) => {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use regent_cli_base::page::{Block, Event, Page, Section, Tone, count, date};
 use regent_core::role::OutProof;
+use regent_rpc::convert::words::{Cause, OperationKind, Phase, Writes};
 use regent_rpc::pb::v1;
 use serde_json::{Map, Value, json};
 
@@ -36,10 +37,10 @@ pub fn page(sources: &Sources) -> Page {
 }
 
 fn outcome(row: &v1::Operation) -> &'static str {
-    match row.phase.as_str() {
+    match row.phase() {
         _ if !row.over => "running",
-        "given-up" => "aborted",
-        "done" => "done",
+        Phase::GivenUp => "aborted",
+        Phase::Done => "done",
         _ => "missed",
     }
 }
@@ -51,11 +52,11 @@ fn head(sources: &Sources, impact: &Impact<'_>) -> Page {
     if let Some(first) = title.get_mut(..1) {
         first.make_ascii_uppercase();
     }
-    let (status, tone) = match outcome(row) {
-        "done" if impact.has_missed_target() => ("done, missed a target", Tone::Bad),
-        "done" => ("done", Tone::Good),
-        "missed" => ("missed its goal", Tone::Bad),
-        other => (other, Tone::Warn),
+    let (status, tone) = match row.phase() {
+        phase if !row.over || phase == Phase::GivenUp => (outcome(row), Tone::Warn),
+        Phase::Done if impact.has_missed_target() => ("done, missed a target", Tone::Bad),
+        Phase::Done => ("done", Tone::Good),
+        _ => ("missed its goal", Tone::Bad),
     };
     Page {
         title,
@@ -72,12 +73,12 @@ fn head(sources: &Sources, impact: &Impact<'_>) -> Page {
 fn summary(sources: &Sources, impact: &Impact<'_>) -> Vec<String> {
     let (row, mut all) = (&sources.operation, Vec::new());
     let kind = words::kind(row);
-    if row.kind == "failover" {
+    if row.kind() == OperationKind::Failover {
         // The outage knows the first cause, also where an operator began the failover.
         all.extend(words::cause(impact.main.map_or(&row.verdict, |it| &it.row.cause)));
     }
     all.push(match row.reason.as_str() {
-        _ if row.kind == "failover" && row.verdict != "operator" => {
+        _ if row.kind() == OperationKind::Failover && row.verdict() != Cause::Operator => {
             "Regent started a failover.".to_owned()
         }
         "" => format!("The {kind} was started by {}.", starter(row)),
@@ -95,7 +96,7 @@ fn summary(sources: &Sources, impact: &Impact<'_>) -> Vec<String> {
             row.from
         ));
     }
-    if let Some(health) = sources.health.as_ref().filter(|it| it.writes == "down") {
+    if let Some(health) = sources.health.as_ref().filter(|it| it.writes() == Some(Writes::Down)) {
         let earlier = if health.since_exact { "" } else { " or earlier" };
         all.push(format!(
             "As of this draft, writes are down, since {}{earlier}.",
@@ -132,7 +133,7 @@ fn result(row: &v1::Operation, impact: &Impact<'_>) -> Vec<String> {
     let (kind, old, new) = (words::kind(row), &row.from, &row.to);
     let mut all = Vec::new();
     if impact.is_granted {
-        all.push(match row.history.iter().any(|stage| stage.phase == "repair") {
+        all.push(match row.history.iter().any(|stage| stage.phase() == Phase::Repair) {
             false => {
                 format!("The role was granted to {new}, which has not confirmed its promotion.")
             }
@@ -144,14 +145,16 @@ fn result(row: &v1::Operation, impact: &Impact<'_>) -> Vec<String> {
     }
     let end = row.end.as_ref().map_or(&row.missed, |end| &end.text);
     let end = if end.is_empty() { String::new() } else { format!(": {end}") };
-    all.extend(match outcome(row) {
-        "running" if row.phase == "repair" && end.is_empty() => {
+    all.extend(match row.phase() {
+        Phase::Repair if !row.over && end.is_empty() => {
             Some("Not all standbys have returned yet.".to_owned())
         }
-        "running" => Some(format!("The {kind} is still running, in the stage {}{end}.", row.phase)),
-        "aborted" => Some(format!("The {kind} was aborted{end}.")),
-        "missed" => Some(format!("The {kind} missed its goal{end}.")),
-        _ => (!impact.is_granted).then(|| format!("The {kind} is done{end}.")),
+        _ if !row.over => {
+            Some(format!("The {kind} is still running, in the stage {}{end}.", row.phase))
+        }
+        Phase::GivenUp => Some(format!("The {kind} was aborted{end}.")),
+        Phase::Done => (!impact.is_granted).then(|| format!("The {kind} is done{end}.")),
+        _ => Some(format!("The {kind} missed its goal{end}.")),
     });
     all
 }

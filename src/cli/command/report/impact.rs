@@ -4,6 +4,7 @@
 
 use regent_cli_base::page::{Figure, Tone, count, length};
 use regent_core::role::CompleteProof;
+use regent_rpc::convert::words::{Cause, OperationKind, Phase, Writes};
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -26,14 +27,14 @@ impl Outage<'_> {
 
     /// `None`: an operator began the outage, or [`Self::began_unseen`].
     pub fn detect_ms(&self) -> Option<u64> {
-        let is_asked = matches!(self.row.cause.as_str(), "switchover" | "operator");
+        let is_asked = matches!(self.row.cause(), Cause::Switchover | Cause::Operator);
         (!is_asked && self.row.detect_ms > 0).then_some(self.row.detect_ms)
     }
 
     /// A new leader has had no good report of the primary, so its record begins with the detection.
     fn began_unseen(&self) -> bool {
         self.row.detect_ms == 0
-            && !matches!(self.row.cause.as_str(), "switchover" | "operator" | "drill")
+            && !matches!(self.row.cause(), Cause::Switchover | Cause::Operator | Cause::Drill)
     }
 
     /// As in `regent slo report`, time in a maintenance window does not count.
@@ -90,7 +91,7 @@ impl<'a> Impact<'a> {
         }
         let own = outages.iter().copied().find(|it| it.row.operation == row.id);
         // An outage during the repair is another incident.
-        let end = row.history.iter().find(|stage| stage.phase == "repair").or(sources.end());
+        let end = row.history.iter().find(|stage| stage.phase() == Phase::Repair).or(sources.end());
         let (from_ms, until_ms) = match own {
             Some(own) => (own.time.from_ms, own.time.until_ms),
             None => (sources.began_at_ms(), end.map_or(u64::MAX, |stage| stage.at_ms)),
@@ -150,7 +151,9 @@ impl<'a> Impact<'a> {
         let Sources { operation, recoveries, health, .. } = self.sources;
         if recoveries.is_empty() {
             ("unknown", "The time without writes is unknown.")
-        } else if !operation.over || health.as_ref().is_some_and(|it| it.writes != "ok") {
+        } else if !operation.over
+            || health.as_ref().is_some_and(|it| it.writes() != Some(Writes::Ok))
+        {
             (
                 "not yet measured",
                 "The time without writes is not yet measured: Regent records an outage when it is over.",
@@ -172,7 +175,7 @@ impl<'a> Impact<'a> {
         };
         let mut all = Vec::new();
         let detect_ms = self.main.and_then(|it| it.detect_ms());
-        if row.kind == "failover" && (detect_ms.is_some() || self.main.is_none()) {
+        if row.kind() == OperationKind::Failover && (detect_ms.is_some() || self.main.is_none()) {
             let note = "from the primary's last good report";
             all.push(Figure::new("Time to detect", time(detect_ms), note));
         } else if self.main.is_some_and(|it| it.began_unseen()) {

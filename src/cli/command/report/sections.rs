@@ -1,6 +1,7 @@
 //! The sections of a post-mortem below its timeline. `None`: this operation has no such section.
 
 use regent_cli_base::page::{Block, Section, clock, date, length};
+use regent_rpc::convert::words::OperationKind;
 use regent_rpc::pb::v1;
 
 use super::impact::Impact;
@@ -189,6 +190,6 @@ pub fn open_questions(row: &v1::Operation) -> Option<Section> {
         ("Follow-up", "What will change, who owns it, and by when?"),
     ];
     let facts = Block::facts(questions.map(|(name, text)| (name, text.to_owned())));
-    matches!(row.kind.as_str(), "failover" | "takeover")
+    matches!(row.kind(), OperationKind::Failover | OperationKind::Takeover)
         .then(|| Section::new("For the author to add", [facts]))
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use regent_cli_base::page::Origin;
 use regent_rpc::clock::{Clock as _, SystemClock};
+use regent_rpc::convert::words::OperationKind;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use tonic::Code;
@@ -93,7 +94,7 @@ pub async fn read(cluster: &Cluster, service: Option<&str>, id: u64) -> Outcome<
         let answer = cluster.call("read the present health", method::LIST_HEALTH, &request);
         all.health = all.or_unread("health", or_empty(answer.await)).services.pop();
     }
-    if all.operation.kind == "drill" {
+    if all.operation.kind() == OperationKind::Drill {
         let request = v1::ShowDrillRequest { id };
         let answer = cluster.call("read the drill's measurements", method::SHOW_DRILL, &request);
         all.drill = all.or_unread("drill", answer.await).drill;

@@ -21,7 +21,7 @@ pub fn events(sources: &Sources, impact: &Impact<'_>) -> Vec<Event> {
         let next = row.history.get(at + 1);
         let took_ms =
             next.filter(|_| stage.at_ms > 0).and_then(|it| it.at_ms.checked_sub(stage.at_ms));
-        let text = words::stage(&row.kind, &stage.phase);
+        let text = words::stage(row.kind(), stage.phase());
         all.push(match next {
             None if !row.over => event(
                 stage.at_ms,

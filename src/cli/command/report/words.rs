@@ -1,78 +1,86 @@
 //! Causes, stages and proofs for readers who do not know Regent. A word of a newer node is shown as it is.
 
+use regent_core::decide::roles::verdict::Verdict;
+use regent_core::role::condition::ConditionKind;
 use regent_core::role::{CompleteProof, OutProof};
+use regent_rpc::convert::words::{Cause, OperationKind, Phase, Word as _};
 use regent_rpc::pb::v1;
 
 /// The kind of an operation, as a noun.
 pub fn kind(row: &v1::Operation) -> &str {
-    match row.kind.as_str() {
-        "verify" => "verification",
-        "back" => "return to kept data",
-        "discard" => "removal of kept data",
-        other => other,
+    match row.kind() {
+        OperationKind::Verify => "verification",
+        OperationKind::Back => "return to kept data",
+        OperationKind::Discard => "removal of kept data",
+        _ => &row.kind,
     }
 }
 
 /// The cause of an outage, or the verdict of a failover. `None`: people began it.
 pub fn cause(word: &str) -> Option<String> {
-    let text = match word {
-        "" | "operator" | "switchover" => return None,
-        "PrimaryProcessDead" => "PostgreSQL died on the primary",
-        "PrimaryStopped" => "PostgreSQL was stopped on the primary",
-        "PrimaryHostSilent" => "The primary's host stopped answering",
-        "ZoneDown" => "The primary's zone stopped answering",
-        "RegionDown" => "The primary's region stopped answering",
-        "PrimaryIsolated" => "The primary was cut off from its standbys",
-        "PrimaryStalled" => "The primary ran, but answered no client",
-        "PrimaryRestarting" => "The primary was stopping or starting",
-        "NotEnoughObservers" => {
+    let text = match (Option::from_word(word), Option::from_word(word), Cause::from_word(word)) {
+        _ if word.is_empty() => return None,
+        (.., Cause::Operator | Cause::Switchover) => return None,
+        (Some(Verdict::PrimaryProcessDead), ..) => "PostgreSQL died on the primary",
+        (Some(Verdict::PrimaryStopped), ..) => "PostgreSQL was stopped on the primary",
+        (Some(Verdict::PrimaryHostSilent), ..) => "The primary's host stopped answering",
+        (Some(Verdict::ZoneDown), ..) => "The primary's zone stopped answering",
+        (Some(Verdict::RegionDown), ..) => "The primary's region stopped answering",
+        (Some(Verdict::PrimaryIsolated), ..) => "The primary was cut off from its standbys",
+        (Some(Verdict::PrimaryStalled), ..) => "The primary ran, but answered no client",
+        (Some(Verdict::PrimaryRestarting), ..) => "The primary was stopping or starting",
+        (Some(Verdict::NotEnoughObservers), ..) => {
             "The primary lost its lease, and too few agents reported to say why"
         }
-        "disk_stalled" => "The primary's disk stalled",
-        "commits_wait" => "The primary's commits waited for a standby",
-        "writes_refused" => "The primary refused writes",
-        "drill" => "A drill took the primary out of service",
-        other => return Some(format!("The leader's verdict was {other}.")),
+        (_, Some(ConditionKind::DiskStalled), _) => "The primary's disk stalled",
+        (_, Some(ConditionKind::CommitsWait), _) => "The primary's commits waited for a standby",
+        (_, Some(ConditionKind::WritesRefused), _) => "The primary refused writes",
+        (.., Cause::Drill) => "A drill took the primary out of service",
+        _ => return Some(format!("The leader's verdict was {word}.")),
     };
     Some(format!("{text}."))
 }
 
 /// What happens in a stage.
-pub fn stage(kind: &str, name: &str) -> &'static str {
-    match (kind, name) {
-        ("switchover", "prepare") => "The primary runs a checkpoint, and still takes writes.",
-        (_, "prepare") => "The failover is announced, and nothing is fenced yet.",
-        (_, "drain") => "Routers stop sending new sessions to the primary.",
-        ("switchover", "fence") => "The old primary shuts down, and sends its last WAL.",
-        ("takeover", "fence") => "The lost site is fenced.",
-        (_, "fence") => "The old primary is ordered to stop, and the standbys report their WAL.",
-        (_, "approval" | "ask") => "The operation waits for approvers.",
-        (_, "promote") => "The role is granted, and the instance becomes primary.",
-        (_, "repair") => "The write route is open. The other instances return as standbys.",
-        (_, "running") => "The agents work on their instances.",
-        (_, "standbys") => "The standbys restart.",
-        (_, "primary") => "The primary has its turn.",
-        (_, "moving") => "The primaries move.",
-        (_, "waiting") => "The drill waits for its preconditions.",
-        (_, "steps") => "The steps of the plan run.",
-        (_, "homing") => "The primary returns to where it began.",
-        (_, "counting") => "The probe counts its rows.",
-        (_, "check" | "checks") => "The agents check the preconditions.",
-        (_, "build") => "One agent builds the new data directory.",
-        (_, "copy") => "The other agents clone the new data directory.",
-        (_, "ready") => "The new data directory catches up.",
-        (_, "stop") => "The building agent stops its server, and completes the new data directory.",
-        (_, "seal") => "The other agents complete their clones, and stop their servers.",
-        (_, "swap") => "Each agent exchanges the data directories.",
-        (_, "shuts") => "The old owner stops writing to the partition.",
-        (_, "pledge") => "The surviving site stops applying the lost site's changes.",
-        (_, "return") => {
+pub fn stage(kind: OperationKind, phase: Phase) -> &'static str {
+    match phase {
+        Phase::Prepare if kind == OperationKind::Switchover => {
+            "The primary runs a checkpoint, and still takes writes."
+        }
+        Phase::Prepare => "The failover is announced, and nothing is fenced yet.",
+        Phase::Drain => "Routers stop sending new sessions to the primary.",
+        Phase::Fence if kind == OperationKind::Switchover => {
+            "The old primary shuts down, and sends its last WAL."
+        }
+        Phase::Fence if kind == OperationKind::Takeover => "The lost site is fenced.",
+        Phase::Fence => "The old primary is ordered to stop, and the standbys report their WAL.",
+        Phase::Approval | Phase::Ask => "The operation waits for approvers.",
+        Phase::Promote => "The role is granted, and the instance becomes primary.",
+        Phase::Repair => "The write route is open. The other instances return as standbys.",
+        Phase::Running => "The agents work on their instances.",
+        Phase::Standbys => "The standbys restart.",
+        Phase::Primary => "The primary has its turn.",
+        Phase::Moving => "The primaries move.",
+        Phase::Waiting => "The drill waits for its preconditions.",
+        Phase::Steps => "The steps of the plan run.",
+        Phase::Homing => "The primary returns to where it began.",
+        Phase::Counting => "The probe counts its rows.",
+        Phase::Check | Phase::Checks => "The agents check the preconditions.",
+        Phase::Build => "One agent builds the new data directory.",
+        Phase::Copy => "The other agents clone the new data directory.",
+        Phase::Ready => "The new data directory catches up.",
+        Phase::Stop => "The building agent stops its server, and completes the new data directory.",
+        Phase::Seal => "The other agents complete their clones, and stop their servers.",
+        Phase::Swap => "Each agent exchanges the data directories.",
+        Phase::Shuts => "The old owner stops writing to the partition.",
+        Phase::Pledge => "The surviving site stops applying the lost site's changes.",
+        Phase::Return => {
             "The surviving site owns the partitions, and the lost site has yet to return."
         }
-        (_, "comparing") => "An agent compares the data.",
-        (_, "done" | "missed") => "The operation is over.",
-        (_, "given-up") => "The operation is aborted.",
-        _ => "",
+        Phase::Comparing => "An agent compares the data.",
+        Phase::Done | Phase::Missed => "The operation is over.",
+        Phase::GivenUp => "The operation is aborted.",
+        Phase::Other => "",
     }
 }
 

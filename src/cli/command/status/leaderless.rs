@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use regent_rpc::convert::words::Phase;
 use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::policy::CoordinatorLoss;
 use serde_json::{Value, json};
@@ -39,7 +40,9 @@ impl LastKnown {
         match policy.placement.as_ref().map_or(0, |it| it.hold_limit_ms) {
             _ if role.holder.is_empty() => "no writes: there is no primary".to_owned(),
             _ if role.fence.is_some() => "no writes: a role change cannot finish".to_owned(),
-            _ if role.phase == "prepare" => "maybe no writes: a role change was pending".to_owned(),
+            _ if role.phase() == Phase::Prepare => {
+                "maybe no writes: a role change was pending".to_owned()
+            }
             _ if role.paused.is_some() => "writes go on while the primary runs (paused)".to_owned(),
             _ if !holds => {
                 let ttl = policy.ttl_ms.map_or("one lease".to_owned(), health::span);

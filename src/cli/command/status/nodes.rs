@@ -1,6 +1,7 @@
 //! The own view of each coordinator, side by side. A node that does not answer has a row too.
 
 use regent_rpc::convert::warnings::{WarningKind, warnings_in};
+use regent_rpc::convert::words::NodeRole;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
@@ -118,10 +119,10 @@ pub fn warnings(best: &v1::StatusResponse, views: &[View], with_conditions: bool
                         warnings.push(format!("node {id}: {warning}"));
                     }
                 }
-                if node.role == "removed" {
+                if node.role() == NodeRole::Removed {
                     warnings.push(format!("node {id} is no member any more: stop it"));
                 }
-                if node.role == "quarantined" {
+                if node.role() == NodeRole::Quarantined {
                     warnings.push(format!(
                         "node {id} is quarantined (its disk went back in time): remove it and add \
                          it again under a new id"

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use regent_rpc::convert::words::Severity;
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -54,7 +55,7 @@ pub fn verdict(status: &Status) -> (&str, String) {
         Err(error) => return ("unknown", one_line(error)),
     };
     let mut findings = Vec::new();
-    for it in all.iter().filter(|it| it.severity != "ok") {
+    for it in all.iter().filter(|it| it.severity() != Some(Severity::Ok)) {
         let worst = it.problems.iter().find(|problem| problem.severity == it.severity);
         let fact = worst.map(health::fact).unwrap_or_default();
         findings
