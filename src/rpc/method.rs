@@ -6,16 +6,16 @@
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::uri::PathAndQuery;
 pub use prost::Message;
 use tonic::client::Grpc;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::{Codec, Decoder};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::codec::{BUFFER_BYTES, SmallCodec, YIELD_BYTES};
+use crate::codec::{Raw, SmallCodec};
 use crate::limits::MAX_ANSWER_BYTES;
 use crate::pb::v1;
 
@@ -91,7 +91,7 @@ pub(crate) fn send(
         request.set_timeout(left);
     }
     let path = PathAndQuery::from_static(path);
-    Box::pin(async move { ready(channel).await?.unary(request, path, Encoded(Raw)).await })
+    Box::pin(async move { ready(channel).await?.unary(request, path, Raw).await })
 }
 
 async fn ready(channel: Channel) -> Result<Grpc<Channel>, Status> {
@@ -115,36 +115,5 @@ impl<D: Decoder<Error = Status, Item: Send> + Clone + Send + 'static> Codec for 
 
     fn decoder(&mut self) -> D {
         self.0.clone()
-    }
-}
-
-/// Passes the bytes of a message on unchanged.
-#[derive(Clone)]
-struct Raw;
-
-impl Encoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, body: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(body);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER_BYTES, YIELD_BYTES)
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        Encoder::buffer_settings(self)
     }
 }

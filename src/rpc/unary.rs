@@ -6,14 +6,16 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::StdError;
 use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Response, Status};
+
+use crate::codec::Raw;
+use crate::method::{decode, encode};
 
 type Answer<'a, A> = BoxFuture<'a, Result<Response<A>, Status>>;
 type Served = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
@@ -38,12 +40,11 @@ pub(crate) struct Messages<Q, A> {
 
 pub(crate) fn read<Q: Message + Default>(request: Request<Bytes>) -> Result<Request<Q>, Status> {
     let (metadata, extensions, bytes) = request.into_parts();
-    let message = Q::decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(Request::from_parts(metadata, extensions, message))
+    Ok(Request::from_parts(metadata, extensions, decode(bytes)?))
 }
 
 pub(crate) fn write<A: Message>(response: Response<A>) -> Response<Bytes> {
-    response.map(|message| message.encode_to_vec().into())
+    response.map(|message| encode(&message))
 }
 
 /// Answers one request with `method` of `service`.
@@ -74,50 +75,4 @@ where
     B: http_body::Body<Error: Into<StdError> + Send> + Send + 'static,
 {
     Box::pin(async move { Ok(grpc.unary(handler, request).await) })
-}
-
-/// Passes the bytes of a message on unchanged.
-#[derive(Clone)]
-pub(crate) struct Raw;
-
-impl Codec for Raw {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Raw;
-    type Decoder = Raw;
-
-    fn encoder(&mut self) -> Raw {
-        Raw
-    }
-
-    fn decoder(&mut self) -> Raw {
-        Raw
-    }
-}
-
-impl Encoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, body: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(body);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(512, 32 * 1024)
-    }
-}
-
-impl Decoder for Raw {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        Encoder::buffer_settings(self)
-    }
 }

@@ -1,7 +1,7 @@
 //! Compiles `proto/` with protox, so no `protoc` is needed. The descriptor set is for gRPC reflection.
 
-mod servers;
 mod methods;
+mod servers;
 
 use std::path::PathBuf;
 

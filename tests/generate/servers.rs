@@ -6,7 +6,7 @@
 const ARM: &str = "                ";
 const ITEM: &str = "    ";
 
-const SETTINGS: &str = "            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+const SETTINGS: &str = "            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,

@@ -588,7 +588,7 @@ pub mod raft_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -1362,7 +1362,7 @@ pub mod peer_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,

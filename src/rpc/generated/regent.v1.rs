@@ -451,7 +451,7 @@ pub mod call_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -1941,7 +1941,7 @@ pub mod topology_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -3237,7 +3237,7 @@ pub mod agent_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -4296,7 +4296,7 @@ pub mod election_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -5204,7 +5204,7 @@ pub mod cluster_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -5672,7 +5672,7 @@ pub mod audit_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -7371,7 +7371,7 @@ pub mod operation_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -8184,7 +8184,7 @@ pub mod move_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -9037,7 +9037,7 @@ pub mod window_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -9562,7 +9562,7 @@ pub mod drill_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -10221,7 +10221,7 @@ pub mod partition_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -10822,7 +10822,7 @@ pub mod cutover_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -11245,7 +11245,7 @@ pub mod verify_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -11666,7 +11666,7 @@ pub mod notify_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -12115,7 +12115,7 @@ pub mod access_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
@@ -12727,7 +12727,7 @@ pub mod routing_service_server {
             Poll::Ready(Ok(()))
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            let grpc = tonic::server::Grpc::new(crate::unary::Raw)
+            let grpc = tonic::server::Grpc::new(crate::codec::Raw)
                 .apply_compression_config(
                     self.accept_compression_encodings,
                     self.send_compression_encodings,
