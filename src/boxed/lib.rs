@@ -7,51 +7,62 @@
 use proc_macro::TokenStream;
 use quote::{format_ident, quote};
 use syn::visit_mut::{self, VisitMut};
-use syn::{FnArg, Ident, ImplItem, ImplItemFn, ItemImpl, Lifetime, ReturnType, parse_quote};
+use syn::{
+    FnArg, Ident, ImplItem, ItemImpl, Lifetime, ReturnType, Signature, TraitItemFn, parse_quote,
+};
 
 /// Moves the body of each `async fn` to a method of the type itself, and lets the trait's method box it.
-/// The methods take `&self` or `&mut self`, and have no generic parameters.
+/// A method without a body calls the type's own method of that name. The methods take `&self` or `&mut self`,
+/// and have no generic parameters.
 #[proc_macro_attribute]
 pub fn boxed(_: TokenStream, item: TokenStream) -> TokenStream {
     let mut block = syn::parse_macro_input!(item as ItemImpl);
     let mut own = ItemImpl { trait_: None, items: Vec::new(), ..block.clone() };
     for item in &mut block.items {
-        if let ImplItem::Fn(method) = item
-            && method.sig.asyncness.is_some()
-        {
-            own.items.extend(split(method));
-        }
+        let (signature, called) = match item {
+            ImplItem::Fn(method) if method.sig.asyncness.is_some() => {
+                let mut body = method.clone();
+                body.sig.ident = format_ident!("{}_body", method.sig.ident);
+                own.items.push(ImplItem::Fn(body.clone()));
+                (method.sig.clone(), body.sig.ident)
+            }
+            ImplItem::Verbatim(bodiless) => {
+                let method: TraitItemFn = parse_quote!(#bodiless);
+                (method.sig.clone(), method.sig.ident)
+            }
+            _ => continue,
+        };
+        let (boxing, forwarding) = split(signature, &called);
+        own.items.push(boxing);
+        *item = forwarding;
     }
     Qualify(&block).visit_item_impl_mut(&mut own);
     quote!(#own #block).into()
 }
 
-/// Makes `method` forward, and returns the `async fn` and the function that boxes it.
-fn split(method: &mut ImplItemFn) -> [ImplItem; 2] {
-    let mut body = method.clone();
-    let name = &method.sig.ident;
-    let (plain, boxing) = (format_ident!("{name}_body"), format_ident!("{name}_boxed"));
-    body.sig.ident = plain.clone();
-
+/// The function that boxes the future of `called`, and the trait's method, which forwards to that function.
+fn split(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
+    let name = &signature.ident;
+    let boxing = format_ident!("{name}_boxed");
     let mut names: Vec<Ident> = Vec::new();
-    for input in &mut method.sig.inputs {
+    for input in &mut signature.inputs {
         if let FnArg::Typed(input) = input {
             let name = format_ident!("argument{}", names.len());
             *input.pat = parse_quote!(#name);
             names.push(name);
         }
     }
-    let output = match &method.sig.output {
+    let output = match &signature.output {
         ReturnType::Default => quote!(()),
         ReturnType::Type(_, output) => quote!(#output),
     };
     let future = |life| quote!(::core::pin::Pin<Box<dyn Future<Output = #output> + Send + #life>>);
 
-    let mut inputs = method.sig.inputs.clone();
+    let mut inputs = signature.inputs.clone();
     inputs.iter_mut().for_each(|it| Name(&mut || parse_quote!('all)).visit_fn_arg_mut(it));
     let returned = future(quote!('all));
     let boxer = parse_quote! {
-        fn #boxing<'all>(#inputs) -> #returned { Box::pin(self.#plain(#(#names),*)) }
+        fn #boxing<'all>(#inputs) -> #returned { Box::pin(Self::#called(self, #(#names),*)) }
     };
 
     // The trait's declaration has one lifetime for each reference, and one for the future.
@@ -61,15 +72,15 @@ fn split(method: &mut ImplItemFn) -> [ImplItem; 2] {
         lives.push(life.clone());
         life
     };
-    let mut inputs = method.sig.inputs.clone();
+    let mut inputs = signature.inputs.clone();
     inputs.iter_mut().for_each(|it| Name(&mut next).visit_fn_arg_mut(it));
     let returned = future(quote!('future));
-    *method = parse_quote! {
+    let forwarding = parse_quote! {
         fn #name<#(#lives,)* 'future>(#inputs) -> #returned where #(#lives: 'future,)* Self: 'future {
             self.#boxing(#(#names),*)
         }
     };
-    [ImplItem::Fn(body), boxer]
+    (boxer, forwarding)
 }
 
 /// Gives each elided lifetime a name.
@@ -100,15 +111,10 @@ struct Qualify<'a>(&'a ItemImpl);
 impl VisitMut for Qualify<'_> {
     fn visit_type_mut(&mut self, found: &mut syn::Type) {
         for item in &self.0.items {
-            if let (ImplItem::Type(named), syn::Type::Path(path)) = (item, &*found)
-                && path
-                    .path
-                    .segments
-                    .iter()
-                    .map(|it| it.ident.to_string())
-                    .eq(["Self".to_owned(), named.ident.to_string()])
+            if let ImplItem::Type(syn::ImplItemType { ident, ty, .. }) = item
+                && *found == parse_quote!(Self::#ident)
             {
-                *found = named.ty.clone();
+                *found = ty.clone();
             }
         }
         visit_mut::visit_type_mut(self, found);

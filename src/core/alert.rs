@@ -58,24 +58,19 @@ pub enum AlertKind {
     Test,
 }
 
-impl AlertKind {
-    /// One word.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Outage => "outage",
-            Self::Failover => "failover",
-            Self::RepeatedFailure => "repeated_failure",
-            Self::WritesUnknown => "writes_unknown",
-            Self::Approval => "approval",
-            Self::DrillFailed => "drill_failed",
-            Self::Lag => "lag",
-            Self::Archive => "archive",
-            Self::Certificate => "certificate",
-            Self::NoQuorum => "no_quorum",
-            Self::Test => "test",
-        }
-    }
-}
+worded!(AlertKind {
+    Outage = "outage",
+    Failover = "failover",
+    RepeatedFailure = "repeated_failure",
+    WritesUnknown = "writes_unknown",
+    Approval = "approval",
+    DrillFailed = "drill_failed",
+    Lag = "lag",
+    Archive = "archive",
+    Certificate = "certificate",
+    NoQuorum = "no_quorum",
+    Test = "test",
+});
 
 /// How urgent an alert is, the least first.
 #[derive(
@@ -94,16 +89,8 @@ pub enum AlertSeverity {
     Critical,
 }
 
-impl AlertSeverity {
-    /// One word, which PagerDuty knows too.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Info => "info",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
-    }
-}
+// PagerDuty has the same words.
+worded!(AlertSeverity { Info = "info", Warning = "warning", Critical = "critical" });
 
 /// The identity of a symptom.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode)]
@@ -150,16 +137,7 @@ pub enum Transition {
     Resolved,
 }
 
-impl Transition {
-    /// One word.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Opened => "opened",
-            Self::Escalated => "escalated",
-            Self::Resolved => "resolved",
-        }
-    }
-}
+worded!(Transition { Opened = "opened", Escalated = "escalated", Resolved = "resolved" });
 
 /// One transition of one alert.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]

@@ -45,35 +45,18 @@ pub enum Role {
     Admin,
 }
 
-impl Role {
-    /// All roles, in the order of the documentation.
-    pub const ALL: [Self; 9] = [
-        Self::Node,
-        Self::Agent,
-        Self::Router,
-        Self::Client,
-        Self::Observer,
-        Self::Operator,
-        Self::Approver,
-        Self::Auditor,
-        Self::Admin,
-    ];
-
-    /// As in a SPIFFE path.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Agent => "agent",
-            Self::Router => "router",
-            Self::Client => "client",
-            Self::Observer => "observer",
-            Self::Operator => "operator",
-            Self::Approver => "approver",
-            Self::Auditor => "auditor",
-            Self::Admin => "admin",
-        }
-    }
-}
+// As in a SPIFFE path.
+worded!(Role {
+    Node = "node",
+    Agent = "agent",
+    Router = "router",
+    Client = "client",
+    Observer = "observer",
+    Operator = "operator",
+    Approver = "approver",
+    Auditor = "auditor",
+    Admin = "admin",
+});
 
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -244,51 +227,26 @@ pub enum Verb {
     ApprovalsAnswer,
 }
 
-impl Verb {
-    /// All verbs, in the order of the documentation.
-    pub const ALL: [Self; 17] = [
-        Self::Internal,
-        Self::StatusRead,
-        Self::MembersRead,
-        Self::MembersWrite,
-        Self::ServicesRead,
-        Self::ServicesWrite,
-        Self::ElectionsRead,
-        Self::ElectionsLead,
-        Self::ElectionsWrite,
-        Self::Sessions,
-        Self::AuditRead,
-        Self::Backup,
-        Self::Recover,
-        Self::InstanceSpeak,
-        Self::OperationsRead,
-        Self::OperationsRun,
-        Self::ApprovalsAnswer,
-    ];
-
-    /// As in an audit record.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Internal => "internal",
-            Self::StatusRead => "status.read",
-            Self::MembersRead => "members.read",
-            Self::MembersWrite => "members.write",
-            Self::ServicesRead => "services.read",
-            Self::ServicesWrite => "services.write",
-            Self::ElectionsRead => "elections.read",
-            Self::ElectionsLead => "elections.lead",
-            Self::ElectionsWrite => "elections.write",
-            Self::Sessions => "sessions",
-            Self::AuditRead => "audit.read",
-            Self::Backup => "backup",
-            Self::Recover => "recover",
-            Self::InstanceSpeak => "instance.speak",
-            Self::OperationsRead => "operations.read",
-            Self::OperationsRun => "operations.run",
-            Self::ApprovalsAnswer => "approvals.answer",
-        }
-    }
-}
+// As in an audit record.
+worded!(Verb {
+    Internal = "internal",
+    StatusRead = "status.read",
+    MembersRead = "members.read",
+    MembersWrite = "members.write",
+    ServicesRead = "services.read",
+    ServicesWrite = "services.write",
+    ElectionsRead = "elections.read",
+    ElectionsLead = "elections.lead",
+    ElectionsWrite = "elections.write",
+    Sessions = "sessions",
+    AuditRead = "audit.read",
+    Backup = "backup",
+    Recover = "recover",
+    InstanceSpeak = "instance.speak",
+    OperationsRead = "operations.read",
+    OperationsRun = "operations.run",
+    ApprovalsAnswer = "approvals.answer",
+});
 
 impl fmt::Display for Verb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

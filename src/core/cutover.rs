@@ -153,21 +153,16 @@ pub enum Stage {
     Swap,
 }
 
-impl Stage {
-    /// One word for people and the wire.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Check => "check",
-            Self::Build => "build",
-            Self::Copy => "copy",
-            Self::Ask => "ask",
-            Self::Ready => "ready",
-            Self::Stop => "stop",
-            Self::Seal => "seal",
-            Self::Swap => "swap",
-        }
-    }
-}
+worded!(Stage {
+    Check = "check",
+    Build = "build",
+    Copy = "copy",
+    Ask = "ask",
+    Ready = "ready",
+    Stop = "stop",
+    Seal = "seal",
+    Swap = "swap",
+});
 
 impl fmt::Display for Stage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

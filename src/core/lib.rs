@@ -26,6 +26,9 @@
 //! that applied the same index have byte-equal state · S12 a watcher sees every change once, in
 //! order · S14 the audit chain holds every change and every refused attempt · S15 rights.
 
+#[macro_use]
+mod worded;
+
 pub mod agent;
 pub mod alert;
 pub mod authz;

@@ -342,25 +342,21 @@ pub enum RoleRule {
     OtherCluster,
 }
 
-impl RoleRule {
-    /// The rule's name, for the details of a status and for metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::FenceNotOpen => "fence_not_open",
-            Self::FenceOpen => "fence_open",
-            Self::NotOut => "not_out",
-            Self::NotComplete => "not_complete",
-            Self::NotFree => "not_free",
-            Self::LossBound => "loss_bound",
-            Self::ReceiptVoid => "receipt_void",
-            Self::TooLate => "too_late",
-            Self::NotAdopted => "not_adopted",
-            Self::Paused => "paused",
-            Self::WrongPhase => "wrong_phase",
-            Self::OtherCluster => "other_cluster",
-        }
-    }
-}
+// For the details of a status, and for metrics.
+worded!(RoleRule {
+    FenceNotOpen = "fence_not_open",
+    FenceOpen = "fence_open",
+    NotOut = "not_out",
+    NotComplete = "not_complete",
+    NotFree = "not_free",
+    LossBound = "loss_bound",
+    ReceiptVoid = "receipt_void",
+    TooLate = "too_late",
+    NotAdopted = "not_adopted",
+    Paused = "paused",
+    WrongPhase = "wrong_phase",
+    OtherCluster = "other_cluster",
+});
 
 impl std::fmt::Display for RoleRule {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -60,33 +60,16 @@ pub enum Aspect {
     LargeObjects,
 }
 
-impl Aspect {
-    /// All aspects.
-    pub const ALL: [Self; 8] = [
-        Self::Rows,
-        Self::Damage,
-        Self::Schema,
-        Self::Roles,
-        Self::Rights,
-        Self::Settings,
-        Self::Sequences,
-        Self::LargeObjects,
-    ];
-
-    /// The name for scripts and the wire.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Rows => "rows",
-            Self::Damage => "damage",
-            Self::Schema => "schema",
-            Self::Roles => "roles",
-            Self::Rights => "rights",
-            Self::Settings => "settings",
-            Self::Sequences => "sequences",
-            Self::LargeObjects => "large_objects",
-        }
-    }
-}
+worded!(Aspect {
+    Rows = "rows",
+    Damage = "damage",
+    Schema = "schema",
+    Roles = "roles",
+    Rights = "rights",
+    Settings = "settings",
+    Sequences = "sequences",
+    LargeObjects = "large_objects",
+});
 
 /// One object that is not the same on two servers, or is damaged on one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]

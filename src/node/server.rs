@@ -9,6 +9,7 @@ use regent_rpc::limits::{
     AGENT_KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MAX_AGENT_MESSAGE_BYTES,
     MAX_ANSWER_BYTES, MAX_CARRIED_BYTES, MAX_HEADER_BYTES,
 };
+use regent_rpc::method;
 use regent_rpc::pb::FILE_DESCRIPTOR_SET;
 use regent_rpc::pb::raft::peer_service_server::PeerServiceServer;
 use regent_rpc::pb::raft::raft_service_server::RaftServiceServer;
@@ -158,96 +159,51 @@ fn routes(context: &Arc<NodeContext>, health: HealthServer<impl Health>) -> Rout
     // Older tools know only the older name.
     let old_reflection = reflection().build_v1alpha().expect(valid);
     let reflection = reflection().build_v1().expect(valid);
-    let election = ElectionServiceServer::new(ElectionHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let election = Preencoded::new(
-        election,
-        "/regent.v1.ElectionService/Observe",
-        ObserveCall(context.clone()),
-    );
-    let carried = CallServiceServer::new(CallHandler(context.clone()))
-        .max_decoding_message_size(MAX_CARRIED_BYTES)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let topology = TopologyServiceServer::new(TopologyHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let topology = Preencoded::new(
-        topology,
-        "/regent.v1.TopologyService/WatchServices",
-        WatchServicesCall(context.clone()),
-    );
-    let cluster = ClusterServiceServer::new(ClusterHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let audit = AuditServiceServer::new(AuditHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let agent = AgentServiceServer::new(AgentHandler(context.clone()))
-        .max_decoding_message_size(MAX_AGENT_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let windows = WindowServiceServer::new(WindowHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let pairs = PartitionServiceServer::new(PairHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let cutovers = CutoverServiceServer::new(CutoverHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let verify = VerifyServiceServer::new(VerifyHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let notify = NotifyServiceServer::new(NotifyHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let access = AccessServiceServer::new(AccessHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let drills = DrillServiceServer::new(DrillHandler::new(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let moves = MoveServiceServer::new(MoveHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let operation = OperationServiceServer::new(OperationHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let routing = RoutingServiceServer::new(RoutingHandler(context.clone()))
-        .max_decoding_message_size(most)
-        .max_encoding_message_size(MAX_ANSWER_BYTES);
-    let routing = Preencoded::new(
-        routing,
-        "/regent.v1.RoutingService/Watch",
-        WatchRoutesCall(context.clone()),
-    );
-    let ads = regent_xds::serve::service(AdsSource(context.clone()));
-    let raft = RaftServiceServer::new(RaftHandler(context.clone()))
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    let peer = PeerServiceServer::new(PeerHandler(context.clone()))
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
-    Routes::new(raft)
+    macro_rules! bounded {
+        ($server:ident, $handler:expr, $asked:expr, $answered:expr) => {
+            $server::new($handler(context.clone()))
+                .max_decoding_message_size($asked)
+                .max_encoding_message_size($answered)
+        };
+        ($server:ident, $handler:expr) => {
+            bounded!($server, $handler, most, MAX_ANSWER_BYTES)
+        };
+    }
+    let election = bounded!(ElectionServiceServer, ElectionHandler);
+    let election = Preencoded::new(election, method::OBSERVE.path, ObserveCall(context.clone()));
+    let topology = bounded!(TopologyServiceServer, TopologyHandler);
+    let topology =
+        Preencoded::new(topology, method::WATCH_SERVICES.path, WatchServicesCall(context.clone()));
+    let routing = bounded!(RoutingServiceServer, RoutingHandler);
+    let routing = Preencoded::new(routing, method::WATCH.path, WatchRoutesCall(context.clone()));
+    let carried = bounded!(CallServiceServer, CallHandler, MAX_CARRIED_BYTES, MAX_ANSWER_BYTES);
+    let agent =
+        bounded!(AgentServiceServer, AgentHandler, MAX_AGENT_MESSAGE_BYTES, MAX_ANSWER_BYTES);
+    let peer = bounded!(PeerServiceServer, PeerHandler, MAX_MESSAGE_BYTES, MAX_MESSAGE_BYTES);
+    Routes::new(bounded!(RaftServiceServer, RaftHandler, MAX_MESSAGE_BYTES, MAX_MESSAGE_BYTES))
         .add_service(peer)
         .add_service(Calls::of(election, Pace::Frequent, context.metrics.clone()))
         .add_service(Calls::of(carried, Pace::Frequent, context.metrics.clone()))
-        .add_service(Calls::of(topology, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(cluster, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(audit, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(agent, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(operation, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(windows, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(pairs, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(cutovers, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(verify, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(notify, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(access, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(drills, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(moves, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(routing, Pace::Rare, context.metrics.clone()))
-        .add_service(Calls::of(ads, Pace::Rare, context.metrics.clone()))
+        .add_service(rare(context, topology))
+        .add_service(rare(context, routing))
+        .add_service(rare(context, agent))
+        .add_service(rare(context, bounded!(ClusterServiceServer, ClusterHandler)))
+        .add_service(rare(context, bounded!(AuditServiceServer, AuditHandler)))
+        .add_service(rare(context, bounded!(OperationServiceServer, OperationHandler)))
+        .add_service(rare(context, bounded!(WindowServiceServer, WindowHandler)))
+        .add_service(rare(context, bounded!(PartitionServiceServer, PairHandler)))
+        .add_service(rare(context, bounded!(CutoverServiceServer, CutoverHandler)))
+        .add_service(rare(context, bounded!(VerifyServiceServer, VerifyHandler)))
+        .add_service(rare(context, bounded!(NotifyServiceServer, NotifyHandler)))
+        .add_service(rare(context, bounded!(AccessServiceServer, AccessHandler)))
+        .add_service(rare(context, bounded!(DrillServiceServer, DrillHandler::new)))
+        .add_service(rare(context, bounded!(MoveServiceServer, MoveHandler)))
+        .add_service(rare(context, regent_xds::serve::service(AdsSource(context.clone()))))
         .add_service(health)
         .add_service(reflection)
         .add_service(old_reflection)
+}
+
+fn rare<S>(context: &NodeContext, service: S) -> Calls<S> {
+    Calls::of(service, Pace::Rare, context.metrics.clone())
 }

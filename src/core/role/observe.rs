@@ -27,19 +27,14 @@ pub enum Run {
     Rebuilding,
 }
 
-impl Run {
-    /// One word for people and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Down => "down",
-            Self::Starting => "starting",
-            Self::Standby => "standby",
-            Self::Primary => "primary",
-            Self::Stopping => "stopping",
-            Self::Rebuilding => "rebuilding",
-        }
-    }
-}
+worded!(Run {
+    Down = "down",
+    Starting = "starting",
+    Standby = "standby",
+    Primary = "primary",
+    Stopping = "stopping",
+    Rebuilding = "rebuilding",
+});
 
 /// What an agent reports, at the interval of its tempo and at once when it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

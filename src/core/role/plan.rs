@@ -234,21 +234,18 @@ pub enum Phase {
     Drain,
 }
 
-impl Phase {
-    /// One word for people and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Fence => "fence",
-            Self::Approval => "approval",
-            Self::Promote => "promote",
-            Self::Repair => "repair",
-            Self::Done => "done",
-            Self::GivenUp => "given-up",
-            Self::Prepare => "prepare",
-            Self::Drain => "drain",
-        }
-    }
+worded!(Phase {
+    Fence = "fence",
+    Approval = "approval",
+    Promote = "promote",
+    Repair = "repair",
+    Done = "done",
+    GivenUp = "given-up",
+    Prepare = "prepare",
+    Drain = "drain",
+});
 
+impl Phase {
     /// Whether it is announced and has no fence yet.
     pub const fn is_before_fence(self) -> bool {
         matches!(self, Self::Prepare | Self::Drain)

@@ -29,17 +29,12 @@ pub enum Proof {
     Resigned,
 }
 
-impl Proof {
-    /// One word for people and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Detached => "detached",
-            Self::Recruited => "recruited",
-            Self::Stopped => "stopped",
-            Self::Resigned => "resigned",
-        }
-    }
-}
+worded!(Proof {
+    Detached = "detached",
+    Recruited = "recruited",
+    Stopped = "stopped",
+    Resigned = "resigned",
+});
 
 impl fmt::Display for Proof {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

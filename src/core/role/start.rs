@@ -70,12 +70,4 @@ pub enum Armed {
     Weak,
 }
 
-impl Armed {
-    /// One word for people and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Armed => "armed",
-            Self::Weak => "weak",
-        }
-    }
-}
+worded!(Armed { Armed = "armed", Weak = "weak" });

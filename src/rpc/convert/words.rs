@@ -23,32 +23,25 @@ pub trait Word {
     fn from_word(word: &str) -> Self;
 }
 
-/// Reads enums of the core, given all their values.
 macro_rules! of_core {
-    ($($name:ident: $all:expr;)+) => {$(
+    ($($name:ident),+) => {$(
         impl Word for Option<$name> {
             fn from_word(word: &str) -> Self {
-                #[allow(unused_imports, reason = "some enums have a list of their own")]
-                use $name::*;
-                $all.into_iter().find(|it| it.as_str() == word)
+                $name::ALL.into_iter().find(|it| it.as_str() == word)
             }
         }
     )+};
 }
 
-of_core! {
-    Aspect: Aspect::ALL;
-    ConditionKind: ConditionKind::ALL;
-    CutoverStage: [Check, Build, Copy, Ask, Ready, Stop, Seal, Swap];
-    DrillOutcome: [Passed, MissedTarget, Aborted, Interrupted, NotStarted];
-    DrillStage: [Waiting, Steps, Homing, Counting, Over];
-    InstanceState: [
-        Silent, Quarantined, Streaming, Delayed, Runs(Run::Primary), Runs(Run::Standby), Runs(Run::Down),
-        Runs(Run::Starting), Runs(Run::Stopping), Runs(Run::Rebuilding),
-    ];
-    Severity: [Ok, Warning, Unknown, Critical];
-    Verdict: Verdict::ALL;
-    Writes: [Ok, Down, Unknown];
+of_core!(Aspect, ConditionKind, CutoverStage, DrillOutcome, DrillStage, Severity, Verdict, Writes);
+
+impl Word for Option<InstanceState> {
+    fn from_word(word: &str) -> Self {
+        use InstanceState::{Delayed, Quarantined, Runs, Silent, Streaming};
+        let mut all =
+            [Silent, Quarantined, Streaming, Delayed].into_iter().chain(Run::ALL.map(Runs));
+        all.find(|it| it.as_str() == word)
+    }
 }
 
 impl Word for Option<Life> {

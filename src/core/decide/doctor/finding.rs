@@ -20,20 +20,15 @@ pub enum Severity {
     Critical,
 }
 
+// The most urgent first.
+worded!(Severity {
+    Critical = "critical",
+    Warning = "warning",
+    Unchecked = "unchecked",
+    Note = "note",
+});
+
 impl Severity {
-    /// The most urgent first.
-    pub const ALL: [Self; 4] = [Self::Critical, Self::Warning, Self::Unchecked, Self::Note];
-
-    /// One word.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Note => "note",
-            Self::Unchecked => "unchecked",
-            Self::Warning => "warning",
-            Self::Critical => "critical",
-        }
-    }
-
     /// A word of a later release counts as a warning.
     pub fn parse(word: &str) -> Self {
         Self::ALL.into_iter().find(|it| it.as_str() == word).unwrap_or(Self::Warning)

@@ -76,17 +76,7 @@ pub enum Fate {
     Stuck,
 }
 
-impl Fate {
-    /// One word for programs.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Stays => "stays",
-            Self::Changes => "changes",
-            Self::Asks => "asks",
-            Self::Stuck => "stuck",
-        }
-    }
-}
+worded!(Fate { Stays = "stays", Changes = "changes", Asks = "asks", Stuck = "stuck" });
 
 /// What would become of one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

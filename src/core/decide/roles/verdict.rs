@@ -81,53 +81,28 @@ pub enum Verdict {
     NotEnoughObservers,
 }
 
+worded!(Verdict {
+    Healthy = "Healthy",
+    PrimaryProcessDead = "PrimaryProcessDead",
+    PrimaryStopped = "PrimaryStopped",
+    PrimaryHostSilent = "PrimaryHostSilent",
+    ZoneDown = "ZoneDown",
+    RegionDown = "RegionDown",
+    PrimaryUnreachableButReplicating = "PrimaryUnreachableButReplicating",
+    AgentDead = "AgentDead",
+    PrimaryIsolated = "PrimaryIsolated",
+    PrimaryStalled = "PrimaryStalled",
+    PrimaryRestarting = "PrimaryRestarting",
+    WritesBlocked = "WritesBlocked",
+    AgentShutOut = "AgentShutOut",
+    SyncSetTampered = "SyncSetTampered",
+    ReplicationBroken = "ReplicationBroken",
+    StandbyLagging = "StandbyLagging",
+    RegionBehind = "RegionBehind",
+    NotEnoughObservers = "NotEnoughObservers",
+});
+
 impl Verdict {
-    /// All of them, in the order in which metrics show them.
-    pub const ALL: [Self; 18] = [
-        Self::Healthy,
-        Self::PrimaryProcessDead,
-        Self::PrimaryStopped,
-        Self::PrimaryHostSilent,
-        Self::ZoneDown,
-        Self::RegionDown,
-        Self::PrimaryUnreachableButReplicating,
-        Self::AgentDead,
-        Self::PrimaryIsolated,
-        Self::PrimaryStalled,
-        Self::PrimaryRestarting,
-        Self::WritesBlocked,
-        Self::AgentShutOut,
-        Self::SyncSetTampered,
-        Self::ReplicationBroken,
-        Self::StandbyLagging,
-        Self::RegionBehind,
-        Self::NotEnoughObservers,
-    ];
-
-    /// Its name in `explain`, operations and metrics.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Healthy => "Healthy",
-            Self::PrimaryProcessDead => "PrimaryProcessDead",
-            Self::PrimaryStopped => "PrimaryStopped",
-            Self::PrimaryHostSilent => "PrimaryHostSilent",
-            Self::ZoneDown => "ZoneDown",
-            Self::RegionDown => "RegionDown",
-            Self::PrimaryUnreachableButReplicating => "PrimaryUnreachableButReplicating",
-            Self::AgentDead => "AgentDead",
-            Self::PrimaryIsolated => "PrimaryIsolated",
-            Self::PrimaryStalled => "PrimaryStalled",
-            Self::PrimaryRestarting => "PrimaryRestarting",
-            Self::WritesBlocked => "WritesBlocked",
-            Self::AgentShutOut => "AgentShutOut",
-            Self::SyncSetTampered => "SyncSetTampered",
-            Self::ReplicationBroken => "ReplicationBroken",
-            Self::StandbyLagging => "StandbyLagging",
-            Self::RegionBehind => "RegionBehind",
-            Self::NotEnoughObservers => "NotEnoughObservers",
-        }
-    }
-
     /// Whether the primary is to be replaced, as far as facts alone say.
     pub const fn calls_for_failover(self) -> bool {
         self.is_silence()

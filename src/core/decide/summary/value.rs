@@ -52,16 +52,7 @@ pub enum Writes {
     Unknown,
 }
 
-impl Writes {
-    /// One word.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Down => "down",
-            Self::Unknown => "unknown",
-        }
-    }
-}
+worded!(Writes { Ok = "ok", Down = "down", Unknown = "unknown" });
 
 /// How urgent a problem is, the least first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,17 +67,8 @@ pub enum Severity {
     Critical,
 }
 
-impl Severity {
-    /// The word of Nagios.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Warning => "warning",
-            Self::Unknown => "unknown",
-            Self::Critical => "critical",
-        }
-    }
-}
+// The words of Nagios.
+worded!(Severity { Ok = "ok", Warning = "warning", Unknown = "unknown", Critical = "critical" });
 
 /// One thing that an operator should know.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -34,18 +34,13 @@ pub enum Stage {
     Over,
 }
 
-impl Stage {
-    /// One word for people.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Waiting => "waiting",
-            Self::Steps => "steps",
-            Self::Homing => "homing",
-            Self::Counting => "counting",
-            Self::Over => "over",
-        }
-    }
-}
+worded!(Stage {
+    Waiting = "waiting",
+    Steps = "steps",
+    Homing = "homing",
+    Counting = "counting",
+    Over = "over",
+});
 
 /// What came of a drill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -67,18 +62,13 @@ pub enum Outcome {
     NotStarted,
 }
 
-impl Outcome {
-    /// As in reports.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Passed => "passed",
-            Self::MissedTarget => "missed-target",
-            Self::Aborted => "aborted",
-            Self::Interrupted => "interrupted",
-            Self::NotStarted => "not-started",
-        }
-    }
-}
+worded!(Outcome {
+    Passed = "passed",
+    MissedTarget = "missed-target",
+    Aborted = "aborted",
+    Interrupted = "interrupted",
+    NotStarted = "not-started",
+});
 
 /// An entry of the log, and its time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]

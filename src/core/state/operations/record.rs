@@ -104,16 +104,8 @@ pub enum OperationOutcome {
     Aborted,
 }
 
-impl OperationOutcome {
-    /// The name of the last stage. These are the words that role changes have always ended with.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Done => "done",
-            Self::Missed => "missed",
-            Self::Aborted => "given-up",
-        }
-    }
-}
+// Each word is also the name of an operation's last stage.
+worded!(OperationOutcome { Done = "done", Missed = "missed", Aborted = "given-up" });
 
 impl OperationRecord {
     /// The present stage, or the outcome.

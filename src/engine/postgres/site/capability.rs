@@ -21,84 +21,29 @@ impl Sites for Site {
         Site::is_logical(self)
     }
 
-    async fn has_trailing_slot(&self) -> Result<bool, SiteError> {
-        Site::has_trailing_slot(self).await
-    }
+    async fn has_trailing_slot(&self) -> Result<bool, SiteError>;
 }
 
 #[regent_boxed::boxed]
 impl SiteSession for Session {
-    async fn commit(&self) -> Result<(), SiteError> {
-        Session::commit(self).await
-    }
-
-    async fn obey(&self, me: &ServiceName, order: &SiteOrder) -> Result<Gates, SiteError> {
-        Session::obey(self, me, order).await
-    }
-
-    async fn belongs_to(&self, me: &ServiceName, order: &SiteOrder) -> Result<(), SiteError> {
-        Session::belongs_to(self, me, order).await
-    }
-
-    async fn unguarded(&self) -> Result<String, SiteError> {
-        Session::unguarded(self).await
-    }
-
-    async fn survey(&self) -> Result<Survey, SiteError> {
-        Session::survey(self).await
-    }
-
-    async fn before_shut(&self, value: u32) -> Result<BeforeShut, SiteError> {
-        Session::before_shut(self, value).await
-    }
-
-    async fn drain(&self, value: u32, ms: u64) -> Result<i64, SiteError> {
-        Session::drain(self, value, ms).await
-    }
-
-    async fn put_barrier(&self, epoch: Epoch) -> Result<(), SiteError> {
-        Session::put_barrier(self, epoch).await
-    }
-
-    async fn has_barrier(&self, epoch: Epoch) -> Result<bool, SiteError> {
-        Session::has_barrier(self, epoch).await
-    }
-
-    async fn receives_all(&self) -> Result<(), SiteError> {
-        Session::receives_all(self).await
-    }
-
-    async fn beat(&self, beat: Beat) -> Result<Pulse, SiteError> {
-        Session::beat(self, beat).await
-    }
-
-    async fn pledge(&self) -> Result<(Heard, Option<Beat>), SiteError> {
-        Session::pledge(self).await
-    }
-
-    async fn deafen(&self) -> Result<(), SiteError> {
-        Session::deafen(self).await
-    }
-
-    async fn listens(&self) -> Result<bool, SiteError> {
-        Session::listens(self).await
-    }
-
-    async fn attach(&self, role: Epoch, source: &Source) -> Result<Option<Fact>, SiteError> {
-        Session::attach(self, role, source).await
-    }
-
-    async fn trail(&self, role: Epoch, source: &Source) -> Result<(), SiteError> {
-        Session::trail(self, role, source).await
-    }
-
-    async fn differs(&self, source: &Source) -> Result<String, SiteError> {
-        Session::differs(self, source).await
-    }
-
-    async fn unblock(&self) -> Result<Option<String>, SiteError> {
-        Session::unblock(self).await
-    }
+    async fn commit(&self) -> Result<(), SiteError>;
+    async fn obey(&self, me: &ServiceName, order: &SiteOrder) -> Result<Gates, SiteError>;
+    async fn belongs_to(&self, me: &ServiceName, order: &SiteOrder) -> Result<(), SiteError>;
+    async fn unguarded(&self) -> Result<String, SiteError>;
+    async fn survey(&self) -> Result<Survey, SiteError>;
+    async fn before_shut(&self, value: u32) -> Result<BeforeShut, SiteError>;
+    async fn drain(&self, value: u32, ms: u64) -> Result<i64, SiteError>;
+    async fn put_barrier(&self, epoch: Epoch) -> Result<(), SiteError>;
+    async fn has_barrier(&self, epoch: Epoch) -> Result<bool, SiteError>;
+    async fn receives_all(&self) -> Result<(), SiteError>;
+    async fn beat(&self, beat: Beat) -> Result<Pulse, SiteError>;
+    async fn pledge(&self) -> Result<(Heard, Option<Beat>), SiteError>;
+    async fn deafen(&self) -> Result<(), SiteError>;
+    async fn listens(&self) -> Result<bool, SiteError>;
+    async fn attach(&self, role: Epoch, source: &Source) -> Result<Option<Fact>, SiteError>;
+    async fn trail(&self, role: Epoch, source: &Source) -> Result<(), SiteError>;
+    async fn differs(&self, source: &Source) -> Result<String, SiteError>;
+    async fn unblock(&self) -> Result<Option<String>, SiteError>;
 
     async fn refill(
         self: Box<Self>,
@@ -110,7 +55,5 @@ impl SiteSession for Session {
         Session::refill(*self, role, source, values, progress).await
     }
 
-    async fn export(&self, heard: Heard, epoch: Epoch) -> Result<Export, SiteError> {
-        Session::export(self, heard, epoch).await
-    }
+    async fn export(&self, heard: Heard, epoch: Epoch) -> Result<Export, SiteError>;
 }
