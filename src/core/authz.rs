@@ -58,12 +58,6 @@ worded!(Role {
     Admin = "admin",
 });
 
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
 /// Not a role's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
@@ -247,12 +241,6 @@ worded!(Verb {
     OperationsRun = "operations.run",
     ApprovalsAnswer = "approvals.answer",
 });
-
-impl fmt::Display for Verb {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
 
 /// The table of rights. What is not listed is denied.
 pub fn allows(role: Role, verb: Verb) -> bool {

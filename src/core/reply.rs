@@ -358,12 +358,6 @@ worded!(RoleRule {
     OtherCluster = "other_cluster",
 });
 
-impl std::fmt::Display for RoleRule {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
 fields_as_text!(RoleRule);
 
 /// The class of a rejection, for status codes and exit codes.

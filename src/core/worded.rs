@@ -1,7 +1,7 @@
 //! Enums whose values have one word each, in answers and in the audit chain.
 
-/// `worded!(Side { A = "a", B = "b" })` makes `Side::ALL` and `Side::as_str` of one list. The compiler checks
-/// that the list is complete.
+/// `worded!(Side { A = "a", B = "b" })` makes `Side::ALL`, `Side::as_str` and `Display` of one list. The
+/// compiler checks that the list is complete.
 macro_rules! worded {
     ($name:ident { $($value:ident = $word:literal),+ $(,)? }) => {
         impl $name {
@@ -13,6 +13,12 @@ macro_rules! worded {
                 match self {
                     $(Self::$value => $word),+
                 }
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str(self.as_str())
             }
         }
     };

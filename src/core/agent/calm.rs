@@ -9,11 +9,13 @@
 //! ```
 //! A resting agent reports news and doubts at once. So the leader may take its silence for "no change".
 
-use crate::decide::roles::verdict::SILENT_AFTER;
 use crate::lease::holder::Pace;
 use crate::role::Order;
 use crate::time::Micros;
 
+/// After this long without a word an agent is silent: even a calm one has missed two reports. Goal of
+/// the whole failover of a silent host: 0.9 s.
+pub const SILENT_AFTER: Micros = Micros::from_ms(600);
 /// An agent is calm after this long without news, and rests after this long without a doubt.
 pub const CALM_AFTER: Micros = Micros::from_ms(2_000);
 

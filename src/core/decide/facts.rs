@@ -3,8 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::roles::verdict::SILENT_AFTER;
-use crate::agent::calm::{BEAT, CALL_WITHIN, STANDBY_REST};
+use crate::agent::calm::{BEAT, CALL_WITHIN, SILENT_AFTER, STANDBY_REST};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::role::observe::Observation;
 use crate::time::{Micros, Reading};

@@ -4,8 +4,6 @@
 //! A condition is a hot fact, as all of an observation: it is never in the log, and nothing that
 //! `apply` judges rests on it.
 
-use std::fmt;
-
 /// The most conditions of one observation: few hold at once.
 pub const MAX_CONDITIONS: usize = 16;
 /// The longest sentence of a condition: with all of them an observation stays a small message.
@@ -136,12 +134,6 @@ impl ConditionKind {
     /// The kind of that name; [`Self::Other`] for one that this release does not know.
     pub fn parse(name: &str) -> Self {
         Self::ALL.into_iter().find(|kind| kind.as_str() == name).unwrap_or(Self::Other)
-    }
-}
-
-impl fmt::Display for ConditionKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

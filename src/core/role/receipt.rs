@@ -1,8 +1,6 @@
 //! Receipts: what an instance has proved about itself under a fence; each is a pledge (protocol.md
 //! D), fsynced by the agent before it is sent.
 
-use std::fmt;
-
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -35,12 +33,6 @@ worded!(Proof {
     Stopped = "stopped",
     Resigned = "resigned",
 });
-
-impl fmt::Display for Proof {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
 
 fields_as_text!(Proof);
 

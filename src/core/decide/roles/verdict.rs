@@ -7,8 +7,6 @@
 //! another observer. The nodes never decide alone: at least one other instance must miss the
 //! primary too.
 
-use std::fmt;
-
 use crate::agent::calm::BEAT;
 use crate::decide::facts::{Fact, Facts};
 use crate::id::{InstanceName, ServiceName};
@@ -20,9 +18,8 @@ use crate::role::observe::{Observation, Probe, Run};
 use crate::spec::ServiceSpec;
 use crate::time::{Micros, Reading};
 
-/// After this long without a word an agent is silent: even a calm one has missed two reports. Goal of
-/// the whole failover of a silent host: 0.9 s.
-pub const SILENT_AFTER: Micros = Micros::from_ms(600);
+pub use crate::agent::calm::SILENT_AFTER;
+
 /// A connection that broke is not reopened within this long: its agent is gone, not reconnecting.
 const LOST_AFTER: Micros = Micros::from_ms(60);
 /// A walreceiver that heard nothing for this long does not speak for its sender, whatever it says: a dead
@@ -115,12 +112,6 @@ impl Verdict {
     /// Whether nothing is heard of the primary's host.
     pub const fn is_silence(self) -> bool {
         matches!(self, Self::PrimaryHostSilent | Self::ZoneDown | Self::RegionDown)
-    }
-}
-
-impl fmt::Display for Verdict {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 
