@@ -6,7 +6,7 @@ use regent_core::id::Locality;
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{ServiceSpec, Settings};
 use regent_rpc::convert::sentences::WEAK_FENCER;
-use regent_rpc::convert::words::{InstanceState, Run, Word as _};
+use regent_rpc::convert::words::{InstanceState, Run};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -183,9 +183,9 @@ impl Instance {
     /// By the nodes' word alone.
     pub fn serves(&self) -> bool {
         if self.is_primary {
-            self.state() == Some(InstanceState::Runs(Run::Primary))
+            self.is(InstanceState::Runs(Run::Primary))
         } else {
-            matches!(self.state(), Some(InstanceState::Streaming | InstanceState::Delayed))
+            self.is(InstanceState::Streaming) || self.is(InstanceState::Delayed)
         }
     }
 
@@ -202,9 +202,9 @@ impl Instance {
         self.conditions.iter().find(|it| it.kind() == Some(kind)).map(|it| it.detail.as_str())
     }
 
-    /// `None` for the word of a later release, which `state` keeps for the status.
-    pub fn state(&self) -> Option<InstanceState> {
-        Option::from_word(&self.state)
+    /// `state` keeps the word, so that the status can show one of a later release.
+    pub fn is(&self, state: InstanceState) -> bool {
+        self.state == state.as_str()
     }
 
     pub fn weakness(&self) -> Option<String> {

@@ -6,7 +6,8 @@
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{Mode, SyncScope, TooFewSync};
 use regent_core::timing::Timing;
-use regent_rpc::convert::words::{InstanceState, Run, Writes};
+use regent_rpc::convert::words::InstanceState::{Quarantined, Runs, Silent};
+use regent_rpc::convert::words::{Run, Writes};
 
 use super::declaration;
 use super::facts::{Instance, Nodes};
@@ -143,10 +144,8 @@ impl Facts<'_> {
             && !self.nodes.is_established
             && self.instances.iter().any(|it| it.is_armed != Some(true));
         // After a re-creation, a primary whose pod is only slow must not be failed over.
-        let is_back = self
-            .instances
-            .iter()
-            .all(|it| it.state() != Some(InstanceState::Silent) || it.state_age_s >= PATIENCE_S);
+        let is_back =
+            self.instances.iter().all(|it| !it.is(Silent) || it.state_age_s >= PATIENCE_S);
         match self.nodes.role.paused.as_ref().map(|it| it.reason.as_str()) {
             None if must_wait => Some(Next::Do(Step::PauseUntilArmed)),
             Some(UNTIL_ARMED | WHILE_DELETED) if !must_wait && is_back => {
@@ -215,10 +214,7 @@ impl Facts<'_> {
 
     /// A lost or restored volume gets a new instance, and only while another instance is the running primary.
     fn volumes(&self) -> Option<Next> {
-        let is_old = |it: &Instance| {
-            it.state() == Some(InstanceState::Quarantined)
-                && it.state_age_s >= QUARANTINE_PATIENCE_S
-        };
+        let is_old = |it: &Instance| it.is(Quarantined) && it.state_age_s >= QUARANTINE_PATIENCE_S;
         let all = self.instances.iter().filter(|it| it.lacks_claim || is_old(it));
         let lost = all.min_by_key(|it| (it.is_primary, it.serves()))?;
         let cause = if lost.lacks_claim { Retired::ClaimDeleted } else { Retired::Quarantined };
@@ -313,12 +309,8 @@ impl Facts<'_> {
         };
         let is_stuck = |it: &Instance| {
             // A silent primary may still take writes.
-            let is_down = it.state() == Some(InstanceState::Runs(Run::Down))
-                || !it.is_primary
-                    && matches!(
-                        it.state(),
-                        Some(InstanceState::Silent | InstanceState::Runs(Run::Standby))
-                    );
+            let is_down = it.is(Runs(Run::Down))
+                || !it.is_primary && (it.is(Silent) || it.is(Runs(Run::Standby)));
             !it.serves()
                 && (it.trouble().is_some()
                     || (is_down || it.pod.is_none()) && it.state_age_s >= PATIENCE_S)
@@ -340,10 +332,7 @@ impl Facts<'_> {
             Next::Do(Step::UpgradeAgent(one.name.clone()))
         };
         // The change may be the repair of a stuck instance, unless it has already failed on another one.
-        let has_failed = self
-            .instances
-            .iter()
-            .any(|it| is_current(it) && it.state() == Some(InstanceState::Silent));
+        let has_failed = self.instances.iter().any(|it| is_current(it) && it.is(Silent));
         Some(if is_new || is_stuck(one) && !has_failed {
             step
         } else if !needs_pod {
@@ -400,8 +389,7 @@ impl Facts<'_> {
             let said = |kind, reason, field: &str| {
                 Some(Next::Stall(reason, format!("{field}{}: {}", it.name, it.condition(kind)?)))
             };
-            let is_silent =
-                it.state() == Some(InstanceState::Silent) && self.nodes.row(&it.name).is_some();
+            let is_silent = it.is(Silent) && self.nodes.row(&it.name).is_some();
             let is_failing = !it.serves()
                 && (is_silent || it.trouble().is_some() || it.pod.is_none())
                 && it.state_age_s >= PATIENCE_S;
@@ -416,10 +404,11 @@ impl Facts<'_> {
 /// commits.
 pub fn must_run(member: &Member, nodes: &Nodes) -> bool {
     let role = &nodes.role;
-    let has_primary =
-        nodes.health.instances.iter().any(|it| {
-            it.name == role.holder && it.state() == Some(InstanceState::Runs(Run::Primary))
-        });
+    let has_primary = nodes
+        .health
+        .instances
+        .iter()
+        .any(|it| it.name == role.holder && it.state() == Some(Runs(Run::Primary)));
     let counts = !role.covered || role.set.iter().any(|it| it.members.contains(&member.name));
     let is_needed = role.holder == member.name || !has_primary && counts;
     member.retired.is_none_or(|cause| cause == Retired::Surplus && is_needed)

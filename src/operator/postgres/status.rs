@@ -2,7 +2,7 @@
 
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::Mode;
-use regent_rpc::convert::words::{InstanceState, Writes};
+use regent_rpc::convert::words::{InstanceState::Quarantined, Writes};
 use serde_json::Value;
 
 use super::facts::{Instance, Nodes};
@@ -111,16 +111,10 @@ impl Report {
             _ if !nodes.is_established => (Some(false), "NoPrimaryYet", nodes.problem()),
             Some(Writes::Down) => (Some(false), "WritesDown", nodes.problem()),
             // A quarantined agent sends no reports, so the nodes do not know about writes.
-            _ => {
-                match self
-                    .instances
-                    .iter()
-                    .find(|it| it.is_primary && it.state() == Some(InstanceState::Quarantined))
-                {
-                    Some(it) => (Some(false), "PrimaryQuarantined", it.describe()),
-                    None => (None, "WritesUnknown", nodes.problem()),
-                }
-            }
+            _ => match self.instances.iter().find(|it| it.is_primary && it.is(Quarantined)) {
+                Some(it) => (Some(false), "PrimaryQuarantined", it.describe()),
+                None => (None, "WritesUnknown", nodes.problem()),
+            },
         };
         Condition::new("Ready", holds, reason, message)
     }
