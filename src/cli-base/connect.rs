@@ -14,6 +14,7 @@ use rand::RngExt as _;
 use regent_rpc::calls::REQUEST_ID;
 use regent_rpc::channel::{ChannelOptions, connect_lazy};
 use regent_rpc::client::{CallError, Client, ClientOptions, OpenError, Pending, Safety};
+use regent_rpc::convert::page::Listing;
 use regent_rpc::convert::status::Refused;
 use regent_rpc::method::{Message, Method};
 use regent_rpc::pb::v1;
@@ -216,6 +217,16 @@ impl Cluster {
         request: &Q,
     ) -> Asked<'_, A> {
         self.worded(what, Safety::Once, self.client.call(Safety::Once, method, request))
+    }
+
+    /// Reads all pages of a list. It fails as [`Self::call`] does.
+    pub fn list<A: Listing>(
+        &self,
+        what: &str,
+        method: Method<A::Request, A>,
+        request: A::Request,
+    ) -> Asked<'_, A> {
+        self.worded(what, Safety::Read, self.client.list(method, request))
     }
 
     /// Opens a stream of answers. It fails as [`Self::call`] does.

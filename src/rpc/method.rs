@@ -49,12 +49,13 @@ impl<Q, A> Method<Q, A> {
 impl<Q: Message, A: Message + Default + 'static> Method<Q, A> {
     /// Asks one node once. The node applies its default deadline, and the caller bounds its own wait.
     pub fn call(self, channel: Channel, request: &Q) -> Attempt<A> {
-        decoded(send(channel, self.path, encode(request), None))
+        self.call_within(channel, request, None)
     }
 
     /// The same, and the node stops its work after `left`.
-    pub fn call_within(self, channel: Channel, request: &Q, left: Duration) -> Attempt<A> {
-        decoded(send(channel, self.path, encode(request), Some(left)))
+    pub fn call_within(self, channel: Channel, request: &Q, left: Option<Duration>) -> Attempt<A> {
+        let attempt = send(channel, self.path, encode(request), left);
+        Box::pin(async { decode(attempt.await?.into_inner()).map(Response::new) })
     }
 }
 
@@ -73,10 +74,6 @@ pub(crate) fn encode<Q: Message>(request: &Q) -> Bytes {
 
 pub(crate) fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Status> {
     A::decode(answer).map_err(|error| Status::internal(error.to_string()))
-}
-
-fn decoded<A: Message + Default + 'static>(attempt: Attempt<Bytes>) -> Attempt<A> {
-    Box::pin(async { decode(attempt.await?.into_inner()).map(Response::new) })
 }
 
 /// Sends a unary RPC as a call of its own. Every unary RPC that shares no stream passes here.

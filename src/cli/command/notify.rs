@@ -85,7 +85,7 @@ async fn test_node(
 ) -> Outcome<BTreeMap<String, String>> {
     let (endpoint, channel) = cluster.node_at(address)?;
     let request = v1::TestReceiversRequest { receiver: receiver.to_owned() };
-    let answer = method::TEST_RECEIVERS.call_within(channel, &request, TEST_WITHIN).await;
+    let answer = method::TEST_RECEIVERS.call_within(channel, &request, Some(TEST_WITHIN)).await;
     Ok(answer
         .map_err(|it| from_status("cannot run the test", &endpoint, &it))?
         .into_inner()

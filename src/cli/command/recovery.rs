@@ -83,15 +83,8 @@ pub(super) async fn fetch(
     service: &str,
     days: u32,
 ) -> Outcome<Vec<v1::Recovery>> {
-    let (mut all, mut more) = (Vec::<v1::Recovery>::new(), true);
-    while more {
-        let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
-        let request = v1::ShowRecoveryRequest { service: service.to_owned(), days, after };
-        let answer = cluster.call("read the outages", method::SHOW_RECOVERY, &request).await?;
-        all.extend(answer.services);
-        more = answer.more;
-    }
-    Ok(all)
+    let request = v1::ShowRecoveryRequest { service: service.into(), days, after: String::new() };
+    Ok(cluster.list("read the outages", method::SHOW_RECOVERY, request).await?.services)
 }
 
 async fn report(context: &Context, cluster: &Cluster, service: &str, days: u32) -> Outcome {

@@ -237,19 +237,7 @@ pub async fn pause(context: &Context, args: Pause, paused: bool) -> Outcome {
 /// The roles of all services, or of one, for verbs whose own answer is another: `None` when they
 /// cannot be had (an older node, a certificate without the right), which must not spoil that answer.
 pub async fn roles(cluster: &Cluster, service: &str, read: &Read) -> Option<Vec<v1::Role>> {
-    let mut request = v1::ListRolesRequest {
-        service: service.to_owned(),
-        read: read.to_wire(),
-        after: String::new(),
-    };
-    let mut roles = Vec::new();
-    loop {
-        let page = cluster.call("list the roles", method::LIST_ROLES, &request).await.ok()?;
-        let last = page.roles.last().map(|role| role.service.clone());
-        roles.extend(page.roles);
-        match last {
-            Some(last) if page.more => request.after = last,
-            _ => return Some(roles),
-        }
-    }
+    let (service, after) = (service.to_owned(), String::new());
+    let request = v1::ListRolesRequest { service, read: read.to_wire(), after };
+    Some(cluster.list("list the roles", method::LIST_ROLES, request).await.ok()?.roles)
 }

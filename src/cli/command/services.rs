@@ -2,7 +2,6 @@
 
 use std::ops::ControlFlow;
 
-use regent_rpc::convert::page::gets_on;
 use regent_rpc::convert::pairs::pair_spec_in;
 use regent_rpc::convert::topology::spec_in;
 use regent_rpc::convert::upkeep::settings_in;
@@ -102,30 +101,13 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-async fn list_page(
-    cluster: &Cluster,
-    request: &v1::ListServicesRequest,
-) -> Outcome<v1::ListServicesResponse> {
-    let ask = |channel| async {
-        gets_on(&request.after, method::LIST_SERVICES.call(channel, request).await?)
-    };
-    cluster.ask("list the services", ask).await
-}
-
 /// All services.
 ///
 /// # Errors
 /// No node answered.
 pub async fn all(cluster: &Cluster, read: &Read) -> Outcome<v1::ListServicesResponse> {
-    let mut request = v1::ListServicesRequest { read: read.to_wire(), after: String::new() };
-    let mut answer = list_page(cluster, &request).await?;
-    while let (true, Some(last)) = (answer.more, answer.services.last()) {
-        request.after = last.spec.as_ref().map_or_else(String::new, |spec| spec.name.clone());
-        let page = list_page(cluster, &request).await?;
-        answer.services.extend(page.services);
-        answer.more = page.more;
-    }
-    Ok(answer)
+    let request = v1::ListServicesRequest { read: read.to_wire(), after: String::new() };
+    cluster.list("list the services", method::LIST_SERVICES, request).await
 }
 
 async fn list(context: &Context, read: Read) -> Outcome {

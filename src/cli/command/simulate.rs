@@ -72,18 +72,8 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         lag_ms: lag.into_iter().collect(),
         after: String::new(),
     };
-    let mut all: Vec<v1::Forecast> = Vec::new();
-    let has_majority = loop {
-        let request = v1::SimulateRequest {
-            after: all.last().map(|it| it.service.clone()).unwrap_or_default(),
-            ..request.clone()
-        };
-        let answer = cluster.call("simulate", method::SIMULATE, &request).await?;
-        all.extend(answer.forecasts);
-        if !answer.more {
-            break answer.nodes_keep_majority;
-        }
-    };
+    let answer = cluster.list("simulate", method::SIMULATE, request).await?;
+    let (all, has_majority) = (answer.forecasts, answer.nodes_keep_majority);
     let services = || Value::from_iter(all.iter().map(as_json));
     context.out.value(
         || json!({ "nodes_keep_majority": has_majority, "services": services() }),

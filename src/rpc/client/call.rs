@@ -21,6 +21,7 @@ use super::{CallError, CallErrorKind, Client};
 use crate::backoff::Backoff;
 use crate::calls::{Calls, method as carried};
 use crate::convert::common::request_out;
+use crate::convert::page::Listing;
 use crate::convert::status::{Refused, rule};
 use crate::method::{Method, decode, encode, send};
 use crate::pb::v1;
@@ -107,6 +108,34 @@ impl Client {
                 Box::new(move |calls, left| attempt(calls, left).map_ok(erase).boxed()),
             ),
         )
+    }
+
+    /// Reads a list to its end. Each page is a call with its own deadline. All fields but the rows
+    /// are those of the first page, so nothing in the answer is older than its stamp.
+    pub fn list<A: Listing>(
+        &self,
+        method: Method<A::Request, A>,
+        mut request: A::Request,
+    ) -> Pending<'_, A> {
+        Box::pin(async move {
+            let mut all = self.page(method, &request).await?;
+            while all.advance(&mut request) {
+                all.append(self.page(method, &request).await?);
+            }
+            Ok(all)
+        })
+    }
+
+    pub(super) fn page<'a, A: Listing>(
+        &'a self,
+        method: Method<A::Request, A>,
+        request: &'a A::Request,
+    ) -> Pending<'a, A> {
+        self.retry(Safety::Read, move |calls, left| {
+            let left = (self.pace == Pace::Brisk).then_some(left);
+            let page = method.call_within(calls.channel(), request, left);
+            async move { A::check(request, page.await?) }
+        })
     }
 
     /// A read: any node, repeated at will.

@@ -10,7 +10,6 @@ use super::{CallError, Client, Safety};
 use crate::calls::Calls;
 use crate::convert::common::{self, Freshness, epoch_out, expect_out, freshness_out, locality_out};
 use crate::convert::election::ObserveScope;
-use crate::convert::page::gets_on;
 use crate::method;
 use crate::pb::v1;
 
@@ -53,13 +52,8 @@ impl Client {
         prefix: &str,
         read: Freshness,
     ) -> Result<v1::ListElectionsResponse, CallError> {
-        let mut all = self.list_elections_after(prefix, "", read).await?;
-        while let (true, Some(last)) = (all.more, all.elections.last()) {
-            let page = self.list_elections_after(prefix, &last.name, read).await?;
-            all.elections.extend(page.elections);
-            all.more = page.more;
-        }
-        Ok(all)
+        let (prefix, read, after) = (prefix.to_owned(), freshness_out(read), String::new());
+        self.list(method::LIST_ELECTIONS, v1::ListElectionsRequest { prefix, read, after }).await
     }
 
     /// One page of [`Client::list_elections`]: names above `after`, in their order. There are more
@@ -73,16 +67,8 @@ impl Client {
         after: &str,
         read: Freshness,
     ) -> Result<v1::ListElectionsResponse, CallError> {
-        let request = v1::ListElectionsRequest {
-            prefix: prefix.to_owned(),
-            read: freshness_out(read),
-            after: after.to_owned(),
-        };
-        let page = |calls: Calls, left| {
-            let page = method::LIST_ELECTIONS.call_within(calls.channel(), &request, left);
-            async { gets_on(after, page.await?) }
-        };
-        self.retry(Safety::Read, page).await
+        let (prefix, read, after) = (prefix.to_owned(), freshness_out(read), after.to_owned());
+        self.page(method::LIST_ELECTIONS, &v1::ListElectionsRequest { prefix, read, after }).await
     }
 
     /// Sets the preferred locality of an election's leader.

@@ -208,7 +208,10 @@ async fn answers(node: &Node, service: &ServiceName) -> bool {
 async fn read(node: &Node, service: &ServiceName, freshness: Freshness) -> Result<(), Status> {
     let (name, read) = (service.to_string(), freshness_out(freshness));
     let request = v1::GetServiceRequest { name, read };
-    method::GET_SERVICE.call_within(node.calls.channel(), &request, ANSWER_WITHIN).await.map(drop)
+    method::GET_SERVICE
+        .call_within(node.calls.channel(), &request, Some(ANSWER_WITHIN))
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

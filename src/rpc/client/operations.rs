@@ -148,33 +148,9 @@ impl Client {
         service: Option<&ServiceName>,
         read: Freshness,
     ) -> Result<v1::ListOperationsResponse, CallError> {
-        let mut all = self.list_operations_after(service, None, read).await?;
-        while let (true, Some(last)) = (all.more, all.operations.last()) {
-            let (at, id) = (last.service.clone(), last.id);
-            let page = self.list_operations_after(service, Some((at, id)), read).await?;
-            // A node that says there are more and names none would be asked for ever.
-            all.more = page.more && !page.operations.is_empty();
-            all.operations.extend(page.operations);
-        }
-        Ok(all)
-    }
-
-    async fn list_operations_after(
-        &self,
-        service: Option<&ServiceName>,
-        after: Option<(String, u64)>,
-        read: Freshness,
-    ) -> Result<v1::ListOperationsResponse, CallError> {
-        let (after_service, after) = after.unwrap_or_default();
-        let request = v1::ListOperationsRequest {
-            service: named(service),
-            read: freshness_out(read),
-            after_service,
-            after,
-            all_kinds: false,
-            open_since: None,
-        };
-        self.read(method::LIST_OPERATIONS, &request).await
+        let (service, read) = (named(service), freshness_out(read));
+        let request = v1::ListOperationsRequest { service, read, ..Default::default() };
+        self.list(method::LIST_OPERATIONS, request).await
     }
 
     /// One operation; `None`: the newest of the service.
@@ -220,19 +196,8 @@ impl Client {
         read: Freshness,
     ) -> Result<v1::ListRolesResponse, CallError> {
         let (service, read) = (named(service), freshness_out(read));
-        let page = |after| {
-            self.read(
-                method::LIST_ROLES,
-                &v1::ListRolesRequest { service: service.clone(), read, after },
-            )
-        };
-        let mut all = page(String::new()).await?;
-        while let (true, Some(last)) = (all.more, all.roles.last()) {
-            let next = page(last.service.clone()).await?;
-            all.more = next.more && !next.roles.is_empty();
-            all.roles.extend(next.roles);
-        }
-        Ok(all)
+        let request = v1::ListRolesRequest { service, read, after: String::new() };
+        self.list(method::LIST_ROLES, request).await
     }
 
     /// What the leader knows of a service, what it would do, and why not.

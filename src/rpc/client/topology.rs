@@ -5,10 +5,8 @@ use regent_core::id::{Epoch, InstanceName, PartitionName, ServiceName};
 use regent_core::spec::{ServiceSpec, Settings};
 
 use super::watch::{ServiceEvents, Watch};
-use super::{CallError, Client, Safety};
-use crate::calls::Calls;
+use super::{CallError, Client};
 use crate::convert::common::{self, Freshness, epoch_out, expect_out, freshness_out};
-use crate::convert::page::gets_on;
 use crate::convert::topology::spec_out;
 use crate::convert::upkeep::settings_out;
 use crate::method;
@@ -68,14 +66,8 @@ impl Client {
         &self,
         read: Freshness,
     ) -> Result<v1::ListServicesResponse, CallError> {
-        let mut all = self.list_services_after("", read).await?;
-        while let (true, Some(last)) = (all.more, all.services.last()) {
-            let name = last.spec.as_ref().map_or("", |spec| &spec.name);
-            let page = self.list_services_after(name, read).await?;
-            all.services.extend(page.services);
-            all.more = page.more;
-        }
-        Ok(all)
+        let request = v1::ListServicesRequest { read: freshness_out(read), after: String::new() };
+        self.list(method::LIST_SERVICES, request).await
     }
 
     /// One page of [`Client::list_services`]: names above `after`, in their order. There are more
@@ -90,11 +82,7 @@ impl Client {
     ) -> Result<v1::ListServicesResponse, CallError> {
         let request =
             v1::ListServicesRequest { read: freshness_out(read), after: after.to_owned() };
-        let page = |calls: Calls, left| {
-            let page = method::LIST_SERVICES.call_within(calls.channel(), &request, left);
-            async { gets_on(after, page.await?) }
-        };
-        self.retry(Safety::Read, page).await
+        self.page(method::LIST_SERVICES, &request).await
     }
 
     /// Removes a service.

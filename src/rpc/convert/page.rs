@@ -1,8 +1,59 @@
 //! Lists in pages, at the asking end.
 
+use prost::Message;
 use tonic::{Response, Status};
 
-use crate::pb::v1::{ListElectionsResponse, ListServicesResponse};
+use crate::pb::v1::{self, ListElectionsResponse, ListServicesResponse};
+
+/// An answer that may be one page of several.
+pub trait Listing: Message + Default + 'static {
+    /// The request for a page.
+    type Request: Message + 'static;
+    /// Points `request` at the next page. False after the last page.
+    fn advance(&self, request: &mut Self::Request) -> bool;
+    /// Appends the rows of the next page. An empty page ends the list, whatever it says.
+    fn append(&mut self, page: Self);
+    /// Refuses a page that cannot be the answer to `request`.
+    fn check(_: &Self::Request, page: Response<Self>) -> Result<Response<Self>, Status> {
+        Ok(page)
+    }
+}
+
+/// Each line names the rows of an answer, its request, and how the last row leads to the next page.
+macro_rules! listings {
+    ($($answer:ident.$rows:ident of $request:ident $(by $check:ident)?: $step:expr;)+) => {$(
+        impl Listing for v1::$answer {
+            type Request = v1::$request;
+            fn advance(&self, request: &mut Self::Request) -> bool {
+                step(request, self.$rows.last().filter(|_| self.more), $step)
+            }
+            fn append(&mut self, page: Self) {
+                self.more = page.more && !page.$rows.is_empty();
+                self.$rows.extend(page.$rows);
+            }
+            $(fn check(request: &Self::Request, page: Response<Self>) -> Result<Response<Self>, Status> {
+                $check(&request.after, page)
+            })?
+        }
+    )+};
+}
+
+fn step<Q, Row>(request: &mut Q, last: Option<&Row>, step: fn(&mut Q, &Row)) -> bool {
+    last.inspect(|last| step(request, last)).is_some()
+}
+
+listings! {
+    ListElectionsResponse.elections of ListElectionsRequest by gets_on:
+        |next, last| next.after = last.name.clone();
+    ListServicesResponse.services of ListServicesRequest by gets_on:
+        |next, last| next.after = last.spec.as_ref().map_or("", |spec| &spec.name).to_owned();
+    ListOperationsResponse.operations of ListOperationsRequest:
+        |next, last| (next.after_service, next.after) = (last.service.clone(), last.id);
+    ListHealthResponse.services of ListHealthRequest: |next, last| next.after = last.service.clone();
+    ListRolesResponse.roles of ListRolesRequest: |next, last| next.after = last.service.clone();
+    ShowRecoveryResponse.services of ShowRecoveryRequest: |next, last| next.after = last.service.clone();
+    SimulateResponse.forecasts of SimulateRequest: |next, last| next.after = last.service.clone();
+}
 
 /// A page of a list.
 pub trait Page {
@@ -41,6 +92,24 @@ pub fn gets_on<P: Page>(after: &str, page: Response<P>) -> Result<Response<P>, S
 mod tests {
     use super::*;
     use crate::pb::v1::Election;
+
+    #[test]
+    fn the_next_page_begins_after_the_last_row_and_an_empty_page_ends_the_list() {
+        let page = |ids: &[u64], more| {
+            let row = |&id: &u64| v1::Operation { service: "a".into(), id, ..Default::default() };
+            v1::ListOperationsResponse {
+                operations: ids.iter().map(row).collect(),
+                more,
+                stamp: None,
+            }
+        };
+        let (mut all, mut next) = (page(&[1, 2], true), v1::ListOperationsRequest::default());
+        all.append(page(&[5], true));
+        assert!(all.advance(&mut next));
+        assert_eq!((all.operations.len(), &*next.after_service, next.after), (3, "a", 5));
+        all.append(page(&[], true));
+        assert!(!all.advance(&mut next) && !page(&[1], false).advance(&mut next));
+    }
 
     #[test]
     fn a_page_that_does_not_get_on_is_refused() {

@@ -4,7 +4,6 @@ mod campaign;
 mod observe;
 mod prefer;
 
-use regent_rpc::convert::page::gets_on;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
@@ -231,27 +230,10 @@ fn as_text(row: &v1::Election) -> String {
     format!("{head}\n{queue}")
 }
 
-async fn list_page(
-    cluster: &Cluster,
-    request: &v1::ListElectionsRequest,
-) -> Outcome<v1::ListElectionsResponse> {
-    let ask = |channel| async {
-        gets_on(&request.after, method::LIST_ELECTIONS.call(channel, request).await?)
-    };
-    cluster.ask("list the elections", ask).await
-}
-
 async fn list(context: &Context, prefix: String, read: Read) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
-    let mut request =
-        v1::ListElectionsRequest { prefix, read: read.to_wire(), after: String::new() };
-    let mut answer = list_page(&cluster, &request).await?;
-    while let (true, Some(last)) = (answer.more, answer.elections.last()) {
-        request.after = last.name.clone();
-        let page = list_page(&cluster, &request).await?;
-        answer.elections.extend(page.elections);
-        answer.more = page.more;
-    }
+    let request = v1::ListElectionsRequest { prefix, read: read.to_wire(), after: String::new() };
+    let answer = cluster.list("list the elections", method::LIST_ELECTIONS, request).await?;
     context.out.table(
         || {
             json!({

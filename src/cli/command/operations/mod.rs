@@ -114,25 +114,14 @@ pub(crate) async fn fetch(
     open_since: Option<u64>,
     read: Option<v1::Read>,
 ) -> Outcome<v1::ListOperationsResponse> {
-    let mut request = v1::ListOperationsRequest {
+    let request = v1::ListOperationsRequest {
         service: service.to_owned(),
         read,
         all_kinds: true,
         open_since,
         ..v1::ListOperationsRequest::default()
     };
-    let mut all = v1::ListOperationsResponse::default();
-    loop {
-        let page = cluster.call("list the operations", method::LIST_OPERATIONS, &request).await?;
-        all.stamp = all.stamp.or(page.stamp);
-        all.operations.extend(page.operations);
-        match all.operations.last() {
-            Some(last) if page.more => {
-                (request.after_service, request.after) = (last.service.clone(), last.id)
-            }
-            _ => return Ok(all),
-        }
-    }
+    cluster.list("list the operations", method::LIST_OPERATIONS, request).await
 }
 
 /// A number alone names an operation, unless a service with operations has that name.

@@ -139,17 +139,7 @@ async fn find(cluster: &Cluster, id: u64) -> Outcome<v1::Operation> {
 }
 
 async fn recoveries(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Recovery>> {
-    let mut all: Vec<v1::Recovery> = Vec::new();
-    loop {
-        let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
-        let request =
-            v1::ShowRecoveryRequest { service: service.to_owned(), days: ALL_DAYS, after };
-        let page =
-            cluster.call("read the outages and targets", method::SHOW_RECOVERY, &request).await?;
-        let is_last = !page.more || page.services.is_empty();
-        all.extend(page.services);
-        if is_last {
-            return Ok(all);
-        }
-    }
+    let (service, after) = (service.to_owned(), String::new());
+    let request = v1::ShowRecoveryRequest { service, days: ALL_DAYS, after };
+    Ok(cluster.list("read the outages and targets", method::SHOW_RECOVERY, request).await?.services)
 }

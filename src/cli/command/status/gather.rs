@@ -196,15 +196,6 @@ async fn ask_one(cluster: &Cluster, endpoint: &str) -> Outcome<v1::StatusRespons
 }
 
 pub async fn health(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::ServiceHealth>> {
-    let mut all = Vec::<v1::ServiceHealth>::new();
-    loop {
-        let after = all.last().map(|it| it.service.clone()).unwrap_or_default();
-        let request = v1::ListHealthRequest { service: service.to_owned(), after };
-        let page =
-            cluster.call("read the health of services", method::LIST_HEALTH, &request).await?;
-        all.extend(page.services);
-        if !page.more {
-            return Ok(all);
-        }
-    }
+    let request = v1::ListHealthRequest { service: service.to_owned(), after: String::new() };
+    Ok(cluster.list("read the health of services", method::LIST_HEALTH, request).await?.services)
 }
