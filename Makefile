@@ -85,13 +85,13 @@ verify: check operator test test-rest
 check: setup
 	scripts/check
 
-# Formats the code, and rewrites generated files: the code of the protos, core scripts, screens, the CLI reference.
+# Formats the code, and rewrites generated files: the code of the protos, core scripts, screens, the references.
 fix:
 	scripts/need-rust
 	cargo fmt --all
 	UPDATE=1 cargo test --locked --workspace -q --test generated
 	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib state::tests::script
-	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-cli --lib status::tests
+	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-cli --lib -- status::tests declare::tests
 	UPDATE=1 cargo test --locked --workspace -q --test it the_reference_of_verbs
 
 # Installs what `demo` and `test` need. Without the right to do so, it prints the command that does.

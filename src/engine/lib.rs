@@ -50,3 +50,6 @@ pub use orders::{
     SyncNames, Upstream,
 };
 pub use scarce::could_not_ask;
+
+/// Begins the answer of [`SiteSession::differs`] if the schemas of two sites differ.
+pub const SCHEMAS_DIFFER: &str = "the schemas differ";

@@ -115,7 +115,7 @@ impl Member {
             let mut problem = session.unguarded().await?;
             // The stream's loop reports another site that does not answer.
             let differs = differs(session, order).await.unwrap_or_default();
-            if differs.starts_with("the schemas differ") {
+            if differs.starts_with(regent_engine::SCHEMAS_DIFFER) {
                 problem = [problem, differs].join("; ").trim_start_matches("; ").to_owned();
             }
             self.has_problem(&problem);

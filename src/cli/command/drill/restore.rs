@@ -65,7 +65,7 @@ pub async fn run(context: &Context, recipe: &Recipe, measured: &Mutex<Measured>)
     let told = Mutex::new(None::<Instant>);
     let progress = |text: String| {
         let mut told = told.lock();
-        if told.is_none_or(|at| at.elapsed().as_secs() >= 2) || text.starts_with("checks") {
+        if told.is_none_or(|at| at.elapsed().as_secs() >= 2) || text.starts_with(Recipe::CHECKS) {
             *told = Some(Instant::now());
             context.out.note(&text);
         }

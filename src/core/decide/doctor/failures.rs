@@ -6,7 +6,7 @@ use super::finding::{Consequence, Shortfall};
 use super::{Doctor, Domain, Finding, Severity};
 use crate::decide::forecast::{Event, Fate, Forecast, Forecaster};
 use crate::decide::health::Health;
-use crate::decide::roles::View;
+use crate::decide::roles::{NO_FAILOVER, View};
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, ServiceName};
 use crate::reason;
@@ -127,7 +127,7 @@ impl<'t> Trial<'t> {
             Fate::Stuck => {
                 // A line of the leader begins with its verdict on the supposed failure.
                 let line = forecast.plan.last().map_or("", |(_, text)| text);
-                let why = line.split_once("no failover: ").map_or(line, |(_, why)| why);
+                let why = line.split_once(NO_FAILOVER).map_or(line, |(_, why)| why);
                 Consequence::NoFailover(why.to_owned())
             }
         })

@@ -67,6 +67,9 @@ use crate::state::State;
 use crate::state::role::row::ServiceRole;
 use crate::time::{Micros, Reading, WallMs};
 
+/// Stands between a verdict and its obstacle in a line of the report. `doctor` shows only the obstacle.
+pub(super) const NO_FAILOVER: &str = "no failover: ";
+
 /// A command that was proposed and has not changed the row is proposed again after this long.
 const PROPOSE_AGAIN: Micros = Micros::from_ms(500);
 /// How often memories of services that are gone are dropped.

@@ -5,7 +5,7 @@
 //! commit waits for.
 
 use super::verdict::{self, Finding, Verdict};
-use super::{Action, Look};
+use super::{Action, Look, NO_FAILOVER};
 use crate::id::{Epoch, InstanceName};
 use crate::reason;
 use crate::role::condition::ConditionKind;
@@ -86,7 +86,7 @@ impl<'l> Look<'l> {
         };
         let (what, holder) = (Verdict::WritesBlocked, &late.holder);
         let text = format!(
-            "{what}: the first commit of {holder} waits for the recovery of {name}; no failover: it \
+            "{what}: the first commit of {holder} waits for the recovery of {name}; {NO_FAILOVER}it \
              would restart that recovery"
         );
         self.memory.found = Some(what);

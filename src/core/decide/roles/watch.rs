@@ -1,7 +1,7 @@
 //! A holder without a fence: whether to open one, and whether its operation is over.
 
 use super::verdict::{self, Finding, Verdict};
-use super::{Action, Look};
+use super::{Action, Look, NO_FAILOVER};
 use crate::command::{Command, RoleCommand};
 use crate::reason;
 use crate::role::observe::Run;
@@ -120,7 +120,7 @@ impl Look<'_> {
     fn failover(&mut self, finding: Finding) -> Action {
         let what = format!("{}: {}", finding.verdict, finding.why);
         if self.role.paused.is_some() {
-            return Action::Wait(format!("{what}; no failover: the service is paused"));
+            return Action::Wait(format!("{what}; {NO_FAILOVER}the service is paused"));
         }
         if let Some(action) = self.announce_abroad(&finding) {
             return action;
@@ -132,7 +132,7 @@ impl Look<'_> {
         }
         let since = *self.memory.stuck.get_or_insert(self.view.now);
         if let Err(why) = self.could_succeed(self.view.now.since(since)) {
-            return Action::Wait(format!("{what}; no failover: {why}"));
+            return Action::Wait(format!("{what}; {NO_FAILOVER}{why}"));
         }
         if self.view.now.since(since) <= verdict::SILENT_AFTER && self.region_may_be_gone(&finding)
         {

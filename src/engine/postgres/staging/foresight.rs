@@ -217,7 +217,8 @@ impl<'c> Catalogs<'c> {
         let (old, new) = (self.live.programs().version, &empty.programs);
         let mut all = self.lines("postgres", &of_databases(old, new.version)).await?;
         // The other questions need the names of the databases, one a line.
-        let is_listable = !all.iter().any(|it| it.contains("line break"));
+        let broken = "SELECT 1 FROM pg_database WHERE datname ~ '[\\n\\r]'";
+        let is_listable = self.lines("postgres", broken).await?.is_empty();
         let mut extensions = BTreeSet::new();
         let (mut libraries, mut settings) = (BTreeMap::new(), BTreeMap::new());
         for database in self.lines("postgres", OPEN).await?.iter().filter(|_| is_listable) {

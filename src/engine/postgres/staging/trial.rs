@@ -58,6 +58,9 @@ impl Drop for Scratch {
 }
 
 impl Recipe {
+    /// Begins the line of progress for each query of a recipe.
+    pub const CHECKS: &str = "checks";
+
     /// Runs it.
     ///
     /// # Errors
@@ -96,7 +99,7 @@ impl Recipe {
                 .map_err(|why| refused(format!("database {database} cannot be entered: {why}")))?;
         }
         for (database, sql) in &self.checks {
-            progress(format!("checks: {sql}"));
+            progress(format!("{}: {sql}", Self::CHECKS));
             let answer = server
                 .psql
                 .run(database, &format!("SET search_path = \"$user\", public;\n{sql}"))

@@ -213,7 +213,11 @@ impl Bench {
             Entry::at_level(self.state.level(), WallMs(self.now), by.clone(), None, &command)
                 .encode();
         let applied = self.state.apply(self.state.revision().next(), &entry);
-        self.state.check().unwrap();
+        // `apply` has checked the rows that it touched. Each tick has three renewals, and a check of all rows
+        // after each of them would take a third of the tests' time.
+        if !matches!(command, Command::Session(SessionCommand::Renew { .. })) {
+            self.state.check().unwrap();
+        }
         applied.reply
     }
 
