@@ -1,8 +1,8 @@
-//! `#[boxed]` implements a trait that `#[async_trait]` has declared, and compiles much faster than that macro.
+//! `#[boxed]` implements a trait that `#[async_trait]` has declared, in a form that compiles faster.
 //!
-//! `async_trait` gives each method bounds such as `'life0: 'async_trait`. Under such bounds rustc does not use its
-//! global cache of proofs (rust-lang/rust#87012). So each method proves `Send` again for every future and field
-//! that it reaches. Here the method only forwards, and the box is made in a function without bounds.
+//! `async_trait` gives each method bounds such as `'life0: 'async_trait`. Under such bounds rustc keeps no
+//! proof for other methods, so each one proves `Send` again for every future and field that it reaches.
+//! Here the method only forwards, and the box is made in a function without bounds.
 
 use proc_macro::TokenStream;
 use quote::{format_ident, quote};
@@ -105,7 +105,7 @@ impl VisitMut for Name<'_> {
     }
 }
 
-/// Replaces `Self::Stream` with the type that the block gives it, because the type's own methods cannot name it.
+/// Replaces `Self::Stream` with its definition, because the type's own methods cannot name it.
 struct Qualify<'a>(&'a ItemImpl);
 
 impl VisitMut for Qualify<'_> {

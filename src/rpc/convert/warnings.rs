@@ -4,7 +4,6 @@ use regent_core::reason::Value;
 use regent_core::role::condition::ConditionKind;
 
 use super::reason::reason_in;
-use super::sentences;
 use crate::pb::v1;
 
 /// The subject of a warning.
@@ -31,7 +30,7 @@ pub enum WarningKind {
 /// Each warning of a node with its sentence.
 pub fn warnings_in(node: &v1::NodeStatus) -> Vec<(WarningKind, &str)> {
     if node.warning_reasons.is_empty() {
-        return node.warnings.iter().map(|it| (sentences::warning_kind(it), it.as_str())).collect();
+        return node.warnings.iter().map(|it| (kind_of_sentence(it), it.as_str())).collect();
     }
     node.warning_reasons.iter().map(|it| (kind(it), it.text.as_str())).collect()
 }
@@ -52,6 +51,24 @@ fn kind(warning: &v1::Reason) -> WarningKind {
             WarningKind::Condition
         }
         _ => WarningKind::Other,
+    }
+}
+
+/// Classifies the warning of a node that sends no `warning_reasons`, by the frozen words of 0.2.0.
+fn kind_of_sentence(text: &str) -> WarningKind {
+    // A condition reads `SERVICE: INSTANCE: CONDITION: DETAIL`.
+    let condition = text.split(": ").nth(2).map_or(ConditionKind::Other, ConditionKind::parse);
+    if let Some(when) = text.strip_prefix("its certificate authority ") {
+        WarningKind::Authority { when: when.to_owned() }
+    } else if let Some(when) = text.strip_prefix("its certificate ") {
+        WarningKind::Certificate { when: when.to_owned() }
+    } else if text.starts_with("the certificate of ") {
+        WarningKind::PeerCertificate
+    } else if condition != ConditionKind::Other || text.contains(" more conditions of instances: ")
+    {
+        WarningKind::Condition
+    } else {
+        WarningKind::Other
     }
 }
 
