@@ -120,7 +120,7 @@ impl Bench {
 
     pub(super) fn step(&mut self, who: &str) {
         let forked_at = self.forked_at;
-        let end = self.wal_of_primary();
+        let (end, commits_return) = (self.wal_of_primary(), self.commits_return(who));
         let sim = self.agents.get_mut(who).unwrap();
         sim.world.position = match sim.world.run {
             Run::Down => sim.world.shut_down.then_some(sim.wal),
@@ -139,7 +139,8 @@ impl Bench {
                 | Step::Rewind(_)
                 | Step::Clone(_)
         );
-        if sim.cut && needs_others {
+        // D6: a set is in force only after a commit has returned under it.
+        if sim.cut && needs_others || matches!(step, Step::ConfirmSet(_)) && !commits_return {
             return;
         }
         does(&step, &mut sim.notebook, &mut sim.world);
@@ -218,6 +219,14 @@ impl Bench {
         self.agents.values().filter(runs).map(|sim| sim.wal).max()
     }
 
+    /// Whether enough members of the set that `who` is ordered to lead with stream from it.
+    fn commits_return(&self, who: &str) -> bool {
+        let order = self.agents[who].notebook.directive.as_ref().map(|it| &it.order);
+        let Some(Order::Lead { set }) = order else { return false };
+        let streams = |other: &&InstanceName| self.is_streaming(other.as_str()) == Some(who);
+        set.members.iter().filter(streams).count() >= set.k as usize
+    }
+
     pub(super) fn is_streaming(&self, who: &str) -> Option<&'static str> {
         let sim = &self.agents[who];
         let from = sim.world.upstream()?.as_ref().filter(|_| sim.world.has_receiver)?;
@@ -248,12 +257,10 @@ impl Bench {
                 Order::Lead { set } => Some(set),
                 _ => None,
             });
-            let Some(set) = set.filter(|set| sim.world.in_force == Some(set.revision)) else {
+            if set.is_none_or(|set| sim.world.in_force != Some(set.revision)) {
                 continue;
-            };
-            let streams = |other: &&InstanceName| self.is_streaming(other.as_str()) == Some(*who);
-            let have = set.members.iter().filter(streams).count();
-            if sim.world.run == Run::Primary && sim.world.open && have >= set.k as usize {
+            }
+            if sim.world.run == Run::Primary && sim.world.open && self.commits_return(who) {
                 acked = acked.max(sim.wal.end.0);
             }
         }
