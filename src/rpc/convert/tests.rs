@@ -315,6 +315,8 @@ fn what_a_policy_does_not_say_takes_the_default_of_its_mode() {
     let lease_policy = topology::policy_in(&lease).unwrap();
     assert_eq!(lease_policy.on_coordinator_loss, CoordinatorLoss::Stop);
     assert_eq!(lease_policy.loss_bound.max_ms, 11_000);
+    // A larger number would be refused.
+    assert_eq!(lease_policy.loss_bound.max_bytes, LossBound::ANY_BYTES);
     // A number that is said is meant, 0 too.
     lease.loss_max_ms = Some(0);
     assert_eq!(topology::policy_in(&lease).unwrap().loss_bound.max_ms, 0);

@@ -120,7 +120,7 @@ pub fn policy_in(policy: &v1::Policy) -> Result<Policy, Invalid> {
     if mode == Mode::Lease {
         // The default bound follows the lease. Bytes are only an estimate, and have no bound (protocol.md H).
         read.loss_bound.max_ms = policy.loss_max_ms.unwrap_or(LossBound::usual_ms(ttl_ms));
-        read.loss_bound.max_bytes = policy.loss_max_bytes.unwrap_or(u64::MAX);
+        read.loss_bound.max_bytes = policy.loss_max_bytes.unwrap_or(LossBound::ANY_BYTES);
     }
     Ok(Policy { read_weights: weights_in(&policy.read_weights)?, ..read })
 }
