@@ -125,7 +125,7 @@ impl Look<'_> {
         if let Some(action) = self.announce_abroad(&finding) {
             return action;
         }
-        // A primary that never promoted is no service that flaps: the failover before goes on.
+        // If the primary has never promoted, the earlier failover goes on. That is no flap.
         let flaps = self.flaps().filter(|_| self.role.promoted.is_some());
         if let Some(why) = flaps.or_else(|| self.load_follows(&finding)) {
             return Action::Wait(format!("{what}; {why}"));
