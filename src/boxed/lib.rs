@@ -62,7 +62,14 @@ fn split(mut signature: Signature, called: &Ident) -> (ImplItem, ImplItem) {
     inputs.iter_mut().for_each(|it| Name(&mut || parse_quote!('all)).visit_fn_arg_mut(it));
     let returned = future(quote!('all));
     let boxer = parse_quote! {
-        fn #boxing<'all>(#inputs) -> #returned { Box::pin(Self::#called(self, #(#names),*)) }
+        fn #boxing<'all>(#inputs) -> #returned {
+            // Without a method of the type itself, the call would reach the trait's and never end.
+            // A second trait makes such a call ambiguous, so that it does not compile.
+            #[allow(dead_code)]
+            trait TheTypeLacksThisMethod { fn #called() {} }
+            impl<T> TheTypeLacksThisMethod for T {}
+            Box::pin(Self::#called(self, #(#names),*))
+        }
     };
 
     // The trait's declaration has one lifetime for each reference, and one for the future.
