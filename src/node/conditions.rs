@@ -28,7 +28,11 @@ impl NodeContext {
 
     /// Every condition that agents report, by service and instance. Facts are the leader's alone: another
     /// node has none.
-    pub fn conditions(&self) -> Vec<Reason> {
+    pub fn conditions(&self) -> Vec<String> {
+        regent_rpc::convert::reason::sentences(&self.condition_reasons())
+    }
+
+    pub(crate) fn condition_reasons(&self) -> Vec<Reason> {
         if !self.leadership.is_here() {
             return Vec::new();
         }

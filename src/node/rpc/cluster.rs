@@ -72,7 +72,7 @@ impl ClusterHandler {
             .chain(self.0.tls.expiry_reasons())
             .chain(self.0.tls.peer_expiry_reasons(is_told_here_alone))
             .chain(self.0.history.warning().map(Into::into))
-            .chain(self.0.conditions())
+            .chain(self.0.condition_reasons())
             .collect();
         NodeStatus {
             id: self.0.node.0,
