@@ -219,9 +219,11 @@ def read_changes(base: str) -> tuple[list[str], str]:
         is_same = third_party(git("show", f"{commit}:Cargo.lock")) == third_party((ROOT / "Cargo.lock").read_text())
     except (subprocess.CalledProcessError, OSError):
         return [], f"git cannot compare the tree with {base}"
-    # Any other change of the lock file comes with one of a manifest.
-    changed = sorted(set(listed.split("\0")) - {"", "Cargo.lock"})
-    return changed, "" if is_same else "other people's crates in Cargo.lock have changed"
+    names = set(listed.split("\0")) - {""}
+    changed = sorted(names - {"Cargo.lock"})
+    # A changed manifest explains any other change of the lock file, and names the crate.
+    is_explained = "Cargo.lock" not in names or any(name.endswith("Cargo.toml") for name in names)
+    return changed, "" if is_same and is_explained else "other people's crates in Cargo.lock have changed"
 
 
 def show(base: str) -> Plan:

@@ -81,7 +81,9 @@ class Steps(unittest.TestCase):
             script = f"git init -q -b main && git add . && {commit} && git mv old moved && touch new"
             subprocess.run(script, shell=True, cwd=folder, check=True)
             lock.write_text(lock.read_text().replace("own", "renamed"))
-            self.assertEqual(plan.read_changes("HEAD"), (["moved", "new", "old"], ""))
+            self.assertIn("Cargo.lock", plan.read_changes("HEAD")[1])
+            Path(folder, "Cargo.toml").touch()
+            self.assertEqual(plan.read_changes("HEAD"), (["Cargo.toml", "moved", "new", "old"], ""))
             for base in ["", "none", "0" * 40, "--help"]:
                 self.assertTrue(plan.read_changes(base)[1], base)
             lock.write_text(lock.read_text().replace("other", "another"))
