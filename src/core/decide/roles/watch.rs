@@ -103,7 +103,7 @@ impl Look<'_> {
         Action::Wait(format!("{what}: {found}; a failover may lose such commits"))
     }
 
-    /// The primary was stopped in order: there is time to bring it back, then a failover begins
+    /// After a clean shutdown the primary has time to come back. Then a failover begins
     /// (E5).
     fn stopped(&self, finding: Finding) -> Finding {
         let Some(holder) = &self.role.holder else { return finding };
@@ -170,7 +170,7 @@ impl Look<'_> {
         if !away.is_empty() && !over {
             return Action::Fine;
         }
-        // Said at the end of the look: what is to be done for the set and the standbys goes first.
+        // The look reports this last, because work for the set and the standbys goes first.
         if self.routers_to_come().is_some() {
             return Action::Fine;
         }
