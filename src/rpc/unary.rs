@@ -19,9 +19,10 @@ use crate::method::{decode, encode};
 
 type Answer<'a, A> = BoxFuture<'a, Result<Response<A>, Status>>;
 type Served = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+type OverBytes = Box<dyn FnOnce(Request<Bytes>) -> Answer<'static, Bytes> + Send>;
 
 /// An RPC over bytes. It is called once.
-struct Handler(Option<Box<dyn FnOnce(Request<Bytes>) -> Answer<'static, Bytes> + Send>>);
+struct Handler(Option<OverBytes>);
 
 impl UnaryService<Bytes> for Handler {
     type Response = Bytes;
