@@ -91,7 +91,7 @@ fix:
 	cargo fmt --all
 	UPDATE=1 cargo test --locked --workspace -q --test generated
 	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-core --lib state::tests::script
-	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-cli --lib -- status::tests declare::tests
+	. scripts/one-build && UPDATE=1 cargo test "$${anchors[@]}" -q -p regent-verbs --lib -- status::tests declare::tests
 	UPDATE=1 cargo test --locked --workspace -q --test it the_reference_of_verbs
 
 # Installs what `demo` and `test` need. Without the right to do so, it prints the command that does.

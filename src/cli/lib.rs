@@ -4,24 +4,13 @@
 //! became of it: 0 done, 1 refused, 2 usage, 3 unreachable, 4 internal. It decides nothing: what
 //! may be done is decided by the nodes, and what is wrong with a declaration by `regent-core`.
 //!
-//! - [`args`]: the command line. [`dispatch`]: from there to the verb. [`command`]: one file per verb.
-//! - [`context`]: what every verb is given.
-//! - [`connect`]: from flags, environment and `client.toml` to channels.
-//! - [`declare`]: service files.
-//! - [`error`]: what failed, why, one hint, exit code.
-//! - [`follow`]: watches without gaps.
-//! - [`render`]: tables and JSON.
-//!
-//! `regent-cli-base` has what every verb is given, and `regent-lab-cli` the verbs that try Regent out.
+//! [`args`] is the command line, and [`dispatch`] leads to a [`command`]. `regent-cli-base` has what each
+//! verb is given, `regent-verbs` the verbs that only ask the cluster, and `regent-lab-cli` those of labs.
 
 pub mod args;
 pub mod command;
-pub mod declare;
 pub mod dispatch;
-pub mod follow;
 mod help;
-mod instant;
-mod level;
 pub mod reference;
 pub mod sealed;
 
@@ -31,6 +20,8 @@ use std::time::Duration;
 use regent_cli_base::{audit, private};
 pub use regent_cli_base::{config, connect, context, duration, error, render};
 pub use regent_rpc::release::set_commit;
+pub use regent_verbs::{declare, follow};
+use regent_verbs::{instant, level};
 
 use crate::args::Cli;
 use crate::context::Context;

@@ -55,6 +55,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("src/fencer/init", &["Instant"]),
     ("src/engine", &["tonic::", "openraft::", "sled::", "regent_rpc", "regent_fencer"]),
     ("src/cli", &["openraft::", "sled::"]),
+    ("src/verbs", &["openraft::", "sled::"]),
     ("src/lab", &["openraft::", "sled::"]),
     ("tests/sim", &["tonic::", "sled::", "SystemTime", "HashMap", "HashSet"]),
 ];

@@ -1,47 +1,19 @@
 //! The verbs, one file each.
 
-pub mod access;
 pub mod agent;
 mod agent_backup;
-mod apply;
-pub mod approvals;
-pub mod audit;
 pub mod backup;
 pub mod completions;
 pub mod console;
-pub mod database;
-mod declaration;
 pub mod deploy;
-pub mod doctor;
 pub mod drill;
-pub mod election;
-pub mod evacuate;
-pub mod explain;
-mod explanation;
 mod flaws;
-mod goal;
-pub mod haproxy_sync;
-pub mod instances;
 pub mod internal;
 pub mod members;
-pub mod notify;
-pub mod operations;
 pub mod partitions;
-pub mod pgbouncer_sync;
-pub mod pki;
 pub mod recover;
-pub mod recovery;
-pub mod report;
 pub mod restore;
-pub mod role_change;
-pub mod routes;
 pub mod server;
-pub mod services;
-pub mod simulate;
-pub mod status;
-pub mod verify;
-pub mod wait;
-pub mod windows;
-pub mod work;
 
 pub use regent_lab_cli::{bench, demo, lab, selftest};
+pub use regent_verbs::command::*;

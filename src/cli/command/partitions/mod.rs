@@ -2,19 +2,16 @@
 
 mod add;
 mod check;
-pub mod declared;
 mod hand_over;
-pub mod show;
 
-use regent_core::state::version::PAIRS_LEVEL;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
+pub use regent_verbs::command::pairs::{declared, find, show};
+use regent_verbs::command::pairs::{get, list, open, unknown};
 
 use super::election::Read;
-use crate::connect::Cluster;
 use crate::context::Context;
-use crate::error::{CliError, Outcome};
-use crate::level::needs_level;
+use crate::error::Outcome;
 
 /// The verbs of `partitions`.
 #[derive(Debug, clap::Subcommand)]
@@ -74,32 +71,6 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
             Ok(())
         }
     }
-}
-
-async fn open(context: &Context) -> Outcome<Cluster> {
-    let cluster = Cluster::open(&context.globals)?;
-    needs_level(&cluster, "a pair of sites", PAIRS_LEVEL).await?;
-    Ok(cluster)
-}
-
-fn unknown(name: &str) -> CliError {
-    CliError::refused(format!("there is no pair {name:?}"))
-        .hint("`regent partitions list` shows those there are")
-}
-
-async fn list(cluster: &Cluster, name: &str, read: Option<v1::Read>) -> Outcome<Vec<v1::Pair>> {
-    let request = v1::ListPairsRequest { name: name.to_owned(), read };
-    Ok(cluster.call("list the pairs", method::LIST_PAIRS, &request).await?.pairs)
-}
-
-async fn get(cluster: &Cluster, name: &str) -> Outcome<v1::Pair> {
-    list(cluster, name, None).await?.pop().filter(|_| !name.is_empty()).ok_or_else(|| unknown(name))
-}
-
-/// The pair with this name, or all pairs, for verbs that are mainly about services. An older cluster has
-/// none.
-pub async fn find(cluster: &Cluster, name: &str, read: Option<v1::Read>) -> Vec<v1::Pair> {
-    list(cluster, name, read).await.unwrap_or_default()
 }
 
 async fn of_site(context: &Context, args: OfSite, is_takeover: bool) -> Outcome<Vec<v1::Pair>> {

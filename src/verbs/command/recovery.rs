@@ -78,11 +78,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 /// The outages of one service, or of all, in the last `days`.
-pub(super) async fn fetch(
-    cluster: &Cluster,
-    service: &str,
-    days: u32,
-) -> Outcome<Vec<v1::Recovery>> {
+pub async fn fetch(cluster: &Cluster, service: &str, days: u32) -> Outcome<Vec<v1::Recovery>> {
     let request = v1::ShowRecoveryRequest { service: service.into(), days, after: String::new() };
     Ok(cluster.list("read the outages", method::SHOW_RECOVERY, request).await?.services)
 }
@@ -146,7 +142,7 @@ fn targets_table(all: impl IntoIterator<Item = v1::TierTargets>) -> Table {
     table
 }
 
-pub(super) fn as_json(it: &v1::Recovery) -> Value {
+pub fn as_json(it: &v1::Recovery) -> Value {
     let outage = |it: &v1::recovery::Outage| {
         json!({
             "began_at_ms": it.time.map(|time| time.from_ms),

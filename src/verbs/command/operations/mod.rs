@@ -108,7 +108,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
 }
 
 /// All pages of the operations of one service, or of all.
-pub(crate) async fn fetch(
+pub async fn fetch(
     cluster: &Cluster,
     service: &str,
     open_since: Option<u64>,
@@ -180,7 +180,7 @@ async fn abort(
     open.retain(|row| !row.over && row.service == service);
     // First the work: it would begin its switchover again. Pairs and moves have none.
     let has_work =
-        !service.is_empty() && super::partitions::find(cluster, &service, None).await.is_empty();
+        !service.is_empty() && super::pairs::find(cluster, &service, None).await.is_empty();
     let was_work =
         has_work && work::give_up(context, cluster, &service, operation, &reason).await?;
     if was_work && operation != 0 {

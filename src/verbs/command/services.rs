@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 pub use super::apply::Apply;
 use super::apply::{apply, expect};
 use super::election::Read;
-use super::{partitions, role_change};
+use super::{pairs, role_change};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::{self, Declaration};
@@ -153,14 +153,14 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
     let answer = cluster.call(&what, method::GET_SERVICE, &request).await?;
     let unreadable = || format!("the declaration of {name} cannot be read");
     let Some(row) = answer.service else {
-        if let pairs @ [pair] = &partitions::find(&cluster, &name, read.to_wire()).await[..] {
+        if let pairs @ [pair] = &pairs::find(&cluster, &name, read.to_wire()).await[..] {
             if context.out.format == Format::Toml {
                 let spec =
                     pair_spec_in(pair.spec.clone().unwrap_or_default()).or_internal(unreadable)?;
                 context.out.verbatim(Value::default, || declare::writer::pair(&spec));
                 return Ok(());
             }
-            partitions::show::pairs(context, pairs);
+            pairs::show::pairs(context, pairs);
             return Ok(());
         }
         return Err(CliError::refused(format!("cannot {what}"))
@@ -254,9 +254,8 @@ fn settings_lines(settings: &Value) -> Vec<(String, String)> {
 
 async fn delete(context: &Context, name: String, expect_revision: Option<u64>) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
-    if !name.is_empty() && !partitions::find(&cluster, &name, None).await.is_empty() {
-        return partitions::declared::delete(context, &cluster, name, expect(expect_revision))
-            .await;
+    if !name.is_empty() && !pairs::find(&cluster, &name, None).await.is_empty() {
+        return pairs::declared::delete(context, &cluster, name, expect(expect_revision)).await;
     }
     let request = v1::DeleteServiceRequest {
         request: cluster.request(),

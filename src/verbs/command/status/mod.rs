@@ -1,10 +1,10 @@
 //! `regent status`: whether each service takes writes, and then the coordinators (docs/status.md).
 
 mod archives;
-pub(crate) mod gather;
+pub mod gather;
 pub(crate) mod leaderless;
 mod nodes;
-pub(crate) mod screen;
+pub mod screen;
 #[cfg(test)]
 mod tests;
 

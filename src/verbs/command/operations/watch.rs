@@ -8,7 +8,7 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
-use super::super::partitions;
+use super::super::pairs;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{Kind, Outcome};
@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_millis(250);
 type LastRole = Mutex<v1::WatchOperationsResponse>;
 
 pub(super) async fn run(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
-    let has_role = !service.is_empty() && partitions::find(cluster, service, None).await.is_empty();
+    let has_role = !service.is_empty() && pairs::find(cluster, service, None).await.is_empty();
     let last = LastRole::default();
     tokio::select! {
         result = follow_role(context, cluster, service, &last), if has_role => result,

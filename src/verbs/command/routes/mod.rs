@@ -89,13 +89,13 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 /// The routers that follow a service.
-pub(super) async fn routers(cluster: &Cluster, service: &str) -> Outcome<v1::ListRoutersResponse> {
+pub async fn routers(cluster: &Cluster, service: &str) -> Outcome<v1::ListRoutersResponse> {
     let request = v1::ListRoutersRequest { service: service.to_owned() };
     cluster.call(&format!("list the routers of {service:?}"), method::LIST_ROUTERS, &request).await
 }
 
 /// The routes of a service, now.
-pub(super) async fn resolve(
+pub async fn resolve(
     cluster: &Cluster,
     service: &str,
     client: Option<v1::Locality>,
@@ -122,7 +122,7 @@ async fn watch(
     }
 }
 
-pub(super) fn as_json(routes: &v1::Routes) -> Value {
+pub fn as_json(routes: &v1::Routes) -> Value {
     let tier = |tier: &v1::RouteTier| {
         json!({
             "distance": text::word(tier.distance().as_str_name()),
@@ -152,7 +152,7 @@ fn endpoint(one: &v1::RouteEndpoint) -> Value {
     })
 }
 
-pub(super) fn router(one: &v1::Router) -> Value {
+pub fn router(one: &v1::Router) -> Value {
     json!({
         "principal": one.principal,
         "name": one.name,
@@ -237,7 +237,7 @@ fn as_text(
     parts.join("\n")
 }
 
-pub(super) fn router_state(one: &v1::Router, wanted: Option<v1::Epoch>) -> String {
+pub fn router_state(one: &v1::Router, wanted: Option<v1::Epoch>) -> String {
     match (one.epoch, wanted) {
         _ if !one.refused.is_empty() => format!("refused: {}", one.refused),
         (None, _) => "has acknowledged nothing".to_owned(),

@@ -89,7 +89,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
     Ok(())
 }
 
-pub(super) fn as_json(it: &v1::Forecast) -> Value {
+pub fn as_json(it: &v1::Forecast) -> Value {
     let (loss, terms) =
         (it.loss.unwrap_or_default(), it.question.as_ref().and_then(|asked| asked.terms.as_ref()));
     let approvals = terms.map(|terms| {

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::database;
 use super::election::Read;
-use super::{declaration, explanation, partitions};
+use super::{declaration, explanation, pairs};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -139,8 +139,8 @@ async fn other_screens(cluster: &Cluster, rows: &[v1::Operation]) -> Outcome<Vec
 }
 
 async fn show(context: &Context, cluster: &Cluster, service: &str) -> Outcome {
-    if let [pair] = &partitions::find(cluster, service, None).await[..] {
-        return partitions::show::question(context, pair);
+    if let [pair] = &pairs::find(cluster, service, None).await[..] {
+        return pairs::show::question(context, pair);
     }
     let seen = explanation::ask(cluster, service).await?;
     let open = seen.operation.as_ref().filter(|row| !row.over && row.to.is_empty());

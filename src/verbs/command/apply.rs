@@ -13,7 +13,7 @@ use regent_rpc::pb::v1;
 use serde_json::{Value, json};
 
 use super::declaration::text_of;
-use super::partitions;
+use super::pairs;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::{self, Declaration};
@@ -67,13 +67,8 @@ impl Declared {
         match self {
             Self::Service(declared) => apply_service(context, cluster, args, *declared).await,
             Self::Pair(pair) => {
-                partitions::declared::declare(
-                    context,
-                    &pair,
-                    expect(args.expect_revision),
-                    args.dry_run,
-                )
-                .await
+                pairs::declared::declare(context, &pair, expect(args.expect_revision), args.dry_run)
+                    .await
             }
         }
     }

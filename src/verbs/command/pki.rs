@@ -158,7 +158,7 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     }
 }
 
-pub(super) fn refused(what: &str, error: pki::PkiError) -> CliError {
+pub fn refused(what: &str, error: pki::PkiError) -> CliError {
     use pki::PkiError as E;
     let base = match &error {
         E::Exists { .. } | E::Order(_) => CliError::refused(what),

@@ -1,0 +1,32 @@
+//! The verbs, one file each.
+
+pub mod access;
+mod apply;
+pub mod approvals;
+pub mod audit;
+pub mod database;
+mod declaration;
+pub mod doctor;
+pub mod election;
+pub mod evacuate;
+pub mod explain;
+pub mod explanation;
+mod goal;
+pub mod haproxy_sync;
+pub mod instances;
+pub mod notify;
+pub mod operations;
+pub mod pairs;
+pub mod pgbouncer_sync;
+pub mod pki;
+pub mod recovery;
+pub mod report;
+pub mod role_change;
+pub mod routes;
+pub mod services;
+pub mod simulate;
+pub mod status;
+pub mod verify;
+pub mod wait;
+pub mod windows;
+pub mod work;
