@@ -11,6 +11,7 @@ use crate::cutover::{self, Cutover};
 use crate::hold::{self, Hold};
 use crate::lease::{self, Lease};
 use crate::partitions::{self, Partitions};
+use crate::permits::{self, Permits};
 use crate::rest::{self, Rest};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 use crate::streams::{self, Streams};
@@ -97,6 +98,16 @@ fn only_own_streams_acknowledge_and_each_rule_of_their_names_is_needed() {
     assert!(holds(model, &model) > 100);
     for rule in streams::Rule::ALL {
         breaks(Streams { off: Some(rule) }, &rule, streams::HELD);
+    }
+}
+
+#[test]
+fn a_voluntary_stop_leaves_writes_and_each_rule_of_permits_is_needed() {
+    for size in [3, 4] {
+        assert!(holds(Permits { size, off: None }, &size) > 200);
+    }
+    for rule in permits::Rule::ALL {
+        breaks(Permits { size: 3, off: Some(rule) }, &rule, permits::HARMLESS);
     }
 }
 
