@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use regent_core::agent::Done;
 use regent_core::id::InstanceName;
 use regent_core::role::condition::ConditionKind;
-use regent_engine::{ChangeError, Database, Replay, Review, Turn, demands_text};
+use regent_engine::{ChangeError, Database, Replay, Review, SqlError, Turn, demands_text};
 use regent_fencer::wire::StopMode;
 use tokio::sync::{mpsc, watch};
 
@@ -119,7 +119,15 @@ impl Tools {
     pub(crate) async fn restart(&self, upstream: &InstanceName) -> Result<Done, StepError> {
         let doing = "restarting the standby";
         let source = self.source(upstream)?;
-        let turn = self.engine.turn_to_restart(&source, TURN).await.map_err(failed(doing))?;
+        let turn = match self.engine.turn_to_restart(&source, TURN).await {
+            Err(error @ (SqlError::Connect(_) | SqlError::NoPassword(_)))
+                if !self.input.needs_upstream =>
+            {
+                tracing::warn!(%error, "cannot log in at the primary; restarting by the permit alone");
+                Box::new(())
+            }
+            turn => turn.map_err(failed(doing))?,
+        };
         let stopped = self.guard.stop(StopMode::Fast, STOP).await;
         let proven = stopped.map_err(failed(doing))?;
         regent_tasks::spawn(until_it_streams(Arc::clone(&self.engine), turn));

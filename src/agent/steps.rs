@@ -15,7 +15,7 @@ use regent_core::site::SiteOrder;
 use regent_core::spec::InstanceSpec;
 use regent_core::time::Micros;
 use regent_engine::{
-    Database, Discovery, MemberName, ServerProcess, Source, StartAs, SyncNames, Upstream,
+    Database, Discovery, MemberName, ServerProcess, Source, SqlError, StartAs, SyncNames, Upstream,
 };
 use regent_fencer::Arm;
 use regent_fencer::wire::{Bound, Notice, StartCommand, StopMode, Target};
@@ -249,7 +249,13 @@ impl Tools {
     /// a crash.
     async fn restart_primary(&self) -> Result<Done, StepError> {
         let doing = "restarting the primary";
-        self.engine.checkpoint(SHUTDOWN).await.map_err(failed("checkpoint"))?;
+        match self.engine.checkpoint(SHUTDOWN).await {
+            // The checkpoint only shortens the stop, and the restart may be the cure.
+            Err(error @ (SqlError::Connect(_) | SqlError::NoPassword(_))) => {
+                tracing::warn!(%error, "cannot log in for a checkpoint; stopping the primary without it");
+            }
+            done => done.map_err(failed("checkpoint"))?,
+        }
         let stopped = self.stop_primary(SHUTDOWN).await;
         let proven = stopped.map_err(failed(doing))?;
         Ok(Done::Ended { is_proven: proven })

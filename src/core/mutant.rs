@@ -94,6 +94,10 @@ pub enum Mutant {
     RoutesBelieve,
     /// S8 (docs/adr/0015): a planned fence waits for no router.
     RoutesFirst,
+    /// V1: each stop passes the check.
+    StopChecked,
+    /// V2: a permit outlasts the loss of a standby on which it relies.
+    LossRevokes,
     /// B3a: a new host in the place of a lost one may bring data with it.
     SuccessorIsEmpty,
     /// K5: certificates count beyond the hold limit.
@@ -178,7 +182,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
-    pub const ALL: [(Self, &'static str); 73] = [
+    pub const ALL: [(Self, &'static str); 75] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -217,6 +221,8 @@ impl Mutant {
         (Self::BelievedFromRound, "believed-from-round"),
         (Self::RoutesBelieve, "routes-believe"),
         (Self::RoutesFirst, "routes-first"),
+        (Self::StopChecked, "stop-checked"),
+        (Self::LossRevokes, "loss-revokes"),
         (Self::SuccessorIsEmpty, "successor-is-empty"),
         (Self::CertificatesEnd, "certificates-end"),
         (Self::HoldWaited, "hold-waited"),
@@ -264,7 +270,8 @@ impl Mutant {
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 31] = [
+    pub const OF_THE_CORE: [Self; 32] = [
+        Self::LossRevokes,
         Self::FreezeYesSpent,
         Self::PromiseBinds,
         Self::HoldOfThisStart,

@@ -227,6 +227,7 @@ pub fn as_json(it: &ServiceHealth) -> Value {
             "report_age_ms": it.report_age_ms,
             "lag": it.lag.map(lag),
             "replay_bytes": it.replay_bytes,
+            "stop": Some(&it.stop).filter(|word| !word.is_empty()),
         })
     };
     let problem = |it: &Problem| {

@@ -218,6 +218,8 @@ pub fn work(work: &v1::Work) -> Value {
         "reason": work.reason,
         "at": text::instant(work.at_ms),
         "end": work.end,
+        "waits_for": work.waits_for,
+        "forced": work.forced,
     })
 }
 

@@ -20,7 +20,7 @@ use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
 use crate::state::upkeep::Upkeep;
 use crate::state::verification::Verifications;
-use crate::state::version::{ANNEX_LEVEL, REST_LEVEL};
+use crate::state::version::{ANNEX_LEVEL, PERMITS_LEVEL, REST_LEVEL};
 use crate::time::Micros;
 use crate::timing::{Timing, TtlAsk};
 use crate::verify::VerifyOrder;
@@ -125,8 +125,7 @@ pub fn instruction(
     let holds = role.holder.as_ref() == Some(instance);
     let newest = rows.operation.as_ref().filter(|(_, row)| is_prepared(row, role));
     let upkeep = rows.upkeep.as_deref();
-    let work = upkeep.and_then(|row| row.work.as_ref());
-    let work = work.filter(|work| work.is_for(instance, role.holder.as_ref()));
+    let work = upkeep.and_then(|row| row.work_for(instance, role));
     let mut settings = upkeep.map(|row| &row.settings).map(|settings| InstructedSettings {
         parameters: settings.parameters_of(instance),
         access: settings.access.clone(),
@@ -141,6 +140,8 @@ pub fn instruction(
     }
     let annex = (rows.feature_level >= ANNEX_LEVEL).then(|| rows.annex.clone().unwrap_or_default());
     let names = annex.as_ref().map(|annex| annex.stream_names(rows.at.0, &service.spec, role));
+    let is_permitted =
+        |id| upkeep.and_then(|row| row.permit.as_ref()).is_some_and(|it| it.id == id);
     Some(Instruction {
         cutover: cutover.map(|row| CutoverOrder {
             history: annex.as_ref().and_then(|it| it.history_of(row.id)),
@@ -167,6 +168,7 @@ pub fn instruction(
         policy: service.changed,
         settings,
         work: work.map(|work| (work.id, work.kind)),
+        has_permit: work.is_some_and(|work| work.needs_permit()),
         site: rows.site.clone(),
         verify: verify_order(rows, &service.spec.name, role).filter(|_| holds),
         differs: difference(rows, &service.spec.name, instance, holds),
@@ -175,7 +177,8 @@ pub fn instruction(
             .drill
             .as_ref()
             .filter(|_| role.fence.is_none())
-            .and_then(|row| row.fault_for(instance, role.epoch)),
+            .and_then(|row| row.fault_for(instance, role.epoch))
+            .filter(|(step, _)| rows.feature_level < PERMITS_LEVEL || is_permitted(*step)),
     })
 }
 
@@ -183,10 +186,15 @@ pub fn instruction(
 fn rest(rows: &Rows, spec: &ServiceSpec, role: &ServiceRole, is_primary: bool) -> Option<Micros> {
     /// The agents' default. A certificate covers the difference to a larger one.
     const FENCE_BUDGET_MS: u64 = 250;
+    let former = rows.annex.iter().flat_map(|row| row.former_names.iter().flatten());
     let is_busy = role.fence.is_some()
+        || former.into_iter().any(|(name, _)| role.holder.as_ref() != Some(name))
         || role.promoted.is_none()
         || rows.operation.as_ref().is_some_and(|(_, row)| row.phase.is_before_fence())
-        || rows.upkeep.as_ref().is_some_and(|row| row.open_work().is_some())
+        || rows
+            .upkeep
+            .as_ref()
+            .is_some_and(|row| row.open_work().is_some() || row.permit.is_some())
         || rows.cutover.as_ref().is_some_and(|row| row.stops_writes());
     if is_busy || rows.feature_level < REST_LEVEL {
         return None;

@@ -372,7 +372,7 @@ impl Local {
 
     /// Standby: its server receives from its upstream on disk. A stream that it was only just told
     /// to leave is none: what came over that may be nowhere else.
-    fn streams_from_upstream(&self, told: &LogView) -> bool {
+    pub(super) fn streams_from_upstream(&self, told: &LogView) -> bool {
         let Data::Present(OnDisk::Standby(Some(upstream))) = &self.data else { return false };
         let receiver = self.seen.as_ref().and_then(|(seen, _)| seen.receiver.as_ref());
         let receiver = receiver.filter(|receiver| receiver.streams);

@@ -85,6 +85,8 @@ pub struct Instruction {
     pub settings: Option<InstructedSettings>,
     /// The work that this instance must do now.
     pub work: Option<(Revision, WorkKind)>,
+    /// The log has permitted that work, so no other instance does it now.
+    pub has_permit: bool,
     /// The fault of a drill that the agent must cause once.
     pub fault: Option<(Revision, Fault)>,
     /// The order for the service as a site; `None`: it is none.

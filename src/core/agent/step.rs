@@ -185,7 +185,8 @@ fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
         return Step::Open;
     }
     if !world.answers {
-        return Step::Rest;
+        // The restart may be the cure.
+        return if world.restarts && world.holds_lease { Step::RestartPrimary } else { Step::Rest };
     }
     // A standby that finds no slot does not stream, and then nothing is acknowledged.
     if !world.has_slots {
@@ -246,6 +247,10 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
             if world.diverged == Some(true) {
                 return Step::Kill;
             }
+            // The restart may be the cure of each step below that fails.
+            if world.restarts && !world.expected {
+                return Step::Restart(upstream.clone());
+            }
             if !world.answers {
                 return Step::Rest;
             }
@@ -271,7 +276,7 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
                 return if world.shut { Step::Rest } else { Step::ShutReaders };
             }
             // Its data ages, and it could not be promoted as it is. It acknowledges commits meanwhile.
-            if world.low || world.restarts {
+            if world.low {
                 return Step::Restart(upstream.clone());
             }
             // Readers. They stay until it is to be promoted, also while it has no upstream. They come

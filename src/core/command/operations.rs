@@ -11,7 +11,10 @@ use crate::reason::Reason;
 use crate::role::{Turn, WorkKind};
 use crate::state::drills;
 use crate::state::moves::{Steer, Wish};
-use crate::state::version::{CUTOVERS_LEVEL, DRILLS_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL};
+use crate::state::permits::Purpose;
+use crate::state::version::{
+    CUTOVERS_LEVEL, DRILLS_LEVEL, PERMITS_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL,
+};
 use crate::state::windows::WindowSpec;
 
 /// A restart, reload or reinit of the instances of one service.
@@ -45,19 +48,62 @@ pub enum WorkCommand {
         #[n(1)]
         reason: Reason,
     },
+    /// As `Begin`, and the operator overrides the stop check.
+    #[n(3)]
+    Force {
+        #[n(0)]
+        kind: WorkKind,
+        #[n(1)]
+        instances: BTreeSet<InstanceName>,
+        #[n(2)]
+        reason: Reason,
+    },
+    /// The leader asks for a permit. It has seen these standbys stream under the epoch `seen`.
+    #[n(4)]
+    Permit {
+        #[n(0)]
+        instance: InstanceName,
+        #[n(1)]
+        purpose: Purpose,
+        #[n(2)]
+        seen: Epoch,
+        #[n(3)]
+        streaming: BTreeSet<InstanceName>,
+    },
+    /// The leader ends a permit; without a reason if its disruption is over.
+    #[n(5)]
+    Revoke {
+        #[n(0)]
+        permit: Revision,
+        #[n(1)]
+        why: Reason,
+    },
+    /// The leader records the obstacle of the work; without a reason if it is gone.
+    #[n(6)]
+    Hold {
+        #[n(0)]
+        work: Revision,
+        #[n(1)]
+        why: Reason,
+    },
 }
 
 impl WorkCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
             Self::Begin { .. } | Self::Advance { .. } | Self::End { .. } => UPKEEP_LEVEL,
+            Self::Force { .. } | Self::Permit { .. } | Self::Revoke { .. } | Self::Hold { .. } => {
+                PERMITS_LEVEL
+            }
         }
     }
 
     pub(super) fn attempt(&self) -> &'static str {
         match self {
-            Self::Begin { .. } => "work.begin",
-            Self::Advance { .. } => "work.advance",
+            Self::Begin { .. } | Self::Force { .. } => "work.begin",
+            Self::Advance { .. } | Self::Hold { .. } => "work.advance",
+            Self::Permit { .. } => "permit.ask",
+            Self::Revoke { .. } => "permit.revoke",
             Self::End { .. } => "work.end",
         }
     }

@@ -17,6 +17,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::role::{Loss, Phase};
 use crate::state::drills::{Drill, Outcome, Stage, Taken, Turn};
+use crate::state::permits::Answer;
 use crate::state::role::plan;
 use crate::time::{Micros, Reading, WallMs};
 
@@ -190,8 +191,8 @@ impl Look<'_> {
         if let Some((id, _)) = state.moves().iter().find(|(_, row)| row.end.is_none()) {
             return Err(reason!(move_runs, id));
         }
-        let work = state.upkeep().get(&health.spec.name).and_then(|row| row.work.as_ref());
-        if work.is_some_and(|work| work.end.is_none()) {
+        let upkeep = state.upkeep().get(&health.spec.name);
+        if upkeep.is_some_and(|row| row.open_work().is_some() || row.permit.is_some()) {
             return Err(reason!(work_in_progress));
         }
         if state.cutovers().get(&health.spec.name).is_some_and(|row| row.is_open()) {
@@ -336,6 +337,9 @@ impl Look<'_> {
 /// A step begins only if its forecast needs no person, loses nothing, and leaves a primary that takes writes.
 fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Turn, Reason> {
     let (at, primary) = (instance.clone(), health.primary);
+    if let (Step::Strike { .. }, Answer::Waits(why)) = (step, health.may_stop_now(&at)) {
+        return Err(why);
+    }
     // No fence hook is counted on: a drill must not switch a host off.
     let foresee = |events: &[Event], fates: &[Fate]| {
         let it = Forecaster::new(health.view, events, &[], None).of(&health.spec.name);

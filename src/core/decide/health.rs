@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::roles::View;
 use super::roles::verdict::is_fresh;
-use crate::id::{InstanceName, ServiceName};
+use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
@@ -124,12 +124,15 @@ impl<'v> Health<'v> {
         }
     }
 
+    /// The role change that is announced or fenced.
+    pub fn open_role_change(&self) -> Option<Revision> {
+        let fenced = self.role.fence.as_ref().map(|fence| fence.operation);
+        fenced.or_else(|| plan::unfenced(self.view.state, &self.spec.name, self.role))
+    }
+
     /// Whether the primary runs, and no role change is open.
     pub fn is_at_rest(&self) -> Result<(), Reason> {
-        let fenced = self.role.fence.as_ref().map(|fence| fence.operation);
-        if let Some(id) =
-            fenced.or_else(|| plan::unfenced(self.view.state, &self.spec.name, self.role))
-        {
+        if let Some(id) = self.open_role_change() {
             return Err(reason!(operation_open, id));
         }
         match self.seen(self.primary) {

@@ -19,6 +19,7 @@ pub mod outages;
 pub mod pairs;
 pub mod roles;
 pub mod schedule;
+mod stops;
 pub mod summary;
 pub mod verify;
 pub mod voters;

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::journal::Draft;
 use super::role::row::ServiceRole;
-use super::version::ANNEX_LEVEL;
+use super::version::{ANNEX_LEVEL, PERMITS_LEVEL};
 use crate::cutover::History;
 use crate::id::{Incarnation, InstanceName, Revision, ServiceName};
 use crate::spec::ServiceSpec;
@@ -33,6 +33,11 @@ pub struct Annex {
     #[n(3)]
     #[serde(skip)]
     pub backup: Option<(Revision, String)>,
+    /// The instances that keep the former name of their stream until a permit renames it, with their disk and
+    /// that name. It is never empty.
+    #[n(4)]
+    #[serde(skip)]
+    pub former_names: Option<BTreeMap<InstanceName, (u64, String)>>,
 }
 
 impl Annex {
@@ -65,7 +70,7 @@ impl Annex {
     ///
     /// The tag differs between clusters, between services, and between an instance and its replaced host.
     /// An agent of an older release knows only the instance's own name. So that name stays while the agent at
-    /// either end of the stream is such an agent.
+    /// either end of the stream is such an agent. Each other change of a name waits for a permit (V1).
     pub fn stream_names(
         &self,
         life: Incarnation,
@@ -77,7 +82,12 @@ impl Annex {
             if is_old(name) || role.holder.as_ref().is_some_and(is_old) {
                 return name.to_string();
             }
-            let disk = role.instances.get(name).map_or(0, |row| row.disk);
+            let disk = role.instances.get(name).map(|row| row.disk);
+            let former = self.former_names.as_ref().and_then(|names| names.get(name));
+            if let Some((_, former)) = former.filter(|(of, _)| disk.is_none_or(|it| it == *of)) {
+                return former.clone();
+            }
+            let disk = disk.unwrap_or(0);
             let tag = xxh3_64(format!("{} {disk} {} {name}", life.id, spec.name).as_bytes());
             let kept: String = name.as_str().chars().take(MAX_KEPT_CHARS).collect();
             format!("{kept}:{tag:016x}")
@@ -105,9 +115,60 @@ pub(super) fn agent_started(
 ) {
     let role = draft.rows().roles().get(name).cloned();
     let is_known = |one: &InstanceName| role.iter().any(|it| it.instances.contains_key(one));
+    let before = names_in_force(draft, name);
     change(draft, name, |row| {
         row.agent_levels.retain(|one, _| one != instance && is_known(one));
         row.agent_levels.extend(level.map(|level| (instance.clone(), level)));
+    });
+    let now = names_in_force(draft, name);
+    let is_tagged_now = |(of, (_, was)): &(InstanceName, (u64, String))| {
+        was == of.as_str() && now.get(of).is_some_and(|(_, now)| now != was)
+    };
+    keep(draft, name, before.into_iter().filter(is_tagged_now));
+}
+
+/// The disk and the stream's name of each known instance of a service with a primary.
+fn names_in_force(draft: &Draft<'_>, name: &ServiceName) -> BTreeMap<InstanceName, (u64, String)> {
+    let rows = draft.rows();
+    let role = rows.roles().get(name).filter(|_| draft.level() >= PERMITS_LEVEL);
+    let Some((service, role)) =
+        rows.services().get(name).zip(role.filter(|it| it.holder.is_some()))
+    else {
+        return BTreeMap::new();
+    };
+    let annex = rows.annexes().get(name).cloned().unwrap_or_default();
+    let names = annex.stream_names(rows.cluster().incarnation, &service.spec, role).into_iter();
+    names
+        .filter_map(|(of, name)| Some((of.clone(), (role.instances.get(&of)?.disk, name))))
+        .collect()
+}
+
+fn keep(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    names: impl Iterator<Item = (InstanceName, (u64, String))>,
+) {
+    change(draft, name, |row| {
+        names.for_each(|(of, was)| _ = row.former_names.get_or_insert_default().insert(of, was));
+    });
+}
+
+/// A new life of the cluster changes each tag. The streams go on under their former names meanwhile.
+pub(super) fn begin_anew(draft: &mut Draft<'_>) {
+    for name in draft.rows().roles().keys().cloned().collect::<Vec<_>>() {
+        keep(draft, &name, names_in_force(draft, &name).into_iter());
+    }
+}
+
+/// The instances that are not `kept` take the present name of their stream.
+pub(super) fn rename(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    kept: impl Fn(&InstanceName) -> bool,
+) {
+    change(draft, name, |row| {
+        row.former_names.iter_mut().for_each(|names| names.retain(|of, _| kept(of)));
+        row.former_names.take_if(|names| names.is_empty());
     });
 }
 

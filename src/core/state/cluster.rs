@@ -172,6 +172,7 @@ pub(super) fn begin_incarnation(
     let (leaderships, owners) = (void_elections(draft), void_partitions(draft));
     let sessions = draft.rows().sessions().len();
     let grants_held_ms = hold_ms.unwrap_or_else(|| hold_for(draft.rows()));
+    super::annex::begin_anew(draft);
     role::life::begin_anew(draft);
     draft.void_sessions();
     unadopt_services(draft);

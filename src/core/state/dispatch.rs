@@ -5,8 +5,8 @@ use super::cluster::{self, NodeBoot};
 use super::election::{self, Bid};
 use super::journal::Draft;
 use super::{
-    allowance, bindings, cutover, declare, describe, drills, moves, pair, partition, recovery,
-    refusals, role, service, session, upkeep, windows,
+    allowance, bindings, cutover, declare, describe, drills, moves, pair, partition, permits,
+    recovery, refusals, role, service, session, upkeep, windows,
 };
 use crate::command::{
     ClusterCommand, Command, DrillCommand, ElectionCommand, MoveCommand, Refusal, ServiceCommand,
@@ -24,6 +24,7 @@ pub(super) fn run(draft: &mut Draft<'_>, command: Command) -> Handled {
     draft.rows().reach(draft.by).check_command(&command)?;
     let reply = handle(draft, command)?;
     super::operations::track(draft);
+    permits::settle(draft);
     Ok(reply)
 }
 
@@ -138,8 +139,16 @@ fn of_service(draft: &mut Draft<'_>, name: &ServiceName, command: ServiceCommand
 fn of_work(draft: &mut Draft<'_>, name: &ServiceName, command: WorkCommand) -> Handled {
     match command {
         WorkCommand::Begin { kind, instances, reason } => {
-            upkeep::begin(draft, name, kind, instances, reason)
+            upkeep::begin(draft, name, kind, instances, reason, false)
         }
+        WorkCommand::Force { kind, instances, reason } => {
+            upkeep::begin(draft, name, kind, instances, reason, true)
+        }
+        WorkCommand::Permit { instance, purpose, seen, streaming } => {
+            permits::ask(draft, name, (instance, purpose), seen, streaming)
+        }
+        WorkCommand::Revoke { permit, why } => permits::revoke(draft, name, permit, &why),
+        WorkCommand::Hold { work, why } => upkeep::hold(draft, name, work, why),
         WorkCommand::Advance { work, done, turn } => upkeep::advance(draft, name, work, done, turn),
         WorkCommand::End { work, reason } => upkeep::end(draft, name, work, &reason),
     }

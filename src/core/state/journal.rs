@@ -174,6 +174,11 @@ impl<'a> Draft<'a> {
         &self.journal.rows
     }
 
+    /// The sessions that this entry has written, as they were before it.
+    pub fn touched_sessions(&self) -> &[SessionWas] {
+        &self.journal.sessions
+    }
+
     /// The reason in the entry's last audit record.
     pub fn why(&self) -> &Reason {
         static NONE: Reason = Reason::NONE;

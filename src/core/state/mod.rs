@@ -21,6 +21,7 @@
 //! - `declare` changes a declaration, [`allowance`] guards it, and [`bindings`] limit who may touch what.
 //! - [`operations`] one record for each operation of any kind; [`approvals`] the approval requests of any
 //!   kind.
+//! - [`upkeep`] restarts and clones; [`permits`] the stop check, and the permit of each voluntary disruption.
 //! - `apply` the way of one entry, and `dispatch` the handler of each command; [`invariants`] what must be
 //!   true after it; `hash` the rolling hash.
 //! - `lanes` replies for retries; [`audit`] the chain, `refusals` what keeps it bounded.
@@ -52,6 +53,7 @@ pub(crate) mod numbered;
 pub mod operations;
 pub mod pair;
 pub mod partition;
+pub mod permits;
 pub mod recovery;
 mod refusals;
 pub mod role;

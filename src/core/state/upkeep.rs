@@ -2,7 +2,7 @@
 //! operators asked for.
 //!
 //! No safety rests on it. An agent does its work only as far as its directive allows, and the primary's role
-//! changes by a switchover like any other.
+//! changes by a switchover like any other. [`super::permits`] keeps the work from stopping writes.
 
 use std::collections::BTreeSet;
 
@@ -11,10 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::describe::check_reason;
 use super::journal::Draft;
+use super::permits::{Permit, Purpose};
 use super::role;
+use super::role::row::ServiceRole;
 use super::tables::Tables;
+use super::version::PERMITS_LEVEL;
 use crate::authz::Role;
-use crate::id::{InstanceName, Revision, ServiceName};
+use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
@@ -35,12 +38,29 @@ pub struct Upkeep {
     /// The newest work.
     #[n(2)]
     pub work: Option<Work>,
+    /// The one voluntary disruption that may happen now.
+    #[n(3)]
+    #[serde(skip)]
+    pub permit: Option<Permit>,
 }
 
 impl Upkeep {
     /// The work that goes on. The row also keeps work that has ended.
     pub fn open_work(&self) -> Option<&Work> {
         self.work.as_ref().filter(|work| work.end.is_none())
+    }
+
+    /// The work that `instance` is to do now.
+    pub fn work_for(&self, instance: &InstanceName, role: &ServiceRole) -> Option<&Work> {
+        self.work.as_ref().filter(|work| {
+            work.is_for(instance, role.holder.as_ref())
+                && (!work.needs_permit() || self.allows(instance, Purpose::Work(work.id), role))
+        })
+    }
+
+    /// Whether `instance` has the permit for `purpose`.
+    pub fn allows(&self, instance: &InstanceName, purpose: Purpose, role: &ServiceRole) -> bool {
+        self.permit.as_ref().is_some_and(|permit| permit.allows(instance, purpose, role))
     }
 }
 
@@ -74,10 +94,39 @@ pub struct Work {
     /// How it ended; `None`: it goes on.
     #[n(8)]
     pub end: Option<Reason>,
+    /// `None`: it began below the feature level of permits.
+    #[n(9)]
+    #[serde(skip)]
+    pub check: Option<Check>,
+    /// The obstacle that holds it up. Newer work may then replace it.
+    #[n(10)]
+    #[serde(skip)]
+    pub waits_for: Option<Reason>,
+}
+
+/// Whether the stop check binds a piece of work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Check {
+    /// It binds.
+    #[n(0)]
+    Binds,
+    /// An operator has overridden it for this epoch.
+    #[n(1)]
+    Overridden(#[n(0)] Epoch),
 }
 
 impl Work {
-    /// Whether `instance` is to do it now.
+    /// Whether each instance needs a permit for it.
+    pub fn needs_permit(&self) -> bool {
+        self.check.is_some() && self.kind != WorkKind::Reload
+    }
+
+    /// Whether an operator has overridden the stop check for the present primary.
+    pub fn is_forced_in(&self, role: &ServiceRole) -> bool {
+        self.check == Some(Check::Overridden(role.epoch))
+    }
+
+    /// Whether it is the turn of `instance`. [`Upkeep::work_for`] also asks for the permit.
     pub fn is_for(&self, instance: &InstanceName, holder: Option<&InstanceName>) -> bool {
         let is_primary = holder == Some(instance);
         let turn = match self.kind {
@@ -101,7 +150,7 @@ impl Work {
     }
 }
 
-fn row(draft: &Draft<'_>, name: &ServiceName) -> Upkeep {
+pub(super) fn row(draft: &Draft<'_>, name: &ServiceName) -> Upkeep {
     draft.rows().upkeep().get(name).map(|row| Upkeep::clone(row)).unwrap_or_default()
 }
 
@@ -165,6 +214,7 @@ pub(super) fn begin(
     kind: WorkKind,
     mut instances: BTreeSet<InstanceName>,
     reason: Reason,
+    is_forced: bool,
 ) -> Result<Reply, Rejection> {
     check_reason("reason", &reason, MAX_TEXT_BYTES)?;
     let service = role::active(draft, name)?;
@@ -175,7 +225,8 @@ pub(super) fn begin(
     }
     super::cutover::none_open(draft.rows(), name)?;
     let mut row = row(draft, name);
-    if let Some(open) = row.open_work() {
+    // Work that waits must not block the repair that it waits for.
+    if let Some(open) = row.open_work().filter(|open| open.waits_for.is_none()) {
         let by = reason!(work_under_way, kind = open.kind.name(), id = open.id);
         let (what, name) = ("service".to_owned(), name.to_string());
         return Err(Rejection::InUse { what, name, by });
@@ -186,10 +237,19 @@ pub(super) fn begin(
             let problem = reason!(instances_named, count = instances.len());
             return Err(invalid("instances", problem, reason!(fix_one_instance)));
         }
-        may_be_copied(roles.as_deref(), &instances)?;
+        may_be_copied(roles.as_deref(), &instances, draft.level())?;
     } else if instances.is_empty() {
         instances = all;
     }
+    if let Some(open) = row.open_work() {
+        let why = reason!(work_replaced, kind = kind.name(), id = draft.revision);
+        end(draft, name, open.id, &why)?;
+        super::operations::track(draft);
+    }
+    let check = match roles.filter(|_| is_forced) {
+        Some(role) => Check::Overridden(role.epoch),
+        None => Check::Binds,
+    };
     let work = Work {
         id: draft.revision,
         kind,
@@ -200,19 +260,23 @@ pub(super) fn begin(
         reason: reason.clone(),
         at: draft.at,
         end: None,
+        check: (draft.level() >= PERMITS_LEVEL).then_some(check),
+        waits_for: None,
     };
     let names: Vec<_> = work.instances.iter().map(InstanceName::as_str).collect();
     let outcome = reason!(work_begun, kind = kind.name(), instances = names);
+    let outcome = if is_forced { reason!(work_forced, work = outcome) } else { outcome };
     row.work = Some(work);
     draft.set_upkeep(name, Some(row));
     draft.note("work.begun", name.as_str(), &reason, &outcome);
     Ok(Reply::Done { revision: draft.revision })
 }
 
-/// A copy takes the instance away for as long as it lasts. Commits must not wait for it meanwhile.
+/// Below the level of permits, the sync set alone says whether commits would wait for the clone.
 fn may_be_copied(
-    roles: Option<&role::row::ServiceRole>,
+    roles: Option<&ServiceRole>,
     instances: &BTreeSet<InstanceName>,
+    level: u32,
 ) -> Result<(), Rejection> {
     let (Some(roles), Some(instance)) = (roles, instances.first()) else { return Ok(()) };
     let Some(holder) = &roles.holder else {
@@ -229,7 +293,7 @@ fn may_be_copied(
         return Err(invalid("instances", problem, fix));
     }
     let needs = roles.set.as_ref().filter(|set| set.members.contains(instance));
-    match needs.filter(|set| set.members.len() <= set.k as usize) {
+    match needs.filter(|set| set.members.len() <= set.k as usize && level < PERMITS_LEVEL) {
         Some(set) => {
             let problem = reason!(commits_wait_for, instance, set);
             let fix = reason!(fix_add_standby);
@@ -244,11 +308,37 @@ fn open(draft: &Draft<'_>, name: &ServiceName, id: Revision) -> Result<(Upkeep, 
     let row = row(draft, name);
     match row.work.clone().filter(|work| work.id == id && work.end.is_none()) {
         Some(work) => Ok((row, work)),
-        None => {
-            let name = format!("{name}/{id}");
-            Err(Rejection::NotFound { what: "open work".to_owned(), name })
-        }
+        None => Err(not_open(name, id)),
     }
+}
+
+pub(super) fn not_open(name: &ServiceName, id: Revision) -> Rejection {
+    Rejection::NotFound { what: "open work".to_owned(), name: format!("{name}/{id}") }
+}
+
+/// The leader records why the work waits.
+pub(super) fn hold(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    id: Revision,
+    why: Reason,
+) -> Result<Reply, Rejection> {
+    role::by_cluster(draft)?;
+    let (row, work) = open(draft, name, id)?;
+    let waits_for = Some(why).filter(|why| !why.is_empty());
+    if work.waits_for == waits_for {
+        return Ok(Reply::Unchanged { revision: draft.revision });
+    }
+    if let Some(why) = &waits_for {
+        draft.note(
+            "work.waits",
+            name.as_str(),
+            why,
+            reason!(work_waits, kind = work.kind.name(), id),
+        );
+    }
+    draft.set_upkeep(name, Some(Upkeep { work: Some(Work { waits_for, ..work }), ..row }));
+    Ok(Reply::Done { revision: draft.revision })
 }
 
 /// The cluster saw that instances are done, or another turn begins.
@@ -266,7 +356,7 @@ pub(super) fn advance(
     let (row, was) = open(draft, name, id)?;
     let mut work = was.clone();
     work.done.extend(done.into_iter().filter(|name| was.instances.contains(name)));
-    work.turn = turn;
+    (work.turn, work.waits_for) = (turn, None);
     finish(&mut work);
     if work == was {
         return Ok(Reply::Unchanged { revision: draft.revision });

@@ -42,7 +42,7 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
 /// reasons as codes, one record of operations, one kind of approval request, verifications, bindings, and
 /// approvers who guard the whole declaration; 19: the backup that a restore begins with, differences that
-/// end only when found equal, and backups with the whole audit chain.
+/// end only when found equal, backups with the whole audit chain, and permits.
 pub const FEATURE_LEVEL: u32 = 19;
 
 /// The level from which snapshots hold the roles of services.
@@ -130,6 +130,9 @@ pub const AUDIT_BACKUP_LEVEL: u32 = 19;
 /// The level from which an operator may choose the backup of a restore, and a binding limits the source of
 /// each restore.
 pub const BACKUP_LEVEL: u32 = 19;
+
+/// The level from which a voluntary disruption needs a permit, and streams keep their names until they get one.
+pub const PERMITS_LEVEL: u32 = 19;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -200,16 +200,14 @@ impl OperationService for OperationHandler {
         let (service, reason) =
             (service_name("service", &request.service)?, reason(&request.reason)?);
         let instances = request.instances.iter();
-        let command = Command::Work(
-            service,
-            WorkCommand::Begin {
-                kind: kind_in(request.kind, request.in_place, request.discard)?,
-                instances: instances
-                    .map(|name| instance_name("instances", name))
-                    .collect::<Result<_, _>>()?,
-                reason,
-            },
-        );
+        let instances =
+            instances.map(|name| instance_name("instances", name)).collect::<Result<_, _>>()?;
+        let kind = kind_in(request.kind, request.in_place, request.discard)?;
+        let begin = match request.force {
+            true => WorkCommand::Force { kind, instances, reason },
+            false => WorkCommand::Begin { kind, instances, reason },
+        };
+        let command = Command::Work(service, begin);
         let reply = self.0.write(caller, request.request, &command).await?;
         let work = reply.revision().map_or(0, |revision| revision.0);
         let stamp = Some(self.0.stamp_at(reply.revision()));

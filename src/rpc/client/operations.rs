@@ -115,6 +115,7 @@ impl Client {
             reason: reason.to_owned(),
             in_place,
             discard,
+            force: false,
         };
         self.write(method::BEGIN_WORK, message).await
     }

@@ -303,7 +303,7 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
         prepare: told.prepare.map_or(0, |operation| operation.0),
         expected: told.expected,
         settings: told.settings.as_ref().map(upkeep::instructed_out),
-        work: upkeep::instructed_work_out(told.work),
+        work: upkeep::instructed_work_out(told.work, told.has_permit),
         fault: told.fault.map(super::drills::fault_out),
         site: told.site.as_ref().map(SiteOrder::encode).unwrap_or_default().into(),
         cutover: told.cutover.as_ref().map(CutoverOrder::encode).unwrap_or_default().into(),
@@ -399,6 +399,7 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         prepare: (told.prepare > 0).then_some(Revision(told.prepare)),
         expected: told.expected,
         settings: told.settings.map(upkeep::instructed_in).transpose()?,
+        has_permit: told.work.as_ref().is_some_and(|work| work.permitted),
         work: upkeep::instructed_work_in(told.work),
         fault: told.fault.and_then(super::drills::fault_in),
         cutover: (!told.cutover.is_empty())

@@ -325,6 +325,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
                 Revision(4),
                 if flags[0] { Fault::Kill } else { Fault::Cut { seconds: 3 } },
             )),
+            has_permit: flags[3] && flags[1],
             work: flags[3].then_some((Revision(3), WorkKind::Restart { in_place: flags[0] })),
         };
         FromCoordinator::Instruction(Box::new(told))

@@ -24,6 +24,8 @@ pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
         report_age_ms: it.report_age_ms,
         lag: it.lag.map(lag_out),
         replay_bytes: it.replay_bytes,
+        stop: it.stop.word().to_owned(),
+        stop_why: reason_out(&it.stop.why()),
     };
     let problem = |it: &Problem| wire::Problem {
         severity: it.severity.as_str().to_owned(),

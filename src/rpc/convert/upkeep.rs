@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use regent_core::id::{InstanceName, Revision};
 use regent_core::role::WorkKind;
 use regent_core::spec::{InstanceSettings, Parameters, Settings};
-use regent_core::state::upkeep::Work;
+use regent_core::state::upkeep::{Check, Work};
 
 use super::Invalid;
 use super::common::instance_name;
@@ -126,15 +126,26 @@ pub fn work_out(work: &Work) -> v1::Work {
         end: work.end.clone().unwrap_or_default().to_string(),
         in_place,
         discard,
+        waits_for: work
+            .waits_for
+            .iter()
+            .filter(|_| work.end.is_none())
+            .map(ToString::to_string)
+            .collect(),
+        forced: matches!(work.check, Some(Check::Overridden(_))),
+        permitted: false,
     }
 }
 
 /// The work of an instruction: its id and its kind.
-pub(super) fn instructed_work_out(work: Option<(Revision, WorkKind)>) -> Option<v1::Work> {
+pub(super) fn instructed_work_out(
+    work: Option<(Revision, WorkKind)>,
+    permitted: bool,
+) -> Option<v1::Work> {
     let (id, kind) = work?;
     let (kind, in_place, discard) = kind_out(kind);
     let kind = kind.into();
-    Some(v1::Work { id: id.0, kind, in_place, discard, ..v1::Work::default() })
+    Some(v1::Work { id: id.0, kind, in_place, discard, permitted, ..v1::Work::default() })
 }
 
 /// The same of the wire. Work that only a later release knows is none for this agent.

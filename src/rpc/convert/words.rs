@@ -96,6 +96,8 @@ of_wire! {
         Leader = "leader", Follower = "follower", Learner = "learner", Candidate = "candidate",
         Quarantined = "quarantined", Removed = "removed", Stopped = "stopped",
     }
+    /// The answer of the stop check.
+    Stop { Safe = "safe", Unprotected = "unprotected", Pauses = "pauses", Waits = "waits", }
     /// The kind of an operation. A request for a weaker policy counts as one.
     OperationKind {
         Failover = "failover", Switchover = "switchover", Restart = "restart", Reload = "reload",
@@ -143,7 +145,7 @@ macro_rules! accessors {
 
 accessors! {
     health::Exposure { kind: ExposureKind }
-    health::Instance { state: Option<InstanceState> }
+    health::Instance { state: Option<InstanceState>, stop: Stop }
     v1::Condition { kind: Option<ConditionKind> }
     v1::Cutover { state: CutoverState }
     v1::CutoverStage { name: Option<CutoverStage> }

@@ -1242,6 +1242,15 @@ pub struct Work {
     /// Only for a new copy. True: the old copy may be removed first.
     #[prost(bool, tag = "10")]
     pub discard: bool,
+    /// The obstacle that holds it up. Empty: there is none. Newer work replaces work that waits.
+    #[prost(string, tag = "11")]
+    pub waits_for: ::prost::alloc::string::String,
+    /// True: an operator has overridden the stop check.
+    #[prost(bool, tag = "12")]
+    pub forced: bool,
+    /// Only in an agent's instruction. True: the instance has the service's one permit.
+    #[prost(bool, tag = "13")]
+    pub permitted: bool,
 }
 /// Nested message and enum types in `Work`.
 pub mod work {
@@ -6417,6 +6426,9 @@ pub struct BeginWorkRequest {
     /// Only for a new copy. True: the old copy may be removed first, if the disk has no room for both.
     #[prost(bool, tag = "7")]
     pub discard: bool,
+    /// True: the stop check does not hold the work up, until the primary changes.
+    #[prost(bool, tag = "8")]
+    pub force: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BeginWorkResponse {
@@ -6520,7 +6532,7 @@ pub mod service_health {
         #[prost(message, optional, tag = "2")]
         pub lag: ::core::option::Option<Lag>,
     }
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    #[derive(Clone, PartialEq, ::prost::Message)]
     pub struct Instance {
         #[prost(string, tag = "1")]
         pub name: ::prost::alloc::string::String,
@@ -6543,6 +6555,12 @@ pub mod service_health {
         /// WAL that it has received and not replayed.
         #[prost(uint64, optional, tag = "8")]
         pub replay_bytes: ::core::option::Option<u64>,
+        /// The stop check: "safe", "unprotected", "pauses" or "waits". Empty: the leader is of an older release.
+        #[prost(string, tag = "9")]
+        pub stop: ::prost::alloc::string::String,
+        /// The cost of a stop, or its obstacle.
+        #[prost(message, optional, tag = "10")]
+        pub stop_why: ::core::option::Option<super::Reason>,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Region {

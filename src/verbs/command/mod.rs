@@ -26,6 +26,7 @@ pub mod routes;
 pub mod services;
 pub mod simulate;
 pub mod status;
+mod stop;
 pub mod verify;
 pub mod wait;
 pub mod windows;

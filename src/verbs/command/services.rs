@@ -225,7 +225,11 @@ fn as_text(row: &v1::Service) -> String {
         head.pair(&path, text);
     }
     if let Some(work) = &row.work {
-        let end = if work.end.is_empty() { "under way" } else { &work.end };
+        let end = match (&*work.end, &*work.waits_for) {
+            ("", "") => "under way".to_owned(),
+            ("", why) => format!("waits ({why})"),
+            (end, _) => end.to_owned(),
+        };
         let (kind, done) = (text::word(work.kind().as_str_name()), work.done.len());
         let of = work.instances.len();
         head.pair("work", format!("{kind} {}: {end}, {done} of {of} instances", work.id));

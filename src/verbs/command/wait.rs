@@ -12,7 +12,7 @@ use regent_rpc::pb::v1::observation::Run;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::explanation;
+use super::{explanation, stop};
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::duration;
@@ -29,8 +29,12 @@ All nodes must answer, follow one leader, and have caught up. Each named service
 that takes writes, and no open operation. All its agents must have reported since this command
 began, and all its standbys must stream.
 
+With --can-stop the command waits for one thing only: that the service would take writes, and keep a whole
+copy, without that instance. It reserves nothing, so stop one instance at a time.
+
 Examples:
   regent wait
+  regent wait orders --can-stop pg2 && reboot
   regent wait orders --within 1h   # a new standby copies the data
 ")]
 pub struct Args {
@@ -40,11 +44,25 @@ pub struct Args {
     /// Stop waiting after this time, with exit code 1
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = duration::parse)]
     within: Duration,
+    /// Wait until this instance of the one named service can stop without harm
+    #[arg(long, value_name = "INSTANCE")]
+    can_stop: Option<String>,
+    /// Accept this cost of the stop where no wait would avoid it, as in a service of two instances
+    #[arg(long, value_name = "COST", requires = "can_stop")]
+    allow: Option<stop::Cost>,
 }
 
 /// Runs it.
 pub async fn run(context: &Context, args: Args) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
+    match (&args.can_stop, &args.services[..]) {
+        (None, _) => {}
+        (Some(instance), [service]) => {
+            return stop::wait(context, &cluster, (service, instance), args.allow, args.within)
+                .await;
+        }
+        (Some(_), _) => return Err(CliError::usage("--can-stop needs exactly one service")),
+    }
     let began = Instant::now();
     let (mut goal, mut told) = (None, (Vec::new(), began));
     loop {

@@ -3,14 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use regent_core::state::version::PERMITS_LEVEL;
 use regent_rpc::convert::sentences;
+use regent_rpc::convert::words::Stop;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
+use super::stop;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
+use crate::level::needs_level;
 use crate::render::json;
 
 /// How often the work is looked at.
@@ -27,6 +31,7 @@ Examples:
 
 Standbys restart one after the other. Then the primary hands its role to one of them and restarts as a
 standby, so clients are interrupted once, as by a switchover. The command shows the progress, and waits.
+An instance stops only while the service takes writes without it. Otherwise the restart waits, and says why.
 Unlogged tables are empty after that switchover; --in-place keeps them.
 The restart goes on without the command. To give it up: `regent operations abort orders --reason ...`
 ")]
@@ -38,6 +43,9 @@ pub struct Restart {
     /// Restart the primary where it is: clients wait for the whole restart
     #[arg(long)]
     pub in_place: bool,
+    /// Go on although writes may stop or lose their last copy; it ends when the primary changes
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub common: Common,
 }
@@ -73,6 +81,9 @@ pub struct Reinit {
     /// Confirm that the data of this standby may be replaced
     #[arg(long)]
     pub yes: bool,
+    /// Go on although commits may wait for the whole clone
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub common: Common,
 }
@@ -98,6 +109,7 @@ pub async fn restart(context: &Context, args: Restart) -> Outcome {
         service: args.service,
         instances: args.instances,
         in_place: args.in_place,
+        force: args.force,
         ..Default::default()
     };
     begin(context, request, args.common).await
@@ -126,6 +138,7 @@ pub async fn reinit(context: &Context, args: Reinit) -> Outcome {
         service: args.service,
         instances: vec![args.instance],
         discard: args.discard,
+        force: args.force,
         ..Default::default()
     };
     begin(context, request, args.common).await
@@ -144,6 +157,9 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     let request =
         v1::BeginWorkRequest { request: cluster.request(), reason: common.reason, ..request };
     let what = format!("{} {}", name(request.kind), request.service);
+    if request.kind() != v1::work::Kind::Reload {
+        announce(context, &cluster, &request).await?;
+    }
     let answer = cluster.call(&what, method::BEGIN_WORK, &request).await?;
     let (service, id) = (request.service.as_str(), answer.work);
     if common.no_wait {
@@ -166,6 +182,37 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
         || json!({ "service": service, "work": json::work(&work) }),
         || format!("{} {id} is done: {}", name(work.kind), work.done.join(", ")),
     );
+    Ok(())
+}
+
+/// Says beforehand what the work costs, or what it will wait for. The nodes decide again at each step, and
+/// refuse what is wrong with the request.
+async fn announce(context: &Context, cluster: &Cluster, request: &v1::BeginWorkRequest) -> Outcome {
+    if request.force {
+        needs_level(cluster, "--force", PERMITS_LEVEL).await?;
+    }
+    let (instances, primary) = stop::ask(cluster, &request.service).await.unwrap_or_default();
+    let is_named = |name| request.instances.is_empty() || request.instances.contains(name);
+    let is_clone = request.kind() == v1::work::Kind::Reinit;
+    for one in instances.iter().filter(|it| is_named(&it.name)) {
+        let (why, is_primary) = (stop::why(one), one.name == primary);
+        match one.stop() {
+            Stop::Safe | Stop::Other => {}
+            _ if is_primary && is_clone => {}
+            Stop::Pauses if is_clone && !request.force => {
+                return Err(CliError::refused(format!("commits wait for {}", one.name))
+                    .because(why)
+                    .hint("add a standby first, or add --force: writes then pause for the whole clone"));
+            }
+            Stop::Waits if !request.force => {
+                context
+                    .out
+                    .note(&format!("note: {} must wait: {why}; --force overrides that", one.name));
+            }
+            Stop::Waits => context.out.note(&format!("note: writes may stop: {why}")),
+            _ => context.out.note(&format!("note: {why}")),
+        }
+    }
     Ok(())
 }
 
@@ -209,8 +256,11 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
     loop {
         let work = newest(cluster, service).await?.filter(|work| work.id == id);
         let Some(work) = work else {
-            return Err(CliError::refused(format!("work {id} is not known any more"))
-                .because("newer work has begun, or the service is gone"));
+            return Err(CliError::refused(format!(
+                "work {id} is not the service's newest any more"
+            ))
+            .because("newer work replaces work that waits")
+            .hint(format!("`regent operations list {service}` says how it has ended")));
         };
         for instance in work.done.iter().filter(|name| done.insert((*name).clone())) {
             context.out.note(&format!("{instance} is done"));
@@ -233,6 +283,10 @@ async fn news(cluster: &Cluster, service: &str, work: &v1::Work) -> Outcome<Vec<
     let request = v1::ExplainRequest { service: service.to_owned() };
     let answer = cluster.call("explain the work", method::EXPLAIN, &request).await?;
     let mut lines: Vec<String> = answer.report.into_iter().map(|line| line.text).collect();
+    // The leader's line may be about the fault instead.
+    if !work.waits_for.is_empty() && !lines.iter().any(|line| line.ends_with(&work.waits_for)) {
+        lines.push(format!("{} {} waits: {}", name(work.kind), work.id, work.waits_for));
+    }
     let concerned = answer.instances.iter().filter(|one| work.instances.contains(&one.instance));
     for one in concerned {
         let conditions =

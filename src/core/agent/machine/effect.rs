@@ -115,6 +115,8 @@ pub struct StepInput {
     pub failure_count: u32,
     /// The last server ended by itself.
     pub has_died: bool,
+    /// A restart needs a session at the upstream: for its turn, or for the start that follows.
+    pub needs_upstream: bool,
     /// The last servers ended before they answered.
     pub starts_fail: bool,
     /// When this server finished its checkpoint for a switchover.

@@ -49,6 +49,7 @@ fn told(revision: u64, order: Order) -> Box<Instruction> {
         policy: Revision(1),
         settings: None,
         work: None,
+        has_permit: false,
         fault: None,
         site: None,
         cutover: None,

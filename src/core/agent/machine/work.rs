@@ -45,6 +45,8 @@ pub(super) struct Work {
     pub not_before: Option<Reading>,
     /// The work that operators had asked for when the step began.
     order: Option<(Revision, WorkKind)>,
+    /// The agent has stopped the server for that work.
+    has_stopped: bool,
     /// The names that steps use. They follow those of the notebook between two steps.
     stream_names: StreamNames,
     /// The switchover for which the shell makes a checkpoint.
@@ -122,7 +124,12 @@ impl Machine {
             (Step::StartPrimary | Step::Promote(_), Some(until)) => Some(self.next_arm(until)),
             _ => None,
         };
+        // D16 holds for a standby that streams from its upstream, so its next start needs no comparison.
+        if matches!(step, Step::Restart(_)) && self.local.streams_from_upstream(&self.view) {
+            self.local.diverged = Some(false);
+        }
         self.local.begins(&step);
+        let has_permit = self.instruction().is_some_and(|told| told.has_permit);
         let input = StepInput {
             may_carry: match leaves_out(Mutant::EndCarriesDirective) {
                 true => self.book.led,
@@ -132,11 +139,16 @@ impl Machine {
             stream_names: self.work.stream_names.clone(),
             failure_count: self.work.failure_count,
             has_died: self.work.has_died,
+            needs_upstream: !has_permit || self.local.diverged != Some(false),
             starts_fail: self.work.failed_start_count >= TOO_MANY_STARTS,
             checkpointed: self.local.prepared.map(|(_, at)| at),
         };
         let work = &mut self.work;
-        work.order = self.view.work;
+        // A permit that ends after the stop does not undo the restart.
+        let stopped_for = work.order.filter(|_| !self.local.running && work.has_stopped);
+        work.order = self.view.work.or(stopped_for);
+        work.has_stopped =
+            matches!(step, Step::Restart(_) | Step::RestartPrimary) || stopped_for.is_some();
         work.may_be_promoted = matches!(step, Step::Promote(_));
         work.has_died &= !matches!(step, Step::StartStandby(_));
         work.last.0 += 1;

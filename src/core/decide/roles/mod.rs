@@ -17,7 +17,7 @@
 //! fence open ── receipts ──> Cut, Fetch, AskPeople, LapseHold, BeginHook, GrantRole; or CloseFence, TakeOver
 //! granted ── promoted, standbys back ──> AdvanceOperation
 //! a cutover is open ── an agent is lost ──> GiveUp, or Grant after the swap
-//! work is open ── instances report it done ──> Advance; the primary is left ──> PlanSwitchover
+//! work is open, or a stream has a former name ── the stop check ──> Permit ── done ──> Advance
 //! the primary's host shuts down ──> PlanSwitchover
 //! ```
 
@@ -34,6 +34,7 @@ mod first;
 mod flaps;
 mod frozen;
 mod impaired;
+mod leave;
 mod out;
 mod plan;
 mod promotion;
@@ -118,6 +119,8 @@ struct Memory {
     called: Option<Reading>,
     /// The row's revision and instant of the last proposal.
     proposed: Option<(Revision, Reading)>,
+    /// The same for upkeep, whose pace must not delay a fence.
+    proposed_work: Option<(Revision, Reading)>,
     /// Since when the row has been as it is.
     row: Option<(Revision, Reading)>,
     /// The shape of the last thing said, so that it is said once.
@@ -160,10 +163,7 @@ struct Memory {
     unheard: Option<Reading>,
     /// When this leader first saw its routes closed.
     drain: Option<(Revision, Reading)>,
-    /// When this leader first saw the work that is open.
-    work: Option<(Revision, Reading)>,
-    /// When this leader last saw each standby of the open restart stream.
-    streamed: BTreeMap<crate::id::InstanceName, Reading>,
+    upkeep: upkeep::Memory,
     /// When this leader first saw the last renewal of the primary.
     renewal: Option<(crate::command::Lapsed, Reading)>,
     /// When it first saw the newest call of the fence hook running, or ended.
@@ -299,14 +299,16 @@ impl Look<'_> {
             Action::Fine => (None, String::new()),
         };
         if let Some(command) = command {
-            let again = self
-                .memory
-                .proposed
-                .is_none_or(|(row, at)| row != self.role.changed || now.since(at) >= PROPOSE_AGAIN);
-            if !again {
+            let last = match command {
+                Command::Work(..) => &mut self.memory.proposed_work,
+                _ => &mut self.memory.proposed,
+            };
+            if last
+                .is_some_and(|(row, at)| row == self.role.changed && now.since(at) < PROPOSE_AGAIN)
+            {
                 return;
             }
-            self.memory.proposed = Some((self.role.changed, now));
+            *last = Some((self.role.changed, now));
             (self.memory.is_waiting, self.memory.idle) = (false, None);
             decision.say(true, format!("{}: {text}", self.name));
             decision.commands.push(command);
@@ -363,7 +365,6 @@ impl Look<'_> {
         self.memory.found = None;
         self.note_renewal();
         self.note_attempt();
-        self.note_streams();
         if let Some(action) = self.cutover() {
             return action;
         }
@@ -382,7 +383,7 @@ impl Look<'_> {
         if self.role.holder.is_none() || self.is_of_another_life() {
             return self.first();
         }
-        let steps: [fn(&mut Self) -> Action; 9] = [
+        let steps: [fn(&mut Self) -> Action; 7] = [
             |look| look.watch(),
             |look| look.sets(),
             |look| look.hand_over(),
@@ -390,13 +391,17 @@ impl Look<'_> {
             |look| look.tampered(),
             |look| look.standbys(),
             |look| look.routers_to_come().map_or(Action::Fine, Action::Wait),
-            |look| look.upkeep(),
-            |look| look.unprovable_hold(),
         ];
         let mut actions = steps.into_iter().map(|step| step(self));
         match actions.find(|action| !matches!(action, Action::Fine)).unwrap_or(Action::Fine) {
-            // Agents go on with a restart while the leader waits for something else.
-            waits @ Action::Wait(_) => self.upkeep_beside_wait().unwrap_or(waits),
+            waits @ Action::Wait(_) => match self.upkeep() {
+                step @ Action::Do(..) => step,
+                _ => waits,
+            },
+            Action::Fine => match self.upkeep() {
+                Action::Fine => self.unprovable_hold(),
+                action => action,
+            },
             action => action,
         }
     }

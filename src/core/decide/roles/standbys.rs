@@ -3,6 +3,7 @@
 
 use super::verdict::{self, Finding, Verdict};
 use super::{Action, Look};
+use crate::decide::stops::{LAGGING_BYTES, lags};
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
@@ -16,8 +17,6 @@ const ISOLATED_AFTER: Micros = Micros::from_ms(2_000);
 /// A standby that does not stream for this long is told of: rewinds and clones are shorter, mostly,
 /// and are not standbys.
 const BROKEN_AFTER: Micros = Micros::from_ms(10_000);
-/// A standby this far behind is told of: four segments.
-const LAGGING_BYTES: u64 = 64 << 20;
 
 impl Look<'_> {
     /// In quorum mode a primary that no standby reaches acknowledges nothing, though it answers.
@@ -108,24 +107,8 @@ impl Look<'_> {
         }
         Action::Fine
     }
-
-    /// Whether this look's verdict is about this standby: it does not stream, or lags.
-    pub(super) fn is_in_verdict(&self, standby: &InstanceName) -> bool {
-        let seen = |name| self.view.facts.of(self.name, name).map(|fact| &fact.observation);
-        let holder = self.role.holder.as_ref().filter(|holder| *holder != standby);
-        holder.and_then(seen).is_some_and(|own| match self.memory.found {
-            Some(Verdict::ReplicationBroken) => self.memory.broken.contains_key(standby),
-            Some(Verdict::StandbyLagging) => lags(own, seen(standby)),
-            _ => false,
-        })
-    }
 }
 
 fn streams_to(primary: &Observation, standby: &InstanceName) -> bool {
     primary.senders.iter().any(|sender| sender.streams && sender.to == *standby)
-}
-
-fn lags(primary: &Observation, standby: Option<&Observation>) -> bool {
-    let positions = primary.position.zip(standby.and_then(|it| it.position));
-    positions.is_some_and(|(ahead, at)| ahead.end.0.saturating_sub(at.end.0) >= LAGGING_BYTES)
 }

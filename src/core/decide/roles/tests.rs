@@ -21,6 +21,7 @@ mod moves;
 mod mutants;
 mod operations;
 mod outs;
+mod permits;
 mod plans;
 mod promotions;
 mod regions;

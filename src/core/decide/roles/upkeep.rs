@@ -1,251 +1,378 @@
-//! Work that operators asked for: which instance is done, whose turn comes, and when the primary hands its
-//! role over.
+//! Work that operators asked for, and new names of streams: which instance is done, and which gets the next
+//! permit (protocol.md V).
 //!
-//! Standbys take turns among themselves. The primary is last: it hands its role to a standby that has the new
-//! settings, and restarts as a standby. So clients miss it once, and only for a switchover. Where that is not
-//! possible it restarts in place. If a setting is lowered that standbys need at least as high, PostgreSQL
-//! demands another order: the primary restarts first, in place.
+//! Standbys restart one by one. The primary is last: it hands its role to a standby that has the new settings,
+//! and restarts as a standby. So clients miss it once, and only for a switchover. Where that is not possible it
+//! restarts in place. If a setting is lowered that standbys need at least as high, PostgreSQL demands another
+//! order: the primary restarts first, in place.
 //!
-//! While a standby does not come back, no instance has the turn: the cause may be a setting that all share.
+//! An instance keeps its permit until it is back. The cause of a failed start may be a setting that all share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::verdict::is_fresh;
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand, WorkCommand};
-use crate::id::{InstanceName, ServiceName};
+use crate::decide::health::Health;
+use crate::decide::stops::is_shut_out;
+use crate::id::{InstanceName, Revision};
 use crate::reason;
+use crate::reason::Reason;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
-use crate::role::{Turn, WorkKind};
-use crate::state::State;
+use crate::role::{Lsn, Turn, WorkKind};
+use crate::state::permits::{Answer, Permit, Purpose};
 use crate::state::role::judge::electable;
 use crate::state::upkeep::Work;
-use crate::time::Micros;
+use crate::time::{Micros, Reading};
 
-/// How long the leader waits for reports of what new settings need, before the first restart.
-const DECIDED_AFTER: Micros = Micros::from_ms(1_500);
-/// A standby that is away for this long holds a restart up. Its agent keeps the others waiting for 60 s, and
-/// an agent that has asked for its turn waits for 30 s. So the sum must stay below 60 s.
+/// Agents report within this time what new settings need, and what a new name has changed.
+const REPORTED_WITHIN: Micros = Micros::from_ms(1_500);
+/// A standby that has streamed this lately may only be connecting again. A shorter wait is not recorded.
+const PASSES_WITHIN: Micros = Micros::from_ms(2_000);
+/// An instance that is away for this long holds a restart up. Without permits, its agent keeps the others
+/// waiting for 60 s, and an agent that has asked for its turn waits for 30 s. So the sum must stay below 60 s.
 const HOLDS_UP_AFTER: Micros = Micros::from_ms(20_000);
+/// A standby that replays within this time what it has received connects again without delay.
+const REPLAYS_WITHIN: Micros = Micros::from_ms(1_000);
 
-fn open_work<'s>(state: &'s State, service: &ServiceName) -> Option<&'s Work> {
-    state.upkeep().get(service)?.open_work()
+/// The leader's memory of a service's upkeep.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Memory {
+    /// The open permit, or else the open work, and when this leader first saw it.
+    subject: Option<(Revision, Reading)>,
+    /// When this leader last saw each standby stream.
+    streamed: BTreeMap<InstanceName, Reading>,
+    /// The obstacle of the work, and since when.
+    obstacle: Option<(Reason, Reading)>,
+    /// How far each standby with a former name had received WAL, and when.
+    received: BTreeMap<InstanceName, (Lsn, Reading)>,
 }
 
-fn held_up(work: &Work, standby: &InstanceName) -> String {
-    format!("restart {}: {standby} does not stream; restarting no other instance", work.id)
+/// One service with a primary, at one look.
+struct Keeper<'a> {
+    health: Health<'a>,
+    memory: &'a mut Memory,
+    /// For how long the leader has known the subject.
+    age: Micros,
+    freeze: Option<Reason>,
 }
 
 impl Look<'_> {
+    /// The leader does this under each verdict, since the work may be the repair.
     pub(super) fn upkeep(&mut self) -> Action {
-        let Some(work) = open_work(self.view.state, self.name) else { return Action::Fine };
-        let done: BTreeSet<_> =
-            work.left().filter(|name| self.is_done(work, name)).cloned().collect();
-        if !done.is_empty() {
-            let names: Vec<_> = done.iter().map(InstanceName::as_str).collect();
-            let text = format!("{} {}: {} done", work.kind.name(), work.id, names.join(", "));
-            let is_held_up = self.missing_standby(work).is_some();
-            let turn = if is_held_up { Turn::Undecided } else { Turn::Standbys };
-            return self.advance(work, done, turn, text);
-        }
-        match work.kind {
-            WorkKind::Restart { in_place } => self.restart(work, in_place),
-            WorkKind::Reload | WorkKind::Reinit { .. } => Action::Wait(Self::waits(work, &[])),
-        }
-    }
-
-    /// A primary whose host shuts down hands its role over. Where that is not possible, its agent stops it.
-    pub(super) fn hand_over(&mut self) -> Action {
-        let Some(holder) = &self.role.holder else { return Action::Fine };
-        let fact = self.view.facts.of(self.name, holder).filter(|it| is_fresh(it, self.view.now));
-        let stops = |seen: &&Observation| seen.condition(ConditionKind::HostStops).is_some();
-        let Some(seen) = fact.map(|fact| &fact.observation).filter(stops) else {
+        let (state, now) = (self.view.state, self.view.now);
+        let row = state.upkeep().get(self.name);
+        let (work, permit) = row.map_or((None, None), |it| (it.open_work(), it.permit.as_ref()));
+        let former = state.annexes().get(self.name).and_then(|it| it.former_names.as_ref());
+        let health = Health::of(self.view, self.name).ok().filter(|_| self.has_facts);
+        let Some(health) =
+            health.filter(|_| work.is_some() || permit.is_some() || former.is_some())
+        else {
+            self.memory.upkeep = Memory::default();
             return Action::Fine;
         };
-        let is_heir = |name: &InstanceName| {
-            self.spec.instance(name).is_some_and(|one| self.could_take_over(one))
-                && !self.is_barred(name)
+        let freeze = self.freeze().map(|freeze| reason!(freeze_holds, freeze));
+        let memory = &mut self.memory.upkeep;
+        let id = permit.map(|it| it.id).or(work.map(|it| it.id)).unwrap_or_default();
+        let (_, since) = *memory.subject.insert(match memory.subject {
+            Some(known) if known.0 == id => known,
+            _ => (id, now),
+        });
+        let mut keeper = Keeper { health, memory, age: now.since(since), freeze };
+        keeper.note_streams(permit);
+        let of_work = match (work, permit) {
+            (_, Some(permit)) if permit.purpose == Purpose::Rename => {
+                return keeper.renames(permit);
+            }
+            (Some(work), _) => keeper.work(work, permit),
+            (None, _) => Action::Fine,
         };
-        let why_not = if self.role.paused.is_some() {
-            reason!(service_paused)
-        } else if let Some(freeze) = self.freeze() {
-            reason!(freeze_holds, freeze)
-        } else if self.is_full() || seen.run != Run::Primary {
-            reason!(cannot_checkpoint)
-        } else if !seen.senders.iter().any(|it| it.streams && is_heir(&it.to)) {
-            reason!(no_heir)
+        if permit.is_some() || matches!(of_work, Action::Do(..)) {
+            return of_work;
+        }
+        keeper.rename(former.iter().flat_map(|names| names.keys())).unwrap_or(of_work)
+    }
+}
+
+impl<'a> Keeper<'a> {
+    fn note_streams(&mut self, permit: Option<&Permit>) {
+        let Health { view, spec, primary, .. } = self.health;
+        // Standbys lose their streams by the primary's restart, and not by a fault of their own.
+        let is_excused = permit.is_some_and(|it| it.instance == *primary);
+        for one in spec.instances.iter().filter(|one| one.name != *primary) {
+            if is_excused || self.health.may_stream(&one.name) {
+                self.memory.streamed.insert(one.name.clone(), view.now);
+            }
+        }
+    }
+
+    fn has_streamed(&self, standby: &InstanceName, within: Micros) -> bool {
+        self.memory.streamed.get(standby).is_some_and(|at| self.health.view.now.since(*at) < within)
+    }
+
+    fn streaming_beside(&self, instance: &InstanceName) -> BTreeSet<InstanceName> {
+        let mut streaming = self.health.streaming_beside(instance);
+        streaming.extend(self.has_streamed(instance, PASSES_WITHIN).then(|| instance.clone()));
+        streaming
+    }
+
+    fn check(&self, work: &Work, instance: &InstanceName) -> Answer {
+        let answer = self.health.may_stop(instance, &self.streaming_beside(instance));
+        work.judge(answer, instance, self.health.role)
+    }
+
+    fn propose(&self, command: WorkCommand, text: String) -> Action {
+        Action::Do(Command::Work(self.health.spec.name.clone(), command), text)
+    }
+
+    fn permit(&self, instance: &InstanceName, purpose: Purpose, text: String) -> Action {
+        let (seen, streaming) = (self.health.role.epoch, self.streaming_beside(instance));
+        let instance = instance.clone();
+        self.propose(WorkCommand::Permit { instance, purpose, seen, streaming }, text)
+    }
+
+    fn work(&mut self, work: &'a Work, permit: Option<&Permit>) -> Action {
+        let title = format!("{} {}", work.kind.name(), work.id);
+        let done: BTreeSet<_> = work.left().filter(|it| self.is_done(work, it)).cloned().collect();
+        if !done.is_empty() {
+            let text = format!("{title}: {} done", list(&done));
+            // The permit of another instance stays. Without permits the next look decides again.
+            let turn = if work.needs_permit() { work.turn } else { Turn::Undecided };
+            return self.propose(WorkCommand::Advance { work: work.id, done, turn }, text);
+        }
+        let next = match permit {
+            _ if work.kind == WorkKind::Reload || self.health.open_role_change().is_some() => {
+                Ok(Action::Wait(format!("{title} waits for {}", list(work.left()))))
+            }
+            Some(permit) => self.follow(work, permit, &title),
+            None if work.turn == Turn::Undecided && self.age < REPORTED_WITHIN => {
+                Ok(Action::Wait(format!("{title}: waiting for the agents' reports")))
+            }
+            None if work.needs_permit() => self.next(work, &title),
+            None => return self.without_permits(work, &title),
+        };
+        match next {
+            Ok(action) => {
+                self.memory.obstacle = None;
+                action
+            }
+            Err(why) => self.hold(work, why, &title),
+        }
+    }
+
+    /// Records an obstacle that lasts.
+    fn hold(&mut self, work: &Work, why: Reason, title: &str) -> Action {
+        let now = self.health.view.now;
+        let known = self.memory.obstacle.take().filter(|(was, _)| *was == why);
+        let (why, since) = self.memory.obstacle.insert(known.unwrap_or((why, now))).clone();
+        let text = format!("{title} waits: {why}");
+        if now.since(since) < PASSES_WITHIN || work.waits_for.as_ref() == Some(&why) {
+            return Action::Wait(text);
+        }
+        if work.left().any(|instance| why == reason!(clone_pauses, instance)) {
+            let text = format!("{title}: {why}; aborting it");
+            return self.propose(WorkCommand::End { work: work.id, reason: why }, text);
+        }
+        self.propose(WorkCommand::Hold { work: work.id, why }, text)
+    }
+
+    /// The instance with the permit is at work. `Err`: it does not get on.
+    fn follow(&self, work: &Work, permit: &Permit, title: &str) -> Result<Action, Reason> {
+        let (health, instance) = (&self.health, &permit.instance);
+        let seen = health.seen(instance);
+        let serves = seen.is_some_and(|it| it.run == Run::Primary) || health.may_stream(instance);
+        if serves && seen.is_none_or(|it| it.worked < work.id) {
+            // The log hears of a lost stream only when the sync set changes.
+            if let Answer::Waits(why) = self.check(work, instance) {
+                let text = format!("{title}: {why}; revoking the permit of {instance}");
+                return Ok(self.propose(WorkCommand::Revoke { permit: permit.id, why }, text));
+            }
+        }
+        let has_failed = |seen: &Observation| {
+            let kinds = [ConditionKind::StartsFail, ConditionKind::CopyFailed];
+            kinds.into_iter().any(|kind| seen.condition(kind).is_some())
+                || seen.worked >= work.id && is_shut_out(seen)
+        };
+        let is_slow = self.age >= HOLDS_UP_AFTER;
+        match seen {
+            None if self.age >= PASSES_WITHIN => Err(reason!(not_heard, name = instance)),
+            Some(seen) if has_failed(seen) => Err(reason!(work_fails, instance)),
+            Some(seen) if is_slow && seen.run != Run::Rebuilding => {
+                Err(reason!(work_slow, instance))
+            }
+            // The obstacle is gone.
+            _ if work.waits_for.is_some() => {
+                let command = WorkCommand::Hold { work: work.id, why: Reason::NONE };
+                Ok(self.propose(command, format!("{title} goes on with {instance}")))
+            }
+            _ => Ok(Action::Wait(format!("{title} waits for {instance}"))),
+        }
+    }
+
+    /// The instance that comes next: a standby that is away anyway, unless an operator has overridden the
+    /// check to get past it. Then the others, in the order that their settings need.
+    fn choose(&self, work: &'a Work) -> Option<&'a InstanceName> {
+        let Health { primary, role, .. } = self.health;
+        let lowers = self.health.seen(primary).is_some_and(|seen| seen.lowers);
+        work.left().min_by_key(|one| {
+            match (*one == primary, self.has_streamed(one, PASSES_WITHIN)) {
+                (false, false) if work.is_forced_in(role) => 5,
+                (false, false) => 0,
+                (true, _) if lowers => 1,
+                (false, true) => 2 + u8::from(matches!(self.check(work, one), Answer::Waits(_))),
+                (true, _) => 4,
+            }
+        })
+    }
+
+    /// Asks for the next permit. `Err`: the obstacle.
+    fn next(&self, work: &'a Work, title: &str) -> Result<Action, Reason> {
+        let Some(instance) = self.choose(work) else { return Ok(Action::Fine) };
+        let cost = match self.check(work, instance) {
+            Answer::Waits(why) => return Err(why),
+            Answer::Safe => String::new(),
+            cost => format!("; {}", cost.why()),
+        };
+        if instance != self.health.primary {
+            let text = format!("{title}: stopping {instance}{cost}");
+            return Ok(self.permit(instance, Purpose::Work(work.id), text));
+        }
+        Ok(if self.stays_in_place(work)? {
+            let text = format!("{title}: restarting the primary {instance} in place{cost}");
+            self.permit(instance, Purpose::Work(work.id), text)
         } else {
-            let (service, seen) = (self.name.clone(), self.role.epoch);
-            let reason = reason!(host_shuts_down, holder);
-            let text = format!("{reason}; starting a switchover");
-            return Action::Do(
-                Command::Role(service, RoleCommand::PlanSwitchover { to: None, seen, reason }),
-                text,
-            );
-        };
-        Action::Wait(format!("the host of {holder} shuts down; no switchover: {why_not}"))
+            let text = format!("{title}: switching over to restart the primary {instance}");
+            self.permit(instance, Purpose::Switchover(work.id), text)
+        })
     }
 
-    pub(super) fn note_streams(&mut self) {
-        let Some(work) = open_work(self.view.state, self.name) else {
-            return self.memory.streamed.clear();
-        };
-        for name in work.left() {
-            if self.serves(name) {
-                self.memory.streamed.insert(name.clone(), self.view.now);
-            }
+    /// Whether the primary restarts without a switchover. `Err`: it must not restart now.
+    fn stays_in_place(&self, work: &Work) -> Result<bool, Reason> {
+        let Health { spec, role, primary, .. } = self.health;
+        if role.paused.is_some() {
+            return Err(reason!(service_paused));
         }
+        self.freeze.clone().map_or(Ok(()), Err)?;
+        let has_heir = self.streaming_beside(primary).iter().any(|one| {
+            electable(spec, role, one).is_ok() && self.health.stream_of(one)[1] == Some(true)
+        });
+        // A switchover begins with a checkpoint, which needs a session.
+        let must_stay = self.health.seen(primary).is_some_and(|it| it.lowers || is_shut_out(it));
+        Ok(work.kind == WorkKind::Restart { in_place: true } || must_stay || !has_heir)
     }
 
-    /// The part of the work that goes on while the leader waits for something else.
-    pub(super) fn upkeep_beside_wait(&mut self) -> Option<Action> {
-        let work = open_work(self.view.state, self.name)?;
-        let is_finished = work.left().all(|name| self.is_done(work, name));
-        // A restart can cure a standby. Commits may depend on each other instance meanwhile.
-        let is_repair = work.instances.len() == 1 && work.left().all(|it| self.is_in_verdict(it));
-        if is_finished || is_repair {
-            return Some(self.upkeep()).filter(|action| matches!(action, Action::Do(..)));
+    /// Work that began below the feature level of permits. All standbys have the turn together, and a lock in
+    /// the primary orders them. So the check must pass for each, and counts on one that is just restarting.
+    fn without_permits(&self, work: &'a Work, title: &str) -> Action {
+        let Health { primary, role, spec, .. } = self.health;
+        let waits = |why: String| Action::Wait(format!("{title} waits{why}"));
+        let left = || waits(format!(" for {}", list(work.left())));
+        if !matches!(work.kind, WorkKind::Restart { .. }) || work.turn == Turn::Primary {
+            return left();
         }
-        self.hold_restart_up()
-    }
-
-    /// Takes the turn from the standbys while one of them is missing.
-    fn hold_restart_up(&self) -> Option<Action> {
-        let work = open_work(self.view.state, self.name)
-            .filter(|work| self.has_facts && work.turn == Turn::Standbys)?;
-        let text = held_up(work, self.missing_standby(work)?);
-        Some(self.advance(work, BTreeSet::new(), Turn::Undecided, text))
-    }
-
-    /// A standby of a rolling restart that does not stream, and is not just restarting. A new leader does not
-    /// know for how long a standby has been away, and takes it for missing.
-    fn missing_standby<'w>(&self, work: &'w Work) -> Option<&'w InstanceName> {
-        if !matches!(work.kind, WorkKind::Restart { .. }) || work.left().count() < 2 {
-            return None;
-        }
-        let is_restarting = |name: &InstanceName| {
-            let fact = self.view.facts.of(self.name, name);
-            let streamed_at = self.memory.streamed.get(name);
-            work.turn != Turn::Undecided
-                && fact
-                    .is_none_or(|it| it.observation.condition(ConditionKind::StartsFail).is_none())
-                && streamed_at.is_some_and(|at| self.view.now.since(*at) < HOLDS_UP_AFTER)
+        let is_restarting = |one: &&InstanceName| {
+            let fails =
+                self.health.seen(one).and_then(|it| it.condition(ConditionKind::StartsFail));
+            work.turn == Turn::Standbys && fails.is_none() && self.has_streamed(one, HOLDS_UP_AFTER)
         };
-        let mut standbys = work.left().filter(|name| self.role.holder.as_ref() != Some(*name));
-        standbys.find(|name| !self.serves(name) && !is_restarting(name))
-    }
-
-    /// Agents report within a second what new settings need.
-    fn is_decided(&mut self, work: &Work) -> bool {
-        let now = self.view.now;
-        let since = match self.memory.work {
-            Some((id, since)) if id == work.id => since,
-            _ => {
-                self.memory.work = Some((work.id, now));
-                now
+        let (restarting, others): (Vec<_>, Vec<_>) = work.left().partition(is_restarting);
+        let obstacle = |one: &InstanceName| {
+            let mut streaming = self.streaming_beside(one);
+            streaming.extend(restarting.iter().map(|it| (*it).clone()));
+            match self.health.may_stop(one, &streaming) {
+                // The set changes by the restarts themselves.
+                Answer::Waits(why) if why != reason!(set_changes) || restarting.is_empty() => {
+                    Some(why)
+                }
+                _ => None,
             }
         };
-        work.turn != Turn::Undecided || now.since(since) >= DECIDED_AFTER
-    }
-
-    fn restart(&mut self, work: &Work, in_place: bool) -> Action {
-        if !self.is_decided(work) {
-            return Action::Wait(format!(
-                "restart {}: waiting for the agents to check their settings",
-                work.id
-            ));
-        }
-        if let Some(standby) = self.missing_standby(work) {
-            return Action::Wait(held_up(work, standby));
-        }
-        let holder = self.role.holder.as_ref().filter(|holder| work.left().any(|it| it == *holder));
-        let Some(holder) = holder else {
-            if work.turn != Turn::Standbys {
-                let text = format!("restart {}: restarting the standbys", work.id);
-                return self.advance(work, BTreeSet::new(), Turn::Standbys, text);
-            }
-            return Action::Wait(Self::waits(work, &[]));
+        let is_away = |one: &&&InstanceName| **one != primary && !self.health.may_stream(one);
+        let away = others.iter().find(is_away).filter(|_| work.left().count() > 1);
+        let is_primarys_turn = self.choose(work) == Some(primary);
+        let mut due = work.left().filter(|one| (*one == primary) == is_primarys_turn);
+        let why =
+            away.map(|name| reason!(does_not_stream, name)).or_else(|| due.find_map(obstacle));
+        let turn = match why.map_or(Ok(is_primarys_turn), Err) {
+            Ok(true) => self.stays_in_place(work).map(|stays| stays.then_some(Turn::Primary)),
+            other => other.map(|_| Some(Turn::Standbys)),
         };
-        let others: Vec<_> = work.left().filter(|name| *name != holder).collect();
-        let fact = self.view.facts.of(self.name, holder);
-        let lowers = fact.is_some_and(|fact| fact.observation.lowers);
-        if !others.is_empty() && !lowers {
-            if work.turn == Turn::Undecided {
-                let text = format!("restart {}: restarting the standbys first", work.id);
-                return self.advance(work, BTreeSet::new(), Turn::Standbys, text);
+        let (turn, text) = match turn {
+            Ok(Some(turn)) if turn == work.turn => return left(),
+            Err(why) if work.turn == Turn::Undecided => return waits(format!(": {why}")),
+            Err(why) => (Turn::Undecided, format!("{why}; restarting no other instance")),
+            Ok(Some(Turn::Primary)) => (Turn::Primary, format!("restarting {primary} in place")),
+            // The old primary restarts as a standby, so the standbys need the turn before the switchover.
+            Ok(None) if work.turn == Turn::Standbys => {
+                let reason = reason!(of_restart, id = work.id, why = work.reason);
+                let plan = RoleCommand::PlanSwitchover { to: None, seen: role.epoch, reason };
+                let text = format!("{title}: switching over to restart the primary {primary}");
+                return Action::Do(Command::Role(spec.name.clone(), plan), text);
             }
-            return Action::Wait(Self::waits(work, &others));
-        }
-        if work.turn == Turn::Primary {
-            return Action::Wait(Self::waits(work, &[holder]));
-        }
-        if self.role.paused.is_some() {
-            let text = "the service is paused, so its primary is not restarted";
-            return Action::Wait(format!("restart {}: {text}", work.id));
-        }
-        if let Some(freeze) = self.freeze() {
-            return Action::Wait(format!(
-                "restart {}: the primary waits for the end of {freeze}",
-                work.id
-            ));
-        }
-        if in_place || lowers || !self.has_heir(holder) {
-            let text = format!("restart {}: restarting the primary {holder} in place", work.id);
-            return self.advance(work, BTreeSet::new(), Turn::Primary, text);
-        }
-        let reason = reason!(of_restart, id = work.id, why = work.reason);
-        let command = Command::Role(
-            self.name.clone(),
-            RoleCommand::PlanSwitchover { to: None, seen: self.role.epoch, reason },
-        );
-        let text = format!("restart {}: switching over to restart the primary {holder}", work.id);
-        Action::Do(command, text)
-    }
-
-    fn advance(
-        &self,
-        work: &Work,
-        done: BTreeSet<InstanceName>,
-        turn: Turn,
-        text: String,
-    ) -> Action {
-        let service = self.name.clone();
-        Action::Do(Command::Work(service, WorkCommand::Advance { work: work.id, done, turn }), text)
+            Ok(_) => (Turn::Standbys, "restarting the standbys".to_owned()),
+        };
+        let command = WorkCommand::Advance { work: work.id, done: BTreeSet::new(), turn };
+        self.propose(command, format!("{title}: {text}"))
     }
 
     /// Whether an instance reports that it is done with this work, and does its part again.
     fn is_done(&self, work: &Work, name: &InstanceName) -> bool {
-        let Some(fact) = self.view.facts.of(self.name, name) else { return false };
-        is_fresh(fact, self.view.now)
-            && fact.observation.worked >= work.id
-            && (work.kind == WorkKind::Reload || self.serves(name))
-    }
-
-    /// Whether an instance reports that it does its part.
-    fn serves(&self, name: &InstanceName) -> bool {
-        let fact = self.view.facts.of(self.name, name).filter(|it| is_fresh(it, self.view.now));
-        let Some(seen) = fact.map(|it| &it.observation) else { return false };
-        if self.role.holder.as_ref() == Some(name) {
-            return seen.run == Run::Primary;
-        }
-        seen.is_delayed()
-            || seen.receiver.as_ref().is_some_and(|it| it.streams && it.from == self.role.holder)
-    }
-
-    /// Whether a standby streams that may be primary.
-    fn has_heir(&self, holder: &InstanceName) -> bool {
-        let fact = self.view.facts.of(self.name, holder);
-        let senders = fact.map(|fact| fact.observation.senders.as_slice()).unwrap_or_default();
-        let fits = |name: &InstanceName| electable(self.spec, self.role, name).is_ok();
-        senders.iter().any(|sender| sender.streams && fits(&sender.to))
-    }
-
-    fn waits(work: &Work, names: &[&InstanceName]) -> String {
-        let names: Vec<_> = match names {
-            [] => work.left().map(InstanceName::as_str).collect(),
-            names => names.iter().map(|name| name.as_str()).collect(),
+        let Some(seen) = self.health.seen(name).filter(|seen| seen.worked >= work.id) else {
+            return false;
         };
-        format!("{} {} waits for {}", work.kind.name(), work.id, names.join(", "))
+        let said = self.health.stream_of(name);
+        match (work.kind, name == self.health.primary) {
+            (WorkKind::Reload, _) => true,
+            (_, true) => seen.run == Run::Primary && seen.serving == self.health.role.epoch,
+            // Its agent has lost its last sessions by the restart, and the next one would too.
+            (_, false) if is_shut_out(seen) && work.left().count() > 1 => false,
+            (_, false) => seen.is_delayed() || said[0].or(said[1]) == Some(true),
+        }
     }
+
+    /// D18: the next instance that can take the new name of its stream. PostgreSQL connects again only when it
+    /// has replayed the WAL that it has, so a standby with a backlog keeps its former name.
+    fn rename(&mut self, due: impl Iterator<Item = &'a InstanceName>) -> Option<Action> {
+        let now = self.health.view.now;
+        let drills = self.health.view.state.drills().values();
+        if self.age < PASSES_WITHIN || drills.into_iter().any(|row| row.is_active()) {
+            return None;
+        }
+        for instance in due.filter(|one| *one != self.health.primary) {
+            let seen = self.health.seen(instance).filter(|it| !it.is_delayed());
+            let at = seen.and_then(|it| Some((it.position?.end, it.replay_lag_bytes)));
+            let keeps_up = at.is_none_or(|(end, backlog)| {
+                let (mark, since) =
+                    *self.memory.received.entry(instance.clone()).or_insert((end, now));
+                let (has_replayed, age) =
+                    (end.0.saturating_sub(backlog) >= mark.0, now.since(since));
+                if has_replayed {
+                    self.memory.received.insert(instance.clone(), (end, now));
+                }
+                has_replayed && age <= REPLAYS_WITHIN
+            });
+            let streaming = self.streaming_beside(instance);
+            let answer = self.health.may_stop(instance, &streaming);
+            if (keeps_up || !streaming.contains(instance)) && !matches!(answer, Answer::Waits(_)) {
+                let text = format!("renaming the stream of {instance}");
+                return Some(self.permit(instance, Purpose::Rename, text));
+            }
+        }
+        None
+    }
+
+    /// The permit of a rename ends when the standby streams again. Earlier reports show its former stream.
+    fn renames(&self, permit: &Permit) -> Action {
+        let instance = &permit.instance;
+        let streams = self.health.stream_of(instance) == [Some(true); 2];
+        if self.age < REPORTED_WITHIN || !streams && self.has_streamed(instance, HOLDS_UP_AFTER) {
+            return Action::Wait(format!("waiting for {instance} to stream under its new name"));
+        }
+        let command = WorkCommand::Revoke { permit: permit.id, why: Reason::NONE };
+        self.propose(command, format!("the stream of {instance} has its new name"))
+    }
+}
+
+fn list<'n>(names: impl IntoIterator<Item = &'n InstanceName>) -> String {
+    names.into_iter().map(InstanceName::as_str).collect::<Vec<_>>().join(", ")
 }

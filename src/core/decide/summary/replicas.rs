@@ -12,6 +12,7 @@ use crate::reason;
 use crate::role::observe::Run;
 use crate::role::{Lsn, Position, SyncSet};
 use crate::spec::{InstanceSpec, Mode};
+use crate::state::permits::Answer;
 use crate::time::Reading;
 
 /// Twice the time for which a query may hold up replay by PostgreSQL's default.
@@ -66,6 +67,7 @@ impl Evidence<'_> {
         let is_gone = self.primary_report().is_none_or(|seen| seen.run != Run::Primary);
         let or_more = |lag: Lag| Lag { is_lower_bound: lag.is_lower_bound || is_gone, ..lag };
         let lag_of = |at| history.lag_of(at).or_else(|| self.lag_by_log(at));
+        let health = Health::of(self.view, &self.spec.name);
         let one = |it: &InstanceSpec| {
             let last = self.view.facts.of(&self.spec.name, &it.name);
             let standby = self.report(&it.name).filter(|seen| seen.run == Run::Standby);
@@ -77,6 +79,10 @@ impl Evidence<'_> {
                 report_age_ms: last.map(|fact| fact.age(self.view.now).as_ms()),
                 lag: self.received(&it.name).and_then(lag_of).map(or_more),
                 replay_bytes: standby.map(|seen| seen.replay_lag_bytes),
+                stop: health.as_ref().map_or_else(
+                    |why| Answer::Waits(why.clone()),
+                    |health| health.may_stop_now(&it.name),
+                ),
             }
         };
         self.spec.instances.iter().map(one).collect()

@@ -122,6 +122,8 @@ pub struct InstanceSummary {
     pub lag: Option<Lag>,
     /// WAL that a standby has received and not replayed.
     pub replay_bytes: Option<u64>,
+    /// The stop check for this instance.
+    pub stop: crate::state::permits::Answer,
 }
 
 /// What an instance does.

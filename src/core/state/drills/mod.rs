@@ -285,6 +285,9 @@ impl<'d, 'a> Run<'d, 'a> {
                 (FenceKind::Switchover { to: Some(instance.clone()) }, self.title());
             plan::open_for(self.draft, &self.row.by, service, kind, epoch, title)?;
         }
+        if matches!(step, Step::Strike { .. }) {
+            super::permits::for_drill(self.draft, service, (&instance, self.id), epoch)?;
+        }
         self.end_step();
         let forecast = clipped(forecast.clone(), MAX_TEXT_BYTES / 4);
         self.note("drill.step", reason!(about, subject = step, why = forecast));

@@ -176,7 +176,7 @@ fn load(draft: &Draft<'_>, name: &ServiceName) -> Result<(Arc<Service>, ServiceR
 
 /// A role with a primary that may be replaced: the epoch is as the caller saw it, and no fence is
 /// open.
-fn load_held(
+pub(in crate::state) fn load_held(
     draft: &Draft<'_>,
     name: &ServiceName,
     seen: Epoch,

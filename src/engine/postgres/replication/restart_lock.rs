@@ -2,7 +2,8 @@
 //! to wait for.
 //!
 //! An agent that restarts its standby holds a lock in the primary. It needs no answer of the nodes
-//! for that, and if it dies, the lock ends with its session.
+//! for that, and if it dies, the lock ends with its session. The lock orders the restarts that have no
+//! permit: those for settings that are too low, and those below the feature level of permits.
 
 use std::time::Duration;
 

@@ -39,6 +39,7 @@ fn well(service: &str) -> ServiceSummary {
         report_age_ms: Some(100),
         lag: Some(Lag::default()),
         replay_bytes: Some(0),
+        stop: regent_core::state::permits::Answer::Safe,
     };
     let mut summary = ServiceSummary {
         service: service.parse().unwrap(),

@@ -1,6 +1,6 @@
 //! Each rule of approvals, holds, hooks, regions and moves is left out once, and its test must fail.
 
-use super::{abroad, answers, moves, outs, regions, rounds, windows};
+use super::{abroad, answers, moves, outs, permits, regions, rounds, windows};
 use crate::agent::hold::tests::{Event, keeps_its_word};
 use crate::decide::moves::tests as move_plans;
 use crate::decide::voters::tests as voters;
@@ -44,6 +44,7 @@ fn each_rule_left_out_fails_its_test() {
             Mutant::FreezeYesSpent => {
                 windows::a_yes_in_a_freeze_opens_the_fence_and_allows_nothing_else
             }
+            Mutant::LossRevokes => permits::the_entry_that_loses_a_standby_revokes_the_permit,
             other => test_of_placement(other),
         };
         assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");

@@ -1,6 +1,7 @@
-//! Restarts and reloads beside a standby that is away, does not stream, or lags.
+//! Restarts and reloads below the feature level of permits, beside a standby that is away, does not stream, or lags.
 
 use super::bench::*;
+use super::permits::settle;
 use crate::agent::instruct::{Rows, instruction};
 use crate::command::{Command, WorkCommand};
 use crate::id::SessionId;
@@ -8,30 +9,42 @@ use crate::role::WorkKind;
 use crate::role::condition::{Condition, ConditionKind};
 use crate::role::observe::Run;
 use crate::spec::Mode;
+use crate::state::version::PERMITS_LEVEL;
 
-const ALL: [&str; 3] = ["a", "b", "c"];
-const RESTART: WorkKind = WorkKind::Restart { in_place: false };
+pub(super) const ALL: [&str; 3] = ["a", "b", "c"];
+pub(super) const RESTART: WorkKind = WorkKind::Restart { in_place: false };
+
+fn before_permits(mode: Mode) -> Bench {
+    Bench::established_at(spec(mode), PERMITS_LEVEL - 1)
+}
 
 fn begin(bench: &mut Bench) {
     ask(bench, RESTART, &[]);
 }
 
-fn ask(bench: &mut Bench, kind: WorkKind, of: &[&str]) {
+pub(super) fn ask(bench: &mut Bench, kind: WorkKind, of: &[&str]) {
     let instances = of.iter().map(|it| name(it)).collect();
     let begin = WorkCommand::Begin { kind, instances, reason: "why".into() };
     bench.apply(Command::Work(service(), begin));
     bench.decide_for(&ALL, 2_000);
 }
 
+/// The standby has stopped, and comes up.
+pub(super) fn starts(bench: &mut Bench, who: &str) {
+    bench.says(who, |seen| (seen.run, seen.receiver) = (Run::Starting, None));
+    let primary = bench.holder().to_owned();
+    bench.says(&primary, |seen| seen.senders.retain(|it| it.to != name(who)));
+}
+
 fn restarting() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = before_permits(Mode::Quorum);
     begin(&mut bench);
     assert_eq!(told(&bench), ["b", "c"]);
     bench
 }
 
 /// The instances that are told to restart.
-fn told(bench: &Bench) -> Vec<&'static str> {
+pub(super) fn told(bench: &Bench) -> Vec<&'static str> {
     let rows = Rows::of(&bench.state, &service());
     let has_work =
         |who: &&str| instruction(&rows, &name(who), SessionId(0)).unwrap().work.is_some();
@@ -51,7 +64,7 @@ fn a_standby_whose_starts_fail_holds_the_restart_up_until_it_streams() {
         bench.decide_for(&ALL, ms);
         assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
     }
-    assert!(bench.lines.iter().any(|it| it.contains("b does not stream")), "{:#?}", bench.lines);
+    assert!(bench.lines.iter().any(|it| it.contains("needs b to stream")), "{:#?}", bench.lines);
     bench.says("b", |seen| *seen = well);
     bench.decide_for(&ALL, 1_000);
     assert_eq!(told(&bench), ["b", "c"]);
@@ -61,7 +74,7 @@ fn a_standby_whose_starts_fail_holds_the_restart_up_until_it_streams() {
 fn a_slow_or_silent_standby_holds_the_restart_up_before_its_agent_lets_the_next_one_go() {
     for fresh in [&ALL[..], &["a", "c"]] {
         let mut bench = restarting();
-        bench.says("b", |seen| (seen.run, seen.receiver) = (Run::Starting, None));
+        starts(&mut bench, "b");
         bench.decide_for(fresh, 15_000);
         assert_eq!(told(&bench), ["b", "c"], "{:#?}", bench.lines);
         bench.decide_for(fresh, 10_000);
@@ -85,7 +98,8 @@ fn a_new_leader_holds_the_restart_up_until_it_has_seen_each_standby_stream() {
     for away_ms in [15_000, 25_000] {
         let mut bench = restarting();
         let well = bench.facts.of(&service(), &name("b")).unwrap().observation.clone();
-        bench.says("b", |seen| (seen.run, seen.receiver) = (Run::Starting, None));
+        let primary = bench.facts.of(&service(), &name("a")).unwrap().observation.clone();
+        starts(&mut bench, "b");
         bench.decide_for(&ALL, away_ms);
         bench.roles = Default::default();
         for _ in 0..10 {
@@ -93,6 +107,8 @@ fn a_new_leader_holds_the_restart_up_until_it_has_seen_each_standby_stream() {
             assert!(told(&bench).is_empty(), "{away_ms}: {:#?}", bench.lines);
         }
         bench.says("b", |seen| *seen = well);
+        bench.says("a", |seen| *seen = primary);
+        (0..2).for_each(|_| settle(&mut bench));
         bench.decide_for(&ALL, 2_000);
         assert_eq!(told(&bench), ["b", "c"]);
     }
@@ -100,15 +116,16 @@ fn a_new_leader_holds_the_restart_up_until_it_has_seen_each_standby_stream() {
 
 #[test]
 fn no_standby_restarts_while_another_is_away_from_the_beginning() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = before_permits(Mode::Quorum);
     bench.says("b", |seen| (seen.run, seen.receiver) = (Run::Down, None));
+    bench.says("a", |seen| seen.senders.retain(|it| it.to != name("b")));
     begin(&mut bench);
     assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
 }
 
 #[test]
 fn a_primary_that_restarts_first_keeps_its_turn_while_no_standby_streams() {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = before_permits(Mode::Quorum);
     bench.says("a", |seen| seen.lowers = true);
     begin(&mut bench);
     for standby in ["b", "c"] {
@@ -119,7 +136,7 @@ fn a_primary_that_restarts_first_keeps_its_turn_while_no_standby_streams() {
 }
 
 fn with_broken_b() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Lease));
+    let mut bench = before_permits(Mode::Lease);
     bench.says("b", |seen| seen.receiver = None);
     bench.says("a", |seen| seen.senders.retain(|it| it.to != name("b")));
     bench.decide_for(&ALL, 11_000);
@@ -128,7 +145,7 @@ fn with_broken_b() -> Bench {
 }
 
 fn with_lagging_standbys() -> Bench {
-    let mut bench = Bench::established(spec(Mode::Quorum));
+    let mut bench = before_permits(Mode::Quorum);
     bench.says("a", |seen| seen.position.as_mut().unwrap().end.0 += 64 << 20);
     bench
 }

@@ -1,0 +1,362 @@
+//! The stop check and its permits (protocol.md V).
+
+use std::collections::BTreeSet;
+
+use proptest::prelude::*;
+use regent_formats::Format;
+
+use super::bench::*;
+use super::restarts::{ALL, RESTART, ask, starts, told};
+use crate::agent::instruct::{Rows, instruction};
+use crate::authz::{Principal, Role};
+use crate::command::{ClusterCommand, Command, RoleCommand, SessionCommand, WorkCommand};
+use crate::id::{Incarnation, Nonce, SessionId};
+use crate::reason;
+use crate::reply::Reply;
+use crate::role::condition::{Condition, ConditionKind};
+use crate::role::observe::Observation;
+use crate::role::{AgentStart, Armed, FenceKind, WorkKind};
+use crate::spec::Mode;
+use crate::state::State;
+use crate::state::permits::{Answer, Purpose};
+use crate::state::upkeep::{Upkeep, Work};
+use crate::state::version::FEATURE_LEVEL;
+
+const REINIT: WorkKind = WorkKind::Reinit { discard: false };
+
+fn three(mode: Mode) -> Bench {
+    Bench::established(spec(mode))
+}
+
+/// The service of `a` and `b`.
+fn two(mode: Mode) -> Bench {
+    let mut bench = three(mode);
+    starts(&mut bench, "c");
+    settle(&mut bench);
+    let mut spec = spec(mode);
+    spec.instances.pop();
+    bench.put(spec);
+    assert_eq!(bench.role().instances.len(), 2);
+    bench
+}
+
+/// The sync set follows the streams, and is covered.
+pub(super) fn settle(bench: &mut Bench) {
+    bench.decide_for(&ALL, 2_500);
+    let (epoch, Some(set)) = (bench.role().epoch, bench.role().set.as_ref().map(|it| it.revision))
+    else {
+        return;
+    };
+    let covered = Command::Role(service(), RoleCommand::ConfirmCovered { epoch, set });
+    bench.apply_as(&Principal::cluster(), covered);
+    bench.says("a", |seen| seen.set_in_force = Some(set));
+}
+
+fn row(bench: &Bench) -> &Upkeep {
+    &bench.state.upkeep()[&service()]
+}
+
+fn work(bench: &Bench) -> &Work {
+    row(bench).work.as_ref().unwrap()
+}
+
+fn permitted(bench: &Bench) -> Option<&str> {
+    row(bench).permit.as_ref().map(|it| it.instance.as_str())
+}
+
+fn waits_for(bench: &mut Bench) -> String {
+    bench.decide_for(&ALL, 3_000);
+    work(bench).waits_for.clone().unwrap_or_default().to_string()
+}
+
+fn finish(bench: &mut Bench, who: &str) {
+    let id = work(bench).id;
+    bench.says(who, |seen| seen.worked = id);
+    bench.decide_for(&ALL, 2_500);
+}
+
+fn has(seen: &mut Observation, kind: ConditionKind) {
+    seen.conditions.push(Condition { kind, since_ms: 0, detail: String::new() });
+}
+
+fn check(bench: &Bench, who: &str, streaming: &[&str]) -> Answer {
+    bench.state.may_stop(&service(), &name(who), &streaming.iter().map(|it| name(it)).collect())
+}
+
+#[test]
+fn the_check_tells_a_spare_from_a_missing_standby_and_from_a_service_without_spares() {
+    let words = |bench: &Bench, cases: &[(&str, &[&str])]| -> Vec<_> {
+        cases.iter().map(|(who, streaming)| check(bench, who, streaming).word()).collect()
+    };
+    for mode in [Mode::Quorum, Mode::Lease] {
+        let cases: [(&str, &[&str]); 5] =
+            [("b", &["b", "c"]), ("b", &["b"]), ("c", &["b"]), ("a", &["b", "c"]), ("a", &["b"])];
+        assert_eq!(words(&three(mode), &cases), ["safe", "waits", "safe", "pauses", "waits"]);
+    }
+    let cases: [(&str, &[&str]); 4] = [("b", &["b"]), ("b", &[]), ("a", &["b"]), ("a", &[])];
+    assert_eq!(words(&two(Mode::Quorum), &cases), ["pauses", "safe", "pauses", "waits"]);
+    assert_eq!(words(&two(Mode::Lease), &cases), ["unprotected", "safe", "pauses", "waits"]);
+}
+
+#[test]
+fn instances_restart_one_by_one_and_the_old_primary_once() {
+    let mut bench = three(Mode::Quorum);
+    ask(&mut bench, RESTART, &[]);
+    for standby in ["b", "c"] {
+        assert_eq!(told(&bench), [standby], "{:#?}", bench.lines);
+        finish(&mut bench, standby);
+    }
+    assert!(told(&bench).is_empty() && bench.operation().kind.is_planned(), "{:#?}", bench.lines);
+    bench.switchover(None);
+    while bench.holder() == "a" {
+        bench.tick();
+    }
+    assert_eq!(told(&bench), ["a"], "the order comes with the grant");
+}
+
+#[test]
+fn no_instance_stops_beside_a_dead_standby_and_the_work_says_why() {
+    for mode in [Mode::Quorum, Mode::Lease] {
+        for (kind, who) in [(RESTART, "b"), (REINIT, "b"), (RESTART, "a")] {
+            let mut bench = three(mode);
+            starts(&mut bench, "c");
+            settle(&mut bench);
+            ask(&mut bench, kind, &[who]);
+            assert_eq!(
+                waits_for(&mut bench),
+                format!("without {who}, the service needs c to stream and keep up")
+            );
+            assert!(told(&bench).is_empty());
+        }
+    }
+}
+
+#[test]
+fn apply_refuses_a_permit_that_fails_the_check_or_that_no_node_asks_for() {
+    let mut bench = three(Mode::Quorum);
+    let begin = WorkCommand::Begin { kind: RESTART, instances: [].into(), reason: "why".into() };
+    bench.apply(Command::Work(service(), begin));
+    let (purpose, seen) = (Purpose::Work(work(&bench).id), bench.role().epoch);
+    let permit = |who: &str, streaming: &[&str]| {
+        let (instance, streaming) = (name(who), streaming.iter().map(|it| name(it)).collect());
+        Command::Work(service(), WorkCommand::Permit { instance, purpose, seen, streaming })
+    };
+    let mut is_given =
+        |by: Principal, command| !matches!(bench.apply_as(&by, command), Reply::Rejected(_));
+    assert!(!is_given(Principal::new(Role::Client, "ann"), permit("b", &["b", "c"])));
+    assert!(!is_given(Principal::cluster(), permit("b", &["b"])));
+    assert!(!is_given(Principal::cluster(), permit("b", &["a", "b"])), "the primary is no spare");
+    assert!(is_given(Principal::cluster(), permit("b", &["b", "c"])));
+    assert!(!is_given(Principal::cluster(), permit("c", &["b", "c"])), "a second permit");
+}
+
+#[test]
+fn the_order_for_the_primary_does_not_follow_the_role() {
+    let mut bench = three(Mode::Quorum);
+    bench.says("a", |seen| seen.lowers = true);
+    ask(&mut bench, RESTART, &[]);
+    assert_eq!(told(&bench), ["a"]);
+    bench.agents.get_mut("a").unwrap().cut = true;
+    bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: None });
+    assert_eq!(permitted(&bench), None, "the fence's own entry revokes it");
+    for _ in 0..1_000 {
+        bench.tick();
+        assert!(told(&bench).iter().all(|who| *who == "a"), "{:#?}", bench.lines);
+    }
+    assert_ne!(bench.holder(), "a");
+    assert_eq!(work(&bench).waits_for, Some(reason!(not_heard, name = name("a"))));
+}
+
+pub(super) fn the_entry_that_loses_a_standby_revokes_the_permit() {
+    let leaves_the_set = |bench: &mut Bench| {
+        let (seen, members) = (bench.role().set.as_ref().unwrap().revision, [name("b")].into());
+        let change = Command::Role(service(), RoleCommand::ChangeSet { seen, members, k: 1 });
+        bench.apply_as(&Principal::cluster(), change);
+    };
+    let ends_its_session = |bench: &mut Bench| {
+        let (session, nonce) = (bench.role().instances[&name("c")].session, Nonce(3));
+        let close = Command::Session(SessionCommand::Close { session, nonce });
+        bench.apply_as(&Principal::new(Role::Agent, "s/c"), close);
+    };
+    for lose in [leaves_the_set as fn(&mut Bench), ends_its_session] {
+        let mut bench = three(Mode::Quorum);
+        ask(&mut bench, RESTART, &["b"]);
+        assert_eq!(told(&bench), ["b"]);
+        lose(&mut bench);
+        assert!(told(&bench).is_empty());
+    }
+}
+
+#[test]
+fn the_loss_of_a_standby_revokes_the_permit_in_the_log_or_by_the_leader() {
+    the_entry_that_loses_a_standby_revokes_the_permit();
+    // Lease mode has no sync set, so only the leader sees the stream end.
+    let mut bench = three(Mode::Lease);
+    ask(&mut bench, RESTART, &["b"]);
+    starts(&mut bench, "c");
+    bench.decide_for(&ALL, 600);
+    assert!(told(&bench).is_empty(), "{:#?}", bench.lines);
+}
+
+#[test]
+fn a_standby_that_does_not_come_back_keeps_the_permit_and_its_repair_replaces_the_work() {
+    let mut bench = three(Mode::Quorum);
+    ask(&mut bench, RESTART, &[]);
+    let (rolling, repair) = (work(&bench).id, [name("b")].into());
+    let reinit = Command::Work(
+        service(),
+        WorkCommand::Begin { kind: REINIT, instances: repair, reason: "why".into() },
+    );
+    assert!(matches!(bench.apply(reinit.clone()), Reply::Rejected(_)), "the restart gets on");
+    starts(&mut bench, "b");
+    bench.says("b", |seen| has(seen, ConditionKind::StartsFail));
+    assert!(waits_for(&mut bench).starts_with("b does not come back"));
+    assert_eq!(told(&bench), ["b"]);
+
+    assert!(matches!(bench.apply(reinit), Reply::Done { .. }));
+    bench.decide_for(&ALL, 2_500);
+    assert_eq!((told(&bench), work(&bench).kind), (vec!["b"], REINIT));
+    let record = &bench.state.operation_records()[&(Some(service()), rolling)];
+    assert!(record.end.as_ref().unwrap().why.to_string().contains("has replaced it"), "{record:?}");
+}
+
+#[test]
+fn an_override_passes_the_check_until_the_primary_changes() {
+    let mut bench = three(Mode::Quorum);
+    starts(&mut bench, "c");
+    settle(&mut bench);
+    let force = WorkCommand::Force { kind: RESTART, instances: [].into(), reason: "why".into() };
+    bench.apply(Command::Work(service(), force));
+    bench.decide_for(&ALL, 2_500);
+    assert_eq!(told(&bench), ["b"]);
+    let mut later = bench.role().clone();
+    later.epoch.revision = bench.state.revision();
+    let waits = || Answer::Waits(reason!(set_changes));
+    assert_eq!(work(&bench).judge(waits(), &name("b"), &later), waits());
+}
+
+#[test]
+fn one_of_two_restarts_but_is_cloned_only_if_it_is_broken_or_by_an_override() {
+    let mut bench = two(Mode::Quorum);
+    ask(&mut bench, RESTART, &["b"]);
+    assert_eq!(permitted(&bench), Some("b"));
+    finish(&mut bench, "b");
+    ask(&mut bench, REINIT, &["b"]);
+    bench.decide_for(&ALL, 3_000);
+    assert!(work(&bench).end.as_ref().unwrap().to_string().contains("the whole clone"));
+    starts(&mut bench, "b");
+    ask(&mut bench, REINIT, &["b"]);
+    assert_eq!(permitted(&bench), Some("b"));
+}
+
+#[test]
+fn standbys_try_the_restart_first_while_no_agent_can_log_in() {
+    let mut bench = three(Mode::Quorum);
+    let well = |who| bench.facts.of(&service(), &name(who)).unwrap().observation.clone();
+    let cured = [("b", well("b")), ("c", well("c"))];
+    for who in ALL {
+        bench.says(who, |seen| {
+            (seen.receiver, seen.senders) = (None, Vec::new());
+            has(seen, ConditionKind::LoginRefused);
+        });
+    }
+    ask(&mut bench, RESTART, &["a"]);
+    assert!(waits_for(&mut bench).contains("needs b, c"), "{:#?}", bench.lines);
+    ask(&mut bench, RESTART, &[]);
+    for (who, well) in cured {
+        assert_eq!(told(&bench), [who], "{:#?}", bench.lines);
+        bench.says(who, |seen| *seen = well);
+        finish(&mut bench, who);
+    }
+    assert_eq!((told(&bench), bench.holder()), (vec!["a"], "a"), "{:#?}", bench.lines);
+}
+
+/// The agent says its start again, as one of this release.
+fn upgrade(bench: &mut Bench, who: &str) {
+    let row = &bench.role().instances[&name(who)];
+    let start = Box::new(AgentStart {
+        session: row.session,
+        nonce: row.nonce,
+        boot: row.boot,
+        disk: row.disk,
+        seen: bench.agents[who].notebook.seen(),
+        data: row.data,
+        fencer: Armed::Armed,
+        run: Nonce(0),
+    });
+    let accept =
+        RoleCommand::AcceptStart { instance: name(who), start, level: Some(FEATURE_LEVEL) };
+    let by = Principal::new(Role::Agent, format!("s/{who}"));
+    let reply = bench.apply_as(&by, Command::Role(service(), accept));
+    assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
+}
+
+fn names(bench: &Bench) -> Vec<String> {
+    let told = instruction(&Rows::of(&bench.state, &service()), &name("a"), SessionId(0));
+    told.unwrap().stream_names.into_values().skip(1).collect()
+}
+
+#[test]
+fn streams_get_new_names_one_by_one_and_only_after_their_replay() {
+    let mut bench = three(Mode::Quorum);
+    bench.says("b", |seen| seen.replay_lag_bytes = 1);
+    ["b", "c", "a"].into_iter().for_each(|who| upgrade(&mut bench, who));
+    assert_eq!(names(&bench), ["b", "c"]);
+    bench.decide_for(&ALL, 30_000);
+    assert!(matches!(&names(&bench)[..], [b, c] if b == "b" && c != "c"), "{:#?}", bench.lines);
+    bench.says("b", |seen| seen.replay_lag_bytes = 0);
+    bench.decide_for(&ALL, 6_000);
+    let tagged = names(&bench);
+    assert!(tagged[0] != "b" && bench.state.annexes()[&service()].former_names.is_none());
+
+    // A restore of the cluster changes each tag.
+    let (incarnation, reason) = (Incarnation { counter: 2, id: 8 }, "restore".into());
+    let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms: Some(0) };
+    bench.apply(Command::Cluster(restore));
+    bench.start("a", 1);
+    bench.start("b", 2);
+    bench.start("c", 33);
+    ALL.into_iter().for_each(|who| upgrade(&mut bench, who));
+    assert_eq!(names(&bench)[0], tagged[0]);
+    assert_ne!(names(&bench)[1], tagged[1], "another disk has no stream to keep");
+}
+
+#[test]
+fn formats_of_permits_are_read_and_written_as_each_release_did() {
+    let mut bench = three(Mode::Quorum);
+    let force = WorkCommand::Force { kind: RESTART, instances: [].into(), reason: "why".into() };
+    bench.apply(Command::Work(service(), force));
+    bench.decide_for(&ALL, 2_000);
+    bench.says("b", |seen| has(seen, ConditionKind::StartsFail));
+    ["b", "c", "a"].into_iter().for_each(|who| upgrade(&mut bench, who));
+    assert!(!waits_for(&mut bench).is_empty() && permitted(&bench).is_some());
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(
+        env!("CARGO_MANIFEST_DIR"),
+        "snapshot-11-permits",
+        &State::encode_snapshot,
+        &decode,
+    )
+    .without(&["index", "by_owner", "mixer"])
+    .check_cases(vec![("permits", bench.state)]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(40))]
+    /// Whatever streams: a stop that passes as safe leaves commits their standbys, and a stop never costs
+    /// writes while a standby is missing.
+    #[test]
+    fn a_safe_stop_leaves_the_sync_set_its_quorum(k in 1..3u32, streams: [bool; 2], at in 1..3usize) {
+        let mut spec = spec(Mode::Quorum);
+        spec.policy.sync_standbys = k;
+        let bench = Bench::established(spec);
+        let streaming: BTreeSet<_> = (1..3).filter(|i| streams[i - 1]).map(|i| name(ALL[i])).collect();
+        let left = streaming.iter().filter(|it| **it != name(ALL[at])).count();
+        match bench.state.may_stop(&service(), &name(ALL[at]), &streaming) {
+            Answer::Safe => prop_assert!(left == streaming.len() || left >= k as usize),
+            Answer::Waits(_) => prop_assert!(streaming.len() < 2),
+            Answer::Pauses(_) => prop_assert!(streaming.len() == 2 && left < k as usize),
+            Answer::Unprotected(_) => prop_assert!(false, "commits wait in quorum mode"),
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! The stop check (V1): if an instance stops now, or stops streaming, does its service still take writes,
+//! and keep a whole copy beside the primary?
+//!
+//! The log cannot see streams, so the caller names the standbys that stream. Of these, the check counts only
+//! those that the log does not know to be lost.
+
+use std::collections::BTreeSet;
+
+use crate::id::{InstanceName, ServiceName};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::SyncSet;
+use crate::spec::{Mode, ServiceSpec};
+use crate::state::State;
+use crate::state::role::judge::electable;
+use crate::state::role::row::ServiceRole;
+use crate::state::tables::Tables;
+
+/// The result of the stop check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// Writes go on, and a whole copy stays.
+    Safe,
+    /// Writes go on, but only the primary has the newest commits. No wait would change that.
+    Unprotected(Reason),
+    /// Writes pause. No wait would change that.
+    Pauses(Reason),
+    /// The stop must wait.
+    Waits(Reason),
+}
+
+impl Answer {
+    /// One word for the wire and for scripts.
+    pub const fn word(&self) -> &'static str {
+        match self {
+            Self::Safe => "safe",
+            Self::Unprotected(_) => "unprotected",
+            Self::Pauses(_) => "pauses",
+            Self::Waits(_) => "waits",
+        }
+    }
+
+    /// The cost, or the obstacle.
+    pub fn why(&self) -> Reason {
+        match self {
+            Self::Safe => reason!(stop_safe),
+            Self::Unprotected(why) | Self::Pauses(why) | Self::Waits(why) => why.clone(),
+        }
+    }
+}
+
+impl State {
+    /// The stop check. `streaming` has the standbys that stream from the primary; `instance` among them, if
+    /// it does.
+    pub fn may_stop(
+        &self,
+        service: &ServiceName,
+        instance: &InstanceName,
+        streaming: &BTreeSet<InstanceName>,
+    ) -> Answer {
+        may_stop(&self.tables, service, instance, streaming)
+    }
+}
+
+/// Whether the log knows nothing against counting on this instance.
+pub(super) fn is_there(rows: &Tables, role: &ServiceRole, instance: &InstanceName) -> bool {
+    let row = role.instances.get(instance);
+    row.is_some_and(|row| row.quarantined.is_none() && rows.sessions().contains_key(&row.session))
+}
+
+pub(super) fn may_stop(
+    rows: &Tables,
+    name: &ServiceName,
+    instance: &InstanceName,
+    streaming: &BTreeSet<InstanceName>,
+) -> Answer {
+    let held = rows.roles().get(name).and_then(|role| Some((role, role.holder.as_ref()?)));
+    let (Some(service), Some((role, primary))) = (rows.services().get(name), held) else {
+        return Answer::Waits(reason!(stop_without_primary));
+    };
+    if let Some(fence) = &role.fence {
+        return Answer::Waits(reason!(operation_open, id = fence.operation));
+    }
+    if instance != primary && !streaming.contains(instance) || leaves_out(Mutant::StopChecked) {
+        // The service has nothing of this standby to lose, so its repair waits for no other instance.
+        return Answer::Safe;
+    }
+    let upkeep = rows.upkeep().get(name);
+    let permitted = upkeep.and_then(|row| row.permit.as_ref()).map(|permit| &permit.instance);
+    let stays = |one: &&InstanceName| {
+        ![Some(instance), Some(primary), permitted].contains(&Some(*one))
+            && is_there(rows, role, one)
+    };
+    let scene = Scene {
+        spec: &service.spec,
+        role,
+        primary,
+        instance,
+        others: streaming.iter().filter(stays).collect(),
+        never_sync: upkeep.map(|row| row.settings.never_sync()).unwrap_or_default(),
+    };
+    if instance == primary { scene.of_primary() } else { scene.of_standby() }
+}
+
+struct Scene<'a> {
+    spec: &'a ServiceSpec,
+    role: &'a ServiceRole,
+    primary: &'a InstanceName,
+    instance: &'a InstanceName,
+    /// The standbys that go on streaming.
+    others: BTreeSet<&'a InstanceName>,
+    never_sync: BTreeSet<&'a InstanceName>,
+}
+
+impl Scene<'_> {
+    fn of_standby(&self) -> Answer {
+        let instance = self.instance;
+        let set = self.role.set.as_ref().filter(|set| !set.is_degraded());
+        let is_short = |set: &SyncSet| {
+            set.members.iter().filter(|it| self.others.contains(it)).count() < set.k as usize
+        };
+        // The primary may still wait under a former set.
+        let pauses = set.is_some() && self.role.ack_sets.iter().any(is_short);
+        if pauses && (self.may_acknowledge(self.primary, instance) || self.role.counts(instance)) {
+            let helps = |one: &InstanceName| self.may_acknowledge(self.primary, one);
+            return self.at_best(helps, Answer::Pauses(reason!(stop_pauses, instance)));
+        }
+        if self.others.is_empty() {
+            let primary = self.primary;
+            return self.at_best(|_| true, Answer::Unprotected(reason!(stop_last_copy, primary)));
+        }
+        Answer::Safe
+    }
+
+    /// A primary may not start again. Then a standby must be able to take over, and have standbys itself.
+    fn of_primary(&self) -> Answer {
+        let (spec, primary) = (self.spec, self.primary);
+        let could_serve = |heir: &&InstanceName| {
+            let rest = self.others.iter().copied().filter(|one| one != heir);
+            let members = rest.clone().filter(|one| self.may_acknowledge(heir, one)).cloned();
+            electable(spec, self.role, heir).is_ok()
+                && rest.count() > 0
+                && (spec.policy.mode == Mode::Lease
+                    || spec.are_enough(&spec.policy, heir, &members.collect()))
+        };
+        let pauses = Answer::Pauses(reason!(stop_of_primary, primary));
+        if self.role.promoted.is_none() {
+            Answer::Waits(reason!(takes_no_writes, name = primary))
+        } else if self.others.iter().any(could_serve) && self.is_settled() {
+            pauses
+        } else {
+            self.at_best(|_| true, pauses)
+        }
+    }
+
+    /// `cost`, once each standby is back that `helps`, and the sync set has followed.
+    fn at_best(&self, helps: impl Fn(&InstanceName) -> bool, cost: Answer) -> Answer {
+        let is_away = |one: &&InstanceName| {
+            ![self.instance, self.primary].contains(one) && !self.others.contains(one) && helps(one)
+        };
+        let missing: Vec<_> =
+            self.spec.instances.iter().map(|it| &it.name).filter(is_away).collect();
+        if !missing.is_empty() {
+            Answer::Waits(reason!(stop_needs, instance = self.instance, missing))
+        } else if !self.is_settled() {
+            Answer::Waits(reason!(set_changes))
+        } else {
+            cost
+        }
+    }
+
+    /// Whether the sync set in force has each standby that stays and may acknowledge.
+    fn is_settled(&self) -> bool {
+        self.role.set.as_ref().is_none_or(|set| {
+            let is_placed = |one: &&InstanceName| {
+                set.members.contains(*one) || !self.may_acknowledge(self.primary, one)
+            };
+            set.is_degraded() || self.role.is_covered() && self.others.iter().all(is_placed)
+        })
+    }
+
+    fn may_acknowledge(&self, primary: &InstanceName, standby: &InstanceName) -> bool {
+        !self.never_sync.contains(standby) && self.spec.peers(primary).any(|it| it.name == *standby)
+    }
+}
