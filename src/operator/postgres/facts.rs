@@ -7,6 +7,7 @@ use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{ServiceSpec, Settings};
 use regent_rpc::convert::sentences::WEAK_FENCER;
 use regent_rpc::convert::words::{InstanceState, Run};
+use regent_rpc::convert::words::Stop;
 use regent_rpc::pb::v1;
 use serde_json::Value;
 
@@ -89,6 +90,12 @@ impl Nodes {
     pub fn fence_budgets_ms(&self) -> impl Iterator<Item = u64> {
         let seen = self.views.iter().filter_map(|it| it.fact.as_ref()?.observation.as_ref());
         seen.map(|it| it.fence_budget_ms).filter(|it| *it > 0)
+    }
+
+    /// The obstacle that the nodes' stop check finds for an instance.
+    pub fn why_needed(&self, instance: &str) -> Option<&str> {
+        let found = self.health.instances.iter().find(|it| it.name == instance)?;
+        found.stop_why.as_ref().filter(|_| found.stop() == Stop::Waits).map(|why| &*why.text)
     }
 
     /// The first problem of the health summary, with its next step.

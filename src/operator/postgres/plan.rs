@@ -138,6 +138,12 @@ impl Facts<'_> {
         self.unrest(except).map_or(next, Next::Wait)
     }
 
+    /// A step that stops a serving instance also needs the nodes' stop check.
+    fn when_spared(&self, one: &Instance, next: Next) -> Next {
+        let needed = self.nodes.why_needed(&one.name).map(|why| Next::Wait(why.to_owned()));
+        self.when_calm(&[], needed.unwrap_or(next))
+    }
+
     /// The mode is fixed by the first grant, so that grant waits until lease mode is known to work.
     fn pause(&self) -> Option<Next> {
         let must_wait = self.is_lease_mode()
@@ -234,9 +240,9 @@ impl Facts<'_> {
             {
                 Next::Wait("another instance is being replaced".to_owned())
             } else if lost.is_primary {
-                self.when_calm(&[], self.hand_over(lost, "VolumeLost", lost.describe()))
+                self.when_spared(lost, self.hand_over(lost, "VolumeLost", lost.describe()))
             } else {
-                self.when_calm(&[], retire)
+                self.when_spared(lost, retire)
             },
         )
     }
@@ -339,9 +345,9 @@ impl Facts<'_> {
             self.when_calm(std::slice::from_ref(&one.name), step)
         } else if one.is_primary && self.instances.len() > 1 {
             let reason = format!("the primary {} needs a new pod", one.name);
-            self.when_calm(&[], self.hand_over(one, "NoCandidate", reason))
+            self.when_spared(one, self.hand_over(one, "NoCandidate", reason))
         } else {
-            self.when_calm(&[], step)
+            self.when_spared(one, step)
         })
     }
 
@@ -414,7 +420,14 @@ pub fn must_run(member: &Member, nodes: &Nodes) -> bool {
     member.retired.is_none_or(|cause| cause == Retired::Surplus && is_needed)
 }
 
-/// The standbys that a drain must leave running.
+/// The standbys that an eviction must leave running: all, while the stop check refuses a streaming one.
+pub fn kept_standbys(nodes: &Nodes) -> usize {
+    let standbys = || nodes.health.instances.iter().filter(|it| it.replicates);
+    let is_refused = standbys().any(|it| nodes.why_needed(&it.name).is_some());
+    needed_standbys(nodes).max(if is_refused { standbys().count() } else { 0 })
+}
+
+/// The standbys that the policy needs. This floor also holds while the operator is away.
 pub fn needed_standbys(nodes: &Nodes) -> usize {
     let Some(spec) = nodes.spec() else { return 1 };
     let policy = &spec.policy;

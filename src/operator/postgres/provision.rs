@@ -5,7 +5,7 @@ use serde_json::json;
 use super::deletion::set_finalizer;
 use super::facts::{Nodes, named, trouble};
 use super::manifests::{FINALIZER, with_app_line};
-use super::plan::{Next, must_run, needed_standbys};
+use super::plan::{Next, kept_standbys, must_run};
 use super::reconcile::{Pass, owned};
 use super::record::Member;
 use super::status::Report;
@@ -127,7 +127,7 @@ impl Pass<'_> {
         }
         let owner = object::owner_reference(self.owner.0);
         router::publish(self.kube, &self.link, self.owner.name(), &owner).await?;
-        for budget in self.owner.budgets(needed_standbys(nodes)) {
+        for budget in self.owner.budgets(kept_standbys(nodes)) {
             if self.record.members.len() > 1 {
                 self.kube.apply(api::BUDGET, budget).await?;
             } else {

@@ -398,3 +398,30 @@ fn a_stored_record_still_opens_with_the_same_digest() {
     assert_eq!(record.target.pod.digest(), "913eb9114d8ef7bf");
     assert!(record.mismatch(&spec(json!({ "coordinator": "other" }))).is_some());
 }
+
+#[test]
+fn no_pod_is_replaced_or_evicted_while_the_stop_check_needs_its_instance() {
+    use regent_rpc::pb::v1::Reason;
+    use regent_rpc::pb::v1::service_health::Instance as Summary;
+
+    let mut world = World::new(json!({ "instances": 3 }));
+    let answers = |stop: &str| {
+        ["db-2", "db-3"].map(|name| Summary {
+            name: name.to_owned(),
+            replicates: true,
+            stop: stop.to_owned(),
+            stop_why: Some(Reason { text: "the other one lags".to_owned(), ..Reason::default() }),
+            ..Summary::default()
+        })
+    };
+    world.instances[1].pod.as_mut().expect("a pod").inputs = "older".to_owned();
+    world.nodes.health.instances = answers("waits").into();
+    assert_eq!(world.plan(), [Next::Wait("the other one lags".to_owned())]);
+    assert_eq!(plan::kept_standbys(&world.nodes), 2);
+    // Nodes of the release before give no answer.
+    for stop in ["safe", ""] {
+        world.nodes.health.instances = answers(stop).into();
+        assert_eq!(world.step(), Some(Step::ReplacePod("db-2".to_owned())));
+        assert_eq!(plan::kept_standbys(&world.nodes), 1);
+    }
+}
