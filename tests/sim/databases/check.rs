@@ -359,6 +359,7 @@ impl World {
 
     /// An entry was committed.
     pub fn judge_entry(&mut self, applied: &Applied) {
+        self.hear_of_permits(applied);
         self.judge_order();
         let Some(role) = self.coord.role() else { return };
         let epoch = role.epoch;

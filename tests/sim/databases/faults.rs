@@ -64,6 +64,8 @@ pub enum Fault {
     RegionIsCut,
     /// People evacuate a region, or return to it.
     Move,
+    /// An operator asks for a restart or a reinit.
+    Work,
 }
 
 /// How often what happens.
@@ -114,7 +116,7 @@ impl Profile {
             (NodesGone, 2),
         ];
         let only: &[(Fault, u64)] = match self {
-            Self::Mixed | Self::Proofs | Self::Cutovers => usual,
+            Self::Mixed | Self::Proofs | Self::Cutovers | Self::Upkeep => usual,
             Self::Quiet => &[(ServerDies, 1)],
             Self::Cuts => &[
                 (CutFromNodes, 6),
@@ -219,6 +221,7 @@ impl Profile {
         of.retain(|(fault, _)| {
             self != Self::Cutovers || !matches!(fault, DiskGoesBack | DiskIsLost)
         });
+        of.extend((self == Self::Upkeep).then_some((Work, 40)));
         let unscaled = of.clone();
         // A seed is about some things more than others.
         for (_, weight) in &mut of {
@@ -247,6 +250,9 @@ pub fn next(world: &mut World) {
     }
     if let Some(aim) = world.plan.aim {
         return world.await_recovery(aim, world.now + 4 * SECOND);
+    }
+    if world.plan.has_episodes {
+        return world.later(4 * SECOND, Place::World, World::episode);
     }
     if world.now >= world.calm {
         return world.calm_down();
@@ -424,6 +430,7 @@ impl World {
             Fault::PauseAndCut => self.pause_and_cut(),
             Fault::Rogue => self.rogue(i),
             Fault::RegionIsCut => self.cut_region(),
+            Fault::Work => self.ask_for_work(),
             Fault::Move => self.begin_move(),
             Fault::HostIsLost => self.host_is_lost(i),
             Fault::Pause => self.pause_for(i, lasts),

@@ -263,6 +263,9 @@ impl World {
         if host.runs_fenced() {
             return Ok(sequence);
         }
+        if self.now < self.upkeep.starts_fail_until {
+            return Err("a setting keeps the server from starting");
+        }
         let now = host.machine.read(self.now);
         host.fencer.lease =
             host.fencer.lease.started(bound, now).map_err(|_| "the fencer refused")?;

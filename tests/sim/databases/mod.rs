@@ -52,6 +52,7 @@ mod summary;
 #[cfg(test)]
 mod tests;
 mod twins;
+mod upkeep;
 mod wal;
 mod world;
 
@@ -115,11 +116,13 @@ pub enum Profile {
     Proofs,
     /// Restores, major upgrades, and the way back.
     Cutovers,
+    /// Restarts, reinits, and new names of streams.
+    Upkeep,
 }
 
 impl Profile {
     /// Every one, with its name on the command line.
-    pub const ALL: [(Self, &'static str); 21] = [
+    pub const ALL: [(Self, &'static str); 22] = [
         (Self::Mixed, "mixed"),
         (Self::Quiet, "quiet"),
         (Self::Cuts, "cuts"),
@@ -141,6 +144,7 @@ impl Profile {
         (Self::Regions, "regions"),
         (Self::Proofs, "proofs"),
         (Self::Cutovers, "cutovers"),
+        (Self::Upkeep, "upkeep"),
     ];
 }
 
@@ -282,6 +286,8 @@ pub struct Stats {
     pub replaced: u64,
     /// What became of cutovers.
     pub cutovers: cutovers::Counts,
+    /// What became of voluntary disruptions.
+    pub upkeep: upkeep::Counts,
 }
 
 impl Stats {
@@ -325,6 +331,7 @@ impl Stats {
         self.left += other.left;
         self.replaced += other.replaced;
         self.cutovers.add(&other.cutovers);
+        self.upkeep.add(&other.upkeep);
     }
 }
 

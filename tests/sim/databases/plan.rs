@@ -6,7 +6,9 @@ use regent_core::spec::{
     Approvals, AwaitRouters, Engine, InstanceSpec, LossBound, Mode, OnViolation, Placement, Policy,
     ServiceSpec, SyncScope, TooFewSync, TopologyKind,
 };
-use regent_core::state::version::{DRAIN_LEVEL, FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL};
+use regent_core::state::version::{
+    ANNEX_LEVEL, DRAIN_LEVEL, FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL,
+};
 
 use super::faults::Weights;
 use super::{Aim, Options, Profile};
@@ -56,6 +58,8 @@ pub struct Plan {
     pub aim: Option<Aim>,
     /// The policy names its approvers, so a restore waits for one.
     pub guarded: bool,
+    /// In the profile `upkeep`: one disruption at a time, whose pause is judged.
+    pub has_episodes: bool,
 }
 
 impl Plan {
@@ -109,9 +113,18 @@ impl Plan {
             hook_ms: None,
             aim: None,
             guarded: options.profile == Profile::Cutovers && random.chance(300),
+            has_episodes: false,
         };
         match options.profile {
             Profile::Proofs => plan.aimed(options, random),
+            // Below the level of tagged names, the first episode raises the level, and so renames the streams.
+            Profile::Upkeep if random.chance(500) => Self {
+                has_episodes: true,
+                two_needed: false,
+                level: if random.chance(400) { ANNEX_LEVEL - 1 } else { FEATURE_LEVEL },
+                raised: None,
+                ..plan
+            },
             _ => plan.over_regions(options, random),
         }
     }

@@ -301,7 +301,7 @@ impl World {
         else {
             return;
         };
-        if from == i || !self.answers(End::Instance(i), from) {
+        if from == i || !self.answers(End::Instance(i), from) || self.backlog_of(i).is_some() {
             return;
         }
         let Some(up) = self.hosts[from].server.as_ref() else { return };

@@ -94,7 +94,7 @@ impl World {
         let seen = Seen {
             in_recovery: !server.primary,
             position: host.dir.wal.position(host.dir.wal.flushed),
-            replay_lag_bytes: 0,
+            replay_lag_bytes: self.backlog_of(i).unwrap_or(0),
             receiver,
             senders: server.senders.iter().map(sender).collect(),
             sync_names: server.names.text(),

@@ -286,6 +286,10 @@ impl World {
         }
         let wait = self.small();
         self.then(at, wait, move |world| {
+            // A stream under a former name acknowledges nothing.
+            if world.plan.has_episodes && world.hosts[i].dir.upstream == Some(up) {
+                world.end_receiver(i);
+            }
             match world.may_follow(i, up) {
                 Ok(true) => world.hosts[i].dir.upstream = Some(up),
                 Ok(false) => return world.ok(at, Done::Compared { has_diverged: true }),
@@ -423,6 +427,11 @@ impl World {
         if self.now >= by || !self.answers(End::Instance(i), i) {
             return self.failed(at, "timed out");
         }
+        // A walsender with the old names may have released the probe.
+        let probe = match self.agent(i).commits.contains_key(&probe) {
+            true => probe,
+            false => self.own_commit(i, Kind::Write, COMMIT, Box::new(|_, _| {})),
+        };
         let wait = self.random.between(MS, 5 * MS);
         self.then(at, wait, move |world| world.block(at, names, probe, by, change));
     }

@@ -72,7 +72,8 @@ const PROOFS: [Hunt; 8] = [
 ];
 
 /// The order of its steps, and what lies on disks.
-const ORDER: [Hunt; 13] = [
+const ORDER: [Hunt; 14] = [
+    (Mutant::StopChecked, Profile::Upkeep, Mode::Quorum, "V"),
     (Mutant::PledgeSynced, Profile::Detaches, Mode::Quorum, "S4"),
     (Mutant::LowerDirectiveRefused, Profile::Clocks, Mode::Lease, "S4"),
     (Mutant::StartsJudged, Profile::Crashes, Mode::Quorum, "S2"),
@@ -231,6 +232,14 @@ fn the_primary_is_changed_in_every_way_that_there_is() {
     assert!(stats.replaced > 20 && stats.grants > 50, "{stats:?}");
     let stats = of(Profile::Weak, 30);
     assert!(stats.outlived > 20 && stats.grants > 50, "{stats:?}");
+}
+
+#[test]
+fn no_restart_reinit_or_rename_stops_writes_beyond_its_announced_pause() {
+    let options = Options { profile: Profile::Upkeep, duration_ms: 150_000, ..Options::default() };
+    let it = sum(&options, 60).upkeep;
+    assert!(it.episodes > 60 && it.done > 60 && it.waits > 30, "{it:?}");
+    assert!(it.revoked > 5 && it.renames > 20, "{it:?}");
 }
 
 #[test]

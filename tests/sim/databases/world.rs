@@ -17,6 +17,7 @@ use super::pages::Pages;
 use super::postgres::Conn;
 use super::readers::Reader;
 use super::routes::Routers;
+use super::upkeep::Upkeep;
 use super::{Options, Outcome, Profile, faults, plan};
 use crate::agents::machine::{MS, Machine, SECOND, Time};
 use crate::agents::random::Random;
@@ -105,6 +106,7 @@ pub struct World {
     /// Instances whose hosts were lost for good.
     pub replaced: BTreeSet<usize>,
     pub cutovers: Cutovers,
+    pub upkeep: Upkeep,
     heap: BinaryHeap<Due>,
     orders: u64,
     ids: u64,
@@ -147,6 +149,7 @@ impl World {
             heir: None,
             replaced: BTreeSet::new(),
             cutovers: Cutovers::default(),
+            upkeep: Upkeep::default(),
             heap: BinaryHeap::new(),
             orders: 0,
             ids: 1,
