@@ -16,7 +16,7 @@ use crate::cluster::{PATIENCE, until};
 
 /// The login of the agent itself. Its role owns the row that the agent commits to, and may change
 /// its own password.
-fn agent(rig: &Rig, at: usize) -> Access {
+pub fn agent(rig: &Rig, at: usize) -> Access {
     let passfile = std::fs::read_to_string(rig.instances()[at].passfile()).unwrap();
     let line = passfile.lines().find_map(|line| line.strip_prefix("*:*:*:regent_agent:"));
     let (user, dbname) = ("regent_agent".to_owned(), "postgres".to_owned());

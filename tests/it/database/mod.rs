@@ -55,6 +55,7 @@ pub mod load;
 mod notify;
 mod ocean;
 mod partitions;
+mod permits;
 mod pgbouncer;
 mod pod;
 mod proxy;

@@ -38,7 +38,7 @@ async fn file(rig: &Rig, postgresql: &str, marks: &[(&str, &str)]) -> String {
     text
 }
 
-async fn apply(rig: &Rig, postgresql: &str, words: &[&str]) -> Output {
+pub async fn apply(rig: &Rig, postgresql: &str, words: &[&str]) -> Output {
     apply_marked(rig, postgresql, &[], words).await
 }
 
@@ -55,11 +55,11 @@ async fn apply_marked(
     rig.cluster.verb(&[&["services", "apply", "-f", path], words].concat())
 }
 
-fn said(out: &Output) -> String {
+pub fn said(out: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&out.stdout), String::from_utf8_lossy(&out.stderr))
 }
 
-fn well(out: &Output) -> String {
+pub fn well(out: &Output) -> String {
     assert!(out.status.success(), "{}", said(out));
     said(out)
 }
@@ -80,7 +80,7 @@ async fn shown(rig: &Rig, setting: &str) -> Vec<String> {
 }
 
 /// Waits until each instance reports `value` as pending. The leader orders a restart by these reports.
-async fn until_all_await_restart(rig: &Rig, value: u32) {
+pub async fn until_all_await_restart(rig: &Rig, value: u32) {
     let words = format!("and {value} after a restart");
     let is_pending =
         |it: &Value| it["kind"] == "restart_pending" && it["detail"].to_string().contains(&words);
@@ -241,8 +241,7 @@ async fn a_standby_is_copied_anew_removed_and_added_by_verbs() {
     let place = ["--region", place("region"), "--zone", place("zone")];
     well(&rig.cluster.verb(&[&words[..], &place].concat()));
     well(&rig.cluster.verb(&restart));
-    let second = rig.cluster.verb(&restart);
-    assert!(!second.status.success() && said(&second).contains("is under way"));
+    assert_eq!(super::permits::obstacle(&rig).await, format!("{name} does not report"));
     let abort = ["operations", "abort", SERVICE, "--reason", "later"];
     assert!(well(&rig.cluster.verb(&abort)).contains("is aborted"));
     start_agent(&mut rig.cluster.lab, standby).unwrap();
