@@ -49,6 +49,7 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     let postmaster = rig.postmaster(last).await;
     assert!(restart(&rig, &[&name, "--no-wait"]).contains("must wait"));
     assert!(obstacle(&rig).await.contains(&needs));
+    assert!(said(&rig.cluster.verb(&["status", SERVICE])).contains("waits: without"));
     load.progress(100).await;
     assert_eq!(rig.postmaster(last).await, postmaster);
 
@@ -121,6 +122,10 @@ async fn one_standby_restarts_while_no_agent_can_log_in_and_the_others_keep_thei
         assert!(!has_tried || at != primary, "{why}");
     }
     assert!(why.contains("does not come back"), "{why}");
+    // Not even an override stops a primary that could not be opened again.
+    restart(&rig, &[rig.name(primary).as_str(), "--force", "--no-wait"]);
+    assert!(obstacle(&rig).await.contains("would not come back"));
+    assert_eq!(rig.postmaster(primary).await, before[primary]);
     let gap = load.writer.ledger().longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(2), "{gap:?}");
 

@@ -197,6 +197,9 @@ impl<'a> Keeper<'a> {
         match seen {
             None if self.age >= PASSES_WITHIN => Err(reason!(not_heard, name = instance)),
             Some(seen) if has_failed(seen) => Err(reason!(work_fails, instance)),
+            Some(seen) if is_shut_out(seen) && !seen.problem.is_empty() => {
+                Err(reason!(work_needs_login, instance))
+            }
             Some(seen) if is_slow && seen.run != Run::Rebuilding => {
                 Err(reason!(work_slow, instance))
             }
@@ -334,8 +337,8 @@ impl<'a> Keeper<'a> {
     /// has replayed the WAL that it has, so a standby with a backlog keeps its former name.
     fn rename(&mut self, due: impl Iterator<Item = &'a InstanceName>) -> Option<Action> {
         let now = self.health.view.now;
-        let drills = self.health.view.state.drills().values();
-        if self.age < PASSES_WITHIN || drills.into_iter().any(|row| row.is_active()) {
+        let is_drilled = self.health.view.state.drills().values().any(|row| row.is_active());
+        if self.age < PASSES_WITHIN || is_drilled || self.health.role.paused.is_some() {
             return None;
         }
         for instance in due.filter(|one| *one != self.health.primary) {

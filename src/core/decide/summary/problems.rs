@@ -99,6 +99,11 @@ impl Evidence<'_> {
                 ),
             });
         }
+        let work = self.view.state.upkeep().get(service).and_then(|row| row.open_work());
+        if let Some((work, why)) = work.and_then(|it| Some((it, it.waits_for.as_ref()?))) {
+            let what = reason!(health_work_waits, kind = work.kind.name(), id = work.id, why);
+            found.push(warning(what, reason!(next_end_wait, service)));
+        }
         if let Some(id) = open.drills.get(service) {
             found.push(remark(reason!(health_drill, id), reason!(next_drill_show, id)));
         }

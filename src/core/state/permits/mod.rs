@@ -252,6 +252,7 @@ fn pass_to_old_primary(draft: &mut Draft<'_>, name: &ServiceName) {
     let Some(work) = row.work.as_mut().filter(is_due) else { return };
     (work.turn, work.waits_for) = (Turn::Standbys, None);
     let (id, epoch, purpose) = (draft.revision, role.epoch, Purpose::Work(work.id));
+    draft.note("permit.given", &format!("{name}/{instance}"), why(purpose), reason!(stop_is_over));
     row.permit = Some(Permit { id, instance, epoch, purpose, relies_on: BTreeSet::new() });
     draft.set_upkeep(name, Some(row));
 }
