@@ -55,6 +55,9 @@ pub const BYPASSES: [Bypass; 11] = [
     of("sync_replication_slots", "a failover could lose logical slots", Countermeasure::Managed),
 ];
 
+/// Agents override these settings too, but earlier releases took them into declarations.
+const ALSO_REFUSED: [&str; 1] = ["wal_receiver_status_interval"];
+
 impl Bypass {
     /// The entry of a setting that agents override.
     pub fn overridden(name: &str) -> Option<&'static Self> {
@@ -70,7 +73,7 @@ impl Bypass {
 }
 
 impl Settings {
-    /// The settings of the list that this declaration adds to the `stored` one, or changes.
+    /// The refused settings that this declaration adds to the `stored` one, or changes.
     pub fn new_bypasses(&self, stored: Option<&Self>, spec: &ServiceSpec) -> Vec<Problem> {
         let mut places =
             vec![("postgresql".to_owned(), &self.parameters, stored.map(|it| &it.parameters))];
@@ -86,11 +89,15 @@ impl Settings {
         }
         let mut problems = Vec::new();
         for (place, now, was) in places {
-            let is_new = |it: &&Bypass| {
-                now.get(it.name)
-                    .is_some_and(|value| Some(value) != was.and_then(|was| was.get(it.name)))
+            let is_new = |name: &str| {
+                now.get(name).is_some_and(|value| Some(value) != was.and_then(|was| was.get(name)))
             };
-            problems.extend(BYPASSES.iter().filter(is_new).map(|it| Problem {
+            problems.extend(ALSO_REFUSED.iter().filter(|it| is_new(it)).map(|name| Problem {
+                field: format!("{place}.parameters.{name}"),
+                problem: reason!(parameter_managed),
+                fix: reason!(fix_omit_managed),
+            }));
+            problems.extend(BYPASSES.iter().filter(|it| is_new(it.name)).map(|it| Problem {
                 field: format!("{place}.parameters.{}", it.name),
                 problem: reason!(parameter_bypasses, effect = it.effect),
                 fix: reason!(fix_omit_bypass),

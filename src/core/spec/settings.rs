@@ -211,9 +211,10 @@ mod tests {
     #[test]
     fn a_setting_that_bypasses_the_log_is_refused_when_it_is_new_and_loads_when_it_is_stored() {
         let spec = spec(&["a", "b", "c"]);
-        for bypass in crate::spec::BYPASSES {
+        let names = crate::spec::BYPASSES.map(|it| it.name);
+        for name in names.into_iter().chain(["wal_receiver_status_interval"]) {
             let with = |value| {
-                let parameters = of(&[(bypass.name, value)]);
+                let parameters = of(&[(name, value)]);
                 let own = InstanceSettings { parameters: parameters.clone(), ..Default::default() };
                 Settings {
                     parameters,
@@ -224,8 +225,7 @@ mod tests {
             let fields = |stored: Option<&Settings>| -> Vec<_> {
                 with("x").new_bypasses(stored, &spec).into_iter().map(|it| it.field).collect()
             };
-            let both =
-                ["postgresql", "instances[1]"].map(|it| format!("{it}.parameters.{}", bypass.name));
+            let both = ["postgresql", "instances[1]"].map(|it| format!("{it}.parameters.{name}"));
             assert_eq!(fields(None), both);
             assert_eq!(fields(Some(&with("y"))), both);
             assert_eq!(fields(Some(&with("x"))), Vec::<String>::new());

@@ -267,7 +267,7 @@ impl Managed {
             self.set("hba_file", options.data_dir.join(crate::postgres::names::IN_USE).display());
         }
         // Earlier releases set it for all receivers, and cut slow subscribers off.
-        self.map.remove("wal_sender_timeout");
+        self.as_declared("wal_sender_timeout", options);
         self.set("wal_level", if options.logical_wal { "logical" } else { "replica" });
         for key in ["max_wal_senders", "max_replication_slots"] {
             if !options.settings.contains_key(key) {

@@ -17,4 +17,6 @@ pub(super) mod required;
 pub(super) mod reserved_connections;
 pub(super) mod review;
 pub(super) mod standby_minimums;
+#[cfg(test)]
+mod tests;
 pub(super) mod trial_start;

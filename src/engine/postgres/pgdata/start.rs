@@ -146,7 +146,7 @@ pub(crate) fn after(options: &Options) -> Result<(), DiskError> {
     durable::remove(&options.data_dir.join("postmaster.opts"))
 }
 
-fn command(options: &Options, programs: &Programs) -> StartCommand {
+pub(crate) fn command(options: &Options, programs: &Programs) -> StartCommand {
     let (program, mut args) = match options.starter_changes_user {
         true => (programs.path("postgres"), Vec::new()),
         false => programs.line("postgres"),

@@ -1,0 +1,97 @@
+//! A declared parameter is in force or refused: the core's lists against what a start really writes.
+#![allow(clippy::unwrap_used)]
+
+use std::collections::BTreeSet;
+
+use regent_core::id::ServiceName;
+use regent_core::spec::{Engine, Mode, Parameters, Policy, ServiceSpec, Settings, TopologyKind};
+
+use super::managed::Managed;
+use super::required::Need;
+use crate::orders::{MemberName, SyncNames, Upstream};
+use crate::postgres::pgdata::start;
+use crate::postgres::{Archive, Environment, Options, Programs, TlsFiles};
+
+const DECLARED: &str = "declared";
+/// A standby overrides these in some of its states, and a primary never.
+const OF_STANDBYS: [&str; 5] = [
+    "hot_standby_feedback",
+    "max_standby_archive_delay",
+    "max_standby_streaming_delay",
+    "recovery_min_apply_delay",
+    "wal_receiver_timeout",
+];
+
+/// Each word in quotes in the code that writes settings. A removed setting shows nowhere else.
+fn candidates() -> BTreeSet<&'static str> {
+    let sources = [
+        include_str!("managed.rs"),
+        include_str!("required.rs"),
+        include_str!("reserved_connections.rs"),
+        include_str!("../names.rs"),
+        include_str!("../pgdata/start.rs"),
+    ];
+    let is_name = |it: &&str| !it.is_empty() && it.chars().all(|c| matches!(c, 'a'..='z' | '_'));
+    let words = sources.into_iter().flat_map(|text| text.split('"')).filter(is_name);
+    words.chain(regent_core::spec::BYPASSES.map(|it| it.name)).collect()
+}
+
+fn is_refused(name: &str) -> bool {
+    let spec = ServiceSpec {
+        name: ServiceName::parse("s").unwrap(),
+        description: String::new(),
+        engine: Engine::Postgres,
+        topology: TopologyKind::ActivePassive,
+        instances: Vec::new(),
+        partitions: Vec::new(),
+        policy: Policy::default_for(Mode::Quorum),
+    };
+    let parameters = [(name.to_owned(), DECLARED.to_owned())].into();
+    let settings = Settings { parameters, ..Settings::default() };
+    !settings.validate(&spec).is_empty() || !settings.new_bypasses(None, &spec).is_empty()
+}
+
+#[test]
+fn a_declared_parameter_is_in_force_or_refused() {
+    let dir = std::env::temp_dir().join(format!("regent-declared-{}", rand::random::<u64>()));
+    std::fs::create_dir(&dir).unwrap();
+    let taken = candidates().into_iter().filter(|name| !is_refused(name));
+    let taken: Parameters = taken.map(|name| (name.to_owned(), DECLARED.to_owned())).collect();
+    let me = MemberName::parse("b").unwrap();
+    let upstream = Upstream { host: "a".into(), port: 5432, me, slot: None };
+    let mut of_standbys = BTreeSet::new();
+    for (version, has_all) in [(13, false), (13, true), (18, false), (18, true)] {
+        std::fs::write(dir.join("PG_VERSION"), version.to_string()).unwrap();
+        let mut options = Options::new(&dir, 5432);
+        options.declared.0.write().parameters = taken.clone();
+        options.logical_wal = has_all;
+        options.tls =
+            has_all.then(|| TlsFiles { cert: "c".into(), key: "k".into(), ca: "a".into() });
+        options.archive =
+            has_all.then(|| Archive { program: vec!["/p".into()], service: "s".into() });
+        let lost = |managed: &Managed| -> Vec<&str> {
+            taken.keys().map(String::as_str).filter(|key| managed.get(key) != DECLARED).collect()
+        };
+        let mut managed = Managed::afresh(&dir, None);
+        managed.base(&options);
+        managed.upstream(&upstream, &options);
+        for key in lost(&managed) {
+            assert!(matches!(managed.need(key), Need::ForNow(Some(_))), "no condition names {key}");
+            of_standbys.insert(key);
+        }
+        managed.no_upstream(&options);
+        of_standbys.extend(lost(&managed));
+        managed.names(&SyncNames::Unprotected);
+        managed.yield_to_site(&options);
+        assert_eq!(lost(&managed), [""; 0], "on a primary of version {version}");
+
+        let environment = Environment::default();
+        let programs = Programs { bin: dir.clone(), version, owner: None, environment };
+        let args = start::command(&options, &programs).args;
+        for (key, _) in args.iter().filter_map(|it| it.to_str()?.split_once('=')) {
+            assert!(is_refused(key), "the command line overrides {key}");
+        }
+    }
+    assert_eq!(of_standbys, OF_STANDBYS.into());
+    std::fs::remove_dir_all(dir).unwrap();
+}
