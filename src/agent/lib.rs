@@ -37,6 +37,7 @@ mod local;
 mod logins;
 mod notes;
 mod notices;
+mod owner;
 mod parent;
 mod peer_probe;
 mod pod_fencer;

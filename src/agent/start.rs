@@ -85,7 +85,9 @@ async fn assemble(
     let shutdown = signal(SignalKind::user_defined1())
         .map_err(|error| StartError::Client(format!("cannot listen for signals: {error}")))?;
     volume::repair_modes(&config);
+    crate::owner::check(&config)?;
     let mut notes = Notes::open(&config.state_dir).map_err(StartError::Notes)?;
+    crate::owner::record(&config);
     if let Some(id) = &config.volume_id {
         volume::bind(&config.state_dir, id, &mut notes).map_err(StartError::Notes)?;
     }

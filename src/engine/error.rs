@@ -23,6 +23,12 @@ pub enum DiskError {
     /// A standby runs on the directory that the agent did not start.
     #[error("PostgreSQL (pid {0}) was started without Regent, and may still stream: stop it")]
     ForeignStandby(i32),
+    /// Another program listens where the agent logs in.
+    #[error(
+        "postgres.port: {0} is in use by another server at 127.0.0.1, where the agent logs in; give \
+         this instance a port of its own"
+    )]
+    PortInUse(u16),
     /// A program of the server is missing.
     #[error("{program} was not found in {}; install the server's package", places.join(", "))]
     NoProgram {
@@ -135,6 +141,9 @@ pub enum SqlError {
     /// The source of a comparison or a copy is still in recovery.
     #[error("the source is no primary yet")]
     NoPrimaryYet,
+    /// The agent has logged in to the server of another data directory.
+    #[error("postgres.port is in use by another server, whose data is in {}", .0.display())]
+    OtherServer(PathBuf),
     /// The server answers, and the agent has no password to log in with.
     #[error("the server answers, and no password for it can be read")]
     NoPassword(#[source] DiskError),

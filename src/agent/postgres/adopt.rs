@@ -93,6 +93,7 @@ pub async fn adopt(
     let postgres = Postgres::new(engine_options(config))?;
     let mut survey = postgres.survey(&options.ask).await?;
     let is_standby = survey.is_standby;
+    survey.obstacles.extend(crate::owner::check(config).err().map(|it| it.to_string()));
     survey.obstacles.extend(undeclared(config, declared::ask(config, tls).await, is_standby));
     survey.obstacles.extend(on_host(config, survey.running.as_ref(), survey.version));
     if config.fencer == crate::pod_fencer::FencerMode::Container

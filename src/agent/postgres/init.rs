@@ -26,11 +26,12 @@ pub enum InitError {
     Rebuild(#[from] RebuildError),
 }
 
-/// Makes the data directory and the passwords file.
+/// Makes the data directory and the passfile if there is none.
 ///
 /// # Errors
 /// [`InitError`]; what was there already is left as it was.
 pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), InitError> {
+    crate::owner::check(config)?;
     let postgres = Postgres::new(engine_options(config))?;
     postgres.init(&secrets(config, &postgres).await?).await?;
     if let Some((user, password, database)) = options.app {
@@ -42,13 +43,13 @@ pub async fn init(config: &AgentConfig, options: InitOptions) -> Result<(), Init
     Ok(())
 }
 
-/// The passwords of Regent's roles: the given ones, or new ones.
+/// The passwords of Regent's roles: the given ones, those of the passfile, or new ones.
 pub(super) async fn secrets(
     config: &AgentConfig,
     postgres: &Postgres,
 ) -> Result<Secrets, DiskError> {
     match &config.postgres.passfile_source {
         Some(source) => postgres.copy_passfile(source).await,
-        None => Ok(Secrets::random()),
+        None => Ok(postgres.existing_secrets().await?.unwrap_or_else(Secrets::random)),
     }
 }

@@ -24,7 +24,8 @@
 //! - [`scarce`]: no file is left. [`settings`]: configuration that would do harm in the next failover.
 //! - [`adopt`]: what was there before Regent. [`release`]: what is there after Regent. [`reads`]:
 //!   clients of standbys. [`lists`]: clients that know all hosts.
-//! - [`pod`]: an init at every start, and a volume from a snapshot.
+//! - [`pod`]: an init at every start, and a volume from a snapshot. [`neighbours`]: a second
+//!   service on a host.
 
 mod adopt;
 mod alone;
@@ -52,6 +53,7 @@ mod isolated;
 mod kernel;
 mod lists;
 pub mod load;
+mod neighbours;
 mod notify;
 mod ocean;
 mod partitions;

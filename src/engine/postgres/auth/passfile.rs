@@ -8,8 +8,32 @@ use crate::orders::{Secret, Secrets};
 use crate::postgres::names::{AGENT, REPLICATION, REWIND};
 use crate::postgres::pgdata::durable::{self, Owner};
 
+/// The passwords of Regent's roles, if the file exists and is not blank.
+pub(crate) fn existing(path: &Path) -> Result<Option<Secrets>, DiskError> {
+    if durable::read(path)?.is_none_or(|text| text.trim().is_empty()) {
+        return Ok(None);
+    }
+    read(path).map(Some).map_err(|_| not_overwritten(path, "lacks a password of Regent's roles"))
+}
+
+/// Writes the passwords, unless the file has them. It never replaces other ones: they may be the only copy
+/// that another service has.
+pub(crate) fn create(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(), DiskError> {
+    let words = |it: &Secrets| [&it.agent, &it.replication, &it.rewind].map(|it| it.0.clone());
+    match existing(path)? {
+        None => write(path, secrets, owner),
+        Some(found) if words(&found) == words(secrets) => Ok(()),
+        Some(_) => Err(not_overwritten(path, "has other passwords")),
+    }
+}
+
+fn not_overwritten(path: &Path, why: &str) -> DiskError {
+    let path = path.display();
+    DiskError::Setting(format!("postgres.passfile: {path} exists, and {why}; name another file"))
+}
+
 /// Writes the passwords, synced. Other instances need the same file.
-pub(crate) fn write(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(), DiskError> {
+fn write(path: &Path, secrets: &Secrets, owner: Owner) -> Result<(), DiskError> {
     let roles =
         [(AGENT, &secrets.agent), (REPLICATION, &secrets.replication), (REWIND, &secrets.rewind)];
     let mut text = String::new();
@@ -96,6 +120,28 @@ mod tests {
         fs::write(&source, format!("*:*:*:{AGENT}:alone\n")).unwrap();
         assert!(copy(&source, &path, None).is_err());
         assert_eq!(fs::read(&path).unwrap(), given);
+        fs::remove_dir_all(dir).unwrap();
+    }
+
+    #[test]
+    fn a_passfile_with_any_content_is_never_overwritten() {
+        let dir = std::env::temp_dir().join(format!("regent-passfile-{}", rand::random::<u64>()));
+        let (path, secrets) = (dir.join("pass"), Secrets::random());
+        create(&path, &secrets, None).unwrap();
+        let check = "*:*:*:monitor:word\n";
+        let whole = fs::read_to_string(&path).unwrap() + check;
+        for (text, asked, is_taken) in [
+            (&*whole, &secrets, true),
+            (&whole, &Secrets::random(), false),
+            (check, &secrets, false),
+        ] {
+            fs::write(&path, text).unwrap();
+            assert_eq!(create(&path, asked, None).is_ok(), is_taken);
+            assert_eq!(fs::read_to_string(&path).unwrap(), text);
+        }
+        fs::write(&path, "").unwrap();
+        create(&path, &secrets, None).unwrap();
+        assert!(existing(&path).unwrap().is_some());
         fs::remove_dir_all(dir).unwrap();
     }
 

@@ -17,11 +17,11 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 
 use super::{bypass, host_files, standby_minimums, trial_start};
 use crate::checks::Review;
-use crate::error::DiskError;
+use crate::error::{DiskError, SqlError};
 use crate::postgres::auth::hba_rules::{self, Verdict};
 use crate::postgres::auth::passfile;
 use crate::postgres::connection::link::Link;
-use crate::postgres::connection::ping;
+use crate::postgres::connection::{loopback, ping};
 use crate::postgres::instance::{LastReview, Postgres};
 use crate::postgres::names::{AGENT, REPLICATION, REWIND};
 use crate::postgres::options::Options;
@@ -102,8 +102,14 @@ pub(crate) async fn look(pg: &Postgres) -> Result<Review, DiskError> {
     let (options, programs) = (&*pg.options, pg.programs());
     let has_data = has_data(options);
     let by = Instant::now() + QUESTIONS;
-    let link = if has_data { pg.monitor(by).await.ok() } else { None };
+    let login = if has_data { Some(pg.monitor(by).await) } else { None };
     let mut review = Review { untested: programs.untested(), ..Review::default() };
+    match &login {
+        Some(Ok(_)) => {}
+        Some(Err(error @ SqlError::OtherServer(_))) => review.faults.push(error.to_string()),
+        _ => port(&mut review, options).await,
+    }
+    let link = login.and_then(Result::ok);
     if has_data {
         match standby_minimums::review(options, programs, link.as_deref(), by).await? {
             Ok(low) => review.low = low,
@@ -199,6 +205,17 @@ fn passwords(review: &mut Review, options: &Options, programs: &Programs) {
         fault(format!("{} has mode {mode:o} and is ignored: it must be 600", path.display()));
     } else if meta.uid() != uid {
         fault(format!("{} belongs to user {}, not {uid}", path.display(), meta.uid()));
+    }
+}
+
+/// A server writes its pid file before it listens. So without that file, a listener is another program.
+async fn port(review: &mut Review, options: &Options) {
+    let is_down = || !options.data_dir.join("postmaster.pid").exists();
+    if is_down()
+        && let Err(error) = loopback::check_free(options).await
+        && is_down()
+    {
+        review.faults.push(error.to_string());
     }
 }
 

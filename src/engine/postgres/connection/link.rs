@@ -5,6 +5,7 @@
 //! what its answers rest on it sets itself, before its first statement ([`SETTINGS`]).
 
 use std::future::poll_fn;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,11 +18,12 @@ use tokio_postgres::error::{DbError, SqlState};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, Row, Socket};
 
+use super::loopback;
 use super::repeated::Repeated;
 use crate::error::{ChangeError, SqlError};
 use crate::orders::{Secret, Source};
 use crate::postgres::auth::passfile;
-use crate::postgres::names::{REWIND, STRANGER};
+use crate::postgres::names::{AGENT, REWIND, STRANGER};
 use crate::postgres::options::Options;
 use crate::postgres::pgdata::pg_control;
 
@@ -157,10 +159,38 @@ impl Link {
         by: Instant,
     ) -> Result<Self, SqlError> {
         let config = config(options, role, purpose)?;
-        Self::connect(&config, by).await
+        Self::connect_own(&config, &options.data_dir, by).await
     }
 
-    /// Opens a session with this instance's own server.
+    /// Opens a session with the server of `data_dir`, and with no other: two services may share their
+    /// passwords. Only the agent's role may ask for the directory. Each use of another role follows one of
+    /// it.
+    pub(crate) async fn connect_own(
+        config: &Config,
+        data_dir: &Path,
+        by: Instant,
+    ) -> Result<Self, SqlError> {
+        let link = Self::connect(config, by).await?;
+        if config.get_user() != Some(AGENT) {
+            return Ok(link);
+        }
+        let row = match link.row("ask for the data directory", "SHOW data_directory", by).await {
+            // The facts report a role that lacks `pg_monitor`.
+            Err(SqlError::Statement { source, .. })
+                if source.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) =>
+            {
+                return Ok(link);
+            }
+            row => row?,
+        };
+        let found = Path::new(get::<&str>(&row, "data_directory")?);
+        match loopback::is_same(found, data_dir) {
+            true => Ok(link),
+            false => Err(SqlError::OtherServer(found.to_owned())),
+        }
+    }
+
+    /// Opens a session with a server of this host.
     pub(crate) async fn connect(config: &Config, by: Instant) -> Result<Self, SqlError> {
         Self::connect_with(config, NoTls, by).await
     }

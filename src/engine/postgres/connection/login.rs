@@ -28,7 +28,7 @@ pub(crate) async fn probe(options: &Options, by: Instant) -> Result<Login, SqlEr
         }
         Err(error) => return Err(error),
     };
-    let link = Link::connect(&config, by).await?;
+    let link = Link::connect_own(&config, &options.data_dir, by).await?;
     let row = link.row("ask anything", ASK, by).await?;
     let read_only = get::<String>(&row, "default_transaction_read_only")? == "on";
     Ok(Login { took: began.elapsed(), read_only })

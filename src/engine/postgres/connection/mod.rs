@@ -3,6 +3,7 @@
 pub mod dsn;
 pub(super) mod link;
 pub(super) mod login;
+pub(super) mod loopback;
 pub(super) mod observe;
 pub(super) mod persistent;
 pub(super) mod ping;

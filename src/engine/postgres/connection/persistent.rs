@@ -54,7 +54,8 @@ impl PersistentSession {
             none => {
                 let config = link::config(options, self.role, self.purpose)?;
                 let by = by.max(Instant::now() + LOGIN);
-                none.insert(tokio::spawn(async move { Link::connect(&config, by).await }))
+                let dir = options.data_dir.clone();
+                none.insert(tokio::spawn(async move { Link::connect_own(&config, &dir, by).await }))
             }
         };
         let ended =

@@ -21,7 +21,7 @@ use crate::orders::Secrets;
 use crate::postgres::auth::{hba_rules, passfile, rule_files};
 use crate::postgres::config::conf_files::{self, Files};
 use crate::postgres::config::managed::Managed;
-use crate::postgres::connection::link;
+use crate::postgres::connection::{link, loopback};
 use crate::postgres::options::Options;
 use crate::postgres::programs::Programs;
 use crate::postgres::replication::slots;
@@ -35,7 +35,7 @@ const ASIDE: &str = ".before-regent";
 
 /// Asked with the superuser's rights; one line each.
 const FACTS: &str = "SELECT name || '=' || setting FROM pg_settings WHERE name IN \
-  ('config_file', 'hba_file', 'ident_file', 'max_wal_senders', 'max_replication_slots');
+  ('config_file', 'hba_file', 'ident_file', 'listen_addresses', 'max_wal_senders', 'max_replication_slots');
 SELECT 'superuser=' || rolsuper FROM pg_roles WHERE rolname = current_user;
 SELECT 'recovery=' || pg_is_in_recovery();
 SELECT 'md5=' || count(*) FROM pg_authid WHERE rolcanlogin AND rolpassword LIKE 'md5%';
@@ -147,9 +147,14 @@ pub(crate) async fn survey(
     }
     let fields = pg_control::fields(dir, programs).await?;
     survey.disk(options, cluster.state, &fields)?;
+    let mut has_port = survey.running.as_ref().is_some_and(|it| it.port == options.port);
     if let Some(running) = survey.running.clone() {
         match facts(programs, &running, ask).await {
-            Ok(facts) => survey.server(options, ask, &facts),
+            Ok(facts) => {
+                let listen = facts.get("listen_addresses").map_or("", String::as_str);
+                has_port &= listen.split(',').any(loopback::is_covered_by);
+                survey.server(options, ask, &facts);
+            }
             Err(error) => {
                 let user = &ask.superuser;
                 let how = "name a superuser that can log in, or stop the server first";
@@ -159,6 +164,9 @@ pub(crate) async fn survey(
                 ));
             }
         }
+    }
+    if !has_port && let Err(error) = loopback::check_free(options).await {
+        survey.obstacles.push(error.to_string());
     }
     survey.settings(options, programs)?;
     survey.access(options, ask)?;
@@ -338,10 +346,9 @@ fn shown(key: &str, value: &str) -> String {
 
 /// The passwords: those that are there, or new ones.
 fn secrets(options: &Options, programs: &Programs) -> Result<Secrets, DiskError> {
-    if durable::read(&options.passfile)?.is_none() {
-        passfile::write(&options.passfile, &Secrets::random(), programs.owner)?;
-    }
-    passfile::read(&options.passfile)
+    let secrets = passfile::existing(&options.passfile)?.unwrap_or_else(Secrets::random);
+    passfile::create(&options.passfile, &secrets, programs.owner)?;
+    Ok(secrets)
 }
 
 /// Roles and a checkpoint in the server that runs.

@@ -17,6 +17,7 @@ use crate::orders::{Secret, Secrets};
 use crate::postgres::auth::{passfile, scram};
 use crate::postgres::basebackup::{layout, owned, paths};
 use crate::postgres::config::reserved_connections;
+use crate::postgres::connection::loopback;
 use crate::postgres::names::{AGENT, REPLICATION, REWIND};
 use crate::postgres::options::Options;
 use crate::postgres::programs::Programs;
@@ -211,8 +212,9 @@ pub(crate) async fn init(
     if !durable::names(dir)?.is_empty() {
         return Err(RebuildError::NotEmpty(dir.clone()));
     }
+    loopback::check_free(options).await?;
+    passfile::create(&options.passfile, secrets, programs.owner)?;
     durable::make_dir(dir, programs.owner)?;
-    passfile::write(&options.passfile, secrets, programs.owner)?;
     // Rebuilt from nothing after an interruption: no half of a cluster is ever adopted.
     marker::begin(options, MARK, programs.owner)?;
     // The superuser gets no password, and initdb's own access rules refuse every login.

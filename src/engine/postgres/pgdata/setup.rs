@@ -34,6 +34,14 @@ impl Postgres {
         self.disk(move |it, programs| passfile::copy(&source, &it.passfile, programs.owner)).await
     }
 
+    /// The passwords that the passfile has already. `None` if it is missing or blank.
+    ///
+    /// # Errors
+    /// When it lacks one of Regent's roles, or cannot be read.
+    pub async fn existing_secrets(&self) -> Result<Option<Secrets>, DiskError> {
+        self.disk(|options, _| passfile::existing(&options.passfile)).await
+    }
+
     /// Makes a role that may log in, and a database that it owns. Only while no server runs on the
     /// directory, and only where it would come up as a primary.
     ///

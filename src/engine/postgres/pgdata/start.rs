@@ -10,6 +10,7 @@ use crate::postgres::auth::pg_hba;
 use crate::postgres::basebackup::{layout, owned};
 use crate::postgres::config::bypass;
 use crate::postgres::config::managed::Managed;
+use crate::postgres::connection::loopback;
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::IN_USE;
 use crate::postgres::options::Options;
@@ -28,6 +29,10 @@ pub(crate) async fn prepare_all(pg: &Postgres, start: StartAs) -> Result<StartCo
     }
     let command = pg.change(move |options, programs| prepare(options, programs, &start)).await?;
     lay_histories(pg, cluster, is_standby).await?;
+    // PostgreSQL itself refuses a start beside a server of the same directory.
+    if pg_control::running(&pg.options.data_dir)?.is_none() {
+        loopback::check_free(&pg.options).await?;
+    }
     Ok(command)
 }
 
@@ -158,7 +163,7 @@ pub(crate) fn command(options: &Options, programs: &Programs) -> StartCommand {
         known => known.iter().map(ToString::to_string).collect(),
     };
     let mut listen: Vec<_> = options.listen.iter().flat_map(addresses).collect();
-    if !listen.iter().any(|a| matches!(a.as_str(), "*" | "0.0.0.0" | "127.0.0.1" | "localhost")) {
+    if !listen.iter().any(|a| loopback::is_covered_by(a)) {
         listen.push("127.0.0.1".to_owned());
     }
     let sockets = options.socket_dir.as_deref().map(|d| d.display().to_string());

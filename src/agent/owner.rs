@@ -1,0 +1,53 @@
+//! The instance to which a `state_dir` belongs.
+//!
+//! A fencer obeys the newest agent (F5). So a second service's agent with the same directory would take the
+//! first one's PostgreSQL over, and overwrite its promises.
+
+use std::os::unix::net::UnixStream;
+
+use regent_engine::DiskError;
+use regent_files::Atomic;
+
+use crate::config::AgentConfig;
+use crate::pod_fencer::FencerMode;
+
+/// In `state_dir`: a line with `service/instance`, and one with the data directory.
+const FILE: &str = "owner";
+
+fn lines(config: &AgentConfig) -> (String, String) {
+    let name = format!("{}/{}", config.service, config.instance);
+    (name, config.postgres.data_dir.display().to_string())
+}
+
+/// Fails if the directory is another instance's. An instance may move its data. It may also get another name,
+/// as a copy of a volume does, but not while the fencer of the old name runs.
+pub(crate) fn check(config: &AgentConfig) -> Result<(), DiskError> {
+    let dir = &config.state_dir;
+    // The notebook reports a directory that cannot be read.
+    let text = std::fs::read_to_string(dir.join(FILE)).unwrap_or_default();
+    let Some((owner, its_data)) = text.trim_end().split_once('\n') else { return Ok(()) };
+    let (name, data) = lines(config);
+    let has_fencer = || {
+        config.fencer == FencerMode::Launch
+            && UnixStream::connect(dir.join("fencer/socket")).is_ok()
+    };
+    if owner == name || its_data == data && !has_fencer() {
+        return Ok(());
+    }
+    Err(DiskError::Setting(format!(
+        "state_dir: {} belongs to {owner}, whose data is in {its_data}; give {name} a directory of its own",
+        dir.display()
+    )))
+}
+
+/// Records the owner. A full disk must not keep the agent from starting.
+pub(crate) fn record(config: &AgentConfig) {
+    let (path, (name, data)) = (config.state_dir.join(FILE), lines(config));
+    let text = format!("{name}\n{data}\n");
+    if std::fs::read_to_string(&path).is_ok_and(|was| was == text) {
+        return;
+    }
+    if let Err(error) = Atomic::PRIVATE.replace(&path, text.as_bytes()) {
+        tracing::warn!(%error, "cannot record the owner of state_dir");
+    }
+}
