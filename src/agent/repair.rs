@@ -98,6 +98,8 @@ pub(crate) async fn serve(
             (false, false) => Err(format!("this instance is no primary: it is {run}")),
         };
         if outcome.is_ok() {
+            // The leader makes an audit record of the condition. Without nodes, this line is the only record.
+            tracing::warn!(role, "an operator has admitted a superuser to the closed primary");
             tell(Some(format!("{role} may log in on this host, although the primary is closed")));
         }
         let (path, text) = (state_dir.join(ANSWER), outcome.err().unwrap_or_default());

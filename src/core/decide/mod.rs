@@ -6,6 +6,7 @@
 //! judge, because it knows no clock: whether the time of a lease is over (C2). For that the decider
 //! asks the node's clocks, and nothing else.
 
+mod admissions;
 pub mod alerts;
 pub mod doctor;
 pub mod drills;

@@ -232,4 +232,6 @@ pub struct Archive {
 pub(crate) enum Purpose {
     Upgrade,
     Repair,
+    /// One login of the agent itself.
+    Agent,
 }

@@ -165,8 +165,15 @@ async fn only_a_superuser_is_admitted_to_a_closed_primary_and_only_until_it_open
     assert!(logs_in(), "{login}");
     assert!(rig.access.host(primary, PATIENCE).await.is_err(), "the application is let in");
     explained(&rig, &["repair_admitted"]).await;
+    let records = || {
+        let listed = rig.cluster.verb(&["audit", "list"]).stdout;
+        String::from_utf8(listed).unwrap().matches("regent agent admit").count()
+    };
+    until("the audit record", async || records() > 0).await;
 
     verb(&rig, "resume", &[]);
     assert_eq!(rig.heal().await, primary);
     until("the end of the admission", async || !logs_in()).await;
+    let listed = String::from_utf8(rig.cluster.verb(&["audit", "list"]).stdout).unwrap();
+    assert_eq!(listed.matches("regent agent admit").count(), 1, "{listed}");
 }

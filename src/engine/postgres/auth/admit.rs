@@ -1,21 +1,26 @@
 //! A superuser's way into a primary that stays closed, to remove the cause.
 //!
-//! Only a superuser is let in, and only on this host, so no client is (D8).
+//! Only a checked superuser is let in, and only on this host, so no client is (D8).
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use postgres_protocol::escape::escape_literal;
 use tokio::time::Instant;
+use tokio_postgres::Config;
 
 use super::pg_hba;
 use crate::engine::ServerProcess;
-use crate::error::{ChangeError, DiskError};
+use crate::error::{ChangeError, DiskError, SqlError};
 use crate::postgres::config::reload_proof;
-use crate::postgres::connection::link::get;
+use crate::postgres::connection::link::{self, For, Link, get};
 use crate::postgres::instance::Postgres;
+use crate::postgres::names::AGENT;
 use crate::postgres::options::Purpose;
 
 const WITHIN: Duration = Duration::from_secs(5);
+/// A database that nearly each cluster has, and in which Regent's roles have no settings of their own.
+const SPARE: &str = "template1";
 
 impl Postgres {
     /// Lets the superuser `role` log in on this host, although the server is closed; `None` ends that.
@@ -29,11 +34,22 @@ impl Postgres {
     ) -> Result<(), ChangeError> {
         let by = Instant::now() + WITHIN;
         if let Some(role) = role {
-            self.check_superuser(role, by).await?;
+            self.check_superuser(role, postmaster, by).await?;
         }
+        self.put_rule(Purpose::Repair, role, postmaster, by).await
+    }
+
+    /// Puts the access rule for `role` in force, or removes it.
+    async fn put_rule(
+        &self,
+        purpose: Purpose,
+        role: Option<&str>,
+        postmaster: &dyn ServerProcess,
+        by: Instant,
+    ) -> Result<(), ChangeError> {
         let user = role.map(str::to_owned);
         let change = self.change(move |options, programs| {
-            pg_hba::admit(options, Purpose::Repair, user.as_deref(), programs.owner)
+            pg_hba::admit(options, purpose, user.as_deref(), programs.owner)
         });
         if !change.await? {
             return Ok(());
@@ -47,22 +63,85 @@ impl Postgres {
         Ok(reload_proof::signals_are_done(&self.options, by).await?)
     }
 
-    async fn check_superuser(&self, role: &str, by: Instant) -> Result<(), ChangeError> {
+    /// A session of `role` over the socket. The rule that allows it ends with the login. It lets in only root
+    /// and PostgreSQL's user, who own the files anyway.
+    pub(super) async fn log_in_as(
+        &self,
+        role: &str,
+        postmaster: &dyn ServerProcess,
+        by: Instant,
+    ) -> Result<Link, ChangeError> {
+        let Some(socket_dir) = &self.options.socket_dir else {
+            return Err(DiskError::Setting("the server has no socket".to_owned()).into());
+        };
+        // The site's libraries may be the fault. PostgreSQL refuses this option to other roles.
+        let settings = link::settings(self.programs().version) + "-c session_preload_libraries=";
+        let mut config = Config::new();
+        config.host_path(socket_dir).port(self.options.port);
+        config.user(role).application_name("regent").options(settings);
+        let login = async {
+            self.put_rule(Purpose::Agent, Some(role), postmaster, by).await?;
+            match Link::connect(config.dbname("postgres"), by).await {
+                Err(error) if error.answer().is_some() => {
+                    Ok(Link::connect(config.dbname(SPARE), by).await.map_err(|_| error)?)
+                }
+                other => Ok(other?),
+            }
+        };
+        let link = login.await;
+        self.put_rule(Purpose::Agent, None, postmaster, by).await?;
+        link
+    }
+
+    /// A session of the agent that reads the shared catalogs, also if its own database refuses it.
+    pub(super) async fn any_session(&self, by: Instant) -> Result<Arc<Link>, SqlError> {
+        match self.monitor(by).await {
+            Err(error) if error.answer().is_some() => {
+                let mut config = link::config(&self.options, AGENT, For::Facts)?;
+                let link = Link::connect_own(config.dbname(SPARE), &self.options.data_dir, by);
+                link.await.map(Arc::new).map_err(|_| error)
+            }
+            other => other,
+        }
+    }
+
+    async fn check_superuser(
+        &self,
+        role: &str,
+        postmaster: &dyn ServerProcess,
+        by: Instant,
+    ) -> Result<(), ChangeError> {
         let refused = |why: &str| Err(DiskError::Setting(format!("{role:?} {why}")).into());
         // In the access list such a name would stand for other roles.
         if role.is_empty() || role.starts_with(['/', '+', '@']) || role.contains(char::is_control) {
             return refused("cannot stand in an access rule");
         }
+        let link = match self.any_session(by).await {
+            Ok(link) => link,
+            Err(error) if error.answer().is_none() => return Err(error.into()),
+            Err(error) if self.options.socket_dir.is_none() => {
+                return refused(&format!(
+                    "cannot be checked, because the agent cannot log in: {}. Set postgres.socket_dir, \
+                     and restart the agent and PostgreSQL",
+                    error.words()
+                ));
+            }
+            // The repair may be that of the agent's own login.
+            Err(_) => match self.log_in_as(role, postmaster, by).await {
+                Ok(link) => Arc::new(link),
+                Err(ChangeError::Sql(error)) => {
+                    return refused(&format!("cannot log in as a superuser: {}", error.words()));
+                }
+                Err(error) => return Err(error),
+            },
+        };
         let sql = format!(
             "SELECT EXISTS (SELECT FROM pg_roles WHERE rolsuper AND rolcanlogin AND rolname = {}) AS is",
             escape_literal(role)
         );
-        match self.monitor(by).await {
-            Ok(link) if get(&link.row("look the role up", &sql, by).await?, "is")? => Ok(()),
-            Ok(_) => refused("is no superuser that may log in"),
-            // The repair may be that of the agent's own login. The operator's word must do then.
-            Err(error) if error.answer().is_some() => Ok(()),
-            Err(error) => Err(error.into()),
+        match get(&link.row("look the role up", &sql, by).await?, "is")? {
+            true => Ok(()),
+            false => refused("is no superuser that may log in"),
         }
     }
 }

@@ -17,6 +17,7 @@ impl Purpose {
         match self {
             Self::Upgrade => " # for an upgrade by Regent",
             Self::Repair => " # for a repair by an operator",
+            Self::Agent => " # for one login of the agent",
         }
     }
 }
@@ -188,8 +189,9 @@ pub(crate) fn put(
 /// Whether the file in use is the closed list.
 pub(crate) fn is_closed(options: &Options) -> Result<bool, DiskError> {
     let in_use = durable::read(&options.data_dir.join(IN_USE))?;
-    let plain = |text: &str| without(Purpose::Repair, &without(Purpose::Upgrade, text));
-    Ok(in_use.is_some_and(|text| plain(&text) == closed_rules(options)))
+    let purposes = [Purpose::Upgrade, Purpose::Repair, Purpose::Agent];
+    let plain = |text| purposes.into_iter().fold(text, |text: String, it| without(it, &text));
+    Ok(in_use.is_some_and(|text| plain(text) == closed_rules(options)))
 }
 
 #[cfg(test)]

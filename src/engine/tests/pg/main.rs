@@ -12,6 +12,7 @@ mod full;
 mod health;
 mod interrupted;
 mod names;
+mod neighbours;
 mod partitions;
 mod refused;
 mod restores;

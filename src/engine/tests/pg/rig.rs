@@ -225,6 +225,16 @@ impl Node {
 
     /// Starts a server that is prepared.
     pub async fn launch(&mut self, start: &StartAs, command: StartCommand) {
+        self.launch_until(start, command, |probe| probe.is_ok()).await;
+    }
+
+    /// The same for a server that `is_up` by another answer to the agent's login.
+    pub async fn launch_until(
+        &mut self,
+        start: &StartAs,
+        command: StartCommand,
+        is_up: fn(Result<(), regent_engine::SqlError>) -> bool,
+    ) {
         let command = self.pg.fit_start(start, command).await;
         let log = self.options.data_dir.with_extension("log");
         let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
@@ -239,7 +249,7 @@ impl Node {
             .unwrap();
         self.child = Some(child);
         let began = Instant::now();
-        while self.pg.probe(LONG).await.is_err() {
+        while !is_up(self.pg.probe(LONG).await.map(drop)) {
             assert!(began.elapsed() < LONG, "{} does not come up:\n{}", self.name, self.log());
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

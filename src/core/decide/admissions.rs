@@ -1,0 +1,34 @@
+//! The leader records in the audit chain that an operator has admitted a superuser to a closed primary (S14).
+//!
+//! The agent does not wait for that record: a repair must be possible without nodes.
+
+use super::Decision;
+use super::health::Health;
+use crate::authz::Verb;
+use crate::command::{ClusterCommand, Command};
+use crate::role::condition::ConditionKind;
+
+/// The reason of each such record.
+const WHY: &str = "regent agent admit";
+/// Covers the age of a report, and the difference between two leaders' clocks.
+const SLACK_MS: u64 = 15_000;
+
+/// Proposes a record for each reported admission that has none since its beginning.
+pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
+    for instance in health.spec.instances.iter().map(|it| &it.name) {
+        let seen = health.seen(instance);
+        let Some(admitted) = seen.and_then(|it| it.condition(ConditionKind::RepairAdmitted)) else {
+            continue;
+        };
+        let resource = format!("{}/{instance}", health.spec.name);
+        let begun = health.view.wall.0.saturating_sub(admitted.since_ms.saturating_add(SLACK_MS));
+        let mut since = health.view.state.audit().records().filter(|it| it.at.0 >= begun);
+        if since.any(|it| it.resource == resource && it.outcome.recorded() == admitted.detail) {
+            continue;
+        }
+        let text = format!("{resource}: {}; recording that", admitted.detail);
+        let (verb, outcome) = (Verb::InstanceSpeak, admitted.detail.clone());
+        let act = ClusterCommand::RecordAct { verb, resource, outcome, reason: WHY.into() };
+        decision.propose(Command::Cluster(act), text);
+    }
+}
