@@ -194,6 +194,11 @@ async fn assemble(
         page.clone(),
         reports.clone(),
     )));
+    tasks.spawn(erased(crate::postgres::old_roles::correct(
+        postgres.clone(),
+        guard.clone(),
+        beat.clone(),
+    )));
     let (health, checked) = watch::channel(None);
     tasks.spawn(erased(crate::health::watch(
         engine.clone(),

@@ -6,6 +6,7 @@ pub(crate) mod backup;
 pub(crate) mod bootstrap;
 pub(crate) mod check;
 pub(crate) mod init;
+pub(crate) mod old_roles;
 pub(crate) mod options;
 pub(crate) mod passfile;
 pub(crate) mod release;

@@ -47,6 +47,8 @@ pub struct Postgres {
     pub(crate) refusals: Refusals,
     /// The room on the disk of the data, and when it was looked at.
     pub(crate) room: parking_lot::Mutex<Option<(u64, Instant)>>,
+    /// Inode and time of change of the server's program, and its version.
+    pub(crate) installed: parking_lot::Mutex<Option<((u64, i64), String)>>,
     /// A standby was told to read the names of its coming role, and nothing has proven yet that it did.
     pub(crate) told_names: Mutex<Option<ReloadedFiles>>,
     /// What the last rewind has counted, and when.
@@ -79,6 +81,7 @@ impl Postgres {
             reviewed: Mutex::default(),
             refusals: Refusals::default(),
             room: parking_lot::Mutex::default(),
+            installed: parking_lot::Mutex::default(),
             told_names: Mutex::default(),
             discarded: parking_lot::Mutex::default(),
         })

@@ -5,12 +5,14 @@
 //! file: they override `postgresql.conf`, and what Regent needs overrides them. Of a declaration and an
 //! `ALTER SYSTEM`, the newer one counts.
 
+use std::os::unix::fs::MetadataExt as _;
+
 use regent_core::spec::Parameters;
 use tokio::time::Instant;
 
 use super::declared_file::file;
 use super::managed::Managed;
-use super::{overridden, standby_minimums, trial_start};
+use super::{alter_system, libraries, overridden, standby_minimums, trial_start};
 use crate::checks::Pending;
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, SqlError};
@@ -21,6 +23,8 @@ use crate::postgres::instance::Postgres;
 use crate::postgres::options::{Declared, Options};
 use crate::postgres::pgdata::durable;
 use crate::postgres::programs::Programs;
+
+const VERSION: &str = "server_version";
 
 /// What PostgreSQL refuses: the name of a parameter or `access[N]`, and why.
 ///
@@ -95,7 +99,25 @@ pub(crate) async fn apply(
     Ok(Vec::new())
 }
 
-/// The settings of the running server that only a restart changes.
+/// A version without the packager's words behind it.
+fn number(version: &str) -> String {
+    version.split_whitespace().next().unwrap_or_default().to_owned()
+}
+
+/// The version that a start would run. The program is asked again only when its file has changed.
+async fn installed_version(pg: &Postgres) -> Result<Option<String>, DiskError> {
+    let file = pg.disk(|_, programs| Ok(programs.path("postgres").metadata().ok())).await?;
+    let Some(file) = file.map(|it| (it.ino(), it.ctime())) else { return Ok(None) };
+    if let Some((_, version)) = pg.installed.lock().clone().filter(|(was, _)| *was == file) {
+        return Ok(Some(version));
+    }
+    let said = trial_start::setting(pg.programs(), &pg.options.data_dir, None, VERSION).await?;
+    let version = said.ok().map(|it| number(&it));
+    *pg.installed.lock() = version.clone().map(|it| (file, it));
+    Ok(version)
+}
+
+/// The settings of the running server that only a restart changes. Its version is one of them.
 pub(crate) async fn pending(
     pg: &Postgres,
     link: &Link,
@@ -103,19 +125,34 @@ pub(crate) async fn pending(
 ) -> Result<Vec<Pending>, SqlError> {
     let sql = "SELECT name, coalesce(setting, '') AS setting, coalesce(unit, '') AS unit,
       source = 'command line' AS is_fixed
-      FROM pg_settings WHERE pending_restart ORDER BY name";
+      FROM pg_settings WHERE pending_restart OR name = 'server_version'
+        OR name = 'shared_preload_libraries' AND source = 'command line' ORDER BY name";
     let rows = link.rows_of_settings("read what waits for a restart", sql, by).await?;
     let mut all = Vec::new();
     for row in rows.iter() {
         let name: String = get(row, "name")?;
-        // Each start gives addresses and the like on the command line. It does so for the settings that a
-        // standby demands only as long as that is needed.
-        if get::<bool>(row, "is_fixed")? && !standby_minimums::is_demanded(&name) {
+        let mut now = get::<String>(row, "setting")?;
+        if name == VERSION {
+            let now = number(&now);
+            let then = installed_version(pg).await?.unwrap_or_else(|| now.clone());
+            all.push(Pending { name, now, then, unit: String::new(), lowers: false });
+            continue;
+        }
+        if let Some(of_site) = libraries::without_own(&now) {
+            // The server compares the files with the whole list, so its own flag says nothing.
+            let asked =
+                pg.disk(|options, _| alter_system::asked(options)).await.unwrap_or_default();
+            if asked.get(&name).map_or("", |it| it.trim()) == of_site {
+                continue;
+            }
+            now = of_site.to_owned();
+        } else if get::<bool>(row, "is_fixed")? && !standby_minimums::is_demanded(&name) {
+            // Each start gives addresses and the like on the command line. It does so for the settings that a
+            // standby demands only as long as that is needed.
             continue;
         }
         let dir = &pg.options.data_dir;
         let then = trial_start::setting(pg.programs(), dir, None, &name).await?.unwrap_or_default();
-        let now = get::<String>(row, "setting")?;
         let lowers = standby_minimums::is_demanded(&name)
             && matches!((now.parse::<u64>(), then.parse::<u64>()), (Ok(now), Ok(then)) if then < now);
         all.push(Pending { name, now, then, unit: get(row, "unit")?, lowers });

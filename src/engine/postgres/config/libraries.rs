@@ -1,4 +1,8 @@
 //! The libraries that a start or a login loads. PostgreSQL's own program tries them, in an empty directory.
+//!
+//! A minor upgrade replaces the libraries on disk while the old server runs, and a new library may need a
+//! symbol that the old server lacks. So the postmaster loads each library that Regent uses, and its children
+//! inherit it.
 
 use regent_core::spec::Parameters;
 
@@ -10,9 +14,30 @@ use crate::postgres::programs::Programs;
 pub(crate) const AT_START: &str = "shared_preload_libraries";
 pub(crate) const AT_LOGIN: [&str; 2] = ["session_preload_libraries", LOCAL];
 const LOCAL: &str = "local_preload_libraries";
+/// The `session_preload_libraries` of Regent's roles, which keeps the site's list out of their logins. It
+/// cannot be empty, because `pg_dump` writes an empty list as SQL that cannot be restored. Each installation
+/// has this library. It runs no code when it is loaded, and needs only five functions of the server.
+pub(crate) const OF_ROLES: &str = "$libdir/utf8_and_iso8859_1";
+/// That setting in the roles that earlier releases made.
+pub(crate) const OF_OLD_ROLES: &str = "plpgsql";
+/// For logins; for Regent's functions and triggers; for each new stream of a standby; and for that of a site.
+const OWN: [&str; 4] =
+    [OF_ROLES, "$libdir/plpgsql", "$libdir/libpqwalreceiver", "$libdir/pgoutput"];
 /// How PostgreSQL says that a file is missing or of another version. Other faults may be those of the try.
 const FAULTS: [&str; 3] =
     ["could not access file", "could not load library", "incompatible library"];
+
+/// The value of [`AT_START`] for a start: the site's list, and then Regent's libraries.
+pub(crate) fn with_own(of_site: &str) -> String {
+    let all: Vec<_> = [of_site.trim()].into_iter().filter(|it| !it.is_empty()).chain(OWN).collect();
+    all.join(",")
+}
+
+/// The site's part of a value of [`with_own`]. `None` for any other value.
+pub(crate) fn without_own(in_force: &str) -> Option<&str> {
+    let of_site = in_force.strip_suffix(&OWN.join(","))?;
+    Some(of_site.strip_suffix(',').unwrap_or(of_site))
+}
 
 /// Why the server cannot load `list`, the value of the setting `key`. `asked` are the site's settings.
 pub(crate) async fn fault(
@@ -26,7 +51,8 @@ pub(crate) async fn fault(
         true => format!("\"$libdir/plugins/{name}\""),
         false => format!("\"{name}\""),
     };
-    let names: Vec<_> = names.filter(|name| *name != "plpgsql").map(place).collect();
+    let names: Vec<_> =
+        names.filter(|name| ![OF_ROLES, OF_OLD_ROLES].contains(name)).map(place).collect();
     if names.is_empty() {
         return Ok(None);
     }

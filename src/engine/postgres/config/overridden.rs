@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::alter_system::{self, asked, auto_conf};
+use super::libraries;
 use super::managed::Managed;
 use super::required::{self, Need};
 use crate::engine::ServerProcess;
@@ -17,7 +18,8 @@ const WITHIN: Duration = Duration::from_secs(2);
 /// A session's own values say nothing of the server's.
 const IN_FORCE: &str = "SELECT lower(name) AS name, setting, coalesce(unit, '') AS unit,
   coalesce(sourcefile LIKE '%/postgresql.auto.conf', false) AS is_altered FROM pg_settings
-  WHERE source IN ('configuration file', 'command line') AND NOT pending_restart";
+  WHERE source IN ('configuration file', 'command line')
+    AND (NOT pending_restart OR name = 'shared_preload_libraries')";
 
 /// A number with its unit, in bytes or microseconds. A bare number counts in `unit`.
 fn amount(text: &str, unit: &str) -> Option<f64> {
@@ -64,17 +66,24 @@ impl Postgres {
         let by = Instant::now() + WITHIN;
         let rows =
             self.monitor(by).await?.rows_of_settings("read the settings", IN_FORCE, by).await?;
-        let (asked, removed, managed) = self
+        let (asked, auto_conf, managed) = self
             .disk(|options, programs| {
                 let managed = Managed::load(&options.data_dir, programs.owner)?;
-                Ok((asked(options)?, alter_system::removed(&auto_conf(options)?), managed))
+                Ok((asked(options)?, auto_conf(options)?, managed))
             })
             .await?;
+        let (removed, altered) =
+            (alter_system::removed(&auto_conf), alter_system::wanted(&auto_conf));
         let declared = self.options.declared.now().parameters;
         let mut found = Vec::new();
         for row in rows.iter() {
             let (name, setting, unit): (&str, &str, &str) =
                 (get(row, "name")?, get(row, "setting")?, get(row, "unit")?);
+            // The libraries come from the command line, which hides the file that names them.
+            let (setting, is_altered) = match libraries::without_own(setting) {
+                Some(of_site) => (of_site, altered.get(name).is_some_and(|it| it == of_site)),
+                None => (setting, get(row, "is_altered")?),
+            };
             let differs = |value: &&String| !means(value, setting, unit);
             // A command may hold a secret.
             let said = |value: &str| match name.ends_with("_command") {
@@ -99,9 +108,7 @@ impl Postgres {
                 )
             } else if let (Some(why), Some(value)) = (why, asked.get(name).filter(differs)) {
                 format!("the agent overrides {}, because {why}", said(value))
-            } else if let (true, Some(value)) =
-                (get(row, "is_altered")?, declared.get(name).filter(differs))
-            {
+            } else if let (true, Some(value)) = (is_altered, declared.get(name).filter(differs)) {
                 format!("ALTER SYSTEM overrides {} of the declaration: use {reset}", said(value))
             } else {
                 continue;

@@ -108,7 +108,9 @@ pub(crate) async fn fit(
     command: &mut StartCommand,
 ) -> Result<(), DiskError> {
     let (dir, last) = (&options.data_dir, last(options));
-    let mut has = configured(dir, programs, None).await?;
+    let of_site = |config| trial_start::setting(programs, dir, config, libraries::AT_START);
+    let (mut has, mut preloaded) =
+        tokio::try_join!(configured(dir, programs, None), of_site(None))?;
     if let Err(why) = &has
         && last.is_file()
         && let Ok(values) = configured(dir, programs, Some(&last)).await?
@@ -119,6 +121,7 @@ pub(crate) async fn fit(
         );
         option(command, "config_file", &last);
         has = Ok(values);
+        preloaded = of_site(Some(&last)).await?;
     }
     // On the command line, because `ALTER SYSTEM` overrides each file.
     if let Ok(Some(why)) = libraries::fault_of_start(options, programs).await
@@ -130,7 +133,10 @@ pub(crate) async fn fit(
             list,
             "a library is missing; starting with the libraries of the last run"
         );
+        // Without Regent's libraries, so that the missing one does not count as waiting for a restart.
         option(command, libraries::AT_START, list);
+    } else if let Ok(list) = preloaded {
+        option(command, libraries::AT_START, libraries::with_own(&list));
     }
     let (Ok(has), StartAs::Standby { .. }) = (has, start) else { return Ok(()) };
     let low = lower(has, demanded(dir, programs).await?);
@@ -217,7 +223,7 @@ pub(crate) async fn keep(
         if value.contains(['\n', '\r']) {
             return Ok(());
         }
-        text += &managed::setting(name, value);
+        text += &managed::setting(name, libraries::without_own(value).unwrap_or(value));
     }
     let ours = options.data_dir.join(FILE).display().to_string();
     text += &managed::setting("include_if_exists", &ours);

@@ -16,7 +16,7 @@ use crate::facts::GenerationId;
 use crate::orders::{Secret, Secrets};
 use crate::postgres::auth::{passfile, scram};
 use crate::postgres::basebackup::{layout, owned, paths};
-use crate::postgres::config::reserved_connections;
+use crate::postgres::config::{libraries, reserved_connections};
 use crate::postgres::connection::loopback;
 use crate::postgres::names::{AGENT, REPLICATION, REWIND};
 use crate::postgres::options::Options;
@@ -43,11 +43,10 @@ const NORMAL_OIDS: &str = "DO $$ BEGIN WHILE pg_nextoid('pg_class', 'oid', 'pg_c
 /// Settings that only a superuser may change, and that a session of Regent's cannot set for itself: what
 /// could refuse its login, hide what it looks for, or translate what it logs.
 const FIXED: [(&str, &str); 4] = [
-    // Each server has this library. `pg_dump` writes an empty list as SQL that cannot be restored.
-    ("session_preload_libraries", "= plpgsql"),
-    ("session_replication_role", "= origin"),
-    ("track_activities", "= on"),
-    ("lc_messages", "= 'C'"),
+    ("session_preload_libraries", libraries::OF_ROLES),
+    ("session_replication_role", "origin"),
+    ("track_activities", "on"),
+    ("lc_messages", "C"),
 ];
 
 /// SQL with one statement a line: single mode ends a statement at a line break. It may be repeated:
@@ -65,9 +64,9 @@ pub(crate) fn roles(secrets: &Secrets, version: u32) -> String {
                  PASSWORD '{password}';\n"
             );
         // Event triggers may refuse a login since then.
-        let events = (version >= 17).then_some(("event_triggers", "= off"));
+        let events = (version >= 17).then_some(("event_triggers", "off"));
         for (key, value) in FIXED.into_iter().chain(events) {
-            sql += &format!("ALTER ROLE {role} IN DATABASE postgres SET {key} {value};\n");
+            sql += &format!("ALTER ROLE {role} IN DATABASE postgres SET {key} = '{value}';\n");
         }
         sql
     };

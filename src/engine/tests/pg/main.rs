@@ -11,6 +11,7 @@ mod failover;
 mod full;
 mod health;
 mod interrupted;
+mod libraries;
 mod names;
 mod neighbours;
 mod partitions;

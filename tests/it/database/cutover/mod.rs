@@ -10,6 +10,7 @@ mod guides;
 mod harmless;
 mod histories;
 mod ledger;
+mod minor;
 pub mod restores;
 pub mod site;
 mod upgrades;

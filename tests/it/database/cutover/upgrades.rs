@@ -253,33 +253,6 @@ async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minor_upgrade_is_a_rolling_restart() {
-    let (Some(old), Some(new)) = (programs("17.2"), programs("17")) else { return };
-    let link = |text: String, dir: &std::path::Path| {
-        std::os::unix::fs::symlink(&old, dir.join("bin")).unwrap();
-        let line = text.lines().find(|line| line.starts_with("bin_dir")).unwrap();
-        text.replace(line, &format!("bin_dir = {:?}", dir.join("bin")))
-    };
-    let site = Site::up("minor", Mode::Quorum, link).await;
-    let load = Load::start(&site.rig).await;
-    for one in site.rig.instances() {
-        fs::remove_file(one.dir.join("bin")).unwrap();
-        std::os::unix::fs::symlink(&new, one.dir.join("bin")).unwrap();
-    }
-    assert_eq!(site.sql(0, "SHOW server_version_num").await, "170002");
-    well(&site.rig.cluster.verb(&["restart", SERVICE, "--reason", "minor upgrade"]));
-    for at in 0..3 {
-        assert_eq!(
-            site.sql(at, "SELECT current_setting('server_version_num')::int > 170002").await,
-            "t"
-        );
-    }
-    load.progress(50).await;
-    load.all_kept(&site.rig).await;
-    assert_eq!(site.rig.operations().await.len(), 1, "clients wait for one switchover");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_program_that_does_not_know_the_new_version_fails_the_plan() {
     let Some(new) = programs("18") else { return };
     let more = format!("[postgres]\nother_bin_dirs = [{new:?}]\n");

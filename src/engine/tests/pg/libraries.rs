@@ -1,0 +1,94 @@
+//! Regent's sessions load no library that a minor upgrade could have replaced.
+
+use std::time::Instant;
+
+use regent_engine::postgres::DeclaredSettings;
+use regent_engine::{Engine, StartAs, SyncNames};
+
+use crate::rig::{LONG, Node, Rig, epoch};
+
+const ROLES: [&str; 3] = ["regent_agent", "regent_replication", "regent_rewind"];
+
+fn libraries(pid: i32) -> Vec<String> {
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap();
+    let mut all: Vec<_> = maps.lines().filter_map(|line| line.rsplit_once('/')).collect();
+    all.retain(|(_, name)| name.ends_with(".so"));
+    all.into_iter().map(|(_, name)| name.to_owned()).collect()
+}
+
+async fn pending(node: &Node) -> Vec<String> {
+    node.pg.pending(LONG).await.unwrap().iter().map(ToString::to_string).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_postmaster_has_each_library_of_logins_functions_and_streams() {
+    let mut rig = Rig::new();
+    rig.settings = vec![("session_preload_libraries", "auto_explain")];
+    let primary = rig.primary("a").await;
+    let standby = rig.standby("b", &primary).await;
+    let agent = primary.agent(&rig).await;
+    agent.batch_execute("DO $$ BEGIN END $$").await.unwrap();
+    let session: i32 = agent.query_one("SELECT pg_backend_pid()", &[]).await.unwrap().get(0);
+    let receiver = standby.until("a stream", |it| it.receiver.is_some()).await.receiver.unwrap();
+    for (node, pid) in [(&primary, session), (&standby, receiver.pid)] {
+        let (inherited, mut loaded) = (libraries(node.pid()), libraries(pid));
+        loaded.retain(|it| !inherited.contains(it));
+        assert_eq!(loaded, [""; 0], "on {}", node.name);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_libraries_of_the_site_wait_for_a_restart_when_they_come_and_when_they_go() {
+    let rig = Rig::new();
+    let mut primary = rig.primary("a").await;
+    for list in [Some("auto_explain"), None] {
+        assert_eq!(pending(&primary).await, [""; 0]);
+        let parameter = list.map(|it| ("shared_preload_libraries".to_owned(), it.to_owned()));
+        let wanted = DeclaredSettings { parameters: parameter.into_iter().collect(), access: None };
+        assert_eq!(primary.pg.declare(wanted, Some(&primary.handle())).await.unwrap(), []);
+        let (now, then) = list.map_or(("auto_explain", "empty"), |it| ("empty", it));
+        let said = format!("shared_preload_libraries is {now}, and {then} after a restart");
+        assert_eq!(pending(&primary).await, [said]);
+        primary.stop();
+        primary.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+        let has_it = libraries(primary.pid()).contains(&"auto_explain.so".to_owned());
+        assert_eq!(has_it, list.is_some());
+        assert_eq!(primary.pg.overridden().await.unwrap(), []);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn roles_of_an_earlier_release_are_corrected_although_they_are_locked_out() {
+    let rig = Rig::new();
+    let mut one = rig.node_with("a", |it| it.socket_dir = Some(rig.base.clone()));
+    one.pg.init(&rig.secrets).await.unwrap();
+    one.pg.create_admin("dba", &rig.password).await.unwrap();
+    one.start(&StartAs::Primary { names: SyncNames::Unprotected }).await;
+    let (pg, handle) = (&one.pg, one.handle());
+    pg.write_epoch(epoch(1), &handle, LONG).await.unwrap();
+    pg.open_clients(&[], &handle, LONG).await.unwrap();
+    let admin = one.admin(&rig).await;
+    // The name `plpgsql` now leads to a file that does not load.
+    std::fs::write(rig.base.join("plpgsql.so"), "of another version").unwrap();
+    let old = |role| {
+        format!("ALTER ROLE {role} IN DATABASE postgres SET session_preload_libraries = plpgsql")
+    };
+    let path = format!("ALTER SYSTEM SET dynamic_library_path = '{}:$libdir'", rig.base.display());
+    for sql in ROLES.map(old).into_iter().chain([path, "SELECT pg_reload_conf()".to_owned()]) {
+        admin.batch_execute(&sql).await.unwrap();
+    }
+    let began = Instant::now();
+    while pg.probe(LONG).await.is_ok() {
+        assert!(began.elapsed() < LONG, "the agent is never locked out");
+    }
+
+    // A new agent has no session from before.
+    let pg = regent_engine::postgres::Postgres::new(one.options.clone()).unwrap();
+    let rules = || std::fs::read_to_string(one.options.data_dir.join("regent.hba")).unwrap();
+    let before = rules();
+    assert!(pg.correct_old_roles(&handle).await.unwrap());
+    pg.probe(LONG).await.unwrap();
+    let left = "SELECT count(*) FROM pg_db_role_setting WHERE setconfig::text ~ 'plpgsql'";
+    assert_eq!(admin.query_one(left, &[]).await.unwrap().get::<_, i64>(0), 0);
+    assert_eq!(rules(), before);
+}
