@@ -13,7 +13,7 @@ use super::{Problem, ServiceSpec};
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::state::version::{DETECTION_LEVEL, FEATURE_LEVEL};
+use crate::state::version::{DETECTION_LEVEL, FEATURE_LEVEL, SLOT_BOUND_LEVEL};
 
 /// The most parameters or rules of one list.
 const MAX_LINES: usize = 500;
@@ -168,7 +168,8 @@ fn check(
     for (name, value) in parameters {
         let field = format!("{place}.{name}");
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._".contains(c);
-        let is_free = name == "password_encryption" && level >= DETECTION_LEVEL;
+        let is_free = name == "password_encryption" && level >= DETECTION_LEVEL
+            || name == "max_slot_wal_keep_size" && level >= SLOT_BOUND_LEVEL;
         if let Some((_, fix)) = RESERVED.iter().find(|(reserved, _)| reserved == name && !is_free) {
             add(field, reason!(parameter_managed), fix.clone());
         } else if name.is_empty() || name.len() > 128 || !name.chars().all(is_plain) {
@@ -239,6 +240,14 @@ mod tests {
         let settings = Settings { parameters, ..Settings::default() };
         let problems = |level| settings.validate_at(&spec(&["a", "b"]), level).len();
         assert_eq!([problems(DETECTION_LEVEL - 1), problems(DETECTION_LEVEL)], [1, 0]);
+    }
+
+    #[test]
+    fn the_bound_of_slots_may_be_declared_when_every_node_allows_it() {
+        let parameters = of(&[("max_slot_wal_keep_size", "256MB")]);
+        let settings = Settings { parameters, ..Settings::default() };
+        let problems = |level| settings.validate_at(&spec(&["a", "b"]), level).len();
+        assert_eq!([problems(SLOT_BOUND_LEVEL - 1), problems(SLOT_BOUND_LEVEL)], [1, 0]);
     }
 
     #[test]

@@ -91,6 +91,9 @@ pub const BOUND_WORDS_LEVEL: u32 = 16;
 /// The level from which the log keeps the annex of a service, and agents stream under tagged names (D18).
 pub const ANNEX_LEVEL: u32 = 17;
 
+/// The level from which a declaration may have `max_slot_wal_keep_size`.
+pub const SLOT_BOUND_LEVEL: u32 = 19;
+
 /// The level from which a declaration may have times of detection, a check, and `password_encryption`.
 pub const DETECTION_LEVEL: u32 = 17;
 

@@ -32,6 +32,7 @@ pub(crate) const CONNINFO: &str = "primary_conninfo";
 pub(crate) const SLOT: &str = "primary_slot_name";
 pub(crate) const RESTORE: &str = "restore_command";
 const HOLDS_SUBSCRIBERS: &str = "synchronized_standby_slots";
+const SLOT_BOUND: &str = "max_slot_wal_keep_size";
 const RECEIVER_TIMEOUT: &str = "wal_receiver_timeout";
 /// The first version whose standbys synchronise logical slots.
 const SYNCS_SLOTS: u32 = 17;
@@ -293,7 +294,9 @@ impl Managed {
         }
         self.set("port", options.port);
         self.set("wal_keep_size", format!("{}MB", options.wal_keep_mib));
-        self.set("max_slot_wal_keep_size", format!("{}MB", options.slot_keep_mib));
+        if !declared.contains_key(SLOT_BOUND) {
+            self.set(SLOT_BOUND, format!("{}MB", options.slot_keep_mib));
+        }
     }
 
     /// Sets the upstream. Replay waits for queries as long as the server's own settings allow.

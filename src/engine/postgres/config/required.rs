@@ -25,7 +25,7 @@ const ALWAYS: [(&str, &str); 22] = [
     ("hot_standby", "the agent must be able to ask a standby"),
     ("listen_addresses", CLOSED),
     ("max_replication_slots", SENDERS),
-    ("max_slot_wal_keep_size", "postgres.slot_keep_mib in the agent's file sets it"),
+    ("max_slot_wal_keep_size", "the declaration sets it, or else postgres.slot_keep_mib"),
     ("max_wal_senders", SENDERS),
     ("port", "postgres.port in the agent's file sets it"),
     ("restart_after_crash", "a primary may start only with a lease"),

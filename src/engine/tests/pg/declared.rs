@@ -63,6 +63,22 @@ async fn the_server_refuses_what_it_would_not_start_with_and_keeps_what_it_took(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_declared_bound_of_slots_replaces_the_agents_own_while_it_is_declared() {
+    const KEY: &str = "max_slot_wal_keep_size";
+    let rig = Rig::new();
+    let primary = rig.primary("a").await;
+    for (parameters, shown) in [(&[(KEY, "256MB")][..], "256MB"), (&[], "16GB")] {
+        let wanted = declare(parameters, None);
+        assert_eq!(primary.pg.declare(wanted, Some(&primary.handle())).await.unwrap(), []);
+        let (begun, sql) = (Instant::now(), format!("SELECT current_setting('{KEY}')"));
+        while primary.value(&rig, &sql).await != shown {
+            assert!(begun.elapsed() < LONG, "{KEY} is not {shown}");
+        }
+        assert!(primary.pg.overridden().await.unwrap().iter().all(|(name, _)| name != KEY));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_setting_promotes_a_standby_wherever_it_is_written() {
     let rig = Rig::new();
     let primary = rig.primary("a").await;
