@@ -49,6 +49,7 @@ mod refusals;
 mod reload;
 mod repair;
 mod report;
+mod retention;
 mod role_hook;
 mod roster;
 mod run;

@@ -212,7 +212,7 @@ impl Asks {
     }
 }
 
-fn chain(what: &str, error: &dyn std::error::Error) -> String {
+pub(crate) fn chain(what: &str, error: &dyn std::error::Error) -> String {
     let mut text = format!("{what}: {error}");
     let mut source = error.source();
     while let Some(cause) = source {

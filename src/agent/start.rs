@@ -224,6 +224,13 @@ async fn assemble(
     )));
     tasks.spawn(erased(prepare::checkpoint(engine.clone(), announced, reports.clone())));
     tasks.spawn(erased(crate::slots::copy(engine.clone(), beat.clone(), looked_after.clone())));
+    let runs = looked_after.clone();
+    tasks.spawn(erased(crate::retention::bound(
+        engine.clone(),
+        beat.clone(),
+        runs,
+        reports.clone(),
+    )));
     tasks.spawn(erased(crate::slots::keep(
         engine.clone(),
         beat.clone(),
@@ -364,6 +371,7 @@ fn cutovers(
             Arc::new(guard.clone()),
             config.instance.clone(),
         )),
+        disks: postgres.clone(),
         situation: heard,
         voice: Voice { outcome: Arc::clone(&outcome), reports: reports.clone() },
         unpublished: config.state_dir.join("unpublished"),

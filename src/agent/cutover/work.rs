@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use regent_core::agent::Halt;
 use regent_core::cutover::{CutoverOrder, Depth, Goal, Said, Stage, Way};
 use regent_core::id::Revision;
-use regent_engine::{StageError, Stager};
+use regent_engine::{Slots, StageError, Stager};
 use tokio::sync::{mpsc, watch};
 
 use super::{Outcome, Situation};
@@ -22,10 +22,14 @@ use crate::step_error::failed;
 const TELL_EACH: Duration = Duration::from_secs(2);
 /// Between two looks at a copy that waits, and two tries of what must succeed.
 const AGAIN: Duration = Duration::from_secs(1);
+/// Between two looks at the disks beside a copy.
+const MEASURE_EACH: Duration = Duration::from_millis(200);
 
 /// The worker of one agent.
 pub(crate) struct Worker {
     pub staging: Box<dyn Stager>,
+    /// Measures the disks of the instance.
+    pub disks: Arc<dyn Slots>,
     pub situation: watch::Receiver<Situation>,
     pub voice: Voice,
     /// Names the last logical upgrade whose slots and publications are gone from this instance.
@@ -89,7 +93,16 @@ impl Worker {
                     self.tidy().await;
                 }
                 match &order {
-                    Some(order) => self.take_part(order, &now).await,
+                    Some(order) => {
+                        let disks = Arc::clone(&self.disks);
+                        tokio::select! {
+                            () = self.take_part(order, &now) => {}
+                            why = out_of_room(disks.as_ref(), order) => {
+                                self.voice.fail(order, StageError::Refused(vec![why]));
+                                std::future::pending().await
+                            }
+                        }
+                    }
                     None => self.unpublish().await,
                 }
             };
@@ -106,8 +119,8 @@ impl Worker {
         }
     }
 
-    /// A publication that stays would make updates of each new table without a key fail, and a slot would
-    /// keep WAL. After a failover they are on another instance than the builder. Never returns.
+    /// Event triggers that stay would record each migration, and a slot would keep WAL.
+    /// After a failover they are on another instance than the builder. Never returns.
     async fn unpublish(&mut self) {
         loop {
             let now = self.situation.borrow_and_update().clone();
@@ -216,6 +229,28 @@ impl Worker {
             }
         }
         Ok(Said::Done { notes, staged })
+    }
+}
+
+/// Returns when a copy or its slots are about to fill a disk of the running instance. The plan has checked
+/// the room only once, and both grow with the service's writes.
+async fn out_of_room(disks: &dyn Slots, order: &CutoverOrder) -> String {
+    let has_slots = matches!(order.goal, Goal::Upgrade { .. });
+    let has_copy = has_slots || matches!(order.goal, Goal::Restore { .. });
+    if !has_copy || !(Stage::Build..Stage::Stop).contains(&order.stage) {
+        return std::future::pending().await;
+    }
+    loop {
+        tokio::time::sleep(MEASURE_EACH).await;
+        let Ok((wal, data)) = disks.spaces().await else { continue };
+        let mut watched = std::iter::once(("data", data)).chain(has_slots.then_some(("WAL", wal)));
+        if let Some((what, space)) = watched.find(|(_, space)| space.ends_copies()) {
+            return format!(
+                "only {} MiB are left on the disk of the {what}, and the service needs them: make \
+                 room, and try again",
+                space.free >> 20
+            );
+        }
     }
 }
 

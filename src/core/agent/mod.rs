@@ -16,7 +16,7 @@
 //! - [`pause`]: how the fencer loses its deadline under a pause, and gets it back (E5).
 //! - [`reports`]: what renewals say of it, and which of that is known to be in the log (C4).
 //! - [`calm`]: how seldom it speaks while nothing happens.
-//! - [`slots`]: which replication slots it is to have.
+//! - [`slots`]: which replication slots it is to have. [`retention`]: how much WAL they may keep.
 //! - [`rest`]: when a primary whose disk stalls lets its lease grow old (C1).
 //! - [`room`]: whether a new copy fits on the disk, and what may go for it.
 //! - [`right`]: until when it may serve writes, lease (C1) or certificate (K), and be named (S8).
@@ -38,6 +38,7 @@ pub mod patience;
 pub mod pause;
 pub mod reports;
 pub mod rest;
+pub mod retention;
 pub mod right;
 pub mod room;
 pub mod slots;

@@ -7,6 +7,8 @@
 //! | of an instance that was taken out | dropped, when nothing uses it | the same |
 //! | made by people | never touched here | never touched here |
 //!
+//! [`super::retention`] says how much WAL they may hold.
+//!
 //! A standby has slots for the others so that these can stream from it at once when it is promoted. Such
 //! a slot has never been used and so keeps no WAL. One that was, because this instance was the primary or
 //! another instance fetched WAL from it, would keep WAL for ever, for its user has gone: it is made anew.

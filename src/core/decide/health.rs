@@ -19,7 +19,7 @@ use crate::time::{Micros, Reading};
 /// A new leader hears all agents within this time. Before, it would take a healthy instance for silent.
 const HEARD_WITHIN: Micros = Micros::from_ms(2_000);
 /// Conditions that stand in the way of no role change.
-const HARMLESS: [ConditionKind; 16] = [
+const HARMLESS: [ConditionKind; 17] = [
     ConditionKind::BackupDamaged,
     ConditionKind::ArchiveUnreadable,
     ConditionKind::DatabaseReadOnly,
@@ -31,6 +31,7 @@ const HARMLESS: [ConditionKind; 16] = [
     ConditionKind::SettingOverridden,
     ConditionKind::LoginsSlow,
     ConditionKind::ForeignStream,
+    ConditionKind::SlotFillsDisk,
     ConditionKind::SettingIgnored,
     ConditionKind::ArchiveFails,
     ConditionKind::ReplayDelayed,

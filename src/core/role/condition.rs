@@ -38,6 +38,8 @@ pub enum ConditionKind {
     ConfigInvalid,
     /// The upstream has no usable replication slot for this standby.
     SlotLost,
+    /// A slot keeps WAL for which the disk has little room, or the agent has just given such a slot up.
+    SlotFillsDisk,
     /// A certificate of the agent or of the server ends soon: without it the lease, or replication, ends.
     CertificateExpires,
     /// The instance copies the whole database of another one; the detail says how far it is.
@@ -103,6 +105,7 @@ worded!(ConditionKind {
     ClientsShutOut = "clients_shut_out",
     ConfigInvalid = "config_invalid",
     SlotLost = "slot_lost",
+    SlotFillsDisk = "slot_fills_disk",
     CertificateExpires = "certificate_expires",
     Copying = "copying",
     CopyFailed = "copy_failed",

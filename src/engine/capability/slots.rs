@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
+use regent_core::agent::retention::{Retention, Space};
 
-use crate::error::ChangeError;
+use crate::error::{ChangeError, DiskError};
 use crate::orders::Source;
 
 /// Replication slots, which keep the log for standbys and subscribers.
@@ -39,6 +40,24 @@ pub trait Slots: Send + Sync {
         upstream: &Source,
         within: Duration,
     ) -> Result<Vec<String>, ChangeError>;
+
+    /// The disk of the WAL, and the disk of the data. They may be the same.
+    ///
+    /// # Errors
+    /// When there is no data directory.
+    async fn spaces(&self) -> Result<(Space, Space), DiskError>;
+
+    /// The slots that keep WAL, and the WAL that would stay without them.
+    ///
+    /// # Errors
+    /// When the server does not answer.
+    async fn retention(&self, within: Duration) -> Result<Retention, ChangeError>;
+
+    /// Drops a slot unless it is in use, and returns whether it did. The next checkpoint removes its WAL.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    async fn give_up_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError>;
 
     /// Standby: why the slot that `upstream` has for the instance `me` is of no use; `None`: it is.
     ///

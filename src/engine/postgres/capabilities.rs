@@ -4,8 +4,10 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use regent_core::agent::retention::{Retention, Space};
 use regent_core::role::observe::Discarded;
 use regent_core::spec::Check;
+use tokio::time::Instant;
 
 use crate::capability::{ArchiveSurvey, Archiver, Ping, Probes, Rebuilds, Served, Settings, Slots};
 use crate::checks::{Health, Pending, Replay, Review};
@@ -17,6 +19,7 @@ use crate::facts::{
 };
 use crate::orders::{DeclaredSettings, Secrets, Source, Upstream};
 use crate::postgres::instance::Postgres;
+use crate::postgres::replication::retention;
 
 #[regent_boxed::boxed]
 impl Probes for Postgres {
@@ -95,6 +98,18 @@ impl Slots for Postgres {
         me: &str,
         within: Duration,
     ) -> Result<Option<String>, ChangeError>;
+
+    async fn spaces(&self) -> Result<(Space, Space), DiskError> {
+        retention::spaces(self).await
+    }
+
+    async fn retention(&self, within: Duration) -> Result<Retention, ChangeError> {
+        retention::look(self, Instant::now() + within).await
+    }
+
+    async fn give_up_slot(&self, name: &str, within: Duration) -> Result<bool, ChangeError> {
+        retention::give_up(self, name, Instant::now() + within).await
+    }
 }
 
 #[regent_boxed::boxed]

@@ -1,13 +1,71 @@
-//! The primary keeps WAL for a standby that is away, also through a restart of its agent.
+//! The primary keeps WAL for a standby that is away, also through a restart of its agent, and only as
+//! far as its disk allows.
 
 use regent_core::spec::Mode;
-use regent_lab::databases::start_agent;
+use regent_lab::databases::{SERVICE, start_agent};
 use regent_lab::process::Fault;
 
 use super::alone::end_agent;
+use super::cutover::site::{Site, said, well, without_archive};
 use super::load::Load;
 use super::rig::Rig;
+use super::stalled::Disk;
 use crate::cluster::{PATIENCE, until};
+
+/// 4 MiB of WAL, at most 40 MiB a second.
+pub const WAL: &str =
+    "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 4 << 20)), pg_sleep(0.1)";
+
+/// Moves a standby onto a disk of this size, and makes it the primary of `service`. The disk must outlive
+/// the lab.
+pub async fn lead_from_a_disk(rig: &mut Rig, service: &str, at: usize, size: &str) -> Option<Disk> {
+    if !rustix::process::geteuid().is_root() {
+        eprintln!("NOT RUN: a file system of its own needs root");
+        return None;
+    }
+    rig.kill_host(at);
+    rig.host_gone(at).await;
+    let disk = Disk::below(&rig.instances()[at].dir, size);
+    rig.cluster.lab = regent_lab::heal(rig.dir()).await.unwrap().0;
+    well(&rig.cluster.verb(&["wait", service, "--within", "90s"]));
+    let to = rig.name(at).to_string();
+    well(&rig.cluster.verb(&["switchover", service, "--to", &to, "--reason", "a test"]));
+    well(&rig.cluster.verb(&["wait", service, "--within", "90s"]));
+    Some(disk)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_slot_of_an_absent_standby_goes_before_the_disk_is_full_and_the_standby_heals() {
+    let _disk;
+    let mut site = Site::up("slot-room", Mode::Quorum, |text, _| without_archive(&text)).await;
+    let primary = (site.rig.redundant().await + 1) % 3;
+    let (absent, present) = ((primary + 1) % 3, (primary + 2) % 3);
+    let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE, primary, "400M").await else {
+        return;
+    };
+    _disk = disk;
+    let load = Load::start(&site.rig).await;
+    let streams = format!(
+        "SELECT active_pid FROM pg_replication_slots WHERE slot_name = 'regent_{}'",
+        site.rig.name(present)
+    );
+    let (sender, operations) = (site.sql(primary, &streams).await, site.rig.operations().await);
+    site.rig.kill_host(absent);
+    for round in 0..120 {
+        site.sql(primary, if round % 10 == 9 { "CHECKPOINT" } else { WAL }).await;
+    }
+    let status = |site: &Site| said(&site.rig.cluster.verb(&["status", SERVICE]));
+    let given_up = format!("has given up the slot regent_{}", site.rig.name(absent));
+    until("the condition", async || status(&site).contains(&given_up)).await;
+    assert!(site.rig.log(primary).contains("or the agent gives it up"), "a warning came first");
+    assert_eq!(site.sql(primary, &streams).await, sender, "the other standby has streamed on");
+    assert_eq!(site.rig.operations().await.len(), operations.len());
+
+    assert_eq!(site.rig.heal().await, primary);
+    until("the end of the condition", async || !status(&site).contains("slot_fills_disk")).await;
+    load.progress(50).await;
+    load.all_kept(&site.rig).await;
+}
 
 /// A new agent does not know the other instances until a node names them. It must not conclude that they
 /// were taken out. A slot that it dropped and made again would keep no WAL, so the test compares positions.

@@ -21,7 +21,7 @@ fn run(program: &str, args: &[&str]) {
 }
 
 /// A file system of its own in the place of a directory.
-struct Disk {
+pub struct Disk {
     at: PathBuf,
     image: PathBuf,
     /// Thaws the disk even if the test is killed or hangs. Otherwise the processes that wait for
@@ -31,10 +31,10 @@ struct Disk {
 
 impl Disk {
     /// Moves the content of `at` onto a new disk; no process may use `at` meanwhile.
-    fn below(at: &Path) -> Self {
+    pub fn below(at: &Path, size: &str) -> Self {
         let image = at.with_extension("image");
         let (place, file) = (at.to_str().unwrap(), image.to_str().unwrap());
-        run("truncate", &["-s", "1G", file]);
+        run("truncate", &["-s", size, file]);
         run("mkfs.ext4", &["-q", "-F", file]);
         let aside = at.with_extension("aside");
         std::fs::rename(at, &aside).unwrap();
@@ -84,7 +84,7 @@ async fn stall(what: &str, mode: Mode) {
     let old = (first + 1) % rig.instances().len();
     rig.kill_host(old);
     rig.host_gone(old).await;
-    let mut disk = Disk::below(&rig.instances()[old].dir);
+    let mut disk = Disk::below(&rig.instances()[old].dir, "1G");
     // This way the lab ends before its disk does.
     let mut rig = rig;
     rig.heal().await;

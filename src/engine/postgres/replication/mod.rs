@@ -6,6 +6,7 @@ pub(super) mod logical_slots;
 pub(super) mod protocol;
 pub(super) mod replay;
 pub(super) mod restart_lock;
+pub(super) mod retention;
 pub(super) mod slots;
 pub(super) mod standby;
 pub(super) mod synchronous_standbys;

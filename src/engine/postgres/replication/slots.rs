@@ -34,7 +34,7 @@ fn record(options: &Options) -> PathBuf {
 }
 
 /// The slots that Regent made here; `None`: there is no record.
-fn recorded(options: &Options) -> Result<Option<BTreeSet<String>>, DiskError> {
+pub(super) fn recorded(options: &Options) -> Result<Option<BTreeSet<String>>, DiskError> {
     let text = durable::read(&record(options))?;
     Ok(text.map(|text| text.lines().map(str::to_owned).collect()))
 }
