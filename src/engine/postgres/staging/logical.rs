@@ -16,6 +16,7 @@ use regent_core::role::Lsn;
 use tokio::time::Instant;
 
 use super::error::refused;
+use super::publication::{self, quietly};
 use super::server::{LOOK, Psql, Server};
 use crate::capability::{Progress, StageError};
 use crate::postgres::compare;
@@ -66,32 +67,6 @@ const INCOMPARABLE: &str = "DO $$ DECLARE it record; found text[] := '{}'; BEGIN
   PERFORM set_config('regent.found', array_to_string(found[:10], E'\\n'), false);
 END $$;
 SELECT current_setting('regent.found') WHERE current_setting('regent.found') <> '';";
-/// The owner of a database must still be able to dump it, and `pg_dump` locks each table.
-const PUBLISH: &str = "CREATE SCHEMA regent_upgrade;
-CREATE TABLE regent_upgrade.event (what text NOT NULL, is_mark boolean NOT NULL DEFAULT false);
-GRANT USAGE ON SCHEMA regent_upgrade TO PUBLIC;
-GRANT SELECT ON regent_upgrade.event TO PUBLIC;
-CREATE PUBLICATION regent_upgrade FOR ALL TABLES;
-CREATE FUNCTION regent_upgrade.note() RETURNS event_trigger LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog AS $$ BEGIN
-  IF tg_event = 'sql_drop' THEN
-    INSERT INTO regent_upgrade.event SELECT concat(tg_tag, ' ', object_identity)
-      FROM pg_event_trigger_dropped_objects() WHERE original AND NOT is_temporary;
-  ELSE
-    INSERT INTO regent_upgrade.event SELECT concat(command_tag, ' ', object_identity)
-      FROM pg_event_trigger_ddl_commands() WHERE schema_name IS DISTINCT FROM 'pg_temp';
-  END IF;
-END $$;
-CREATE EVENT TRIGGER regent_upgrade_drop ON sql_drop EXECUTE FUNCTION regent_upgrade.note();
-CREATE EVENT TRIGGER regent_upgrade_end ON ddl_command_end EXECUTE FUNCTION regent_upgrade.note();
-ALTER EVENT TRIGGER regent_upgrade_drop ENABLE ALWAYS;
-ALTER EVENT TRIGGER regent_upgrade_end ENABLE ALWAYS;
-";
-const UNPUBLISH: &str = "DROP EVENT TRIGGER IF EXISTS regent_upgrade_drop;
-DROP EVENT TRIGGER IF EXISTS regent_upgrade_end;
-DROP PUBLICATION IF EXISTS regent_upgrade;
-";
-const DROP_SCHEMA: &str = "DROP SCHEMA IF EXISTS regent_upgrade CASCADE;\n";
 const DROP_SLOTS: &str = "DO $$ BEGIN LOOP
   PERFORM pg_terminate_backend(active_pid) FROM pg_replication_slots
     WHERE slot_name LIKE 'regent\\_upgrade\\_%';
@@ -102,10 +77,6 @@ const DROP_SLOTS: &str = "DO $$ BEGIN LOOP
   EXCEPTION WHEN object_in_use THEN PERFORM pg_sleep(0.01);
   END;
 END LOOP; END $$";
-const UNCARRIED: &str =
-    "SELECT 'the schema was changed: ' || what FROM regent_upgrade.event WHERE NOT is_mark LIMIT 1;
-SELECT 'a large object was made' FROM pg_largeobject_metadata LIMIT 1;
-";
 /// The common changes that no event trigger sees.
 const SHARED: &str = "SELECT md5(string_agg(it, ',' ORDER BY it)) FROM (
   SELECT a::text FROM pg_authid a UNION ALL SELECT m::text FROM pg_auth_members m
@@ -123,23 +94,6 @@ const WRITERS: &str = "SELECT count(*) FROM pg_stat_activity
 const OPEN: &str = "SELECT format('the prepared transaction %L', gid) FROM pg_prepared_xacts
   UNION ALL SELECT format('the transaction of session %s (%s)', pid, usename) FROM pg_stat_activity
   WHERE backend_xid IS NOT NULL AND xact_start < now() - interval '1 s' LIMIT 3";
-
-/// One transaction with these statements. The session's replica role keeps the application's event triggers
-/// from firing, except those that are enabled for that role. Others never see these as disabled.
-fn quietly(statements: &str) -> String {
-    let theirs =
-        "FROM pg_event_trigger WHERE evtenabled IN ('A', 'R') AND evtname !~ '^regent_upgrade'";
-    format!(
-        "BEGIN;
-         SELECT concat(string_agg(format('ALTER EVENT TRIGGER %I ENABLE %s;', evtname,
-           CASE evtenabled WHEN 'A' THEN 'ALWAYS' ELSE 'REPLICA' END), '')) AS again {theirs} \\gset
-         SELECT format('ALTER EVENT TRIGGER %I DISABLE', evtname) {theirs} \\gexec
-         {statements};
-         :again
-         COMMIT;
-"
-    )
-}
 
 /// The publications of one upgrade.
 pub(super) struct Follower {
@@ -170,7 +124,7 @@ pub(super) async fn obstacles(primary: &Psql) -> Result<Vec<String>, StageError>
 pub(super) async fn remove(server: &Psql) -> Result<(), StageError> {
     server.run("postgres", DROP_SLOTS).await?;
     if server.run("postgres", "SELECT pg_is_in_recovery()").await? == "f" {
-        server.in_each(&quietly(&format!("{UNPUBLISH}{DROP_SCHEMA}"))).await?;
+        server.in_each(&publication::remove()).await?;
     }
     Ok(())
 }
@@ -187,7 +141,7 @@ impl Follower {
         remove(&primary).await?;
         primary.run("postgres", &compare::rights(primary.programs.version)).await?;
         let shared = primary.run("postgres", SHARED).await?;
-        // A publication makes updates of a table without a key fail, and such a table may be new.
+        // A table without a key may be newer than the plan.
         StageError::unless(obstacles(&primary).await?)?;
         let mut databases = primary.databases().await?;
         databases.retain(|(_, name)| name != UNFOLLOWED);
@@ -207,7 +161,7 @@ impl Follower {
                     }
                 }
             };
-            let sql = quietly(PUBLISH) + &slot;
+            let sql = publication::create() + &slot;
             tokio::select! {
                 made = primary.run(name, &sql) => drop(made?),
                 () = tell => {}
@@ -218,7 +172,7 @@ impl Follower {
 
     /// Takes out of the promoted copy what only the primary needs.
     pub async fn unpublish(&self, copy: &Psql) -> Result<(), StageError> {
-        copy.in_each(&quietly(UNPUBLISH)).await.map(drop)
+        copy.in_each(&publication::unpublish()).await.map(drop)
     }
 
     /// The count of workers that the copy's server needs.
@@ -252,7 +206,7 @@ impl Follower {
     /// Fails if the primary has a change that the copy will never get.
     pub async fn is_sound(&self) -> Result<(), StageError> {
         let each = self.databases.iter().map(async |(_, name)| {
-            let found = self.primary.run(name, UNCARRIED).await?;
+            let found = self.primary.run(name, &publication::uncarried()).await?;
             StageError::unless(
                 found.lines().map(|it| format!("in database {name}, {it}")).collect(),
             )
@@ -260,7 +214,8 @@ impl Follower {
         let sql = format!(
             "{SHARED}; SELECT 'the copy is so far behind that the primary has removed its WAL'
                FROM pg_replication_slots WHERE slot_name LIKE 'regent\\_upgrade\\_%'
-               AND wal_status = 'lost' LIMIT 1"
+               AND wal_status IS DISTINCT FROM 'lost' HAVING count(*) < {}",
+            self.databases.len()
         );
         let (_, whole) = tokio::try_join!(try_join_all(each), self.primary.run("postgres", &sql))?;
         match whole.split_once('\n') {
@@ -363,10 +318,11 @@ impl Follower {
                 "ALTER SUBSCRIPTION regent_upgrade DISABLE;
                  ALTER SUBSCRIPTION regent_upgrade SET (slot_name = NONE);
                  DROP SUBSCRIPTION regent_upgrade;
-                 {DROP_SCHEMA}"
+                 {}",
+                publication::DROP_SCHEMA
             ));
             copy.run(name, &unsubscribe).await?;
-            let unpublish = quietly(&format!("{UNPUBLISH}{DROP_SCHEMA}"));
+            let unpublish = publication::remove();
             tokio::try_join!(self.carry_sequences(copy, name), self.primary.run(name, &unpublish))
         });
         try_join_all(each).await?;

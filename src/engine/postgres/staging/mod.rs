@@ -9,6 +9,7 @@
 //! | `equal` | the proof that an upgraded copy equals the old database |
 //! | `remains` | what no copy has: logical slots, unlogged rows, prepared transactions |
 //! | `recover`, `upgrade`, `logical` | the ways in which a copy comes to its data |
+//! | `publication` | what the logical way keeps in the primary's databases |
 //! | `server`, `sandbox`, `feed` | the copy's server, its limits, and its way to the archive |
 //! | `wait` | the bounds of each wait for that server |
 //! | `subscriptions` | the service's own subscriptions |
@@ -30,6 +31,7 @@ mod foresight;
 mod logical;
 mod pace;
 mod place;
+mod publication;
 mod recover;
 mod remains;
 mod restore;

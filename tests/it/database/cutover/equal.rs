@@ -14,7 +14,7 @@ const RICH: &str = include_str!("rich.sql");
 
 /// Begins a logical upgrade, and waits until its copy follows the primary. Returns the copy's socket and
 /// port.
-async fn begin(site: &Site, primary: usize, to: &str) -> (std::path::PathBuf, u16) {
+pub(super) async fn begin(site: &Site, primary: usize, to: &str) -> (std::path::PathBuf, u16) {
     well(&site.database("upgrade", &format!("--to {to} --yes --reason newer --no-wait")));
     let follows =
         "SELECT count(*) FROM pg_stat_replication WHERE application_name = 'regent_upgrade'";

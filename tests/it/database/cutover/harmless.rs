@@ -1,4 +1,4 @@
-//! A copy touches nothing outside itself (protocol.md R6).
+//! A copy touches nothing outside itself (protocol.md R6), and costs the application nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,10 +7,12 @@ use std::process::Command;
 use regent_core::spec::Mode;
 use regent_lab::databases::SERVICE;
 
+use super::equal::begin;
 use super::restores::drill;
 use super::site::{Site, ask, give, refused, well};
-use super::upgrades::up;
+use super::upgrades::{is_tidy, up};
 use crate::cluster::until;
+use crate::database::slots::lead_from_a_disk;
 
 fn files_below(dir: &Path) -> String {
     well(&Command::new("find").arg(dir).args(["-printf", "%p %s %T@\n"]).output().unwrap())
@@ -61,6 +63,49 @@ async fn a_copy_writes_to_no_path_that_its_wal_its_settings_or_its_checks_name()
     let report = drill(&site, "SELECT true", 600_000);
     assert!(report["reason"].as_str().unwrap().contains("has tablespaces"), "{report}");
     assert_eq!(files_below(&outside), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_commits_during_a_logical_upgrade_and_aborts_it() {
+    let Some((site, to)) = up("upgrade-migration", Mode::Quorum).await else { return };
+    let at = site.rig.redundant().await;
+    let tables = r#"SET ROLE app; CREATE TABLE keyed (n int PRIMARY KEY); INSERT INTO keyed VALUES (1);
+      CREATE TABLE cache (LIKE keyed INCLUDING ALL); CREATE TABLE "A (b)" (n int PRIMARY KEY)"#;
+    site.sql(at, tables).await;
+    let migration = r#"SET SESSION AUTHORIZATION app;
+      CREATE TABLE work AS SELECT 1 AS n; UPDATE work SET n = 2; DELETE FROM work; DROP TABLE work;
+      ALTER TABLE keyed DROP CONSTRAINT keyed_pkey; UPDATE keyed SET n = 2;
+      ALTER TABLE keyed ADD PRIMARY KEY (n);
+      ALTER TABLE cache SET UNLOGGED;
+      SELECT 1 / (current_setting('session_replication_role') = 'origin')::int;
+      DO $$ BEGIN EXECUTE format('ALTER TABLE %I SET %s', 'A (b)', 'UNLOGGED'); END $$"#;
+    // No event trigger sees a table whose transaction began before the upgrade.
+    let unseen = "ALTER EVENT TRIGGER regent_upgrade_end DISABLE; CREATE TABLE late (n int)";
+    for (sql, why) in
+        [(migration, "the schema was changed"), (unseen, "public.late is not replicated")]
+    {
+        begin(&site, at, &to).await;
+        site.sql(at, sql).await;
+        refused(&site.database("show", "--wait"), why);
+        is_tidy(&site).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_aborts_before_its_copy_fills_the_disk() {
+    let _disk;
+    let Some((mut site, to)) = up("upgrade-room", Mode::Quorum).await else { return };
+    let at = (site.rig.redundant().await + 1) % 3;
+    let Some(disk) = lead_from_a_disk(&mut site.rig, SERVICE, at, "1G").await else { return };
+    _disk = disk;
+    begin(&site, at, &to).await;
+    let dir = &site.rig.instances()[at].dir;
+    let room = rustix::fs::statvfs(dir).unwrap();
+    let bytes = (room.f_bavail * room.f_frsize - (90 << 20)).to_string();
+    well(&Command::new("fallocate").args(["-l", &bytes]).arg(dir.join("filler")).output().unwrap());
+    refused(&site.database("show", "--wait"), "are left on the disk of the data");
+    is_tidy(&site).await;
+    site.sql(at, "CREATE TABLE goes_on (n int)").await;
 }
 
 /// A server that Regent does not run.
