@@ -49,6 +49,8 @@ const TABLES: &str = "WITH nameless AS (SELECT oid FROM pg_class WHERE relkind I
   relrowsecurity AND relforcerowsecurity
     AND relowner NOT IN (SELECT oid FROM pg_roles WHERE rolbypassrls OR rolsuper) AS forces_policies,
   c.oid IN (SELECT coalesce(pg_partition_root(oid), oid) FROM published) AS is_published,
+  c.oid IN (SELECT prrelid FROM pg_publication_rel JOIN pg_publication p ON p.oid = prpubid
+    WHERE pubname = 'regent_out') AS is_replicated,
   EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary AND indimmediate AND indisvalid)
     AS has_primary_key,
   (SELECT min(relid::text) FROM pg_partition_tree(c.oid) JOIN pg_class l ON l.oid = relid
@@ -119,6 +121,9 @@ const TRIGGERS: &str =
   tgname::text AS bare, tgenabled IN ('A', 'R') AS fires_on_replica, tgtype & 3 = 3 AS is_before_row
   FROM pg_trigger WHERE NOT tgisinternal ORDER BY 2";
 
+/// The functions that a row's arrival calls, and whose text has a name that only a search path finds.
+const PATHLESS: &str = include_str!("pathless.sql");
+
 /// A struct whose fields are the columns of a query.
 macro_rules! record {
     ($(#[$doc:meta])* $name:ident { $($(#[$about:meta])* $field:ident: $type:ty,)* }) => {
@@ -170,6 +175,8 @@ record! {
         /// A leaf that is unlogged, or has no replica identity.
         odd_leaf: Option<String>,
         is_published: bool,
+        /// It is added to a pair.
+        is_replicated: bool,
         /// It is unlogged, or an extension owns it.
         is_local: bool,
         inherits: bool,
@@ -248,6 +255,18 @@ record! {
     }
 }
 
+record! {
+    /// A function that fails without a search path.
+    Pathless {
+        /// With its arguments.
+        name: String,
+        /// A name without a schema in its text.
+        word: String,
+        /// A path that finds all such names; `None`: several schemas have one of them.
+        path: Option<String>,
+    }
+}
+
 /// A table with all that belongs to it.
 pub(super) struct Table {
     pub it: Relation,
@@ -255,6 +274,7 @@ pub(super) struct Table {
     pub keys: Vec<Key>,
     pub references: Vec<Reference>,
     pub triggers: Vec<Trigger>,
+    pub pathless: Vec<Pathless>,
 }
 
 impl Table {
@@ -297,6 +317,11 @@ impl Catalog {
         Self::read_with(&client, column).await
     }
 
+    /// Whether a table is added to a pair already.
+    pub(in crate::postgres) fn replicates(&self, table: &str) -> bool {
+        self.tables.get(table).is_some_and(|table| table.it.is_replicated)
+    }
+
     pub(in crate::postgres) async fn read_with(
         client: &Client,
         column: &str,
@@ -311,6 +336,7 @@ impl Catalog {
         let mut keys = grouped(client, KEYS, Key::of).await?;
         let mut references = grouped(client, REFERENCES, Reference::of).await?;
         let mut triggers = grouped(client, TRIGGERS, Trigger::of).await?;
+        let mut pathless = grouped(client, PATHLESS, Pathless::of).await?;
         let mut tables = BTreeMap::new();
         for row in client.query_typed(TABLES, &[]).await.map_err(failed)? {
             let it = Relation::of(&row)?;
@@ -319,6 +345,7 @@ impl Catalog {
                 keys: keys.remove(&it.name).unwrap_or_default(),
                 references: references.remove(&it.name).unwrap_or_default(),
                 triggers: triggers.remove(&it.name).unwrap_or_default(),
+                pathless: pathless.remove(&it.name).unwrap_or_default(),
                 it,
             };
             tables.insert(table.it.name.clone(), table);

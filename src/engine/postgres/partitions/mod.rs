@@ -9,4 +9,5 @@ mod rules;
 
 pub use catalog::Catalog;
 pub use report::{Finding, Kind, Report};
+pub(super) use rules::SEARCH_PATH;
 pub use rules::{NameError, check};

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalog::{Catalog, Column, STRIDE, Server, Table};
+use super::catalog::{Catalog, Column, Pathless, STRIDE, Server, Table};
 use super::keys;
 use super::report::{Finding, Kind, Report, Stage};
 
@@ -11,6 +11,8 @@ use super::report::{Finding, Kind, Report, Stage};
 const LEAST_VERSION: i32 = 17;
 /// BEFORE triggers fire in the order of their names, and the guard must see the final row.
 const GUARD: &str = "zz_regent_guard";
+/// This rule is newer than some pairs, so it only warns of a table that is replicated already.
+pub(in crate::postgres) const SEARCH_PATH: &str = "search_path";
 /// A migration tool runs in each site, and notes its progress there. So does the probe of a drill.
 const LOCAL: [&str; 11] = [
     "_prisma_migrations",
@@ -60,6 +62,7 @@ pub fn check(catalog: &Catalog, shared: &[String], local: &[String]) -> Result<R
         }
         if kind != Kind::Local {
             found.extend(replication(table));
+            found.extend(table.pathless.iter().map(search_path));
             found.extend(table.columns.iter().filter_map(|column| sequence(table, column, server)));
         }
         // Each leaf has its own copy of a key, and so the same finding.
@@ -256,6 +259,18 @@ fn replication(table: &Table) -> Vec<Finding> {
         }
     }
     found
+}
+
+/// PostgreSQL applies the other site's rows with an empty search path.
+fn search_path(function: &Pathless) -> Finding {
+    let Pathless { name, word, path } = function;
+    let problem =
+        format!("{name} names {word} without a schema, and would fail for the other site's rows");
+    match path {
+        None => Finding::new(SEARCH_PATH, problem, "write the schema, or SET its search_path"),
+        Some(path) => Finding::new(SEARCH_PATH, problem, "")
+            .then(Stage::Columns, format!("ALTER FUNCTION {name} SET search_path = {path}")),
+    }
 }
 
 /// Sequences are not replicated, so each site needs numbers of its own. That holds for a shared table too,

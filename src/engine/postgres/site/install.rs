@@ -23,7 +23,7 @@ use crate::postgres::auth::scram;
 use crate::postgres::connection::dsn::{Connection, Login};
 use crate::postgres::connection::link::get;
 use crate::postgres::names::LINK;
-use crate::postgres::partitions::{Catalog, Kind, check};
+use crate::postgres::partitions::{Catalog, Kind, SEARCH_PATH, check};
 
 /// How often the command looks for a stopped stream, ten times a second.
 const STREAM_LOOKS: u32 = 100;
@@ -97,6 +97,7 @@ impl Found {
         side: Side,
         login: Login,
         address: &str,
+        say: &(dyn Fn(String) + Sync),
     ) -> Result<Self, SiteError> {
         let (name, login) = (
             spec.sites[side].to_string(),
@@ -109,7 +110,13 @@ impl Found {
         let catalog = Catalog::read_with(&client, &spec.column).await?;
         let report = check(&catalog, &spec.shared, &spec.local)
             .or_else(|why| unfit(format!("{name}: {why}")))?;
-        let tables = report.findings().map(|(table, it)| format!("{table}: {}", it.problem));
+        let (warned, refused): (Vec<_>, Vec<_>) = report
+            .findings()
+            .partition(|(table, it)| it.rule == SEARCH_PATH && catalog.replicates(table));
+        for (table, it) in warned {
+            say(format!("warning: {name}: {table}: {}", it.problem));
+        }
+        let tables = refused.iter().map(|(table, it)| format!("{table}: {}", it.problem));
         let lacks: Vec<_> = report
             .server
             .iter()
@@ -370,7 +377,7 @@ pub async fn add(wish: Wish<'_>, say: &(dyn Fn(String) + Sync)) -> Result<Added,
     for (side, site) in Side::BOTH.into_iter().zip(wish.sites) {
         let Some((login, address)) = site else { continue };
         say(format!("checking the schema in {}", spec.sites[side]));
-        sites.push(Found::read(spec, side, login, &address).await?);
+        sites.push(Found::read(spec, side, login, &address, say).await?);
     }
     compare(&sites).await?;
     let is_done = |site: &Found, table: &String| {

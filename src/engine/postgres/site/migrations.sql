@@ -1,4 +1,5 @@
--- What a site keeps to notice migrations. Each `regent partitions add` runs this file, so it may be repeated.
+-- What a site keeps to notice migrations, and to load rows that an older schema has allowed. Each
+-- `regent partitions add` runs this file, so it may be repeated.
 -- It only adds to schema.sql: an agent of an earlier release does not know these objects, and goes on working.
 
 -- The tables that hold replicated rows, each with the facts on which equal rows rest. `filled` has the columns
@@ -98,9 +99,58 @@ BEGIN
   END LOOP;
 END $$;
 
+-- The constraints that a refill has dropped, as the statements that bring them back. No row is ever committed.
+CREATE TABLE IF NOT EXISTS regent.lifted (statement text NOT NULL);
+
+-- Stored rows need not meet a constraint, but rows that are loaded must. Clients queue behind a statement that
+-- waits for a table's lock, so this one gives up soon.
+CREATE OR REPLACE FUNCTION regent.lift(id oid) RETURNS void LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '200ms' AS $$
+DECLARE it record;
+BEGIN
+  SELECT conname, convalidated, pg_get_constraintdef(oid) AS definition,
+      obj_description(oid, 'pg_constraint') AS comment,
+      CASE conrelid WHEN 0 THEN 'DOMAIN' ELSE 'TABLE' END AS kind,
+      CASE conrelid WHEN 0 THEN contypid::regtype::text ELSE conrelid::regclass::text END AS name
+    INTO STRICT it FROM pg_constraint WHERE oid = lift.id AND contype IN ('c', 'n')
+      AND (conrelid = 0 OR coalesce(pg_partition_root(conrelid), conrelid) IN (SELECT t.id FROM regent.tables t));
+  INSERT INTO regent.lifted VALUES (
+    format('ALTER %s %s ADD CONSTRAINT %I %s %s;', it.kind, it.name, it.conname, it.definition,
+      CASE WHEN it.convalidated THEN 'NOT VALID' END) ||
+    format('COMMENT ON CONSTRAINT %I ON %s %s IS %L', it.conname, nullif(it.kind, 'TABLE'), it.name, it.comment));
+  EXECUTE format('ALTER %s %s DROP CONSTRAINT %I', it.kind, it.name, it.conname);
+END $$;
+
+CREATE OR REPLACE FUNCTION regent.put_back() RETURNS void LANGUAGE plpgsql
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE statement text;
+BEGIN
+  FOR statement IN DELETE FROM regent.lifted l RETURNING l.statement LOOP EXECUTE statement; END LOOP;
+END $$;
+
+-- A refill compares rows in a temporary table, and updates those that differ.
+DO $$ DECLARE tab regclass; BEGIN
+  FOR tab IN SELECT id FROM regent.tables WHERE NOT has_table_privilege('regent_refill', id, 'UPDATE') LOOP
+    EXECUTE format('GRANT UPDATE ON %s TO regent_refill', tab);
+  END LOOP;
+  IF NOT has_database_privilege('regent_refill', current_database(), 'TEMPORARY') THEN
+    EXECUTE format('GRANT TEMPORARY ON DATABASE %I TO regent_refill', current_database());
+  END IF;
+END $$;
+
 SELECT regent.strip(it) FROM unnest('{regent.leaves, regent.compared, regent.uncompared, regent.shared_keys,
-  regent.outdated}'::regclass[]) it;
+  regent.outdated, regent.lifted}'::regclass[]) it;
 REVOKE ALL ON FUNCTION regent.note_rewrite, regent.stray_sequences, regent.renew FROM PUBLIC;
+-- ALTER DEFAULT PRIVILEGES may have given these to any role.
+DO $$ DECLARE it record; BEGIN
+  FOR it IN SELECT oid::regprocedure AS name, grantee FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+    WHERE oid IN ('regent.lift'::regproc, 'regent.put_back'::regproc) AND grantee <> proowner
+  LOOP
+    EXECUTE format('REVOKE ALL ON FUNCTION %s FROM %s', it.name,
+      CASE it.grantee WHEN 0 THEN 'PUBLIC' ELSE it.grantee::regrole::text END);
+  END LOOP;
+END $$;
+GRANT EXECUTE ON FUNCTION regent.lift, regent.put_back TO regent_refill;
 GRANT EXECUTE ON FUNCTION regent.remainder TO PUBLIC;
 GRANT EXECUTE ON FUNCTION regent.stray_sequences TO regent_agent, regent_link, regent_refill;
 GRANT SELECT ON regent.outdated TO regent_agent, regent_link;

@@ -7,7 +7,7 @@
 //! | `migrated`, `shape` | the comparison of rows and of schemas after a migration |
 //! | `gates` | gates, barriers, beats and records, in the site's own database |
 //! | `stream` | the subscription, and its slots at the other site |
-//! | `refill` | a new copy of the other site's partitions |
+//! | `refill`, `load` | a new copy of the other site's partitions, and the rows of one table in it |
 //! | `export` | the transactions that a lost site never sent |
 //!
 //! A function that backs a report returns only after a commit under the sync set.
@@ -16,6 +16,7 @@ mod capability;
 mod export;
 mod gates;
 pub mod install;
+mod load;
 mod migrated;
 mod refill;
 mod shape;

@@ -6,43 +6,20 @@
 
 use std::time::Duration;
 
-use futures::{SinkExt as _, TryStreamExt as _};
 use regent_core::id::Epoch;
 use regent_core::role::Lsn;
 use regent_core::site::Source;
 use tokio::time::Instant;
 
+use super::load::{Loader, Table, tables};
 use super::stream::{REACH_WITHIN, slot_name};
 use super::{Session, WITHIN, literal};
 use crate::capability::SiteError;
-use crate::error::SqlError;
 use crate::postgres::connection::link::{Link, get};
 use crate::postgres::names::LINK;
 
 /// A new slot waits for all transactions that are open at the other site.
 const SLOT_WITHIN: Duration = Duration::from_secs(3_600);
-/// Shared tables come last: writers that refer to a replaced row wait until the commit.
-const TABLES: &str = "SELECT id::text AS name, is_shared, array_to_string(columns, ', ') AS columns
-  FROM regent.tables ORDER BY is_shared, 1";
-
-/// A replicated table.
-struct Table {
-    name: String,
-    is_shared: bool,
-    columns: String,
-}
-
-async fn tables(link: &Link) -> Result<Vec<Table>, SqlError> {
-    let rows = link.rows("read the replicated tables", TABLES, Instant::now() + WITHIN).await?;
-    let table = |row| {
-        Ok(Table {
-            name: get(row, "name")?,
-            is_shared: get(row, "is_shared")?,
-            columns: get(row, "columns")?,
-        })
-    };
-    rows.iter().map(table).collect()
-}
 
 /// Keeps migrations away from the tables. One that was rewritten since the snapshot would look empty.
 async fn pin(reader: &Link, tables: &[Table]) -> Result<(), SiteError> {
@@ -132,12 +109,13 @@ impl Session {
         let begin =
             "BEGIN; SET LOCAL ROLE regent_refill; SET LOCAL session_replication_role = replica";
         self.link.execute("begin the refill", begin).await?;
-        let mut row_count = 0;
+        let (mut loader, mut row_count) = (Loader::new(&reader, &self.link).await?, 0);
         for table in &theirs {
             let Some(condition) = condition(table, &column, values) else { continue };
             progress(&table.name, row_count);
-            row_count += self.load(&reader, table, &condition).await?;
+            row_count += loader.load(table, &condition).await?;
         }
+        loader.finish().await?;
         drop(reader);
         self.link.execute("end the refill", "SET LOCAL ROLE NONE").await?;
         // A table that was added meanwhile would count as received, and lack its rows.
@@ -166,24 +144,5 @@ impl Session {
                 "only one site replicates table {name}: migrate both, and run `regent partitions add`"
             ))),
         }
-    }
-
-    async fn load(&self, reader: &Link, table: &Table, condition: &str) -> Result<u64, SqlError> {
-        let Table { name, columns, .. } = table;
-        self.link
-            .execute("delete the old copy", &format!("DELETE FROM {name} WHERE {condition}"))
-            .await?;
-        let copy = async {
-            let select = format!("COPY (SELECT {columns} FROM {name} WHERE {condition}) TO STDOUT");
-            let rows = reader.client().copy_out(&select).await?;
-            let sink =
-                self.link.client().copy_in(&format!("COPY {name} ({columns}) FROM STDIN")).await?;
-            tokio::pin!(rows, sink);
-            while let Some(bytes) = rows.try_next().await? {
-                sink.feed(bytes).await?;
-            }
-            sink.finish().await
-        };
-        copy.await.map_err(|source| SqlError::Statement { what: "copy a table", source })
     }
 }

@@ -100,6 +100,47 @@ async fn the_script_leaves_nothing_to_find_rewrites_no_table_and_keeps_names_and
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_function_that_needs_a_search_path_is_named_and_the_script_gives_it_one() {
+    const FUNCTIONS: &str = "CREATE SCHEMA lib; SET search_path = public, lib;
+      CREATE FUNCTION lib.twice(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT 2 * $1';
+      CREATE FUNCTION calls(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT Twice ($1)';
+      CREATE FUNCTION nested(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT public.calls($1)';
+      CREATE FUNCTION reads(int) RETURNS bool LANGUAGE plpgsql STABLE AS
+        'BEGIN RETURN EXISTS (SELECT FROM users); END';
+      CREATE DOMAIN plain AS int;
+      CREATE FUNCTION casts(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1::plain';
+      CREATE FUNCTION sound(users int) RETURNS int LANGUAGE sql IMMUTABLE AS $$ -- not twice(n)
+        SELECT abs(lib.twice(length('twice(1)')::int)) WHERE 1 IS DISTINCT FROM users $$;
+      CREATE FUNCTION pinned(int) RETURNS int LANGUAGE sql IMMUTABLE SET search_path = public, lib
+        AS 'SELECT calls($1)';
+      CREATE DOMAIN known AS int CHECK (reads(VALUE))";
+    let rig = Rig::new();
+    let (node, app) = shop(&rig).await;
+    run(&app, FUNCTIONS).await;
+    let key = "id uuid PRIMARY KEY DEFAULT gen_random_uuid(), part int NOT NULL DEFAULT 1";
+    for (rest, named) in [
+        (", n int CHECK (sound(n) + pinned(n) > 0))", None),
+        (", n int, m int GENERATED ALWAYS AS (nested(n)) STORED)", Some("public.calls(integer)")),
+        (", n int, m known[] DEFAULT ARRAY[1])", Some("public.reads(integer) names users")),
+        (", n int); CREATE INDEX ON x (casts(n))", Some("public.casts(integer) names plain")),
+    ] {
+        run(&app, &format!("CREATE TABLE x ({key}{rest}")).await;
+        let found = report(&rig, &node).await.tables.remove("public.x").unwrap().1;
+        assert_eq!(found.len(), usize::from(named.is_some()), "{rest}: {found:?}");
+        let arrives =
+            "BEGIN; SET LOCAL search_path = ''; INSERT INTO public.x (n) VALUES (1); COMMIT";
+        for (it, named) in found.iter().zip(named) {
+            assert!(it.rule == "search_path" && it.problem.starts_with(named), "{it:?}");
+            node.app(&rig).await.batch_execute(arrives).await.unwrap_err();
+            run(&app, it.statements().next().unwrap()).await;
+        }
+        run(&node.app(&rig).await, arrives).await;
+        assert_eq!(report(&rig, &node).await.tables["public.x"].1, []);
+        run(&app, "DROP TABLE x").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_that_is_interrupted_anywhere_is_finished_by_the_next_one() {
     let rig = Rig::new();
     let (node, app) = shop(&rig).await;

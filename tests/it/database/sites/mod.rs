@@ -3,7 +3,7 @@
 //!
 //! - [`pair`]: the lab. [`writers`]: its application.
 //! - [`hand_overs`], [`failovers`] inside a site, [`losses`] of a site or of the log, [`routers`],
-//!   [`tables`], [`migrations`], [`definitions`].
+//!   [`tables`], [`refills`], [`migrations`], [`definitions`].
 
 mod cost;
 mod definitions;
@@ -13,6 +13,7 @@ mod hand_overs;
 mod losses;
 mod migrations;
 pub mod pair;
+mod refills;
 mod routers;
 mod tables;
 mod writers;
