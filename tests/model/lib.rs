@@ -10,11 +10,13 @@
 //! mode promises. [`certificate`] and [`hold`] are section K, the one place of quorum mode where a clock
 //! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md), and
 //! [`cutover`] is section R. [`timelines`] has the forks of PostgreSQL's WAL, D15 to D17, and
-//! [`streams`] the names of its streams, D18. [`rest`] is section Q, and [`permits`] section V.
+//! [`streams`] the names of its streams, D18. [`rest`] is section Q, [`permits`] section V, and
+//! [`last_copy`] is B3b.
 
 pub mod certificate;
 pub mod cutover;
 pub mod hold;
+pub mod last_copy;
 pub mod lease;
 pub mod partitions;
 pub mod permits;

@@ -9,6 +9,7 @@ use stateright::{Checker, HasDiscoveries, Model};
 use crate::certificate::{self, Certificate};
 use crate::cutover::{self, Cutover};
 use crate::hold::{self, Hold};
+use crate::last_copy::{self, LastCopy};
 use crate::lease::{self, Lease};
 use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
@@ -108,6 +109,15 @@ fn a_voluntary_stop_leaves_writes_and_each_rule_of_permits_is_needed() {
     }
     for rule in permits::Rule::ALL {
         breaks(Permits { size: 3, off: Some(rule) }, &rule, permits::HARMLESS);
+    }
+}
+
+#[test]
+fn an_image_is_promoted_only_by_an_approval_and_each_rule_of_that_is_needed() {
+    let model = LastCopy::default();
+    assert!(holds(model, &model) > 1_000);
+    for (rule, property) in last_copy::Rule::ALL {
+        breaks(LastCopy { off: Some(rule) }, &rule, property);
     }
 }
 
