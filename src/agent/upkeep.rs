@@ -80,12 +80,18 @@ impl Agent {
                 (order, against)
             }),
         );
-        let neighbours = told.neighbours(me).map(|one| (one.name.clone(), one.address.clone()));
-        self.sights.aim(&tools.engine, &neighbours.collect(), &self.tasks.beat);
+        self.aim_probes();
+    }
+
+    fn aim_probes(&mut self) {
+        let neighbours = self.machine.neighbours().into_iter();
+        let neighbours = neighbours.map(|one| (one.name.clone(), one.address.clone()));
+        self.sights.aim(&self.tools.engine, &neighbours.collect(), &self.tasks.beat);
     }
 
     /// After each event.
     pub(crate) fn look_after(&mut self) {
+        self.aim_probes();
         let (tools, local, told) = (&self.tools, self.machine.local(), self.machine.instruction());
         tools.declared.iter().for_each(|one| regent_names::learn(&one.address));
         let run = local.run();

@@ -28,6 +28,8 @@ mod faults;
 #[cfg(test)]
 mod foresight;
 mod forks;
+#[cfg(test)]
+mod futile;
 mod hook;
 mod host;
 mod link;

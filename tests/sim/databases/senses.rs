@@ -118,8 +118,7 @@ impl World {
 
     pub(super) fn probe_neighbours(&mut self, i: usize) {
         let (now, machine) = (self.now, &self.agent(i).machine);
-        let neighbours =
-            machine.instruction().into_iter().flat_map(|it| it.neighbours(machine.me()));
+        let neighbours = machine.neighbours().into_iter();
         let neighbours: Vec<usize> = neighbours.map(|one| index_of(&one.name)).collect();
         self.agent(i).sights.retain(|other, _| neighbours.contains(other));
         let mut is_news = false;

@@ -244,6 +244,29 @@ impl Machine {
         self.work.busy.as_ref().map(|(id, step)| (*id, step))
     }
 
+    /// The instances to probe. While replication has failed for a while these are all others, so that the
+    /// leader learns whether another primary would have standbys.
+    pub fn neighbours(&self) -> Vec<&crate::spec::InstanceSpec> {
+        /// A failover for a dead primary has begun by then, and no probe delays its promotion.
+        const UNANSWERED_MS: u64 = 1_200;
+        let Some(told) = self.instruction() else { return Vec::new() };
+        let is_cut_off = match (self.order(), self.local.run()) {
+            (Some(Order::Lead { set }), Run::Primary) => {
+                let streams = self.local.seen.iter().flat_map(|(seen, _)| &seen.senders);
+                streams.filter(|it| it.streams).count() < set.k as usize
+            }
+            (Some(Order::Follow { .. }), Run::Standby) => self
+                .facts
+                .upstream_answered_ms
+                .map_or(!self.local.streams(), |ms| ms > UNANSWERED_MS),
+            _ => false,
+        };
+        match is_cut_off && told.promoted && told.set.is_some() {
+            true => told.spec.instances.iter().filter(|one| one.name != *self.me()).collect(),
+            false => told.neighbours(self.me()).collect(),
+        }
+    }
+
     /// Whether the directive in force makes this instance the primary.
     pub fn leads(&self) -> bool {
         matches!(self.order(), Some(Order::Lead { .. }))

@@ -166,10 +166,10 @@ impl<'l> Look<'l> {
         self.spec.instance(&other).map(|one| &one.name)
     }
 
-    /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one that
-    /// people asked for (at whatever distance), one whose host fits the data, one outside of an evacuated
-    /// area, one with the slot for the other site of a pair, the one that holds most, then by the holder's
-    /// zone, by priority and by name.
+    /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one
+    /// that people asked for (at whatever distance), one that would have standbys, one whose host fits the
+    /// data, one outside of an evacuated area, one with the slot for the other site of a pair, the one that
+    /// holds most, then by the holder's zone, by priority and by name.
     pub(super) fn candidates(&self, asked: Option<&InstanceName>) -> Vec<Candidate<'l>> {
         let Some(fence) = &self.role.fence else { return Vec::new() };
         let home = home(self.spec, self.role);
@@ -185,6 +185,7 @@ impl<'l> Look<'l> {
             Reverse((
                 !self.is_barred(&it.spec.name),
                 asked_for,
+                !self.memory.outlook.hopeless.contains(&it.spec.name),
                 !self.differs(&it.spec.name),
                 !self.view.state.is_closed(&it.spec.locality)
                     || leaves_out(Mutant::FailoverAvoidsClosed),

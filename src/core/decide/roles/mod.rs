@@ -33,6 +33,7 @@ mod fetch;
 mod first;
 mod flaps;
 mod frozen;
+mod futile;
 mod impaired;
 mod leave;
 mod out;
@@ -147,6 +148,8 @@ struct Memory {
     idle: Option<Vec<String>>,
     /// Since when no standby reaches it.
     isolated: Option<Reading>,
+    /// Whether another primary would have the standbys that this one lacks.
+    outlook: futile::Outlook,
     /// Standbys that run and do not stream, and since when.
     broken: BTreeMap<crate::id::InstanceName, Reading>,
     /// Where the primary's WAL ended, for the ages of other regions.

@@ -64,13 +64,14 @@ impl<'l> Look<'l> {
     }
 
     /// Between the grant and the promotion nothing serves; only silence and time count.
-    pub(super) fn unpromoted(&self, finding: Finding) -> Finding {
+    pub(super) fn unpromoted(&mut self, finding: Finding) -> Finding {
         if finding.verdict.is_silence() {
             return finding;
         }
         let idle = self.memory.attempt.as_ref().map(|it| self.view.now.since(it.progress));
         let idle = idle.map_or(self.lasted(), |idle| idle.min(self.lasted()));
-        if idle >= PROMOTE_WITHIN && self.role.operation.is_some() {
+        let is_late = idle >= PROMOTE_WITHIN && self.role.operation.is_some();
+        if is_late && !(finding.verdict == Verdict::Healthy && self.is_futile()) {
             let why = reason!(not_promoted, why = finding.why);
             return Finding { verdict: Verdict::PrimaryStalled, why };
         }

@@ -31,7 +31,7 @@ impl Look<'_> {
         };
         let since = *self.memory.isolated.get_or_insert(self.view.now);
         let silent = Micros::from_ms(self.spec.policy.detection.silent_host_ms);
-        if self.view.now.since(since) < ISOLATED_AFTER.max(silent) {
+        if self.view.now.since(since) < ISOLATED_AFTER.max(silent) || self.is_futile() {
             return finding;
         }
         Finding::new(Verdict::PrimaryIsolated, why)
@@ -56,7 +56,9 @@ impl Look<'_> {
 
     /// What is the matter with a primary that stays, or else with its standbys, for people.
     pub(super) fn standbys(&mut self) -> Action {
-        if let Some((what, why)) = self.impaired() {
+        let futile =
+            self.memory.outlook.why_futile.clone().map(|why| (Verdict::WritesBlocked, why));
+        if let Some((what, why)) = futile.or_else(|| self.impaired()) {
             self.memory.found = Some(what);
             return Action::Wait(format!("{what}: {why}"));
         }

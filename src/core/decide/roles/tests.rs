@@ -13,6 +13,7 @@ mod cutovers;
 mod doctor;
 mod drills;
 mod fences;
+mod futile;
 mod goals;
 mod impaired;
 mod lives;

@@ -19,6 +19,7 @@ impl Look<'_> {
             return Action::Wait("waiting for the agents' reports".to_owned());
         }
         let now = self.view.now;
+        self.memory.outlook = Default::default();
         let found = verdict::of(self.spec, self.name, holder, self.view.facts, now);
         let mut finding = self.surroundings(found);
         if self.role.promoted.is_none() {

@@ -2,6 +2,7 @@
 
 use super::evidence::Evidence;
 use super::value::{Problem, Severity, Writes};
+use crate::decide::roles::View;
 use crate::decide::roles::verdict::{self, Verdict};
 use crate::id::InstanceName;
 use crate::reason;
@@ -143,6 +144,14 @@ impl Evidence<'_> {
                 seen.senders.iter().filter(|it| it.streams && set.members.contains(&it.to));
             let (have, need) = (streams.count(), set.k);
             if have < need as usize {
+                let View { facts, now, .. } = *self.view;
+                let mut standbys =
+                    verdict::others(self.spec, &self.spec.name, primary, facts, now).misses;
+                standbys.retain(|name| self.has_probed_in_vain(name, primary));
+                if !standbys.is_empty() {
+                    let next = reason!(next_check_instance_link, primary, standbys);
+                    return down(reason!(health_link_down, primary, standbys), next);
+                }
                 let what = reason!(
                     health_lacks_standbys,
                     primary,
@@ -159,6 +168,14 @@ impl Evidence<'_> {
             None if !is_open => down(reason!(health_closed, primary), next),
             None => unknown(reason!(health_no_commit, primary), next),
         }
+    }
+
+    /// Whether the newest probe of this standby got no answer from the primary's address.
+    fn has_probed_in_vain(&self, standby: &str, primary: &InstanceName) -> bool {
+        let one = self.spec.instances.iter().find(|one| one.name.as_str() == standby);
+        let mut sights =
+            one.and_then(|one| self.report(&one.name)).into_iter().flat_map(|it| &it.sights);
+        sights.any(|it| it.instance == *primary && it.has_failed())
     }
 
     /// One host is no region.
