@@ -27,7 +27,13 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     let candidate = &asked.candidate;
     let (missing, likely) = parts(asked);
     let mut head = Table::pairs().fitted();
-    head.pair("request", format!("promote {candidate} in the place of {}?", row.from));
+    let code = asked.question_reason.as_ref().map_or("", |it| it.code.as_str());
+    let is_last_copy = matches!(code, "ask_last_copy" | "ask_last_copy_unproven");
+    let question = match is_last_copy {
+        true => format!("end the quarantine of {candidate}, and promote it?"),
+        false => format!("promote {candidate} in the place of {}?", row.from),
+    };
+    head.pair("request", question);
     let terms = asked.terms.clone().unwrap_or_default();
     let since = asked
         .terms
@@ -57,11 +63,13 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         head.pair("needs", needs(&terms));
         return format!(
             "{head}\n{}\n{}",
-            candidates(seen, &row.from, candidate),
+            candidates(seen, Some(&row.from), candidate),
             answers_in_a_freeze(service, asked)
         );
     }
-    head.pair("old primary", old_primary(seen, &row.from, &terms));
+    if !is_last_copy {
+        head.pair("old primary", old_primary(seen, &row.from, &terms));
+    }
     for (at, what) in missing.iter().enumerate() {
         head.pair(if at == 0 { "missing proof" } else { " " }, what);
     }
@@ -73,11 +81,19 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         head.pair("a yes overrides", terms.overrides.join(", "));
         head.pair("needs", needs(&terms));
     }
-    format!(
-        "{head}\n{}\n{}",
-        candidates(seen, &row.from, candidate),
-        answers(service, asked, is_fenced, &row.from, expects_proof(seen, &row.from, &terms))
-    )
+    let (table, old, expects_proof) = match is_last_copy {
+        true => (
+            candidates(seen, None, candidate),
+            format!("the original of {}", row.from),
+            code == "ask_last_copy",
+        ),
+        false => (
+            candidates(seen, Some(&row.from), candidate),
+            row.from.clone(),
+            expects_proof(seen, &row.from, &terms),
+        ),
+    };
+    format!("{head}\n{table}\n{}", answers(service, asked, is_fenced, &old, expects_proof))
 }
 
 /// The request of a cutover or of a guarded change. `notes` are the findings of the cutover.
@@ -167,14 +183,15 @@ fn approvers_without(terms: &v1::ApprovalTerms, discounted: &str) -> String {
     }
 }
 
-/// Each instance beside the old primary, and why it is the candidate or is not.
-fn candidates(seen: &v1::ExplainResponse, old: &str, chosen: &str) -> Table {
+/// Each instance beside the old primary, and why it is the candidate or is not. Among last copies the old
+/// primary is a candidate too, and no instance fetches WAL.
+fn candidates(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str) -> Table {
     let end = |one: &v1::InstanceView| {
         Some(one.fact.as_ref()?.observation.as_ref()?.position.as_ref()?.end)
     };
     let held = seen.instances.iter().find(|one| one.instance == chosen).and_then(end);
     let mut table = Table::new(["instance", "where", "wal", "as candidate"]).fitted();
-    for one in seen.instances.iter().filter(|one| one.instance != old) {
+    for one in seen.instances.iter().filter(|one| Some(one.instance.as_str()) != old) {
         let is_heard = one
             .fact
             .as_ref()
@@ -184,6 +201,7 @@ fn candidates(seen: &v1::ExplainResponse, old: &str, chosen: &str) -> Table {
             _ if one.instance == chosen => "chosen, but does not report now",
             _ if !is_heard => "does not report",
             Some(row) if !row.quarantined.is_empty() => "quarantined",
+            _ if end(one) > held && old.is_none() => "has more WAL, which a rewind discards",
             _ if end(one) > held => "has more WAL, which the chosen one fetches first",
             _ if one.priority == 0 => "priority 0",
             _ if end(one) < held => "has less WAL",

@@ -113,6 +113,9 @@ pub const VERIFY_LEVEL: u32 = 18;
 /// that compared a promoted copy with only some of the others.
 pub const RULED_OUT_LEVEL: u32 = 19;
 
+/// The level from which an operator's failover may promote data that is in quarantine (B3b).
+pub const LAST_COPY_LEVEL: u32 = 19;
+
 /// The level from which a service and its settings have one revision, approvers guard both, the audit chain
 /// names each changed key, and the log keeps bindings.
 pub const RIGHTS_LEVEL: u32 = 18;

@@ -196,6 +196,7 @@ fn role(nonce: u64, revision: u64, order: Order) -> Change {
         pledged: DirectiveNumber::default(),
         quarantined: None,
         directive,
+        doubt: None,
     };
     let role = ServiceRole {
         epoch: Epoch::NONE,

@@ -392,6 +392,7 @@ fn a_former_primary_stays_known_for_a_while_so_that_far_routers_can_cut_its_sess
         uncut: false,
         taken_over: None,
         receipts: BTreeMap::new(),
+        admits: None,
     };
     let fenced = ServiceRole { fence: Some(fence), ..(*role).clone() };
     apply(&hub, &state, 11, vec![Change::Role(orders(), Some(Arc::new(fenced)))]);

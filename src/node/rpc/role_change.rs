@@ -56,10 +56,17 @@ impl OperationHandler {
         let role = self.role(&service, until).await?;
         let reason = self.past_freeze(&service, request.override_freeze, &reason.to_string())?;
         let to = self.wanted(&service, &role, &request.to, &request.to_region)?;
+        let verdict = OPERATOR.to_owned();
+        // B3b: the candidate's agent cannot report yet, and the request may join an open fence.
+        if self.0.state.read().is_down_to_last_copy(&service) {
+            let (kind, seen) =
+                (FenceKind::Failover { verdict, to }, Self::seen(&role, request.seen));
+            let open = RoleCommand::OpenFence { kind, seen, reason: reason.into() };
+            return Ok((Command::Role(service, open), role.fence.as_ref().map(|it| it.operation)));
+        }
         if let Some(to) = &to {
             self.can_be_wished_for(&role, to)?;
         }
-        let verdict = OPERATOR.to_owned();
         if let Some(open) = role.fence.as_ref().filter(|fence| fence.kind.is_planned()) {
             let command = Command::Role(
                 service,
@@ -115,7 +122,8 @@ impl OperationHandler {
             let hint = "leave --to out, or `regent operations abort` it first";
             return Err(status::refused("fence_open", why, hint));
         }
-        let row = role.instances.get(to);
+        // The log refuses an instance in quarantine, and says why.
+        let row = role.instances.get(to).filter(|row| row.quarantined.is_none());
         if row.is_some_and(|row| !self.0.clocks.believed_live(row.session)) {
             let why = format!("the agent of {to} does not report, so it cannot take over");
             let hint = "start its agent, or leave --to out: the best of the others is promoted";

@@ -74,6 +74,7 @@ Examples:
 
 The one named by --to is waited for and taken before the others, if nothing is lost by that.
 In quorum mode, a failover to another region that could lose commits asks first, and fences after that.
+If only quarantined data is left, it asks for an approval to promote that.
 Takes over a switchover that is open. For a primary that is well, use `regent switchover`.
 ")]
 pub struct Failover {

@@ -51,6 +51,7 @@ mod hold;
 mod holes;
 mod isolated;
 mod kernel;
+mod last_copy;
 mod lists;
 pub mod load;
 mod neighbours;

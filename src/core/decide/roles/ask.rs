@@ -161,7 +161,7 @@ impl Look<'_> {
 
     /// H4: an old primary that is back goes before an approved loss, and so do standbys that hold its
     /// commits.
-    fn without_loss(&self, fence: &Fence, candidate: &InstanceName) -> Option<Action> {
+    pub(super) fn without_loss(&self, fence: &Fence, candidate: &InstanceName) -> Option<Action> {
         let holder = self
             .role
             .holder
@@ -175,6 +175,7 @@ impl Look<'_> {
         let is_back = |name: &&InstanceName| {
             (*name == holder || self.role.counts(name))
                 && self.is_reachable(name)
+                && self.role.doubt_of(name).is_none()
                 && fence.receipts.get(*name).is_none_or(|receipt| receipt.position.is_none())
         };
         let back =

@@ -100,7 +100,9 @@ impl Look<'_> {
     fn unplanned(&self, fence: &Fence, since: Micros) -> Action {
         let abroad = self.left_abroad(fence);
         let asked = abroad.or_else(|| self.substitute(fence)).or(fence.kind.wanted());
-        let candidates = self.candidates(asked);
+        let mut candidates = self.candidates(asked);
+        // A recruit that has gone since must not stand in the way of the last copy.
+        candidates.retain(|it| !self.role.admits() || self.is_fresh(&it.spec.name));
         let mut why_not = Vec::new();
         for (at, candidate) in candidates.iter().enumerate() {
             if self.waits_for_better(fence, asked, candidate) {
@@ -140,6 +142,9 @@ impl Look<'_> {
             return back;
         }
         if candidates.is_empty() {
+            if let Some(step) = self.last_copy(fence, since) {
+                return step;
+            }
             why_not.push(self.missing(fence).to_string());
         }
         Action::Wait(format!("no standby can be promoted yet: {}", why_not.join("; ")))

@@ -36,6 +36,7 @@ mod frozen;
 mod futile;
 mod impaired;
 mod leave;
+mod last_copy;
 mod out;
 mod plan;
 mod promotion;
@@ -280,6 +281,7 @@ impl Look<'_> {
             self.memory.row = Some((self.role.changed, now));
         }
         let verdict = self.verdict();
+        let verdict = self.with_way_back(verdict);
         let has_doubt = self.has_doubt();
         self.memory.rest = self.rest(&verdict, seen).filter(|_| !has_doubt);
         if has_doubt && self.calls() {

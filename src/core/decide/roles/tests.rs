@@ -16,6 +16,7 @@ mod fences;
 mod futile;
 mod goals;
 mod impaired;
+mod last_copy;
 mod lives;
 mod losses;
 mod moves;

@@ -133,6 +133,9 @@ impl Evidence<'_> {
         if left.is_empty() {
             return Exposure::NoStandby;
         }
+        if role.instances.keys().any(|name| role.is_in_doubt(name)) {
+            return Exposure::Unknown;
+        }
         // Each commit is on k members of its set. So it is safe while fewer than k are missing.
         let is_there = |name: &InstanceName| {
             left.iter().any(|it| it.name == *name) && self.received(name).is_some()

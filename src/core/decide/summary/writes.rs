@@ -41,9 +41,19 @@ impl Evidence<'_> {
     pub fn writes(&self) -> Answer {
         let (writes, cause) = self.by_reports();
         let quarantine = self.holder().and_then(|it| self.silent_quarantine(&it.name));
-        let cause = cause.map(|cause| match quarantine {
-            Some(what) => Problem { what, next: self.explain_unless_replaced(), ..cause },
-            None => cause,
+        let service = &self.spec.name;
+        let way_back = (cause.is_some()
+            && self.view.state.is_down_to_last_copy(service)
+            && !self.role.is_some_and(ServiceRole::admits))
+        .then(|| reason!(next_last_copy, service));
+        let cause = cause.map(|cause| match (quarantine, way_back) {
+            (Some(what), next) => Problem {
+                what,
+                next: next.unwrap_or_else(|| self.explain_unless_replaced()),
+                ..cause
+            },
+            (None, Some(next)) => Problem { next, ..cause },
+            (None, None) => cause,
         });
         (writes, cause)
     }

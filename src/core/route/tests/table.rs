@@ -66,6 +66,7 @@ fn fence(kind: FenceKind) -> Fence {
         uncut: true,
         taken_over: None,
         receipts: BTreeMap::new(),
+        admits: None,
     }
 }
 

@@ -35,6 +35,7 @@ pub(in crate::state) fn vacate(
     name: &ServiceName,
     timeline: u32,
 ) -> Option<InstanceName> {
+    owed::end_doubts(draft, name);
     let was = role_of(draft, name)?;
     let open = draft.rows().operations_of(name).filter(|(_, row)| !row.phase.is_over());
     for (id, mut row) in open.map(|(id, row)| (id, Operation::clone(row))).collect::<Vec<_>>() {

@@ -56,7 +56,7 @@ pub(in crate::state) fn open(
     let operation = key.1;
     let receipts = std::collections::BTreeMap::new();
     let (uncut, taken_over) = (planned, None);
-    role.fence = Some(Fence { fence, operation, kind, uncut, taken_over, receipts });
+    role.fence = Some(Fence { fence, operation, kind, uncut, taken_over, receipts, admits: None });
     role.operation = Some(operation);
     role.routes_open = false;
     if planned {
@@ -307,7 +307,13 @@ pub(super) fn close(
         let why = reason!(primary_has_ended, proof);
         return Err(rule(RoleRule::TooLate, why));
     }
-    if role.lapse_counts(service.spec.policy.mode) && role.lapsed.is_some() {
+    // A holder that stays in quarantine, or returns to it, is given nothing back.
+    let is_suspect = |holder: &InstanceName| {
+        let row = role.instances.get(holder);
+        role.is_on_trial(holder) || role.admits() && row.is_some_and(|it| it.quarantined.is_some())
+    };
+    let has_lapsed = role.lapse_counts(service.spec.policy.mode) && role.lapsed.is_some();
+    if has_lapsed && !role.holder.as_ref().is_some_and(is_suspect) {
         let why = reason!(primary_has_lapsed);
         return Err(rule(RoleRule::TooLate, why));
     }
@@ -318,6 +324,7 @@ pub(super) fn close(
     let key = (name.clone(), open.operation);
     let row = operation_in(draft, &key, Phase::GivenUp)?;
     role.fence = None;
+    role.quarantine_again(draft.revision);
     lead(&mut role, draft.revision);
     save(draft, name, role);
     draft.set_operation(&key, Some(row));

@@ -127,7 +127,8 @@ fn recruits(
     role: &ServiceRole,
     candidate: &InstanceName,
 ) -> BTreeSet<InstanceName> {
-    let receipts = role.fence.iter().flat_map(|fence| fence.receipts.keys());
+    let doubted = role.instances.keys().filter(|name| role.doubted_receipt(name).is_some());
+    let receipts = role.fence.iter().flat_map(|fence| fence.receipts.keys()).chain(doubted);
     let usable = |name: &&InstanceName| {
         let row = role.instances.get(*name);
         *name != candidate

@@ -112,6 +112,8 @@ fn directive(
     let leads = role.holder.as_ref() == Some(instance) && role.fence.is_none() && !quarantined;
     let told = matches!(order, Order::Lead { .. });
     must(leads == told, reason!(broken_lead_directive), at)?;
+    let is_loose = role.fence.is_none() && role.is_on_trial(instance);
+    must(!is_loose, reason!(broken_doubt_without_grant), at)?;
     let fence = role.fence.as_ref().map(|fence| fence.fence);
     let asked = order.fence();
     must(asked.is_none() || asked == fence, reason!(broken_directive_of_closed_fence), at)
@@ -179,6 +181,7 @@ fn fenced(
     let counts = fence.receipts.iter().all(|(instance, receipt)| {
         let row = role.instances.get(instance);
         row.is_some_and(|row| row.quarantined.is_none())
+            && role.doubt_of(instance).is_none()
             && receipt.instance == *instance
             && (receipt.fence == fence.fence || Some(receipt.fence) == fence.taken_over)
     });

@@ -230,6 +230,11 @@ impl<'a> Case<'a> {
         let Some(fence) = &self.role.fence else {
             return Err(missing(reason!(no_role_change)));
         };
+        if self.role.doubted_receipt(candidate).is_some() {
+            let why = reason!(last_copy_may_be_old, candidate);
+            let is_approved = self.is_loss_approved(candidate, loss);
+            return if is_approved { Ok(CompleteProof::Approved) } else { Err(missing(why)) };
+        }
         let Some(own) = fence.receipts.get(candidate) else {
             return Err(missing(reason!(no_receipt, candidate)));
         };
@@ -247,8 +252,9 @@ impl<'a> Case<'a> {
             return Ok(CompleteProof::LastHolder);
         }
         let sets = self.open_sets();
-        let unmet =
-            sets.iter().find_map(|set| lacks(set, fence, candidate, own.position, self.level));
+        let unmet = sets
+            .iter()
+            .find_map(|set| lacks(set, (self.role, fence), candidate, own.position, self.level));
         let any = leaves_out(Mutant::CompleteOverSets) && own.position.is_some();
         if !sets.is_empty() && (unmet.is_none() || any) {
             return Ok(CompleteProof::Recruits);
@@ -310,7 +316,9 @@ impl<'a> Case<'a> {
         let mut others = self.open_sets().into_iter().filter(|set| !set.is_degraded());
         self.bound_counts()
             && within
-            && others.all(|set| lacks(set, fence, candidate, own.position, self.level).is_none())
+            && others.all(|set| {
+                lacks(set, (self.role, fence), candidate, own.position, self.level).is_none()
+            })
     }
 
     /// The policy excuses only WAL that is out of reach, and does not go past a question about another
@@ -337,8 +345,15 @@ impl<'a> Case<'a> {
     /// The approval that the grant names, if people said yes.
     fn consent(&self) -> Option<&'a Approval> {
         let granted = |asked: &&Approval| asked.answer.as_ref().is_some_and(|said| said.granted);
-        let asks = self.policy.loss_bound.on_violation != OnViolation::Refuse;
-        self.approval.filter(|_| asks).filter(granted)
+        self.approval.filter(|asked| self.may_ask_about(&asked.candidate)).filter(granted)
+    }
+
+    /// Whether the policy lets people allow a loss. For an instance in doubt the declared policy counts,
+    /// because the holder that would have to confirm it (C7) may be gone for good.
+    pub(super) fn may_ask_about(&self, candidate: &InstanceName) -> bool {
+        let is_doubted = self.role.doubt_of(candidate).is_some();
+        let policy = if is_doubted { &self.spec.policy } else { &self.policy };
+        policy.loss_bound.on_violation != OnViolation::Refuse
     }
 
     /// H: no value may be above what people saw. What was unknown to them may be anything.
@@ -349,7 +364,8 @@ impl<'a> Case<'a> {
 
     /// How far the WAL of an instance reaches, by its receipt.
     pub(crate) fn holds(&self, instance: &InstanceName) -> Option<Position> {
-        self.role.fence.as_ref()?.receipts.get(instance)?.position
+        let proof = self.role.fence.as_ref()?.receipts.get(instance);
+        proof.or_else(|| self.role.doubted_receipt(instance))?.position
     }
 
     fn why_above(&self, loss: Loss) -> Reason {
@@ -378,7 +394,8 @@ impl<'a> Case<'a> {
             return Ok(());
         }
         let fence = self.role.fence.as_ref().ok_or(reason!(no_role_change))?;
-        let Some(receipt) = fence.receipts.get(candidate) else {
+        let doubted = || self.role.doubted_receipt(candidate);
+        let Some(receipt) = fence.receipts.get(candidate).or_else(doubted) else {
             return Err(reason!(no_receipt, candidate));
         };
         let was_holder = self.role.holder.as_ref() == Some(candidate);
@@ -398,6 +415,19 @@ pub fn electable(
     role: &ServiceRole,
     candidate: &InstanceName,
 ) -> Result<(), Reason> {
+    is_declared_to_lead(spec, candidate)?;
+    match role.instances.get(candidate) {
+        None => Err(reason!(never_reported, candidate)),
+        Some(row) if row.quarantined.is_some() => Err(reason!(candidate_quarantined, candidate)),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Whether the declaration lets an instance be primary.
+pub(super) fn is_declared_to_lead(
+    spec: &ServiceSpec,
+    candidate: &InstanceName,
+) -> Result<(), Reason> {
     let Some(declared) = spec.instances.iter().find(|instance| instance.name == *candidate) else {
         return Err(reason!(not_declared, name = candidate));
     };
@@ -408,11 +438,7 @@ pub fn electable(
         let (region, allowed) = (&declared.locality.region, &spec.policy.placement.primary_regions);
         return Err(reason!(outside_primary_regions, candidate, region, allowed));
     }
-    match role.instances.get(candidate) {
-        None => Err(reason!(never_reported, candidate)),
-        Some(row) if row.quarantined.is_some() => Err(reason!(candidate_quarantined, candidate)),
-        Some(_) => Ok(()),
-    }
+    Ok(())
 }
 
 /// What keeps recruits from proving that `own` holds what was acknowledged under a set. A receipt
@@ -420,7 +446,7 @@ pub fn electable(
 /// not what it holds.
 fn lacks(
     set: &SyncSet,
-    fence: &Fence,
+    (role, fence): (&ServiceRole, &Fence),
     candidate: &InstanceName,
     own: Option<Position>,
     level: u32,
@@ -435,7 +461,7 @@ fn lacks(
     let recruits: BTreeMap<_, _> = fence
         .receipts
         .iter()
-        .filter(|(name, _)| set.members.contains(*name))
+        .filter(|(name, _)| set.members.contains(*name) && !role.is_in_doubt(name))
         .filter_map(|(name, receipt)| Some((name, holds(receipt)?)))
         .collect();
     if !set.is_met_by(recruits.keys().copied()) {

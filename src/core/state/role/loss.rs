@@ -26,6 +26,9 @@ impl Case<'_> {
     /// What promoting `candidate` could lose at most; nothing is known while the old primary is
     /// neither out nor under a hold limit, because each moment adds to it.
     pub fn loss(&self, candidate: &InstanceName) -> Loss {
+        if self.role.doubt_of(candidate).is_some() {
+            return Loss::default();
+        }
         match self.complete(candidate, Loss::default()) {
             // A policy that accepts any loss has none proved away.
             Ok(CompleteProof::WithinBound | CompleteProof::Approved) | Err(_) => {}

@@ -11,7 +11,7 @@
 //! - `start` an agent comes up (B); `first` the first grant (G); [`plan`] a switchover before its
 //!   fence; `fence` opening, cutting, taking over, fetching, closing; `receipt` what instances prove;
 //!   `grant` the next epoch; `set` sync sets and `Covered`; `operation` promotion, phases, approvals,
-//!   pause; `replace` a host that is lost.
+//!   pause; `replace` a host that is lost; `last_copy` the way back from quarantine.
 //! - [`question`] what people are asked, `vote` their answers; [`out`] the proofs by time and by a hook.
 //! - [`owed`] what a grant leaves open until its holder has covered its set.
 //! - [`holder`] what the holder's last renewal said, and the policies it has not taken up.
@@ -26,6 +26,7 @@ mod grant;
 pub mod holder;
 pub(super) mod invariants;
 pub mod judge;
+mod last_copy;
 pub(super) mod life;
 mod loss;
 mod operation;
@@ -81,6 +82,11 @@ pub(super) fn run(
             plan::open(draft, name, FenceKind::Switchover { to }, seen, reason)
         }
         RoleCommand::CloseRoutes { operation } => plan::drain(draft, name, operation),
+        RoleCommand::OpenFence { kind, seen, reason }
+            if last_copy::is_asked_for(draft, name, &kind) =>
+        {
+            last_copy::open(draft, name, kind, seen, reason)
+        }
         RoleCommand::OpenFence { kind, seen, reason } => {
             fence::open(draft, name, kind, seen, reason)
         }
@@ -89,7 +95,9 @@ pub(super) fn run(
             fence::take_over(draft, name, fence, verdict, &reason)
         }
         RoleCommand::RecordReceipt { receipt, stopped } => {
-            let is_end = receipt.proof >= Proof::Stopped;
+            let role = draft.rows().roles().get(name);
+            let is_doubted = role.is_some_and(|role| role.doubt_of(&receipt.instance).is_some());
+            let is_end = receipt.proof >= Proof::Stopped && !is_doubted;
             let reply = receipt::record(draft, name, *receipt)?;
             if let Some(stopped) = stopped.filter(|_| is_end) {
                 holder::stopped(draft, name, stopped);

@@ -109,6 +109,17 @@ pub(super) fn settle(draft: &mut Draft<'_>, service: &ServiceName) {
     if draft.rows().owed().contains_key(service) {
         draft.set_owed(service, None);
     }
+    end_doubts(draft, service);
+}
+
+/// No set of before counts any more, so no instance can lack what it acknowledged under one.
+pub(super) fn end_doubts(draft: &mut Draft<'_>, name: &ServiceName) {
+    let has_doubts = |role: &ServiceRole| role.instances.values().any(|row| row.doubt.is_some());
+    if let Some(role) = draft.rows().roles().get(name).filter(|role| has_doubts(role)) {
+        let mut role = ServiceRole::clone(role);
+        role.instances.values_mut().for_each(|row| row.doubt = None);
+        super::save(draft, name, role);
+    }
 }
 
 impl<'a> Case<'a> {
@@ -145,7 +156,8 @@ impl<'a> Case<'a> {
         let revoked = receipts.is_some_and(|receipts| {
             let mut former =
                 role.uncovered_sets.iter().filter(|set| set.epoch < role.epoch).peekable();
-            former.peek().is_some() && former.all(|set| set.is_met_by(receipts.keys()))
+            let sound = || receipts.keys().filter(|name| !role.is_in_doubt(name));
+            former.peek().is_some() && former.all(|set| set.is_met_by(sound()))
         });
         let names = self.owed.filter(|_| !revoked).into_iter().flat_map(|owed| &owed.unproven);
         names.filter(move |name| receipts.is_none_or(|receipts| !receipts.contains_key(*name)))

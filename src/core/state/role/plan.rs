@@ -64,10 +64,9 @@ pub fn failover(
         let holder = state.roles().get(&service)?.holder.as_ref()?;
         Some(!state.services().get(&service)?.spec.is_near(holder, to))
     };
+    let asks_first = state.level() >= REGIONS_LEVEL && !state.is_down_to_last_copy(&service);
     match to {
-        Some(to)
-            if state.cluster().feature_level >= REGIONS_LEVEL && is_abroad(&to) == Some(true) =>
-        {
+        Some(to) if asks_first && is_abroad(&to) == Some(true) => {
             Command::Role(service, RoleCommand::PlanFailover { to, verdict, seen, reason })
         }
         to => Command::Role(

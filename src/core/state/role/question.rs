@@ -20,7 +20,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{FenceKind, Loss, Phase, Position};
-use crate::spec::{Approvals, OnViolation};
+use crate::spec::Approvals;
 use crate::state::describe::clipped;
 use crate::state::journal::Draft;
 use crate::state::windows::freeze_in;
@@ -241,7 +241,7 @@ pub(super) fn ask(
     }
     electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
     let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
-    if case.policy.loss_bound.on_violation == OnViolation::Refuse {
+    if !case.may_ask_about(&candidate) {
         return Err(rule(RoleRule::LossBound, reason!(policy_refuses)));
     }
     let loss = case.loss_to_show(&candidate, holds);
@@ -252,9 +252,10 @@ pub(super) fn ask(
         .as_ref()
         .and_then(|it| freeze_in(draft.rows(), name, it, Span::of(draft.at, 1)));
     let is_frozen = freeze.is_some() && row.is_automatic() && role.fence.is_none();
+    let is_sound = role.doubt_of(&candidate).is_none();
     let terms = Terms {
         least: holds,
-        likely_ms: holds.and_then(|holds| case.likely_ms_of(&holds)),
+        likely_ms: holds.filter(|_| is_sound).and_then(|holds| case.likely_ms_of(&holds)),
         ends_after_ms: case.ends_after_ms(),
         goes_on_alone: case.may_leave_region(&candidate, loss) && !is_frozen,
         overrides,

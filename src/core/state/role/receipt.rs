@@ -19,6 +19,8 @@ pub(super) fn record(
     let (_, mut role) = load(draft, name)?;
     let instance = receipt.instance.clone();
     speaks_for(draft.by, name, &instance)?;
+    let is_doubted = role.doubt_of(&instance).is_some();
+    let doubted = role.doubted_receipt(&instance).cloned();
     let Some(fence) = &mut role.fence else { return Err(void(reason!(no_role_change))) };
     let Some(row) = role.instances.get_mut(&instance) else {
         return Err(void(reason!(never_started)));
@@ -30,7 +32,7 @@ pub(super) fn record(
     if receipt.position.is_some_and(|position| position.epoch > role.epoch) {
         return Err(void(reason!(epoch_never_granted)));
     }
-    if let Some(was) = fence.receipts.get(&instance)
+    if let Some(was) = fence.receipts.get(&instance).or(doubted.as_ref())
         && !rises(was, &receipt)?
     {
         return Ok(Reply::Unchanged { revision: role.changed });
@@ -45,10 +47,13 @@ pub(super) fn record(
         data.epoch = data.position.map_or(data.epoch, |position| data.epoch.max(position.epoch));
     }
     let end = receipt.position.map_or(Reason::NONE, |position| reason!(at_position, position));
-    let how = if receipt.is_proven { reason!(proven) } else { Reason::NONE };
+    let how = if receipt.is_proven && !is_doubted { reason!(proven) } else { Reason::NONE };
     let outcome = reason!(receipt, proof = receipt.proof, end, how, fence = receipt.fence);
     let resigned = receipt.proof == Proof::Resigned && fence.uncut;
-    fence.receipts.insert(instance.clone(), receipt);
+    match row.doubt.as_mut().filter(|_| is_doubted) {
+        Some(doubt) => doubt.receipt = Some(receipt),
+        None => drop(fence.receipts.insert(instance.clone(), receipt)),
+    }
     if resigned && draft.rows().cluster().feature_level >= PREPARE_LEVEL {
         // The Cut of protocol.md D in the same entry: nothing could come between the two.
         fence::cut_now(&mut role, &instance, draft.revision);

@@ -120,6 +120,10 @@ pub struct Fence {
     /// The best receipt of each instance, for this fence.
     #[n(5)]
     pub receipts: BTreeMap<InstanceName, Receipt>,
+    /// Since which entry it admits starts that would be quarantined (B3b).
+    #[n(6)]
+    #[serde(skip)]
+    pub admits: Option<Revision>,
 }
 
 /// What the log knows of one instance.
@@ -156,6 +160,10 @@ pub struct InstanceRow {
     /// What it is to be.
     #[n(9)]
     pub directive: Directive,
+    /// Set from its admission against a quarantine until a new set is covered (B3b).
+    #[n(10)]
+    #[serde(skip)]
+    pub doubt: Option<Box<Doubt>>,
 }
 
 /// A verified promotion.
@@ -243,9 +251,10 @@ impl Operation {
     pub fn miss(&self) -> Option<Reason> {
         let (to, is_asked) = (self.to.as_ref()?, self.kind.is_planned() || !self.is_automatic());
         let was_promoted = self.history.iter().any(|(phase, ..)| *phase == Phase::Repair);
+        let is_last_copy = self.approval.as_ref().is_some_and(Approval::is_about_last_copy);
         match self.kind.wanted().filter(|wanted| is_asked && *wanted != to) {
             Some(wanted) => Some(reason!(missed_wanted, wanted, to)),
-            None if is_asked && self.from.as_ref() == Some(to) => {
+            None if is_asked && self.from.as_ref() == Some(to) && !is_last_copy => {
                 Some(reason!(missed_back_to_old, to))
             }
             None => {
@@ -375,5 +384,71 @@ impl ServiceRole {
         let present = self.set.as_ref();
         self.ack_sets.iter().all(|set| Some(set) == present)
             && self.uncovered_sets.iter().all(|set| Some(set) == present)
+    }
+}
+
+/// Of an instance whose start was admitted against its quarantine (B3b).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Doubt {
+    /// The entry that admitted it.
+    #[n(0)]
+    pub since: Revision,
+    /// The cause of the quarantine.
+    #[n(1)]
+    pub why: Reason,
+    /// The boot counter that this start presented. It comes again if the answer was lost.
+    #[n(2)]
+    pub presented: u64,
+    /// Its newest receipt, which proves nothing.
+    #[n(3)]
+    pub receipt: Option<Receipt>,
+}
+
+impl ServiceRole {
+    /// Whether the instance may lack what it acknowledged under a set that is not covered yet.
+    pub fn is_in_doubt(&self, name: &InstanceName) -> bool {
+        self.instances.get(name).is_some_and(|row| row.doubt.is_some())
+    }
+
+    /// The doubt that voids the receipts of an instance. A holder that was granted on its present disk
+    /// speaks for its own epoch.
+    pub fn doubt_of(&self, name: &InstanceName) -> Option<&Doubt> {
+        let doubt = self.instances.get(name)?.doubt.as_ref()?;
+        let is_granted = self.holder.as_ref() == Some(name) && doubt.since < self.epoch.revision;
+        (!is_granted).then_some(doubt)
+    }
+
+    /// The receipt of the open fence from an instance in doubt.
+    pub fn doubted_receipt(&self, name: &InstanceName) -> Option<&Receipt> {
+        let fence = self.fence.as_ref()?.fence;
+        self.doubt_of(name)?.receipt.as_ref().filter(|receipt| receipt.fence == fence)
+    }
+
+    /// Whether the open fence admits starts that would be quarantined.
+    pub fn admits(&self) -> bool {
+        self.fence.as_ref().is_some_and(|fence| fence.admits.is_some())
+    }
+
+    /// Whether the instance was admitted after the last grant.
+    pub(super) fn is_on_trial(&self, name: &InstanceName) -> bool {
+        self.doubt_of(name).is_some_and(|doubt| doubt.since > self.epoch.revision)
+    }
+
+    /// The fence is aborted: without a grant, no admitted instance may lead or follow.
+    pub(super) fn quarantine_again(&mut self, revision: Revision) {
+        let epoch = self.epoch;
+        for row in self.instances.values_mut() {
+            if let Some(doubt) = row.doubt.take_if(|doubt| doubt.since > epoch.revision) {
+                row.quarantined = Some(doubt.why);
+                row.directive = Directive { epoch, revision, order: Order::Quarantined };
+            }
+        }
+    }
+}
+
+impl Approval {
+    /// Whether it asks to promote an instance in doubt.
+    pub fn is_about_last_copy(&self) -> bool {
+        matches!(self.question.code(), Some("ask_last_copy" | "ask_last_copy_unproven"))
     }
 }

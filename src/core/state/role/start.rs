@@ -8,6 +8,7 @@
 //! boot n or n-1, same nonce  n       the same start (its answer was lost, or a new session)
 //! boot 0, new disk, new data, in no uncovered set: a new life of the instance: 1
 //! anything else, or a pledge it does not know of: quarantine
+//! the same with data, under a fence that admits (B3b): in doubt, above both counters
 //! ```
 //! A quarantine is written down, so its answer is [`Reply::StartQuarantined`] and no rejection; a
 //! start of an instance that is quarantined already is a rejection.
@@ -15,8 +16,8 @@
 use std::collections::BTreeSet;
 
 use super::judge::Case;
-use super::row::{InstanceRow, RoleLease, ServiceRole};
-use super::{active, at, not_found, out, replace, rule, save, speaks_for};
+use super::row::{Doubt, InstanceRow, RoleLease, ServiceRole};
+use super::{active, at, last_copy, not_found, out, replace, rule, save, speaks_for};
 use crate::id::{InstanceName, Nonce, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
@@ -40,6 +41,8 @@ enum Judged {
     Next,
     /// Of a disk that went back in time.
     Old(Reason),
+    /// The same, or of an instance in quarantine, while an operator asks for the last copy.
+    Admitted(Reason),
 }
 
 pub(super) fn accept(
@@ -66,12 +69,8 @@ pub(super) fn accept(
     if !draft.rows().cutovers().get(name).is_some_and(|row| row.owes_swap(instance)) {
         is_of_this_cluster(service.life, &role, instance, start)?;
     }
-    let judged = judge(service.life, &role, instance, start);
-    if let Some(why) = known.as_ref().and_then(|row| row.quarantined.clone())
-        && !matches!(judged, Judged::New)
-    {
-        return Err(Rejection::InstanceQuarantined { instance: instance.to_string(), why });
-    }
+    let judged =
+        beside_quarantine(judge(service.life, &role, instance, start), &role, instance, start)?;
     if !matches!(judged, Judged::Same) {
         cutover::agent_started(draft, name, instance);
     }
@@ -79,6 +78,10 @@ pub(super) fn accept(
         Judged::Old(why) => return Ok(quarantine(draft, name, instance, start, role, why)),
         Judged::New | Judged::Next => start.boot.saturating_add(1),
         Judged::Same => known.as_ref().map_or(0, |row| row.boot),
+        // The original of this disk must not fit the counter any more.
+        Judged::Admitted(_) => {
+            start.boot.max(known.as_ref().map_or(0, |row| row.boot)).saturating_add(1)
+        }
     };
     annex::agent_started(draft, name, instance, level);
     let (same, anew) = (matches!(judged, Judged::Same), matches!(judged, Judged::New));
@@ -87,6 +90,9 @@ pub(super) fn accept(
         fence.receipts.remove(instance);
     }
     role.instances.insert(instance.clone(), row);
+    if let Judged::Admitted(why) = judged {
+        last_copy::admit(draft, name, &mut role, instance, (why, start.boot));
+    }
     let former_of = known.map(|row| row.session);
     let former = former_of.filter(|former| *former != start.session);
     let same = same && is_holder(draft, &role, former_of.as_ref());
@@ -123,6 +129,25 @@ pub(super) fn accept(
     }
     draft.note("agent.started", &at(name, instance), "", &outcome);
     Ok(Reply::StartAccepted { boot, lease_revision: told, revision })
+}
+
+/// Only a new life ends a quarantine, or a fence that admits.
+fn beside_quarantine(
+    judged: Judged,
+    role: &ServiceRole,
+    instance: &InstanceName,
+    start: &AgentStart,
+) -> Result<Judged, Rejection> {
+    let quarantined = role.instances.get(instance).and_then(|row| row.quarantined.clone());
+    let is_admitted = role.admits() && start.data.is_some();
+    match (judged, quarantined) {
+        (Judged::New, _) => Ok(Judged::New),
+        (_, Some(why)) | (Judged::Old(why), None) if is_admitted => Ok(Judged::Admitted(why)),
+        (_, Some(why)) => {
+            Err(Rejection::InstanceQuarantined { instance: instance.to_string(), why })
+        }
+        (judged, None) => Ok(judged),
+    }
 }
 
 /// Sessions are numbered by the log, so a start with an older session than the recorded one is one
@@ -189,6 +214,10 @@ fn judge(life: Life, role: &ServiceRole, instance: &InstanceName, start: &AgentS
         return Judged::Old(reason!(other_disk));
     }
     let same = start.nonce == row.nonce;
+    let is_unanswered = |it: &Doubt| it.presented == start.boot && it.receipt.is_none();
+    if same && row.doubt.as_deref().is_some_and(is_unanswered) {
+        return Judged::Same;
+    }
     let fits = start.boot == row.boot || same && start.boot.saturating_add(1) == row.boot;
     if leaves_out(Mutant::StartsJudged) {
         return if same { Judged::Same } else { Judged::Next };
@@ -220,6 +249,8 @@ fn is_cloned_anew(
     start.boot == 0
         && start.disk != row.disk
         && new_data
+        // Its WAL is to be compared with that of the other last copies.
+        && !(role.admits() && start.data.is_some())
         && role.holder.as_ref() != Some(instance)
         && (!role.counts(instance) || replace::is_successor(row, start))
 }
@@ -249,6 +280,7 @@ fn accepted(
         pledged: known.map_or(DirectiveNumber::default(), |row| row.pledged),
         quarantined: None,
         directive: known.map_or(fresh, |row| row.directive.clone()),
+        doubt: known.and_then(|row| row.doubt.clone()),
     }
 }
 
@@ -341,9 +373,10 @@ fn quarantine(
         pledged: DirectiveNumber::default(),
         quarantined: None,
         directive: Directive { epoch: role.epoch, revision, order: Order::Quarantined },
+        doubt: None,
     });
     row.directive = Directive { epoch: role.epoch, revision, order: Order::Quarantined };
-    row.quarantined = Some(why.clone());
+    (row.quarantined, row.doubt) = (Some(why.clone()), None);
     if let Some(fence) = &mut role.fence {
         fence.receipts.remove(instance);
     }

@@ -18,6 +18,7 @@ use crate::role::observe::Discarded;
 use crate::spec::{Mode, SyncScope};
 use crate::state::State;
 use crate::state::role::question::Say;
+use crate::state::version::LAST_COPY_LEVEL;
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
@@ -148,6 +149,15 @@ fn a_quarantine_is_named_instead_of_a_silent_host() {
         let first = found.problems[0].what.to_string();
         assert!(first.starts_with(&format!("{who} is quarantined")), "{first}");
     }
+}
+
+#[test]
+fn the_way_back_of_a_last_copy_is_named_and_its_loss_is_unknown() {
+    let summary = |bench| Watched { bench, summaries: Summaries::default(), term: 1 }.after(3_000);
+    let found =
+        summary(Bench::without_state(spec(Mode::Quorum), LAST_COPY_LEVEL, &["a", "b", "c"]));
+    assert_eq!(found.problems[0].next.code(), Some("next_last_copy"), "{found:?}");
+    assert_eq!(summary(Bench::admitted(spec(Mode::Quorum), None)).primary_loss, Exposure::Unknown);
 }
 
 #[test]
