@@ -29,6 +29,10 @@ fn apply(state: &mut State, most: u32, bytes: &[u8]) -> Applied {
         *to = most.min(*to);
     }
     let entry = Entry::at_level(state.level(), entry.at, entry.by, entry.request, &command);
+    // Both encodings refuse a command of a later level, in words that name their own.
+    if u32::from(entry.version) > NUMBERED_LEVEL {
+        return state.apply_blank(revision);
+    }
     state.apply(revision, &entry.encode())
 }
 
