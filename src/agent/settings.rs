@@ -100,7 +100,10 @@ fn conditions(replay: &Replay, review: &Review) -> [(ConditionKind, Option<Strin
     };
     let low = (!low.is_empty()).then(|| {
         let low = demands_text(low);
-        format!("{low}: started as a standby it gets that; raise it in its postgresql.conf")
+        format!(
+            "{low}: started as a standby it gets that; raise it here, unless you are lowering it on all \
+             instances"
+        )
     });
     let joined = |all: &[String]| (!all.is_empty()).then(|| all.join("; "));
     [

@@ -38,6 +38,11 @@ impl Step {
         matches!(self, Self::Clone(_) | Self::Rewind(_))
     }
 
+    /// Whether it starts the server.
+    pub fn starts(&self) -> bool {
+        matches!(self, Self::StartStandby(_) | Self::StartPrimary)
+    }
+
     /// Whether it ends everything.
     pub fn ends(&self) -> bool {
         matches!(self, Self::Kill | Self::ShutDown | Self::Withdraw | Self::RestartPrimary)
@@ -54,7 +59,7 @@ impl Local {
     pub fn has_worked(&mut self, step: &Step, work: Option<(Revision, WorkKind)>) {
         let Some((id, kind)) = work else { return };
         let done = match kind {
-            WorkKind::Restart { .. } => matches!(step, Step::StartStandby(_) | Step::StartPrimary),
+            WorkKind::Restart { .. } => step.starts(),
             WorkKind::Reinit { .. } => matches!(step, Step::Clone(_)),
             WorkKind::Reload => false,
         };
@@ -95,8 +100,7 @@ impl Local {
         }
         self.ajar |= *step == Step::Close;
         self.restarting &= !matches!(step, Step::RestartPrimary | Step::StartPrimary);
-        let starts = matches!(step, Step::StartStandby(_) | Step::StartPrimary);
-        if starts && !self.running && runs {
+        if step.starts() && !self.running && runs {
             self.started(self.last_end);
             self.shut = false;
         }

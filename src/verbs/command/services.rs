@@ -173,7 +173,8 @@ async fn show(context: &Context, name: String, read: Read) -> Outcome {
         context
             .out
             .verbatim(Value::default, || declare::writer::service(&Declaration { spec, settings }));
-        context.out.note(&format!("{name} is at revision {}", row.changed));
+        // A terminal, as that of `kubectl exec -t`, mixes this into the file.
+        context.out.note(&format!("# {name} is at revision {}", row.changed));
         return Ok(());
     }
     let roles = role_change::roles(&cluster, &name, &read).await.unwrap_or_default();

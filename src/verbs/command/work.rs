@@ -20,7 +20,8 @@ use crate::render::json;
 /// How often the work is looked at.
 const LOOK: Duration = Duration::from_millis(300);
 /// Conditions that say how far work is, or why it does not get on.
-const TOLD: [&str; 3] = ["copying", "copy_failed", "restart_pending"];
+const TOLD: [&str; 3] = ["copying", "copy_failed", "starts_fail"];
+const PENDING: &str = "restart_pending";
 
 /// Options of `restart`.
 #[derive(Debug, clap::Args)]
@@ -101,9 +102,6 @@ pub struct Common {
 
 /// Runs `restart`.
 pub async fn restart(context: &Context, args: Restart) -> Outcome {
-    if !args.in_place {
-        context.out.note(&format!("{}; --in-place keeps them", crate::command::work::UNLOGGED));
-    }
     let request = v1::BeginWorkRequest {
         kind: v1::work::Kind::Restart.into(),
         service: args.service,
@@ -160,7 +158,14 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     if request.kind() != v1::work::Kind::Reload {
         announce(context, &cluster, &request).await?;
     }
+    let before = newest(&cluster, &request.service).await.unwrap_or_default();
     let answer = cluster.call(&what, method::BEGIN_WORK, &request).await?;
+    if let Some(old) = before.filter(|old| old.end.is_empty() && !old.waits_for.is_empty()) {
+        let (kind, id) = (name(old.kind), old.id);
+        context.out.note(&format!(
+            "note: this replaces {kind} {id}, which was waiting; run that again later"
+        ));
+    }
     let (service, id) = (request.service.as_str(), answer.work);
     if common.no_wait {
         context.out.value(
@@ -177,6 +182,12 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
     let work = follow(context, &cluster, service, id).await?;
     if !sentences::is_done(&work) {
         return Err(CliError::refused(format!("{what} did not end well")).because(work.end));
+    }
+    if work.kind() == v1::work::Kind::Restart {
+        // A standby that starts before its primary keeps a higher value that the primary still has.
+        for line in conditions(&cluster, service, &work, &[PENDING]).await.unwrap_or_default().1 {
+            context.out.note(&format!("warning: another restart may be needed for {line}"));
+        }
     }
     context.out.value(
         || json!({ "service": service, "work": json::work(&work) }),
@@ -196,6 +207,9 @@ async fn announce(context: &Context, cluster: &Cluster, request: &v1::BeginWorkR
     let is_clone = request.kind() == v1::work::Kind::Reinit;
     for one in instances.iter().filter(|it| is_named(&it.name)) {
         let (why, is_primary) = (stop::why(one), one.name == primary);
+        if is_primary && !is_clone && !request.in_place && instances.len() > 1 {
+            context.out.note(&format!("{UNLOGGED}; --in-place keeps them"));
+        }
         match one.stop() {
             Stop::Safe | Stop::Other => {}
             _ if is_primary && is_clone => {}
@@ -280,21 +294,32 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
 
 /// What the leader and the instances say of the work.
 async fn news(cluster: &Cluster, service: &str, work: &v1::Work) -> Outcome<Vec<String>> {
-    let request = v1::ExplainRequest { service: service.to_owned() };
-    let answer = cluster.call("explain the work", method::EXPLAIN, &request).await?;
-    let mut lines: Vec<String> = answer.report.into_iter().map(|line| line.text).collect();
+    let (mut lines, of_instances) = conditions(cluster, service, work, &TOLD).await?;
     // The leader's line may be about the fault instead.
     if !work.waits_for.is_empty() && !lines.iter().any(|line| line.ends_with(&work.waits_for)) {
         lines.push(format!("{} {} waits: {}", name(work.kind), work.id, work.waits_for));
     }
-    let concerned = answer.instances.iter().filter(|one| work.instances.contains(&one.instance));
-    for one in concerned {
-        let conditions =
-            one.fact.iter().flat_map(|fact| &fact.observation).flat_map(|seen| &seen.conditions);
-        let told = conditions.filter(|condition| TOLD.contains(&condition.kind.as_str()));
-        lines.extend(told.map(|condition| format!("{}: {}", one.instance, condition.detail)));
-    }
+    lines.extend(of_instances);
     Ok(lines)
+}
+
+/// The leader's lines, and the conditions of these kinds on the instances of the work.
+async fn conditions(
+    cluster: &Cluster,
+    service: &str,
+    work: &v1::Work,
+    kinds: &[&str],
+) -> Outcome<(Vec<String>, Vec<String>)> {
+    let request = v1::ExplainRequest { service: service.to_owned() };
+    let answer = cluster.call("explain the work", method::EXPLAIN, &request).await?;
+    let mut found = Vec::new();
+    for one in answer.instances.iter().filter(|one| work.instances.contains(&one.instance)) {
+        let all =
+            one.fact.iter().flat_map(|fact| &fact.observation).flat_map(|seen| &seen.conditions);
+        let told = all.filter(|condition| kinds.contains(&condition.kind.as_str()));
+        found.extend(told.map(|condition| format!("{}: {}", one.instance, condition.detail)));
+    }
+    Ok((answer.report.into_iter().map(|line| line.text).collect(), found))
 }
 
 /// Each verb that moves a primary says this before it acts.

@@ -54,7 +54,8 @@ async fn the_last_standby_restarts_only_when_the_dead_one_is_back_or_by_an_overr
     assert_eq!(rig.postmaster(last).await, postmaster);
 
     // The override replaces the restart that waits.
-    assert!(restart(&rig, &[&name, "--force"]).contains("writes may stop"));
+    let told = restart(&rig, &[&name, "--force"]);
+    assert!(told.contains("writes may stop") && told.contains("this replaces restart"), "{told}");
     let forced = rig.postmaster(last).await;
     assert_ne!(forced, postmaster);
     assert!(well(&rig.cluster.verb(&["audit", "list"])).contains("has overridden the check"));

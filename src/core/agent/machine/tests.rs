@@ -186,6 +186,29 @@ fn a_primary_starts_with_a_deadline_and_only_after_a_renewal_has_confirmed_its_g
 }
 
 #[test]
+fn a_start_that_is_refused_again_and_again_is_a_condition_until_one_succeeds() {
+    let mut bench = Bench::of_primary();
+    bench.on(Event::Instructed(told(10, lead())));
+    bench.renew(1);
+    bench.finish(Done::WillHaveNames(MARK));
+    let conditions = |bench: &Bench| -> Vec<_> {
+        let all = bench.machine.local().conditions.list(bench.facts.now);
+        all.into_iter().map(|it| (it.kind.as_str(), it.detail)).collect()
+    };
+    for number in 2..12 {
+        assert_eq!(conditions(&bench), []);
+        let (id, _) = bench.machine.step().unwrap();
+        bench.on(Event::StepEnded(id, Err("the port is in use".into())));
+        bench.on(Event::Inspected(Found::Cluster { system: 1, generation: 1, is_standby: false }));
+        bench.renew(number);
+        bench.pass(300);
+    }
+    assert_eq!(conditions(&bench), [("starts_fail", "the port is in use".to_owned())]);
+    bench.finish(Done::StartedPrimary { after: 0 });
+    assert_eq!(conditions(&bench), []);
+}
+
+#[test]
 fn facts_that_were_read_for_another_grant_give_no_right() {
     let mut bench = Bench::serving();
     let mut later = told(11, lead());

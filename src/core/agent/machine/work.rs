@@ -25,6 +25,8 @@ const CLONE_DOUBLINGS: u32 = 9;
 const ANSWERS_WITHIN_MS: u64 = 1_000;
 /// So many servers in a row that end before they answer are no accident.
 const TOO_MANY_STARTS: u32 = 3;
+/// A start that fails so often before any server runs, as beside a taken port, does not just come too early.
+const TOO_MANY_REFUSALS: u32 = 10;
 /// The pause before each further start. A start after a crash syncs the whole data directory.
 const START_AGAIN: Micros = Micros::from_ms(2_000);
 
@@ -40,6 +42,8 @@ pub(super) struct Work {
     pub failure_count: u32,
     /// Servers in a row that ended by themselves before they answered.
     failed_start_count: u32,
+    /// The condition `starts_fail` names the error of a step, and not that of a server.
+    is_start_refused: bool,
     /// The last server ended by itself.
     pub has_died: bool,
     pub not_before: Option<Reading>,
@@ -200,6 +204,9 @@ impl Machine {
         self.log(Notice::StepDone(step.clone()));
         (self.work.failure_count, self.work.may_be_promoted) = (0, false);
         self.local.problem.clear();
+        if step.starts() && std::mem::take(&mut self.work.is_start_refused) {
+            self.set_condition(ConditionKind::StartsFail, None);
+        }
         self.local.apply(done);
         self.local.has_worked(&step, self.work.order);
         if step.ends() && !leaves_out(Mutant::RenewalAfterStop) {
@@ -219,6 +226,10 @@ impl Machine {
             _ => TRY_AGAIN,
         };
         (self.work.failure_count, self.work.not_before) = (count, Some(self.now().plus(pause)));
+        if step.starts() && count >= TOO_MANY_REFUSALS {
+            self.work.is_start_refused = true;
+            self.set_condition(ConditionKind::StartsFail, Some(error.clone()));
+        }
         self.local.failed(&step, self.facts.fencer.is_busy);
         if !self.local.running && !step.ends() {
             self.inspect();

@@ -212,16 +212,17 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// The instance that comes next: a standby that is away anyway, unless an operator has overridden the
-    /// check to get past it. Then the others, in the order that their settings need.
+    /// The instance that comes next: a primary that lowers a setting, because a standby that starts before it
+    /// keeps the higher value. Then a standby that is away anyway, unless an operator has overridden the check
+    /// to get past it.
     fn choose(&self, work: &'a Work) -> Option<&'a InstanceName> {
         let Health { primary, role, .. } = self.health;
         let lowers = self.health.seen(primary).is_some_and(|seen| seen.lowers);
         work.left().min_by_key(|one| {
             match (*one == primary, self.has_streamed(one, PASSES_WITHIN)) {
                 (false, false) if work.is_forced_in(role) => 5,
-                (false, false) => 0,
-                (true, _) if lowers => 1,
+                (false, false) => 1,
+                (true, _) if lowers => 0,
                 (false, true) => 2 + u8::from(matches!(self.check(work, one), Answer::Waits(_))),
                 (true, _) => 4,
             }
@@ -237,7 +238,7 @@ impl<'a> Keeper<'a> {
             cost => format!("; {}", cost.why()),
         };
         if instance != self.health.primary {
-            let text = format!("{title}: stopping {instance}{cost}");
+            let text = format!("{title}: {instance} is next{cost}");
             return Ok(self.permit(instance, Purpose::Work(work.id), text));
         }
         Ok(if self.stays_in_place(work)? {

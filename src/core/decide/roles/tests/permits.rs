@@ -167,6 +167,21 @@ fn the_order_for_the_primary_does_not_follow_the_role() {
     assert_eq!(work(&bench).waits_for, Some(reason!(not_heard, name = name("a"))));
 }
 
+#[test]
+fn a_standby_that_returns_restarts_after_the_primary_that_lowers_a_setting() {
+    let mut bench = three(Mode::Lease);
+    let well =
+        ["a", "c"].map(|who| bench.facts.of(&service(), &name(who)).unwrap().observation.clone());
+    starts(&mut bench, "c");
+    bench.says("a", |seen| seen.lowers = true);
+    ask(&mut bench, RESTART, &[]);
+    assert!(told(&bench).is_empty(), "its next start would count, with the higher value");
+    bench.says("a", |seen| seen.senders.clone_from(&well[0].senders));
+    bench.says("c", |seen| seen.clone_from(&well[1]));
+    bench.decide_for(&ALL, 1_000);
+    assert_eq!(told(&bench), ["a"]);
+}
+
 pub(super) fn the_entry_that_loses_a_standby_revokes_the_permit() {
     let leaves_the_set = |bench: &mut Bench| {
         let (seen, members) = (bench.role().set.as_ref().unwrap().revision, [name("b")].into());
