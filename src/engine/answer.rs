@@ -36,7 +36,8 @@ impl SqlError {
         matches!(self, Self::Connect(source) if source.code() == Some(&SqlState::CANNOT_CONNECT_NOW))
     }
 
-    /// Whether the login has failed for its password, its role or its database. A restart changes none of these.
+    /// Whether the login has failed for its password, its role or its database. A restart changes none of
+    /// these.
     pub fn outlasts_restart(&self) -> bool {
         const CODES: [SqlState; 4] = [
             SqlState::INVALID_PASSWORD,

@@ -200,6 +200,11 @@ impl Fact {
     }
 }
 
+/// Whether an agent has been heard lately enough for its words to count.
+pub fn is_fresh(fact: &Fact, now: Reading) -> bool {
+    fact.lost.is_none() && fact.age(now) <= fact.silent_after()
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::roles::View;
-use super::roles::verdict::is_fresh;
+use super::facts::is_fresh;
+use super::view::View;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;

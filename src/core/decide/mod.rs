@@ -23,6 +23,7 @@ pub mod schedule;
 mod stops;
 pub mod summary;
 pub mod verify;
+mod view;
 pub mod voters;
 
 use std::fmt;

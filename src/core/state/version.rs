@@ -137,7 +137,8 @@ pub const AUDIT_BACKUP_LEVEL: u32 = 19;
 /// each restore.
 pub const BACKUP_LEVEL: u32 = 19;
 
-/// The level from which a voluntary disruption needs a permit, and streams keep their names until they get one.
+/// The level from which a voluntary disruption needs a permit, and streams keep their names until they get
+/// one.
 pub const PERMITS_LEVEL: u32 = 19;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.

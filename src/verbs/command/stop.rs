@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use regent_rpc::convert::words::Stop;
+use regent_rpc::method;
+use regent_rpc::pb::v1::ListHealthRequest;
 use regent_rpc::pb::v1::service_health::Instance;
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::status::gather::health;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -25,7 +26,9 @@ pub enum Cost {
 
 /// The instances of a service with their answers, and the name of the primary.
 pub async fn ask(cluster: &Cluster, service: &str) -> Outcome<(Vec<Instance>, String)> {
-    let found = health(cluster, service).await?.into_iter().find(|it| it.service == service);
+    let request = ListHealthRequest { service: service.to_owned(), after: String::new() };
+    let answer = cluster.call("ask the stop check", method::LIST_HEALTH, &request).await?;
+    let found = answer.services.into_iter().find(|it| it.service == service);
     let unknown = || CliError::refused(format!("there is no service {service:?} with a primary"));
     found.map(|it| (it.instances, it.primary)).ok_or_else(unknown)
 }

@@ -117,7 +117,8 @@ impl Plan {
         };
         match options.profile {
             Profile::Proofs => plan.aimed(options, random),
-            // Below the level of tagged names, the first episode raises the level, and so renames the streams.
+            // Below the level of tagged names, the first episode raises the level, and so renames the
+            // streams.
             Profile::Upkeep if random.chance(500) => Self {
                 has_episodes: true,
                 two_needed: false,

@@ -1,8 +1,8 @@
 //! The profile `upkeep`: restarts, reinits and new names of streams (protocol.md V).
 //!
 //! Half of the seeds have them among all other faults. The others play episodes: a lasting fault that the
-//! service survives, and then one voluntary disruption. There, each pause of writes is Regent's own doing, and
-//! must have been announced.
+//! service survives, and then one voluntary disruption. There, each pause of writes is Regent's own doing,
+//! and must have been announced.
 
 use regent_core::command::{ClusterCommand, Command, WorkCommand};
 use regent_core::effect::Applied;

@@ -60,15 +60,14 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use super::Decision;
-use super::facts::Facts;
+pub use super::view::View;
 use crate::command::Command;
 use crate::id::{Revision, ServiceName};
 use crate::lease::skew::SkewVerdict;
 use crate::role::observe::Run;
 use crate::spec::{ServiceSpec, TopologyKind};
-use crate::state::State;
 use crate::state::role::row::ServiceRole;
-use crate::time::{Micros, Reading, WallMs};
+use crate::time::{Micros, Reading};
 
 /// Stands between a verdict and its obstacle in a line of the report. `doctor` shows only the obstacle.
 pub(super) const NO_FAILOVER: &str = "no failover: ";
@@ -82,23 +81,6 @@ const TIDY_EACH: Micros = Micros::from_ms(1_000);
 /// election to come back. Silence means something by then; and it is never enough by itself, another
 /// instance has to miss the primary as well.
 pub const FACTS_AFTER: Micros = Micros::from_ms(300);
-
-/// What the leader sees at one look.
-#[derive(Clone, Copy, Debug)]
-pub struct View<'a> {
-    /// The state, locked for reading.
-    pub state: &'a State,
-    /// Hot facts.
-    pub facts: &'a Facts,
-    /// The term in which this node leads and whose first entry it has applied; `None` otherwise.
-    pub term: Option<u64>,
-    /// What C9 says of this node's clock.
-    pub skew: SkewVerdict,
-    /// This node's clock.
-    pub now: Reading,
-    /// For flap control and people.
-    pub wall: WallMs,
-}
 
 /// The leader's memory between looks. A new leader begins without it, and only waits longer.
 #[derive(Clone, Debug, Default)]

@@ -1,12 +1,13 @@
 //! Work that operators asked for, and new names of streams: which instance is done, and which gets the next
 //! permit (protocol.md V).
 //!
-//! Standbys restart one by one. The primary is last: it hands its role to a standby that has the new settings,
-//! and restarts as a standby. So clients miss it once, and only for a switchover. Where that is not possible it
-//! restarts in place. If a setting is lowered that standbys need at least as high, PostgreSQL demands another
-//! order: the primary restarts first, in place.
+//! Standbys restart one by one. The primary is last: it hands its role to a standby that has the new
+//! settings, and restarts as a standby. So clients miss it once, and only for a switchover. Where that is
+//! not possible it restarts in place. If a setting is lowered that standbys need at least as high,
+//! PostgreSQL demands another order: the primary restarts first, in place.
 //!
-//! An instance keeps its permit until it is back. The cause of a failed start may be a setting that all share.
+//! An instance keeps its permit until it is back. The cause of a failed start may be a setting that all
+//! share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,8 @@ const REPORTED_WITHIN: Micros = Micros::from_ms(1_500);
 /// A standby that has streamed this lately may only be connecting again. A shorter wait is not recorded.
 const PASSES_WITHIN: Micros = Micros::from_ms(2_000);
 /// An instance that is away for this long holds a restart up. Without permits, its agent keeps the others
-/// waiting for 60 s, and an agent that has asked for its turn waits for 30 s. So the sum must stay below 60 s.
+/// waiting for 60 s, and an agent that has asked for its turn waits for 30 s. So the sum must stay below 60
+/// s.
 const HOLDS_UP_AFTER: Micros = Micros::from_ms(20_000);
 /// A standby that replays within this time what it has received connects again without delay.
 const REPLAYS_WITHIN: Micros = Micros::from_ms(1_000);
@@ -212,9 +214,9 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// The instance that comes next: a primary that lowers a setting, because a standby that starts before it
-    /// keeps the higher value. Then a standby that is away anyway, unless an operator has overridden the check
-    /// to get past it.
+    /// The instance that comes next: a primary that lowers a setting, because a standby that starts before
+    /// it keeps the higher value. Then a standby that is away anyway, unless an operator has overridden the
+    /// check to get past it.
     fn choose(&self, work: &'a Work) -> Option<&'a InstanceName> {
         let Health { primary, role, .. } = self.health;
         let lowers = self.health.seen(primary).is_some_and(|seen| seen.lowers);
@@ -334,8 +336,8 @@ impl<'a> Keeper<'a> {
         }
     }
 
-    /// D18: the next instance that can take the new name of its stream. PostgreSQL connects again only when it
-    /// has replayed the WAL that it has, so a standby with a backlog keeps its former name.
+    /// D18: the next instance that can take the new name of its stream. PostgreSQL connects again only when
+    /// it has replayed the WAL that it has, so a standby with a backlog keeps its former name.
     fn rename(&mut self, due: impl Iterator<Item = &'a InstanceName>) -> Option<Action> {
         let now = self.health.view.now;
         let is_drilled = self.health.view.state.drills().values().any(|row| row.is_active());

@@ -19,6 +19,7 @@ use crate::spec::ServiceSpec;
 use crate::time::{Micros, Reading};
 
 pub use crate::agent::calm::SILENT_AFTER;
+pub use crate::decide::facts::is_fresh;
 
 /// A connection that broke is not reopened within this long: its agent is gone, not reconnecting.
 const LOST_AFTER: Micros = Micros::from_ms(60);
@@ -130,11 +131,6 @@ impl Finding {
     pub(super) fn new(verdict: Verdict, why: impl Into<Reason>) -> Self {
         Self { verdict, why: why.into() }
     }
-}
-
-/// Whether an agent has been heard lately enough for its words to count.
-pub fn is_fresh(fact: &Fact, now: Reading) -> bool {
-    fact.lost.is_none() && fact.age(now) <= fact.silent_after()
 }
 
 fn is_gone(fact: &Fact, now: Reading) -> bool {

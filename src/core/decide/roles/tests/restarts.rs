@@ -1,4 +1,5 @@
-//! Restarts and reloads below the feature level of permits, beside a standby that is away, does not stream, or lags.
+//! Restarts and reloads below the feature level of permits, beside a standby that is away, does not stream,
+//! or lags.
 
 use super::bench::*;
 use super::permits::settle;
