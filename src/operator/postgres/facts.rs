@@ -6,8 +6,8 @@ use regent_core::id::Locality;
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::{ServiceSpec, Settings};
 use regent_rpc::convert::sentences::WEAK_FENCER;
-use regent_rpc::convert::words::{InstanceState, Run};
 use regent_rpc::convert::words::Stop;
+use regent_rpc::convert::words::{InstanceState, Run};
 use regent_rpc::pb::v1;
 use serde_json::Value;
 

@@ -108,7 +108,7 @@ async fn a_function_that_needs_a_search_path_is_named_and_the_script_gives_it_on
       CREATE FUNCTION reads(int) RETURNS bool LANGUAGE plpgsql STABLE AS
         'BEGIN RETURN EXISTS (SELECT FROM users); END';
       CREATE DOMAIN plain AS int;
-      CREATE FUNCTION casts(int) RETURNS int LANGUAGE sql IMMUTABLE AS 'SELECT $1::plain';
+      CREATE FUNCTION casts(int) RETURNS int LANGUAGE plpgsql IMMUTABLE AS 'BEGIN RETURN $1::plain; END';
       CREATE FUNCTION sound(users int) RETURNS int LANGUAGE sql IMMUTABLE AS $$ -- not twice(n)
         SELECT abs(lib.twice(length('twice(1)')::int)) WHERE 1 IS DISTINCT FROM users $$;
       CREATE FUNCTION pinned(int) RETURNS int LANGUAGE sql IMMUTABLE SET search_path = public, lib

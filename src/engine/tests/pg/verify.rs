@@ -220,6 +220,11 @@ async fn a_deep_verification_finds_each_file_by_which_a_standby_answers_differen
         "DELETE FROM mapped WHERE n = 5; DELETE FROM stale WHERE n = 5",
         "INSERT INTO others VALUES (2, '2,2', '2,2'); INSERT INTO large VALUES (repeat('x', 9000))",
         "COMMENT ON TABLE large IS 'new'",
+        // An older snapshot of the writer would keep the deleted row, and so its index entry.
+        "DO $$ BEGIN PERFORM pg_current_xact_id(); LOOP PERFORM pg_stat_clear_snapshot();
+           EXIT WHEN NOT EXISTS (SELECT FROM pg_stat_activity
+             WHERE pid <> pg_backend_pid() AND greatest(age(backend_xmin), age(backend_xid)) > 0);
+           PERFORM pg_sleep(0.01); END LOOP; END $$",
         "VACUUM (INDEX_CLEANUP ON) stale",
     ];
     two.lose(&files, &changes).await;
