@@ -216,7 +216,7 @@ async fn a_standby_that_loses_power_after_its_detach_and_is_started_by_a_unit_co
     as_a_unit_does(&rig, reboots);
     let receives = |process: &Process| {
         let title = std::fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
-        String::from_utf8_lossy(&title).contains("walreceiver")
+        String::from_utf8_lossy(&title).contains(": walreceiver")
     };
     // This is many times as long as a walreceiver needs to start.
     while cut_short.elapsed() < Duration::from_secs(3) {

@@ -21,7 +21,7 @@ impl Deaf {
     async fn make(rig: &Rig, primary: usize) -> Self {
         let receives = |process: &Process| {
             let title = std::fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
-            String::from_utf8_lossy(&title).contains("walreceiver")
+            String::from_utf8_lossy(&title).contains(": walreceiver")
         };
         let standbys = (0..rig.instances().len()).filter(|at| *at != primary);
         let all = standbys.flat_map(|at| rig.postgres(at).into_iter().filter(receives));

@@ -142,7 +142,7 @@ async fn a_standby_that_receives_nothing_is_behind_by_all_that_its_primary_wrote
         .await;
     let receiver = rig.postgres(standby).into_iter().find(|process| {
         let title = std::fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
-        String::from_utf8_lossy(&title).contains("walreceiver")
+        String::from_utf8_lossy(&title).contains(": walreceiver")
     });
     let receiver = receiver.expect("it streams");
     receiver.signal(Fault::Freeze).unwrap();

@@ -169,7 +169,7 @@ async fn a_restart_repairs_a_standby_whose_receiver_hangs() {
     let postmaster = rig.postmaster(standby).await;
     let receiver = rig.postgres(standby).into_iter().find(|it| {
         let title = fs::read(format!("/proc/{}/cmdline", it.pid)).unwrap_or_default();
-        String::from_utf8_lossy(&title).contains("walreceiver")
+        String::from_utf8_lossy(&title).contains(": walreceiver")
     });
     assert!(receiver.unwrap().signal(Fault::Freeze).unwrap());
     let session = rig.access.host(primary, SOON).await.unwrap();

@@ -21,6 +21,7 @@ pub(crate) const OF_ROLES: &str = "$libdir/utf8_and_iso8859_1";
 /// That setting in the roles that earlier releases made.
 pub(crate) const OF_OLD_ROLES: &str = "plpgsql";
 /// For logins; for Regent's functions and triggers; for each new stream of a standby; and for that of a site.
+/// The third cannot be left out: that of 15.20 does not load into 15.18.
 const OWN: [&str; 4] =
     [OF_ROLES, "$libdir/plpgsql", "$libdir/libpqwalreceiver", "$libdir/pgoutput"];
 /// How PostgreSQL says that a file is missing or of another version. Other faults may be those of the try.
