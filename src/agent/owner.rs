@@ -3,13 +3,10 @@
 //! A fencer obeys the newest agent (F5). So a second service's agent with the same directory would take the
 //! first one's PostgreSQL over, and overwrite its promises.
 
-use std::os::unix::net::UnixStream;
-
 use regent_engine::DiskError;
 use regent_files::Atomic;
 
 use crate::config::AgentConfig;
-use crate::pod_fencer::FencerMode;
 
 /// In `state_dir`: a line with `service/instance`, and one with the data directory.
 const FILE: &str = "owner";
@@ -20,18 +17,14 @@ fn lines(config: &AgentConfig) -> (String, String) {
 }
 
 /// Fails if the directory is another instance's. An instance may move its data. It may also get another name,
-/// as a copy of a volume does, but not while the fencer of the old name runs.
+/// as a copy of a volume does.
 pub(crate) fn check(config: &AgentConfig) -> Result<(), DiskError> {
     let dir = &config.state_dir;
     // The notebook reports a directory that cannot be read.
     let text = std::fs::read_to_string(dir.join(FILE)).unwrap_or_default();
     let Some((owner, its_data)) = text.trim_end().split_once('\n') else { return Ok(()) };
     let (name, data) = lines(config);
-    let has_fencer = || {
-        config.fencer == FencerMode::Launch
-            && UnixStream::connect(dir.join("fencer/socket")).is_ok()
-    };
-    if owner == name || its_data == data && !has_fencer() {
+    if owner == name || its_data == data {
         return Ok(());
     }
     Err(DiskError::Setting(format!(

@@ -249,15 +249,9 @@ impl Tools {
     /// a crash.
     async fn restart_primary(&self) -> Result<Done, StepError> {
         let doing = "restarting the primary";
-        // A primary starts closed, and only a session of its agent can open it.
-        if let Err(error) = self.engine.probe(self.for_login()).await
-            && error.outlasts_restart()
-        {
-            return Err(failed("logging in, which the primary needs after its restart")(error));
-        }
         match self.engine.checkpoint(SHUTDOWN).await {
             // The checkpoint only shortens the stop, and the restart may be the cure.
-            Err(error @ SqlError::Connect(_)) => {
+            Err(error @ (SqlError::Connect(_) | SqlError::NoPassword(_))) => {
                 tracing::warn!(%error, "cannot log in for a checkpoint; stopping the primary without it");
             }
             done => done.map_err(failed("checkpoint"))?,

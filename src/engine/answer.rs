@@ -36,21 +36,6 @@ impl SqlError {
         matches!(self, Self::Connect(source) if source.code() == Some(&SqlState::CANNOT_CONNECT_NOW))
     }
 
-    /// Whether the login has failed for its password, its role or its database. A restart changes none of
-    /// these.
-    pub fn outlasts_restart(&self) -> bool {
-        const CODES: [SqlState; 4] = [
-            SqlState::INVALID_PASSWORD,
-            SqlState::INVALID_AUTHORIZATION_SPECIFICATION,
-            SqlState::INVALID_CATALOG_NAME,
-            SqlState::INSUFFICIENT_PRIVILEGE,
-        ];
-        match self {
-            Self::Connect(source) => source.code().is_some_and(|code| CODES.contains(code)),
-            other => matches!(other, Self::NoPassword(_)),
-        }
-    }
-
     /// The server's own words, with its code and hint; without any, the error's.
     pub fn words(&self) -> String {
         let source = match self {

@@ -79,6 +79,12 @@ impl Health<'_> {
         if state.cutovers().get(name).is_some_and(|row| row.is_open()) {
             return Answer::Waits(reason!(cutover_in_progress));
         }
+        // A primary starts closed, and only a session of its agent opens it. Where there are standbys, the
+        // check demands one whose agent can log in.
+        let refusal = self.seen(instance).and_then(|it| it.condition(ConditionKind::LoginRefused));
+        if refusal.is_some() && self.spec.instances.len() == 1 {
+            return Answer::Waits(reason!(stop_needs_login, instance));
+        }
         match self.seen(self.primary).map(|seen| seen.run) {
             Some(Run::Primary) => state.may_stop(name, instance, streaming),
             Some(_) => Answer::Waits(reason!(takes_no_writes, name = self.primary)),

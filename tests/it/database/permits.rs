@@ -123,10 +123,6 @@ async fn one_standby_restarts_while_no_agent_can_log_in_and_the_others_keep_thei
         assert!(!has_tried || at != primary, "{why}");
     }
     assert!(why.contains("does not come back"), "{why}");
-    // Not even an override stops a primary that could not be opened again.
-    restart(&rig, &[rig.name(primary).as_str(), "--force", "--no-wait"]);
-    assert!(obstacle(&rig).await.contains("would not come back"));
-    assert_eq!(rig.postmaster(primary).await, before[primary]);
     let gap = load.writer.ledger().longest_gap(begun, Instant::now()).length();
     assert!(gap < Duration::from_secs(2), "{gap:?}");
 

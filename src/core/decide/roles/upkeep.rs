@@ -199,9 +199,6 @@ impl<'a> Keeper<'a> {
         match seen {
             None if self.age >= PASSES_WITHIN => Err(reason!(not_heard, name = instance)),
             Some(seen) if has_failed(seen) => Err(reason!(work_fails, instance)),
-            Some(seen) if is_shut_out(seen) && !seen.problem.is_empty() => {
-                Err(reason!(work_needs_login, instance))
-            }
             Some(seen) if is_slow && seen.run != Run::Rebuilding => {
                 Err(reason!(work_slow, instance))
             }

@@ -286,6 +286,17 @@ fn standbys_try_the_restart_first_while_no_agent_can_log_in() {
     assert_eq!((told(&bench), bench.holder()), (vec!["a"], "a"), "{:#?}", bench.lines);
 }
 
+#[test]
+fn a_single_instance_whose_agent_cannot_log_in_is_not_restarted() {
+    let mut bench = three(Mode::Lease);
+    let mut spec = spec(Mode::Lease);
+    spec.instances.truncate(1);
+    bench.put(spec);
+    bench.says("a", |seen| has(seen, ConditionKind::LoginRefused));
+    ask(&mut bench, RESTART, &[]);
+    assert!(waits_for(&mut bench).contains("stays closed"), "{:#?}", bench.lines);
+}
+
 /// The agent says its start again, as one of this release.
 fn upgrade(bench: &mut Bench, who: &str) {
     let row = &bench.role().instances[&name(who)];
