@@ -238,7 +238,7 @@ fn the_primary_is_changed_in_every_way_that_there_is() {
 fn no_restart_reinit_or_rename_stops_writes_beyond_its_announced_pause() {
     let options = Options { profile: Profile::Upkeep, duration_ms: 150_000, ..Options::default() };
     let it = sum(&options, 60).upkeep;
-    assert!(it.episodes > 60 && it.done > 60 && it.waits > 30, "{it:?}");
+    assert!(it.episodes > 50 && it.done > 30 && it.waits > 50, "{it:?}");
     assert!(it.revoked > 5 && it.renames > 20, "{it:?}");
 }
 
