@@ -90,7 +90,7 @@ pub(crate) async fn give_up(pg: &Postgres, name: &str, by: Instant) -> Result<bo
           WHERE slot_name = {} AND NOT active",
         postgres_protocol::escape::escape_literal(name)
     );
-    Ok(!link.rows("give up a slot", &sql, by).await?.is_empty())
+    Ok(!link.rows("drop an unused slot", &sql, by).await?.is_empty())
 }
 
 #[cfg(test)]
