@@ -70,7 +70,8 @@ soak:
 campaign:
 	scripts/need-rust
 	cargo build --locked --config .cargo/optimised.toml --workspace --bins --test tidy
-	target/debug/regent-sim --depth databases --campaign jepsen/results/simulation.json --code "$$(scripts/code-hash)"
+	target/debug/regent-sim --depth databases --code "$$(scripts/code-hash)" \
+	  --campaign "jepsen/results/simulation/$$(cat tests/previous)-$$(scripts/code-hash).json"
 	jepsen/run evidence
 
 # A verdict while you work: format, tidy, and the unit tests of the crates that you changed.

@@ -1,12 +1,14 @@
 //! Many runs: a soak, all named plans, the mutations, and the repeats and shrinking of one plan.
 //!
-//! A series is saved after each run, and goes on from there while the product's sources are the same.
+//! Each run of a series leaves a file, and the series goes on from these while the product's sources are
+//! the same.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use regent_report::evidence::{MUTATIONS, PLANS};
-use regent_report::series::{Series, Summary};
+use regent_report::releases::Releases;
+use regent_report::results::{EPISODE_S, MUTATIONS, PLANS, REPLAYS, Results};
+use regent_report::series::{self, Series, Summary};
 use regent_report::{Floors, Outcome, records};
 
 use crate::error::{Doing as _, Result};
@@ -15,8 +17,6 @@ use crate::plan::shrink::shrink;
 use crate::plan::{Family, Layout, Mode, Plan, Wish, draw};
 use crate::run::{Setup, is_test_build, run};
 
-/// Each episode of a soak has a new lab and a new seed.
-const EPISODE_S: u64 = 900;
 const ROLE_CHANGES_AN_HOUR: u64 = 100;
 /// A checker must object within so many runs without a rule.
 const MUTANT_RUNS: usize = 10;
@@ -75,20 +75,29 @@ impl Campaign {
     }
 
     /// The runs of a series that tested the present sources.
-    fn series(&self, stem: &str, command: String) -> Result<(Series, PathBuf)> {
-        let file = self.home.join("results").join(format!("{stem}.json"));
-        let mut series = Series { command, ..Series::read(&file)? };
-        series.runs.retain(|run| run.subject.code == self.setup.code);
-        Ok((series, file))
+    fn series(&self, stem: &str, command: String) -> Result<Series> {
+        let all = Series::gather(&self.results(), stem)?;
+        let present = all.into_iter().find(|series| series.code() == self.setup.code);
+        Ok(Series { command, ..present.unwrap_or_default() })
+    }
+
+    fn results(&self) -> PathBuf {
+        self.home.join("results")
     }
 
     /// Runs a plan, and adds the run to a series. Only the files of a run that needs a look stay.
-    fn add(&self, series: &mut Series, file: &Path, plan: &Plan, mutant: &str) -> Result<Outcome> {
+    fn add(&self, series: &mut Series, stem: &str, plan: &Plan, mutant: &str) -> Result<Outcome> {
+        let after = Releases::read(&self.results())?.newest().to_owned();
         let (summary, dir) = self.run(plan, mutant)?;
         let outcome = summary.outcome;
-        if !interrupt::has_come() {
-            series.runs.push(summary);
-            records::write(file, series)?;
+        // An interrupt breaks a run, but must not hide its violation.
+        if !interrupt::has_come() || outcome == Outcome::Violation {
+            let file = series.add(&self.results(), stem, Summary { after, ..summary })?;
+            // Another version of the suite may draw another plan from the same seed.
+            let has_failed = matches!(outcome, Outcome::Violation | Outcome::Broken);
+            if has_failed && plan.seed != 0 && stem != REPLAYS {
+                series::create(&file.with_extension("plan"), plan)?;
+            }
         }
         if outcome == Outcome::Pass && plan.seconds > 0 {
             // An episode leaves some hundred megabytes.
@@ -103,8 +112,8 @@ impl Campaign {
     /// Runs episodes until the soak has its floors, or for `limit`. It stops at the first violation.
     pub fn soak(&self, soak: Soak, hours: u64, limit: Option<Duration>) -> Result<Outcome> {
         let name = format!("{soak:?}").to_lowercase();
-        let (mut series, file) =
-            self.series(&format!("soak-{name}"), format!("make soak HOURS={hours} SOAK={name}"))?;
+        let stem = format!("soak-{name}");
+        let mut series = self.series(&stem, format!("make soak HOURS={hours} SOAK={name}"))?;
         let families = Family::ALL
             .into_iter()
             .filter(|it| (*it == Family::Upgrade) == (soak == Soak::Previous));
@@ -129,7 +138,7 @@ impl Campaign {
             );
             // A void episode is repeated in its kind. Otherwise the hours could lack a whole layout.
             let plan = draw(&self.episode(soak, series.passed().count(), EPISODE_S.min(left_s))?);
-            voids = if counting.add(&mut series, &file, &plan, "")? == Outcome::Pass {
+            voids = if counting.add(&mut series, &stem, &plan, "")? == Outcome::Pass {
                 0
             } else {
                 voids + 1
@@ -161,7 +170,7 @@ impl Campaign {
 
     /// Runs each named plan that has not passed on these sources yet. `only` empty: all plans.
     pub fn plans(&self, only: &[String]) -> Result<Outcome> {
-        let (mut series, file) = self.series(PLANS, "jepsen/run plans".to_owned())?;
+        let mut series = self.series(PLANS, "jepsen/run plans".to_owned())?;
         let mut outcomes = Vec::new();
         let folder = self.home.join("plans");
         let named = only.iter().map(|name| Plan::read(&folder.join(format!("{name}.json"))));
@@ -171,7 +180,7 @@ impl Campaign {
                 return Ok(Outcome::Broken);
             }
             if !series.passed().any(|run| run.subject.plan == plan.name) {
-                outcomes.push(self.add(&mut series, &file, &plan, "")?);
+                outcomes.push(self.add(&mut series, PLANS, &plan, "")?);
             }
         }
         let earlier = series.runs.iter().filter(|run| run.has_found()).map(|run| run.outcome);
@@ -180,7 +189,7 @@ impl Campaign {
 
     /// Runs each plan without each rule that it names, until a checker objects. `only` empty: all rules.
     pub fn mutations(&self, only: &[String]) -> Result<Outcome> {
-        let (mut series, file) = self.series(MUTATIONS, "jepsen/run mutations".to_owned())?;
+        let mut series = self.series(MUTATIONS, "jepsen/run mutations".to_owned())?;
         let mut outcome = Outcome::Pass;
         for plan in Plan::all_in(&self.home.join("plans"))? {
             for rule in plan.finds.iter().filter(|rule| only.is_empty() || only.contains(rule)) {
@@ -198,18 +207,24 @@ impl Campaign {
                         outcome = Outcome::Void;
                         break;
                     }
-                    self.add(&mut series, &file, &plan, rule)?;
+                    self.add(&mut series, MUTATIONS, &plan, rule)?;
                 }
             }
         }
         Ok(outcome)
     }
 
-    /// Runs a plan several times, and prints how many runs failed.
+    /// Runs a plan several times, and prints how many runs failed. Replays of an open failure are published.
     pub fn replay(&self, plan: &Plan, mutant: &str, times: usize) -> Result<Outcome> {
+        let is_open =
+            mutant.is_empty() && Results::read(&self.results())?.is_open(&plan.name, plan.seed);
+        let mut series = self.series(REPLAYS, "jepsen/run replay".to_owned())?;
+        let once = |_| match is_open {
+            true => self.add(&mut series, REPLAYS, plan, mutant),
+            false => Ok(self.run(plan, mutant)?.0.outcome),
+        };
         let runs = (0..times).take_while(|_| !interrupt::has_come());
-        let outcomes =
-            runs.map(|_| Ok(self.run(plan, mutant)?.0.outcome)).collect::<Result<Vec<_>>>()?;
+        let outcomes = runs.map(once).collect::<Result<Vec<_>>>()?;
         let failed = outcomes.iter().filter(|it| **it == Outcome::Violation).count();
         println!("{failed} of {} runs found a violation", outcomes.len());
         Ok(worst(outcomes))

@@ -3,13 +3,17 @@
 //! It reads files and nothing else, so a run can be judged again on another machine.
 //!
 //! - [`records`]: what a run writes beside its histories. [`verdict`]: checkers and floors.
-//! - [`page`]: `report.html`. [`series`]: published results. [`evidence`]: their tables in the manual.
+//! - [`page`]: `report.html`. [`series`] and [`results`]: published runs.
+//! - [`releases`]: the names of their sources. [`evidence`]: their tables in the manual.
 
 pub mod evidence;
 mod floors;
 pub mod page;
 pub mod records;
+pub mod releases;
+pub mod results;
 pub mod series;
+mod tables;
 pub mod timeline;
 pub mod verdict;
 

@@ -1,9 +1,14 @@
-//! Published results: one file in `jepsen/results` for each series of runs, with a summary of each run.
+//! Series of published runs. Each run has a file of its own in the folder of its series, and no run
+//! may replace the file of another one.
+//!
+//! Such a file is a [`Series`] of one run. Earlier suites wrote a whole series beside the folder.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::fs;
+use std::path::{Path, PathBuf};
 
 use regent_checkers::Workload;
+use regent_files::Atomic;
 use serde::{Deserialize, Serialize};
 
 use crate::records::{self, FORMAT, FileError, Floors, Subject};
@@ -25,12 +30,24 @@ pub struct Series {
     pub runs: Vec<Summary>,
 }
 
+/// The cause of a failure, and its correction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mended {
+    /// The bug, in a sentence.
+    pub cause: String,
+    /// The commit that corrects it.
+    pub commit: String,
+}
+
 /// One run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Summary {
     /// Plan and binaries.
     #[serde(flatten)]
     pub subject: Subject,
+    /// The commit of the newest release before its sources.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub after: String,
     /// When it began.
     pub began_unix_ms: u64,
     /// How long its clients ran.
@@ -54,6 +71,12 @@ pub struct Summary {
     /// Written by hand: the bug of the previous release that caused its violation, and which this one lacks.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub previous_bug: String,
+    /// Written by hand: the bug that it has met, once that is corrected.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mended: Option<Mended>,
+    /// Written by hand: other facts about its failure. They excuse nothing.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub note: String,
     /// SHA-256 over its histories.
     pub histories_sha256: String,
 }
@@ -67,6 +90,7 @@ impl Summary {
         });
         Self {
             subject: run.subject.clone(),
+            after: String::new(),
             began_unix_ms: run.began_unix_ms,
             seconds: run.ended_ns.saturating_sub(run.load_ns) / 1_000_000_000,
             outcome: verdict.outcome,
@@ -81,8 +105,14 @@ impl Summary {
             },
             false_alarm: String::new(),
             previous_bug: String::new(),
+            mended: None,
+            note: String::new(),
             histories_sha256,
         }
+    }
+
+    fn is(&self, other: &Self) -> bool {
+        self.began_unix_ms == other.began_unix_ms && self.subject == other.subject
     }
 
     /// Whether it has found a violation of the code under test.
@@ -98,7 +128,74 @@ impl Summary {
     }
 }
 
+/// The JSON files of the folder `stem`, and then the one file of that name that earlier suites wrote.
+pub(crate) fn files(results: &Path, stem: &str) -> Result<Vec<PathBuf>, FileError> {
+    let (folder, whole) = (results.join(stem), results.join(format!("{stem}.json")));
+    let mut files = Vec::new();
+    if folder.exists() {
+        for entry in fs::read_dir(&folder).map_err(records::of(&folder))? {
+            files.push(entry.map_err(records::of(&folder))?.path());
+        }
+    }
+    files.retain(|file| file.extension().is_some_and(|it| it == "json"));
+    files.sort();
+    files.extend(whole.exists().then_some(whole));
+    Ok(files)
+}
+
+/// Writes a new file with one line of JSON.
+///
+/// # Errors
+/// [`FileError`], also if the file exists.
+pub fn create(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
+    let text = serde_json::to_string(value).map_err(records::of(path))? + "\n";
+    Atomic::PUBLIC.create(path, text.as_bytes()).map_err(records::of(path))
+}
+
 impl Series {
+    /// All runs of `stem`, as one series for each code, oldest first. A series has the command and the
+    /// floors of its newest run.
+    ///
+    /// # Errors
+    /// [`FileError`].
+    pub fn gather(results: &Path, stem: &str) -> Result<Vec<Self>, FileError> {
+        let mut runs = Vec::new();
+        for file in files(results, stem)? {
+            let mut head = Self::read(&file)?;
+            runs.extend(std::mem::take(&mut head.runs).into_iter().map(|run| (run, head.clone())));
+        }
+        runs.sort_by_key(|(run, _)| run.began_unix_ms);
+        // A file of an earlier suite may repeat the runs of the folder.
+        runs.dedup_by(|(one, _), (other, _)| one.is(other));
+        let mut all: Vec<Self> = Vec::new();
+        for (run, mut series) in runs {
+            if let Some(at) = all.iter().position(|it| it.code() == run.subject.code) {
+                series.runs = all.remove(at).runs;
+            }
+            series.runs.push(run);
+            all.push(series);
+        }
+        Ok(all)
+    }
+
+    /// Adds a run, and returns its new file in the folder `stem`.
+    ///
+    /// # Errors
+    /// [`FileError`], also if a run has that file already.
+    pub fn add(&mut self, results: &Path, stem: &str, run: Summary) -> Result<PathBuf, FileError> {
+        let folder = results.join(stem);
+        let file = folder.join(format!("{}-{}.json", run.began_unix_ms / 1_000, run.subject.plan));
+        fs::create_dir_all(&folder).map_err(records::of(&folder))?;
+        create(&file, &Self { format: FORMAT, runs: vec![run.clone()], ..self.clone() })?;
+        self.runs.push(run);
+        Ok(file)
+    }
+
+    /// The code that its first run has tested.
+    pub fn code(&self) -> &str {
+        self.runs.first().map_or("", |run| &run.subject.code)
+    }
+
     /// Reads a series. A file that does not exist is an empty one.
     ///
     /// # Errors

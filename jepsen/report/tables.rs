@@ -1,0 +1,416 @@
+//! The tables of the published pages, as Markdown. Each figure stands beside the name of its sources, and no
+//! sum may mix a release with other sources.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regent_checkers::Workload;
+
+use crate::releases::Sources;
+use crate::results::{Entry, Results, State};
+use crate::series::{Series, Summary};
+use crate::verdict::Outcome;
+
+/// A cell has so many reasons. A void run can have hundreds.
+const REASONS: usize = 2;
+
+pub(crate) fn table<R: AsRef<[String]>>(
+    head: &[&str],
+    rows: impl IntoIterator<Item = R>,
+) -> String {
+    let rows: String =
+        rows.into_iter().map(|row| format!("| {} |\n", row.as_ref().join(" | "))).collect();
+    if rows.is_empty() {
+        return "None.\n".to_owned();
+    }
+    format!("| {} |\n|{}\n{rows}", head.join(" | "), "---|".repeat(head.len()))
+}
+
+/// `1234567` as `1,234,567`.
+pub(crate) fn number(count: u64) -> String {
+    match count {
+        ..1_000 => count.to_string(),
+        _ => format!("{},{:03}", number(count / 1_000), count % 1_000),
+    }
+}
+
+fn count(items: impl Iterator) -> String {
+    number(items.count() as u64)
+}
+
+fn short(hash: &str) -> String {
+    format!("`{}`", hash.get(..8).unwrap_or(hash))
+}
+
+fn list(items: impl IntoIterator<Item = String>) -> String {
+    Vec::from_iter(items.into_iter().collect::<BTreeSet<_>>()).join(", ")
+}
+
+fn sentences(parts: impl IntoIterator<Item = String>) -> String {
+    let parts = parts.into_iter().filter(|part| !part.is_empty());
+    Vec::from_iter(parts.map(|part| part.trim_end_matches('.').to_owned())).join(". ")
+}
+
+fn sources_of(results: &Results, entry: &Entry) -> Sources {
+    results.releases.sources(&entry.code, &entry.after)
+}
+
+/// The sources of a series, with its code.
+fn tested(results: &Results, series: &Series) -> String {
+    format!("{}; code {}", results.sources_of(series).name, short(series.code()))
+}
+
+/// A row for each release, and for the other sources that have runs.
+pub(crate) fn releases(results: &Results) -> String {
+    let soaks = || results.soaks.iter().map(|(_, series)| series);
+    let simulated = || {
+        let all = results.simulations.iter();
+        all.map(|it| (results.releases.sources(&it.code, &it.after), it.role_changes))
+    };
+    let mut all: BTreeSet<_> = results.releases.all().collect();
+    all.extend(results.entries.iter().map(|entry| sources_of(results, entry)));
+    all.extend(results.mutations.iter().map(|series| results.sources_of(series)));
+    all.extend(simulated().map(|(sources, _)| sources));
+    let row = |sources: &Sources| {
+        let has_entry = |entry: &&Entry| sources_of(results, entry) == *sources;
+        let has_series = |series: &&Series| results.sources_of(series) == *sources;
+        let entries = || results.entries.iter().filter(has_entry);
+        let seconds = soaks().filter(has_series).map(|series| series.sum(|run| run.seconds));
+        let plans = entries().filter(|it| !it.is_drawn() && it.outcome == Outcome::Pass);
+        let mutants = results.mutations.iter().filter(has_series).flat_map(|series| &series.runs);
+        let rules = mutants.filter(|run| run.has_found()).map(|run| &run.subject.mutant);
+        [
+            sources.name.clone(),
+            number(seconds.map(|seconds| seconds / 60).sum()),
+            count(entries().filter(|it| it.is_drawn())),
+            count(BTreeSet::from_iter(plans.map(|it| &it.plan)).iter()),
+            count(BTreeSet::from_iter(rules).iter()),
+            number(simulated().filter(|(of, _)| of == sources).map(|(_, count)| count).sum()),
+            count(entries().filter(|it| it.has_failed())),
+            count(results.open().filter(has_entry)),
+        ]
+    };
+    let head = [
+        "sources",
+        "minutes of soaks",
+        "episodes",
+        "named plans that passed",
+        "removed rules that were noticed",
+        "simulated role changes",
+        "failed runs",
+        "still open",
+    ];
+    table(&head, all.iter().rev().map(row))
+}
+
+/// The sources of one run, with its commit.
+fn origin(results: &Results, entry: &Entry) -> String {
+    let name = sources_of(results, entry).name;
+    if entry.commit.is_empty() { name } else { format!("{name}; commit `{}`", entry.commit) }
+}
+
+fn run(entry: &Entry) -> String {
+    let seed = entry.seed.filter(|_| entry.is_drawn()).map(|seed| format!(", seed {seed}"));
+    format!("`{}`{}", entry.plan, seed.unwrap_or_default())
+}
+
+fn verdict(entry: &Entry) -> String {
+    let mut why = Vec::from_iter(entry.why.iter().map(|why| why.trim_end_matches('.').to_owned()));
+    if why.len() > REASONS {
+        let more = format!("and {} more", why.len() - REASONS);
+        why.splice(REASONS.., [more]);
+    }
+    if why.is_empty() {
+        return entry.outcome.to_string();
+    }
+    format!("{}: {}", entry.outcome, why.join("; "))
+}
+
+pub(crate) fn open(results: &Results) -> String {
+    let row = |entry| [run(entry), origin(results, entry), verdict(entry), entry.note.clone()];
+    table(&["run", "sources", "verdict", "what is known"], results.open().map(row))
+}
+
+/// The other runs that did not pass.
+pub(crate) fn closed(results: &Results) -> String {
+    let row = |entry| {
+        let state = match results.state(entry)? {
+            State::Open => return None,
+            State::Void => String::new(),
+            State::Mended(it) => format!("Mended by `{}`. {}", it.commit, it.cause),
+            State::FalseAlarm(reason) => format!("A false alarm. {reason}"),
+            State::PreviousBug(bug) => format!("A bug of the previous release. {bug}"),
+            State::Passed(pass) => format!("The same plan passed later: {}", origin(results, pass)),
+        };
+        let state = sentences([state, entry.note.clone()]);
+        Some([run(entry), origin(results, entry), verdict(entry), state])
+    };
+    table(&["run", "sources", "verdict", "state"], results.entries.iter().filter_map(row))
+}
+
+pub(crate) fn transcribed(results: &Results) -> String {
+    let row = |entry: &Entry| {
+        let Entry { test_build, minutes, role_changes, outcome, note, transcribed_from, .. } =
+            entry;
+        [
+            run(entry),
+            origin(results, entry),
+            test_build.map_or("", |is_test| if is_test { "test" } else { "release" }).to_owned(),
+            minutes.map(number).unwrap_or_default(),
+            role_changes.map(number).unwrap_or_default(),
+            outcome.to_string(),
+            format!("`{transcribed_from}`"),
+            if entry.has_failed() { String::new() } else { note.clone() },
+        ]
+    };
+    let head = ["run", "sources", "build", "minutes", "role changes", "verdict", "page", "note"];
+    table(&head, results.entries.iter().filter(|it| !it.transcribed_from.is_empty()).map(row))
+}
+
+/// The soaks of past unreleased sources, or all others, with the newest sources first.
+fn soaks_of(results: &Results, is_past: bool) -> Vec<&(&'static str, Series)> {
+    let is_wanted = |(_, series): &&(_, Series)| results.sources_of(series).is_past == is_past;
+    let mut soaks = Vec::from_iter(results.soaks.iter().filter(is_wanted));
+    soaks.sort_by_key(|(_, series)| std::cmp::Reverse(results.sources_of(series)));
+    soaks
+}
+
+pub(crate) fn soaks(results: &Results, is_past: bool) -> String {
+    let rows = soaks_of(results, is_past).into_iter().map(|(_, it)| soak(tested(results, it), it));
+    let head = [
+        "sources",
+        "command",
+        "binaries",
+        "minutes",
+        "role changes",
+        "faults",
+        "violations",
+        "floors",
+    ];
+    table(&head, rows)
+}
+
+fn soak(sources: String, series: &Series) -> [String; 8] {
+    let violations = series.runs.iter().filter(|run| run.has_found()).count();
+    let of_previous = series.runs.iter().filter(|run| run.blames_previous()).count();
+    let build = |run: &Summary| {
+        let kind = if run.subject.test_build { "test build" } else { "release build" };
+        format!("{} ({kind})", short(&run.subject.binary_sha256))
+    };
+    [
+        sources,
+        format!("`{}`", series.command),
+        list(series.runs.iter().map(build)),
+        number(series.sum(|run| run.seconds) / 60),
+        number(series.sum(|run| run.role_changes)),
+        number(series.sum(|run| run.hits.values().sum())),
+        match of_previous {
+            0 => violations.to_string(),
+            _ => {
+                format!("{violations}; before these minutes, {of_previous} by the previous release")
+            }
+        },
+        if series.lacks().is_empty() { "met" } else { "**not met**" }.to_owned(),
+    ]
+}
+
+pub(crate) fn episodes(results: &Results) -> String {
+    let soaks = soaks_of(results, false).into_iter();
+    let rows = soaks.flat_map(|(stem, it)| kinds(&results.sources_of(it).name, stem, it));
+    table(&["sources", "soak", "layout, mode", "episodes", "minutes", "role changes", "lost"], rows)
+}
+
+/// A row for each layout and mode of a soak, from the episodes that passed.
+fn kinds(sources: &str, stem: &str, series: &Series) -> Vec<[String; 7]> {
+    let kinds: BTreeSet<_> = series.passed().map(|run| &run.subject.plan).collect();
+    let row = |kind: &String| {
+        let sum = |count: fn(&Summary) -> u64| {
+            series.passed().filter(|run| run.subject.plan == *kind).map(count).sum::<u64>()
+        };
+        [
+            sources.to_owned(),
+            stem.trim_start_matches("soak-").to_owned(),
+            kind.replace('-', ", "),
+            number(sum(|_| 1)),
+            number(sum(|run| run.seconds) / 60),
+            number(sum(|run| run.role_changes)),
+            number(sum(|run| run.lost)),
+        ]
+    };
+    kinds.into_iter().map(row).collect()
+}
+
+/// The runs of each plan or rule, with their series, oldest first.
+fn grouped(all: &[Series], key: fn(&Summary) -> &str) -> BTreeMap<&str, Vec<(&Series, &Summary)>> {
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for series in all {
+        for run in &series.runs {
+            groups.entry(key(run)).or_default().push((series, run));
+        }
+    }
+    groups
+}
+
+/// The newest run of each named plan.
+pub(crate) fn plans(results: &Results) -> String {
+    let groups = grouped(&results.plans, |run| &run.subject.plan);
+    let rows = groups.iter().filter_map(|(plan, runs)| {
+        let (series, run) = runs.last()?;
+        let all = || results.entries.iter().filter(|entry| entry.plan == *plan);
+        let passes = all().filter(|entry| entry.outcome == Outcome::Pass);
+        Some([
+            format!("`{plan}`"),
+            tested(results, series),
+            number(run.hits.values().sum()),
+            number(run.role_changes),
+            run.outcome.to_string(),
+            format!("{} of {}", count(passes), count(all())),
+        ])
+    });
+    table(&["plan", "sources", "faults", "role changes", "verdict", "passes on all sources"], rows)
+}
+
+/// The runs without each rule, on the newest code that has some.
+pub(crate) fn mutations(results: &Results) -> String {
+    let groups = grouped(&results.mutations, |run| &run.subject.mutant);
+    let rows = groups.iter().filter_map(|(rule, all)| {
+        let (series, last) = all.last()?;
+        let runs = || series.runs.iter().filter(|run| run.subject.mutant == *rule);
+        let found = runs().find(|run| run.has_found());
+        let by = found.map(|run| list(run.why.iter().map(|why| format!("`{why}`"))));
+        Some([
+            format!("`{rule}`"),
+            format!("`{}`", last.subject.plan),
+            tested(results, series),
+            count(runs()),
+            by.unwrap_or_else(|| "**none**".to_owned()),
+            format!("{} of {}", count(all.iter().filter(|(_, run)| run.has_found())), all.len()),
+        ])
+    });
+    let head = [
+        "rule left out",
+        "plan",
+        "sources",
+        "runs",
+        "checks that objected",
+        "noticed on all sources",
+    ];
+    table(&head, rows)
+}
+
+/// The runs of soaks and plans that count, by their sources.
+fn passed(results: &Results) -> BTreeMap<Sources, Vec<&Summary>> {
+    let mut passed: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for series in results.soaks.iter().map(|(_, series)| series).chain(&results.plans) {
+        passed.entry(results.sources_of(series)).or_default().extend(series.passed());
+    }
+    passed
+}
+
+/// A row for each name, and a column of sums for each of the sources.
+fn sums<K>(
+    results: &Results,
+    first: &str,
+    rows: impl IntoIterator<Item = (String, K)>,
+    of: impl Fn(&Summary, &K) -> Option<u64>,
+) -> String {
+    let passed = passed(results);
+    let row = |(name, key)| {
+        let sum = |runs: &Vec<&Summary>| number(runs.iter().filter_map(|run| of(run, &key)).sum());
+        Vec::from_iter([name].into_iter().chain(passed.values().rev().map(sum)))
+    };
+    let head = [first].into_iter().chain(passed.keys().rev().map(|it| it.name.as_str()));
+    table(&Vec::from_iter(head), rows.into_iter().map(row))
+}
+
+pub(crate) fn workloads(results: &Results) -> String {
+    let rows = Workload::ALL.map(|it| (format!("`{}`", it.name()), it));
+    sums(results, "acknowledged operations", rows, |run, it| run.acknowledged.get(it).copied())
+}
+
+pub(crate) fn families(results: &Results) -> String {
+    let all = passed(results).into_values().flatten().flat_map(|run| run.hits.keys());
+    let rows = BTreeSet::from_iter(all).into_iter().map(|it| (it.clone(), it));
+    sums(results, "faults with evidence", rows, |run, it| run.hits.get(*it).copied())
+}
+
+/// The campaign of the newest sources, by kind of proof.
+pub(crate) fn simulation(results: &Results) -> String {
+    let Some(it) = results.simulations.last() else { return "None.\n".to_owned() };
+    let floors = if it.floors_met { "met" } else { "**not met**" };
+    let proofs = it.proofs.iter().map(|(proof, count)| [proof.clone(), number(*count)]);
+    format!(
+        "Sources: {}; code {}. {} seeds, {} completed role changes, {} violations. \
+         The floors are {floors}.\n\n{}",
+        results.releases.sources(&it.code, &it.after).name,
+        short(&it.code),
+        number(it.seeds),
+        number(it.role_changes),
+        it.violations,
+        table(&["proof", "role changes"], proofs)
+    )
+}
+
+pub(crate) fn campaigns(results: &Results) -> String {
+    let rows = results.simulations.iter().rev().map(|it| {
+        [
+            results.releases.sources(&it.code, &it.after).name,
+            short(&it.code),
+            number(it.seeds),
+            number(it.role_changes),
+            number(it.violations),
+            if it.floors_met { "met" } else { "**not met**" }.to_owned(),
+        ]
+    });
+    table(&["sources", "code", "seeds", "role changes", "violations", "floors"], rows)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::path::Path;
+
+    use super::*;
+
+    #[test]
+    fn a_bug_of_the_previous_release_stays_in_the_table_and_needs_that_release() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1/series.json");
+        let mut series = Series::read(&file).unwrap();
+        series.runs.truncate(1);
+        let run = &mut series.runs[0];
+        (run.outcome, run.previous_bug) = (Outcome::Violation, "It drops directives".to_owned());
+        run.subject.previous_sha256.clear();
+        assert_eq!(soak(String::new(), &series)[6], "1");
+        series.runs[0].subject.previous_sha256 = "1029e5ca".to_owned();
+        let row = soak(String::new(), &series);
+        assert_eq!([&row[3], &row[6]], ["0", "0; before these minutes, 1 by the previous release"]);
+
+        let failed = series.runs[0].clone();
+        let passed = Summary { outcome: Outcome::Pass, seconds: 900, ..failed.clone() };
+        series.runs = vec![failed.clone(), passed.clone(), failed, passed.clone(), passed];
+        assert_eq!(
+            soak(String::new(), &series)[3],
+            "30",
+            "the hours begin anew after the last violation"
+        );
+    }
+
+    #[test]
+    fn a_layout_with_only_void_episodes_has_no_row() {
+        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/format-1/series.json");
+        let mut series = Series::read(&file).unwrap();
+        let run = |plan: &str, outcome| {
+            let mut run = series.runs[0].clone();
+            run.subject.plan = plan.to_owned();
+            Summary { outcome, seconds: 900, role_changes: 70, lost: 600, ..run }
+        };
+        let passed = run("zones-lease", Outcome::Pass);
+        series.runs = vec![passed.clone(), run("sites-quorum", Outcome::Void), passed];
+        let rows = kinds("any", "soak-lease", &series);
+        assert_eq!(rows, [["any", "lease", "zones, lease", "2", "30", "140", "1,200"]]);
+    }
+
+    #[test]
+    fn numbers_have_commas() {
+        assert_eq!([7, 1_000, 12_034_005].map(number), ["7", "1,000", "12,034,005"]);
+    }
+}
