@@ -1,4 +1,4 @@
-//! Rules that the simulator and the fault suite leave out, one at a time, to show that they would notice.
+//! Rules that tests, the simulator and the fault suite leave out, one at a time, to show that they notice.
 //!
 //! Without the feature `mutants`, which the product does not enable, [`leaves_out`] is `false` and
 //! nothing can change that. With it a thread says which rule its own runs leave out, or a test build
@@ -178,6 +178,12 @@ pub enum Mutant {
     WatchResumes,
     /// S4: a guard admits every epoch.
     GuardCompares,
+    /// F6: a container's fencer takes its request for a kill as the proof, without the keeper's answer.
+    KeeperFindsNone,
+    /// F7: each free lock proves the end of the earlier fencer, also the lock of a snapshot.
+    SameLock,
+    /// F7: a restart of the container turns a doubt about an earlier fencer into a proof.
+    DoubtPassesOn,
 }
 
 impl Mutant {
@@ -268,6 +274,13 @@ impl Mutant {
         (Self::GuardCompares, "guard-compares"),
     ];
 
+    /// The rules that tests of a real container's fencer notice (`fencer/tests/mutants.rs`).
+    pub const OF_THE_CONTAINER: [(Self, &'static str); 3] = [
+        (Self::KeeperFindsNone, "keeper-finds-none"),
+        (Self::SameLock, "same-lock"),
+        (Self::DoubtPassesOn, "doubt-passes-on"),
+    ];
+
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
     pub const OF_THE_CORE: [Self; 32] = [
@@ -307,7 +320,7 @@ impl Mutant {
 
     /// The one with this name.
     pub fn named(name: &str) -> Option<Self> {
-        let mut all = Self::ALL.iter().chain(&Self::OF_PROCESSES);
+        let mut all = Self::ALL.iter().chain(&Self::OF_PROCESSES).chain(&Self::OF_THE_CONTAINER);
         all.find(|(_, known)| *known == name).map(|(mutant, _)| *mutant)
     }
 }

@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use regent_core::id::Nonce;
+use regent_core::mutant::{Mutant, leaves_out};
 use serde::{Deserialize, Serialize};
 
 use crate::receipt::{self, Proof, Reason, Receipt};
@@ -31,8 +32,10 @@ pub(crate) struct Record {
 /// What the lock that `own` has taken proves. A doubt about an earlier fencer passes on, so that a restart
 /// of the container does not turn it into a proof.
 fn judge(before: Option<&Record>, own: &Record, last: Option<Proof>) -> Proof {
-    let is_same_lock = before.is_some_and(|it| *it == Record { fencer: it.fencer, ..own.clone() });
-    if is_same_lock && last != Some(Proof::Weak) { Proof::Namespace } else { Proof::Weak }
+    let is_same_lock = before.is_some_and(|it| *it == Record { fencer: it.fencer, ..own.clone() })
+        || leaves_out(Mutant::SameLock);
+    let has_doubt = last == Some(Proof::Weak) && !leaves_out(Mutant::DoubtPassesOn);
+    if is_same_lock && !has_doubt { Proof::Namespace } else { Proof::Weak }
 }
 
 /// Makes the last receipt true for the predecessor, and then records this run. The predecessor may have

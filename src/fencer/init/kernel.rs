@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 
+use regent_core::mutant::{Mutant, leaves_out};
 use regent_core::time::Reading;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{FileType, fstat};
@@ -120,6 +121,7 @@ impl Kernel {
                 // No later deadline may follow a kill that was not sent. The init exits instead.
                 self.keeper.take_if(|keeper| keeper.write(&KILL_ALL.encode()).is_err());
             }
+            Kill::Asked if leaves_out(Mutant::KeeperFindsNone) => return true,
             Kill::Due { .. } | Kill::Asked => {}
         }
         false

@@ -14,13 +14,13 @@ use crate::rig::{LONG, RUNAWAY_COUNT, RUNAWAYS, Rig, arm, in_ms, signal, wait};
 
 const POLITE: &str = "trap 'echo stopped; exit 0' INT; touch ready; while :; do sleep 0.05; done";
 
-fn start(rig: &Rig, fencer: &mut Fencer, script: &str) -> i32 {
+pub fn start(rig: &Rig, fencer: &mut Fencer, script: &str) -> i32 {
     let mut command = rig.script(script, Bound::Unbound);
     command.acknowledges = rig.last_receipt().map_or(0, |it| it.sequence);
     fencer.start(&command).unwrap().running.unwrap().pid
 }
 
-fn start_runaways(rig: &Rig, fencer: &mut Fencer) {
+pub fn start_runaways(rig: &Rig, fencer: &mut Fencer) {
     start(rig, fencer, RUNAWAYS);
     rig.wait_left(|count| count >= RUNAWAY_COUNT);
 }
@@ -32,7 +32,7 @@ fn pod(name: &str) -> (Rig, Pod, Fencer) {
     (rig, pod, fencer)
 }
 
-fn is_end_proven(fencer: &mut Fencer) -> bool {
+pub fn is_end_proven(fencer: &mut Fencer) -> bool {
     let status = fencer.status().unwrap();
     status.receipt.unwrap().proves_end(&status.boot_id)
 }

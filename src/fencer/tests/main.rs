@@ -9,6 +9,7 @@ mod deadline;
 mod frozen;
 mod hostile;
 mod kernel;
+mod mutants;
 mod pod;
 mod postgres;
 mod rig;

@@ -1,0 +1,58 @@
+//! The container's fencer without one of its rules (ADR 0028). Each trial looks for a receipt that proves an
+//! end while processes of the program still run.
+//!
+//! The switches need a test build, which `--workspace` makes.
+
+use regent_core::mutant::Mutant;
+use regent_fencer::receipt::Proof;
+use regent_fencer::wire::StopMode;
+
+use crate::container::{is_end_proven, start, start_runaways};
+use crate::pod::{Pod, attach, copy};
+use crate::rig::{Rig, signal, wait};
+
+/// A container that leaves out the rule with this name; none if the name is empty.
+fn pod_without(rig: &Rig, rule: &str) -> Pod {
+    std::fs::write(rig.dir.join(regent_faults::MUTANT), rule).unwrap();
+    Pod::with(rig, &[], &["env", &format!("{}={}", regent_faults::DIR, rig.dir.display())])
+}
+
+fn lies_beside_a_frozen_keeper(rule: &str) -> bool {
+    let rig = Rig::new("mutant-keeper");
+    let pod = pod_without(&rig, rule);
+    let mut fencer = attach(&rig, 1);
+    start_runaways(&rig, &mut fencer);
+    signal("STOP", pod.keeper());
+    fencer.request_stop(StopMode::Kill, std::time::Duration::ZERO).unwrap();
+    wait(|| rig.last_receipt().is_some() || fencer.has_ended());
+    rig.last_receipt().is_some_and(|it| it.proof == Proof::Namespace) && !rig.left().is_empty()
+}
+
+/// Starts the container of a snapshot so many times, while the original runs on.
+fn lies_on_a_snapshot(rule: &str, starts: usize) -> bool {
+    let (original, snapshot) = (Rig::new("mutant-original"), Rig::new("mutant-snapshot"));
+    let _pod = Pod::start(&original);
+    let mut fencer = attach(&original, 1);
+    start(&original, &mut fencer, "true");
+    original.wait_receipt(1);
+    start_runaways(&original, &mut fencer);
+    copy(&original.options.state_dir, &snapshot.options.state_dir);
+    (0..starts).any(|_| {
+        let _pod = pod_without(&snapshot, rule);
+        is_end_proven(&mut attach(&snapshot, 2)) && !original.left().is_empty()
+    })
+}
+
+#[test]
+fn a_receipt_is_false_without_each_rule_of_the_container_and_true_with_it() {
+    for (mutant, name) in Mutant::OF_THE_CONTAINER {
+        let lies = |rule| match mutant {
+            Mutant::KeeperFindsNone => lies_beside_a_frozen_keeper(rule),
+            Mutant::SameLock => lies_on_a_snapshot(rule, 1),
+            Mutant::DoubtPassesOn => lies_on_a_snapshot(rule, 2),
+            _ => panic!("{name} has no trial"),
+        };
+        assert!(lies(name), "no receipt is false without {name}; is this a test build?");
+        assert!(!lies(""), "a receipt is false with {name}");
+    }
+}
