@@ -1,13 +1,14 @@
-//! protocol.md D18: only an instance's own stream acknowledges a commit.
+//! protocol.md D18: only an instance's own stream acknowledges a commit, once its name has a tag.
 //!
 //! A commit waits for two standbys. PostgreSQL counts each stream that has a listed name. The names change
-//! once, as in an upgrade, and the sender of a standby's former stream may linger. Then a foreign receiver
-//! comes, under an instance's own name. The agent ends it at any later moment.
+//! as in an upgrade, for one standby after the other, and the sender of a standby's former stream may
+//! linger. A foreign receiver comes at any time, under the plain name of a standby. The agent ends it at
+//! any later moment.
 
 use stateright::{Model, Property};
 
 /// The invariant.
-pub const HELD: &str = "D18 both standbys have an acknowledged commit";
+pub const HELD: &str = "D18 both standbys have a commit, unless a stranger had a listed plain name";
 
 /// A rule that can be left out, to show that it is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,34 +27,42 @@ impl Rule {
 /// A receiver of WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Stream {
-    /// Of this standby, under its own name.
+    /// Of this standby, under its plain name.
     Plain(usize),
     /// Of this standby, under its new name.
     Renamed(usize),
-    /// Of no instance, under the own name of a standby.
-    Foreign,
+    /// Of no instance, under the plain name of this standby.
+    Foreign(usize),
 }
 
-const STREAMS: [Stream; 5] =
-    [Stream::Plain(0), Stream::Plain(1), Stream::Renamed(0), Stream::Renamed(1), Stream::Foreign];
+const STREAMS: [Stream; 6] = [
+    Stream::Plain(0),
+    Stream::Plain(1),
+    Stream::Renamed(0),
+    Stream::Renamed(1),
+    Stream::Foreign(0),
+    Stream::Foreign(1),
+];
 
+/// The name of a standby in the list.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-enum List {
+enum Name {
     #[default]
-    Former,
-    /// Closed (D7), or with both kinds of names.
+    Plain,
+    /// The list is closed (D7), or has both names.
     Between,
-    New,
+    Tagged,
 }
 
 /// Everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
-    list: List,
+    names: [Name; 2],
     /// By stream: its sender has heard that the commit is flushed.
-    flushed: [bool; 5],
+    flushed: [bool; 6],
     has_commit: [bool; 2],
-    is_acknowledged: bool,
+    /// Of the moment at which the commit returned: the names, and which foreign receivers had flushed it.
+    returned: Option<([Name; 2], [bool; 2])>,
 }
 
 /// A step.
@@ -77,12 +86,14 @@ pub struct Streams {
 }
 
 impl Streams {
-    fn is_listed(self, list: List, stream: Stream) -> bool {
-        match (list, stream) {
-            (List::Former, Stream::Plain(_)) | (List::New, Stream::Renamed(_)) => true,
-            (List::Between, _) => self.off == Some(Rule::OneName),
-            (List::New, Stream::Foreign) => self.off == Some(Rule::Tagged),
-            _ => false,
+    fn is_listed(self, names: [Name; 2], stream: Stream) -> bool {
+        if names.contains(&Name::Between) && self.off != Some(Rule::OneName) {
+            return false;
+        }
+        match stream {
+            Stream::Foreign(_) if self.off == Some(Rule::Tagged) => true,
+            Stream::Plain(of) | Stream::Foreign(of) => names[of] != Name::Tagged,
+            Stream::Renamed(of) => names[of] != Name::Plain,
         }
     }
 }
@@ -105,19 +116,20 @@ impl Model for Streams {
         match action {
             Action::Flush(at) => {
                 next.flushed[at] = true;
-                match STREAMS[at] {
-                    Stream::Plain(of) | Stream::Renamed(of) => next.has_commit[of] = true,
-                    Stream::Foreign if state.list == List::New => {}
-                    Stream::Foreign => return None,
+                if let Stream::Plain(of) | Stream::Renamed(of) = STREAMS[at] {
+                    next.has_commit[of] = true;
                 }
             }
             Action::End(at) => next.flushed[at] = false,
-            Action::Rename if state.list == List::Former => next.list = List::Between,
-            Action::Rename => next.list = List::New,
+            Action::Rename => {
+                let name = next.names.iter_mut().find(|it| **it != Name::Tagged)?;
+                *name = if *name == Name::Plain { Name::Between } else { Name::Tagged };
+            }
             Action::Acknowledge => {
                 let counts =
-                    |at: &usize| state.flushed[*at] && self.is_listed(state.list, STREAMS[*at]);
-                next.is_acknowledged |= (0..STREAMS.len()).filter(counts).count() >= 2;
+                    |at: &usize| state.flushed[*at] && self.is_listed(state.names, STREAMS[*at]);
+                ((0..STREAMS.len()).filter(counts).count() >= 2).then_some(())?;
+                next.returned.get_or_insert((state.names, [state.flushed[4], state.flushed[5]]));
             }
         }
         Some(next)
@@ -126,10 +138,18 @@ impl Model for Streams {
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
             Property::always(HELD, |_, state: &State| {
-                !state.is_acknowledged || state.has_commit == [true; 2]
+                state.returned.is_none_or(|(names, foreign)| {
+                    let is_exposed = |of: usize| names[of] == Name::Plain && foreign[of];
+                    state.has_commit == [true; 2] || is_exposed(0) || is_exposed(1)
+                })
             }),
             Property::sometimes("a commit returns beside a foreign stream", |_, state: &State| {
-                state.is_acknowledged && state.flushed[STREAMS.len() - 1]
+                state.returned == Some(([Name::Tagged; 2], [true; 2]))
+            }),
+            // One plain name is enough: the foreign receiver and that standby count as two.
+            Property::sometimes("a renamed standby lacks a commit", |_, state: &State| {
+                state.returned.is_some_and(|(names, _)| names[0] == Name::Tagged)
+                    && !state.has_commit[0]
             }),
         ]
     }
