@@ -1,58 +1,127 @@
-//! protocol.md Q: resting agents delay no verdict, and cause no false one.
+//! protocol.md Q: resting agents delay no verdict, and cause no false one unless a call is answered late.
 //!
-//! One tick is 100 ms. A primary and two standbys rest, at different phases. A host may fall silent, and
-//! the link between the primary and a standby may break. Messages take no time. The leader fences a primary
-//! whose agent is silent, if a standby that it hears has missed that primary for as long.
+//! One tick is 100 ms. A primary and two standbys rest, at different phases. Two [`Fault`]s may happen. The
+//! line between one agent and the leader may also have one outage, in which its messages wait or are lost.
+//! The leader fences a primary whose agent is silent or reports a crash, if it can count on both standbys.
+//!
+//! The invariants compare the fence with what has happened to the hosts, which the leader cannot read. An
+//! agent that has woken stays awake. No seldom test commit comes in time, and only a late renewal starts
+//! the others.
 
 use stateright::{Model, Property};
 
 /// The first invariant.
-pub const IN_TIME: &str = "Q a silent primary is fenced as early as without any rest";
+pub const IN_TIME: &str = "Q a dead primary is fenced in the time of a silence and of the outage";
 /// The second invariant.
-pub const NO_FALSE: &str = "Q a primary that answers the nodes is not fenced";
+pub const NO_FALSE: &str = "Q a primary is not fenced for one broken link and a short outage";
 /// The third invariant.
-pub const HEARD: &str = "Q a fence counts only on standbys that were heard lately";
+pub const ALIVE: &str =
+    "Q a fence counts on no standby that has been dead for longer than a silence";
+/// The fourth invariant.
+pub const SERVES: &str = "Q a primary that has lost only the nodes keeps its right";
+/// The fifth invariant.
+pub const REACHED: &str = "Q a primary that both standbys reach is not fenced";
 
 const BEAT: u8 = 3;
 const PING_WITHIN: u8 = 1;
 const CALL_WITHIN: u8 = 2;
 const SILENT_AFTER: u8 = 6;
-/// Between two reports of the primary, with their way through a relay, and of each standby.
+const RENEWAL_LATE: u8 = 9;
+/// A primary closes so long after it has sent its last renewal or test commit, with the default ttl.
+const RIGHT_LASTS: u8 = 23;
+/// Between two reports of the primary, with their wait for a late query, and of each standby.
 const REST: [u8; 3] = [7, 12, 12];
+/// No age counts beyond this.
+const LONG_AGO: u8 = 14;
 
 /// A rule that can be left out, to show that it is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
+    /// Q1: agents rest only where the answer to a call comes in time.
+    Near,
     /// Q2: a standby reports a late ping at once.
     DoubtsReported,
     /// Q3: the leader calls all agents.
     Called,
+    /// Q3: the leader repeats its call.
+    CalledAgain,
     /// Q3: an agent answers a call.
     Answered,
     /// Q4: the leader waits for the answers.
     Awaited,
+    /// Q5: a late renewal starts the certificates.
+    Certified,
 }
 
 impl Rule {
     /// Every rule, with the invariant that breaks without it.
-    pub const ALL: [(Self, &'static str); 4] = [
+    pub const ALL: [(Self, &'static str); 7] = [
+        (Self::Near, NO_FALSE),
         (Self::DoubtsReported, IN_TIME),
         (Self::Called, IN_TIME),
+        (Self::CalledAgain, NO_FALSE),
         (Self::Answered, NO_FALSE),
-        (Self::Awaited, HEARD),
+        (Self::Awaited, ALIVE),
+        (Self::Certified, SERVES),
     ];
 }
 
-/// One instance, and the leader's knowledge of it. The numbers are ages in ticks.
+/// The outage of a line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Outage {
+    /// Its greatest length.
+    pub ticks: u8,
+    /// Calls may always be lost. A report that is not sent again is worse than one that waits.
+    pub loses_reports: bool,
+}
+
+impl Outage {
+    /// The longest one that fits into the time for an answer.
+    pub const SHORT: Self = Self { ticks: CALL_WITHIN - 1, loses_reports: false };
+    /// The shortest one that does not.
+    pub const LATE: Self = Self { ticks: CALL_WITHIN, loses_reports: false };
+    /// The longest one that an agent without a rest sits out.
+    pub const LONG: Self = Self { ticks: SILENT_AFTER - BEAT, loses_reports: true };
+}
+
+/// A lasting fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// This host falls silent.
+    Die(usize),
+    /// The primary's server crashes, and its agent lives.
+    Crash,
+    /// The first standby loses its link to the primary.
+    Cut,
+    /// The primary loses the nodes.
+    LoseNodes,
+}
+
+const FAULTS: [Fault; 5] =
+    [Fault::Die(0), Fault::Die(2), Fault::Crash, Fault::Cut, Fault::LoseNodes];
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Report {
+    rests: bool,
+    has_crashed: bool,
+    /// A standby's last ping has failed. The number is the age of the last answer.
+    misses: Option<u8>,
+}
+
+/// One instance, its line, and the leader's knowledge of it. The numbers are ages in ticks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 struct Agent {
     dead: Option<u8>,
-    is_cut: bool,
-    is_awake: bool,
+    rests: bool,
     /// The primary's last answer to a ping.
     pinged: u8,
-    reported: u8,
-    has_reported_doubt: bool,
+    sent: u8,
+    /// The oldest call and the newest report that are on their way.
+    call: Option<u8>,
+    report: Option<Report>,
+    /// The last report that has reached the leader, and the first call after it.
+    fact: Report,
+    heard: u8,
     called: Option<u8>,
 }
 
@@ -60,38 +129,58 @@ struct Agent {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct State {
     agents: [Agent; 3],
+    fault_count: u8,
+    has_crashed: bool,
+    is_cut: bool,
+    has_lost_nodes: bool,
+    /// The line of the outage, and the ticks that the outage may still last.
+    outage: Option<(usize, u8)>,
+    /// The age of the primary's newest acknowledged renewal, and of that or of its newest certificate.
+    renewed: u8,
+    right: u8,
     is_fenced: bool,
 }
 
 /// A step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Time passes: agents ping and report, and the leader looks.
+    /// Time passes: agents ping and report, messages arrive, and the leader looks.
     Tick,
-    /// This host falls silent.
-    Die(usize),
-    /// The first standby loses its link to the primary.
-    Cut,
-    /// The primary's agent reports that its server has crashed.
-    Crash,
+    /// The same, but the messages of this agent's line wait.
+    Late(usize),
+    /// The same, but they are lost, as far as the outage allows.
+    Lost(usize),
+    /// A fault begins.
+    Fail(Fault),
 }
 
 /// The model.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct Rest {
     /// The rule that is left out.
     pub off: Option<Rule>,
+    /// `false`: no agent rests, for comparison.
+    pub rests: bool,
+    /// The worst outage.
+    pub outage: Outage,
 }
 
 impl Agent {
     fn is_fresh(&self, rest: u8) -> bool {
-        let is_excused = !self.is_awake && self.called.is_none_or(|age| age < CALL_WITHIN);
-        self.reported < SILENT_AFTER + if is_excused { rest } else { 0 }
+        let is_excused = self.fact.rests && self.called.is_none_or(|age| age < CALL_WITHIN);
+        self.heard < SILENT_AFTER + if is_excused { rest } else { 0 }
     }
 
-    fn report(&mut self) {
-        (self.reported, self.called) = (0, None);
-        self.has_reported_doubt = self.pinged >= BEAT + PING_WITHIN;
+    fn age(&mut self, rest: u8) {
+        let older = |age: u8, most: u8| (age + 1).min(most);
+        self.dead = self.dead.map(|age| older(age, LONG_AGO));
+        self.call = self.call.map(|age| older(age, CALL_WITHIN + 1));
+        self.called = self.called.map(|age| older(age, CALL_WITHIN));
+        self.fact.misses = self.fact.misses.map(|age| older(age, SILENT_AFTER));
+        self.heard = older(self.heard, SILENT_AFTER + if self.fact.rests { rest } else { 0 });
+        if self.dead.is_none() {
+            (self.pinged, self.sent) = (older(self.pinged, SILENT_AFTER), self.sent + 1);
+        }
     }
 }
 
@@ -100,46 +189,109 @@ impl State {
         self.agents.iter().zip(REST).filter(|(it, rest)| it.is_fresh(*rest)).map(|(it, _)| it)
     }
 
-    fn presumes(&self) -> bool {
-        self.fresh().any(|it| it.reported >= SILENT_AFTER)
+    fn serves(&self) -> bool {
+        self.agents[0].dead.is_none() && !self.has_crashed
+    }
+
+    /// Whether the primary is fenced although it serves, and reaches the nodes and one standby.
+    fn is_false_fence(&self) -> bool {
+        self.is_fenced && self.serves() && !(self.is_cut && self.has_lost_nodes)
     }
 }
 
 impl Rest {
+    /// With all rules, and a short outage.
+    pub const LAW: Self = Self { off: None, rests: true, outage: Outage::SHORT };
+
     fn has(self, rule: Rule) -> bool {
         self.off != Some(rule)
     }
 
-    fn tick(self, state: &mut State) {
-        let lives = state.agents[0].dead.is_none();
-        for (it, rest) in state.agents.iter_mut().zip(REST) {
-            it.dead = it.dead.map(|age| (age + 1).min(SILENT_AFTER));
-            it.called = it.called.map(|age| (age + 1).min(CALL_WITHIN));
-            it.reported = (it.reported + 1).min(rest + SILENT_AFTER);
-            it.pinged = (it.pinged + 1).min(SILENT_AFTER);
-            if it.dead.is_some() {
-                continue;
-            }
-            if it.pinged == BEAT && lives && !it.is_cut {
+    /// One tick of an agent and of its line.
+    fn turn(self, state: &mut State, at: usize, action: Action) {
+        let is_lost = action == Action::Lost(at);
+        let is_away = at == 0 && state.has_lost_nodes;
+        let is_up = !is_away && !is_lost && action != Action::Late(at);
+        let is_answered = state.serves() && !(at == 1 && state.is_cut);
+        let has_crashed = at == 0 && state.has_crashed;
+        let it = &mut state.agents[at];
+        it.age(REST[at]);
+        let way = if self.has(Rule::Near) { 1 } else { CALL_WITHIN + 1 };
+        let is_called = it.call.take_if(|age| is_lost || is_up && *age >= way).is_some();
+        if it.dead.is_none() {
+            if at == 0 || it.pinged == BEAT && is_answered {
                 it.pinged = 0;
             }
             let doubts = it.pinged == BEAT + PING_WITHIN && self.has(Rule::DoubtsReported);
-            let answers = it.called.is_some() && self.has(Rule::Answered);
-            it.is_awake |= doubts || answers;
-            if doubts || answers || it.reported >= if it.is_awake { BEAT } else { rest } {
-                it.report();
+            let answers = is_called && is_up && it.rests && self.has(Rule::Answered);
+            let has_news = doubts || answers || has_crashed && !it.fact.has_crashed;
+            it.rests &= !has_news;
+            if has_news || it.sent >= if it.rests { REST[at] } else { BEAT } {
+                let misses = (it.pinged >= BEAT + PING_WITHIN).then_some(it.pinged);
+                (it.sent, it.report) = (0, Some(Report { rests: it.rests, has_crashed, misses }));
             }
         }
-        if state.fresh().any(|it| it.has_reported_doubt) && self.has(Rule::Called) {
-            let resting = state.agents.iter_mut().filter(|it| !it.is_awake);
-            resting.for_each(|it| it.called = it.called.or(Some(0)));
+        let is_gone = is_away || is_lost && self.outage.loses_reports;
+        if let Some(report) = it.report.take_if(|_| is_up || is_gone).filter(|_| is_up) {
+            (it.fact, it.heard, it.called) = (report, 0, None);
+            if at == 0 && it.dead.is_none() {
+                (state.renewed, state.right) = (it.sent, state.right.min(it.sent));
+            }
         }
-        let is_missed = state.fresh().any(|it| it.has_reported_doubt && it.pinged >= SILENT_AFTER);
-        state.is_fenced = is_missed && !state.agents[0].is_fresh(REST[0]) && self.may_act(state);
     }
 
-    fn may_act(self, state: &State) -> bool {
-        !state.presumes() || !self.has(Rule::Awaited)
+    /// Q5. A test commit needs one standby, and may take a beat to return.
+    fn certify(self, state: &mut State) {
+        if !state.serves() {
+            (state.renewed, state.right) = (0, 0);
+            return;
+        }
+        state.renewed = (state.renewed + 1).min(RENEWAL_LATE + BEAT);
+        state.right = (state.right + 1).min(RIGHT_LASTS);
+        let commits = !state.agents[0].rests || self.has(Rule::Certified);
+        let has_standby = !state.is_cut || state.agents[2].dead.is_none();
+        if commits && has_standby && state.renewed == RENEWAL_LATE + BEAT {
+            state.right = BEAT;
+        }
+    }
+
+    fn look(self, state: &mut State) {
+        let has_doubt = state.fresh().any(|it| it.fact.misses.is_some() || it.fact.has_crashed);
+        if has_doubt && self.has(Rule::Called) {
+            for it in state.agents.iter_mut().filter(|it| it.fact.rests) {
+                if it.called.is_none() || self.has(Rule::CalledAgain) {
+                    (it.call, it.called) = (it.call.or(Some(0)), it.called.or(Some(0)));
+                }
+            }
+        }
+        let primary = &state.agents[0];
+        let is_dead = match primary.is_fresh(REST[0]) {
+            true => primary.fact.has_crashed,
+            false => state.fresh().any(|it| it.fact.misses == Some(SILENT_AFTER)),
+        };
+        let has_standbys = [1, 2].iter().all(|at| state.agents[*at].is_fresh(REST[*at]));
+        let awaits = state.fresh().any(|it| it.heard >= SILENT_AFTER) && self.has(Rule::Awaited);
+        state.is_fenced = is_dead && has_standbys && !awaits;
+    }
+
+    fn tick(self, state: &mut State, action: Action) -> Option<()> {
+        state.outage = match (action, state.outage) {
+            (Action::Late(at) | Action::Lost(at), outage) => {
+                let (line, left) = outage.unwrap_or((at, self.outage.ticks));
+                let left = left.checked_sub(1).filter(|_| line == at)?;
+                Some(if left == 0 { (0, 0) } else { (at, left) })
+            }
+            (_, outage) => outage.map(|_| (0, 0)),
+        };
+        self.certify(state);
+        (0..REST.len()).for_each(|at| self.turn(state, at, action));
+        self.look(state);
+        Some(())
+    }
+
+    /// By how much the outage may delay a fence. A lost report is made up for by the next one.
+    fn delay(self) -> u8 {
+        self.outage.ticks + if self.outage.loses_reports { BEAT } else { 0 }
     }
 }
 
@@ -148,44 +300,70 @@ impl Model for Rest {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        let at = |phase| Agent { reported: phase, pinged: phase % BEAT, ..Agent::default() };
-        let state = |phase| State { agents: [at(0), at(0), at(phase)], is_fenced: false };
-        (0..REST[2]).map(state).collect()
+        let rests = self.rests;
+        let at = |phase: u8| {
+            let age = if rests { phase } else { phase % BEAT };
+            let fact = Report { rests, ..Report::default() };
+            Agent { rests, fact, pinged: phase % BEAT, sent: age, heard: age, ..Agent::default() }
+        };
+        let state = |phase| State { agents: [at(0), at(0), at(phase)], ..State::default() };
+        [0, 4, 8].map(state).into()
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         if !state.is_fenced {
-            actions.extend([Action::Tick, Action::Die(0), Action::Die(2), Action::Cut]);
-            actions.extend(state.agents[0].dead.is_none().then_some(Action::Crash));
+            actions.push(Action::Tick);
+            actions.extend((0..REST.len()).flat_map(|at| [Action::Late(at), Action::Lost(at)]));
+            actions
+                .extend(FAULTS.iter().filter(|_| state.fault_count < 2).copied().map(Action::Fail));
         }
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
         let mut next = state.clone();
-        match action {
-            Action::Tick => self.tick(&mut next),
-            Action::Die(at) => _ = next.agents[at].dead.get_or_insert(0),
-            Action::Cut => next.agents[1].is_cut = true,
-            Action::Crash => {
-                next.agents[0].report();
-                (next.agents[0].dead, next.is_fenced) = (Some(0), self.may_act(&next));
+        let Action::Fail(fault) = action else {
+            return self.tick(&mut next, action).map(|()| next);
+        };
+        match fault {
+            Fault::Die(at) if state.agents[at].dead.is_none() => {
+                let it = &mut next.agents[at];
+                (it.dead, it.pinged, it.sent) = (Some(0), 0, 0);
             }
+            Fault::Crash if state.serves() => next.has_crashed = true,
+            Fault::Cut if !state.is_cut => next.is_cut = true,
+            Fault::LoseNodes if !state.has_lost_nodes => next.has_lost_nodes = true,
+            _ => return None,
         }
+        next.fault_count += 1;
         Some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
+        // The price of a rest: the answer to a call has less time than the report of an agent that is awake.
+        let false_fences = match self.rests && self.outage != Outage::SHORT {
+            true => Property::sometimes("a late answer causes a failover", |_, state: &State| {
+                state.is_false_fence()
+            }),
+            false => Property::always(NO_FALSE, |_, state: &State| !state.is_false_fence()),
+        };
         vec![
-            Property::always(IN_TIME, |_, state: &State| {
-                state.is_fenced || state.agents[0].dead < Some(SILENT_AFTER)
+            false_fences,
+            Property::always(REACHED, |_, state: &State| state.is_cut || !state.is_false_fence()),
+            Property::always(IN_TIME, |model: &Self, state: &State| {
+                let [primary, _, standby] = state.agents.map(|it| it.dead);
+                state.is_fenced || standby.is_some() || primary < Some(SILENT_AFTER + model.delay())
             }),
-            Property::always(NO_FALSE, |_, state: &State| {
-                !state.is_fenced || state.agents[0].dead.is_some()
+            Property::always(ALIVE, |model: &Self, state: &State| {
+                !state.is_fenced || state.agents[2].dead < Some(SILENT_AFTER + model.outage.ticks)
             }),
-            Property::always(HEARD, |_, state: &State| !state.is_fenced || !state.presumes()),
-            Property::sometimes("a primary and a standby are lost together", |_, state: &State| {
-                state.is_fenced && state.agents[2].dead == Some(SILENT_AFTER)
+            Property::always(SERVES, |_, state: &State| state.is_cut || state.right < RIGHT_LASTS),
+            Property::sometimes("a standby dies just before a fence", |_, state: &State| {
+                state.is_fenced && state.agents[2].dead.is_some()
             }),
+            Property::sometimes(
+                "a primary that loses nodes and a link is fenced",
+                |_, state: &State| state.is_fenced && state.serves() && state.has_lost_nodes,
+            ),
         ]
     }
 }

@@ -13,7 +13,7 @@ use crate::last_copy::{self, LastCopy};
 use crate::lease::{self, Lease};
 use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
-use crate::rest::{self, Rest};
+use crate::rest::{self, Outage, Rest};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
 use crate::streams::{self, Streams};
 use crate::timelines::{self, Timelines};
@@ -199,14 +199,21 @@ fn each_rule_of_timelines_is_needed() {
 }
 
 #[test]
-fn a_rest_delays_no_verdict_and_causes_none() {
-    let model = Rest::default();
-    assert!(holds(model, &model) > 10_000);
+fn a_rest_delays_no_verdict_and_causes_none_while_answers_come_in_time() {
+    assert!(holds(Rest::LAW, &Rest::LAW) > 10_000);
+}
+
+#[test]
+fn a_late_answer_beside_a_broken_link_causes_a_failover_only_at_rest() {
+    for (rests, outage) in [(true, Outage::LATE), (true, Outage::LONG), (false, Outage::LONG)] {
+        let model = Rest { rests, outage, ..Rest::LAW };
+        assert!(holds(model, &model) > 10_000);
+    }
 }
 
 #[test]
 fn each_rule_of_rest_is_needed() {
     for (rule, property) in rest::Rule::ALL {
-        breaks(Rest { off: Some(rule) }, &rule, property);
+        breaks(Rest { off: Some(rule), ..Rest::LAW }, &rule, property);
     }
 }
