@@ -10,10 +10,11 @@
 //! mode promises. [`certificate`] and [`hold`] are section K, the one place of quorum mode where a clock
 //! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md), and
 //! [`cutover`] is section R. [`timelines`] has the forks of PostgreSQL's WAL, D15 to D17, and
-//! [`streams`] the names of its streams, D18. [`rest`] is section Q, [`permits`] section V, and
-//! [`last_copy`] is B3b.
+//! [`streams`] the names of its streams, D18. [`rest`] is section Q, [`permits`] section V,
+//! [`container`] is F1, F6 and F7 in a pod, and [`last_copy`] is B3b.
 
 pub mod certificate;
+pub mod container;
 pub mod cutover;
 pub mod hold;
 pub mod last_copy;

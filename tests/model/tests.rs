@@ -7,6 +7,8 @@ use std::hash::Hash;
 use stateright::{Checker, HasDiscoveries, Model};
 
 use crate::certificate::{self, Certificate};
+use crate::container::keeper::{self, Keeper};
+use crate::container::succession::{self, Succession};
 use crate::cutover::{self, Cutover};
 use crate::hold::{self, Hold};
 use crate::last_copy::{self, LastCopy};
@@ -90,6 +92,31 @@ fn a_primary_has_ended_when_its_hold_lapses() {
 fn each_rule_of_the_hold_is_needed() {
     for rule in hold::Rule::ALL {
         breaks(Hold { off: Some(rule) }, &rule, hold::OUT);
+    }
+}
+
+#[test]
+fn a_container_ends_its_program_in_time_and_each_rule_of_its_keeper_is_needed() {
+    let model = Keeper::default();
+    assert!(holds(model, &model) > 500);
+    for (rule, property) in keeper::Rule::ALL {
+        breaks(Keeper { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn a_container_proves_only_true_ends_and_each_rule_of_its_lock_is_needed() {
+    // Fencers follow each other without end, so a search in depth would spend its time on long paths.
+    let check = |off| {
+        Succession { off }.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join()
+    };
+    let checker = check(None);
+    checker.assert_properties();
+    assert!(checker.unique_state_count() > 100_000);
+    for rule in succession::Rule::ALL {
+        let path = check(Some(rule)).discovery(succession::ENDED);
+        let path = path.unwrap_or_else(|| panic!("without {rule:?} nothing breaks"));
+        println!("without {rule:?}: {:?}", path.into_actions());
     }
 }
 
