@@ -13,6 +13,7 @@ pub mod export;
 pub mod history;
 #[cfg(test)]
 mod known_tests;
+pub mod ledger;
 mod plant;
 pub mod promises;
 mod read;
