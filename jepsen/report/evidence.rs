@@ -7,7 +7,7 @@ use std::path::Path;
 
 use crate::records::FileError;
 use crate::results::Results;
-use crate::tables;
+use crate::{life, tables};
 
 /// The pages with tables, from the root of the repository: the summary, and the single runs.
 pub const PAGES: [&str; 2] = ["docs/correctness.md", "jepsen/results/README.md"];
@@ -17,7 +17,11 @@ const END: &str = "<!-- end -->";
 /// The text of each block, by its name.
 fn blocks(results: &Path) -> Result<BTreeMap<&'static str, String>, FileError> {
     let all = Results::read(results)?;
+    let lives = life::Record::published(results)?;
     Ok(BTreeMap::from([
+        ("lives", life::tables::rounds(&lives)),
+        ("pairs", life::tables::pairs(&lives)),
+        ("failed lives", life::tables::failures(&lives)),
         ("releases", tables::releases(&all)),
         ("open", tables::open(&all)),
         ("closed", tables::closed(&all)),

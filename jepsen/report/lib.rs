@@ -8,6 +8,7 @@
 
 pub mod evidence;
 mod floors;
+pub mod life;
 pub mod page;
 pub mod records;
 pub mod releases;

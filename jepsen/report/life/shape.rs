@@ -1,0 +1,134 @@
+//! The shape of a life's service: how it was made, and what it runs on.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// One shape.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Shape {
+    /// How its first data came under Regent.
+    pub origin: Origin,
+    /// Where its instances are.
+    pub layout: Layout,
+    /// The instances in the primary's region.
+    pub instances: u64,
+    /// Lease mode, and not quorum mode.
+    pub lease: bool,
+    /// `on_too_few_sync = "degrade"`.
+    pub degrade: bool,
+    /// Each instance has a disk of a few hundred MiB.
+    pub small_disk: bool,
+    /// It begins on an old minor version of an older PostgreSQL.
+    pub older: bool,
+}
+
+/// How the first data came under Regent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Origin {
+    /// By `regent agent init`.
+    Init,
+    /// From a running primary and a standby, with the defaults of `initdb`.
+    Adopted,
+    /// The same with the superuser `dba`, the locale `C` and the encoding LATIN1.
+    Foreign,
+    /// By `init` of the previous release, which also runs the first steps.
+    Previous,
+}
+
+/// Where the instances are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Layout {
+    /// In the zones of one region.
+    Zones,
+    /// Two more are in a second region, 40 ms away.
+    Regions,
+    /// The service is a site of a pair. The other site has two instances.
+    Pair,
+}
+
+impl Default for Shape {
+    fn default() -> Self {
+        Self {
+            origin: Origin::Init,
+            layout: Layout::Zones,
+            instances: 3,
+            lease: false,
+            degrade: false,
+            small_disk: false,
+            older: false,
+        }
+    }
+}
+
+impl Shape {
+    /// Each shape that can be made.
+    pub fn all() -> Vec<Self> {
+        let mut all = Vec::new();
+        for origin in [Origin::Init, Origin::Adopted, Origin::Foreign, Origin::Previous] {
+            for layout in [Layout::Zones, Layout::Regions, Layout::Pair] {
+                for (instances, bits) in (1..=3).flat_map(|n| (0..16).map(move |bits| (n, bits))) {
+                    let [lease, degrade, small_disk, older] =
+                        [1, 2, 4, 8].map(|bit| bits & bit != 0);
+                    all.push(Self { origin, layout, instances, lease, degrade, small_disk, older });
+                }
+            }
+        }
+        all.retain(Self::can_be);
+        all
+    }
+
+    /// Whether Regent and the lab can make it.
+    pub fn can_be(&self) -> bool {
+        let fits_mode = if self.lease { !self.degrade } else { self.instances > 1 };
+        let fits_layout = match self.layout {
+            Layout::Zones => (1..=3).contains(&self.instances),
+            Layout::Regions => self.instances == 2 && self.has_spare(),
+            Layout::Pair => {
+                let is_plain = !(self.lease || self.degrade || self.older || self.is_adopted());
+                self.instances == 3 && is_plain
+            }
+        };
+        fits_mode && fits_layout
+    }
+
+    /// Whether another tool made its first data.
+    pub fn is_adopted(&self) -> bool {
+        matches!(self.origin, Origin::Adopted | Origin::Foreign)
+    }
+
+    /// Whether it takes writes without any one of its instances.
+    pub fn has_spare(&self) -> bool {
+        self.instances > if self.lease || self.degrade { 1 } else { 2 }
+    }
+
+    /// Its traits, in words.
+    pub fn traits(&self) -> Vec<&'static str> {
+        let origin =
+            ["made by init", "adopted", "adopted with another superuser", "previous release"];
+        let count = ["one instance", "two instances", "three instances"];
+        let mut all = vec![origin[self.origin as usize]];
+        all.push(match self.layout {
+            Layout::Zones => count[self.instances.clamp(1, 3) as usize - 1],
+            Layout::Regions => "two regions",
+            Layout::Pair => "a pair",
+        });
+        all.push(if self.lease { "lease mode" } else { "quorum mode" });
+        let flags = [
+            (self.degrade, "degrade"),
+            (self.small_disk, "small disk"),
+            (self.older, "older version"),
+        ];
+        all.extend(flags.into_iter().filter(|flag| flag.0).map(|flag| flag.1));
+        all
+    }
+}
+
+impl fmt::Display for Shape {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        to.write_str(&self.traits().join(", "))
+    }
+}

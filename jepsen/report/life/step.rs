@@ -1,0 +1,197 @@
+//! The steps and conditions of a life, with what each one needs and how long it may pause writes.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::shape::{Layout, Origin, Shape};
+
+/// Declares an enum with `ALL`, whose names in files and on screens are in kebab case.
+macro_rules! words {
+    ($(#[$doc:meta])* $name:ident: $($variant:ident)*) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        #[serde(rename_all = "kebab-case")]
+        #[allow(missing_docs)]
+        pub enum $name { $($variant),* }
+
+        impl $name {
+            /// Each one.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.serialize(to)
+            }
+        }
+    };
+}
+
+words! {
+    /// What an operator, a host or the application does. `jepsen/life/steps` says how.
+    Step:
+    Switchover ScheduledSwitchover Failover LoseHost CrashPostgres DenyFailover Drill Evacuate
+    Restart RestartOne RestartInPlace AbortRestart Reload Reinit
+    RaiseSetting LowerSetting ChangeSetting MistakenSetting MistakenFile ChangePolicy GuardedChange
+    AddInstance RemoveInstance ReplaceInstance LoseStateDir LoseAllStateDirs ReleaseAndAdopt
+    ClosedPrimary ReadOnlyDatabase LoweredSync RefusedLogin DroppedSlot FillDisk
+    MoveLeader ReplaceNode RestoreNodes RecoverQuorum SetTiming BindOperator PlanMaintenance
+    Backup Restore RehearseRestore AbortRestore RestoreDrill Back Discard Verify
+    LogicalUpgrade PhysicalUpgrade RehearseUpgrade
+    MinorUpgrade Reboot RestartAgents NewCertificates NewAuthority UpgradeRegent
+    Migration WorkTable BulkLoad LongTransaction
+    HandOver Refill Takeover PairMigration
+}
+
+words! {
+    /// A state that lasts over several steps. `jepsen/life/conditions.rs` says how it is made.
+    Condition:
+    DeadStandby SlowReplay Cut FailingStart ArchiveAway NodeAway NearlyFullDisk Paused Frozen
+}
+
+/// How long a step may pause writes. The manual has the same table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Pause {
+    /// The primary goes on.
+    None = 4,
+    /// Another instance becomes primary, and the old one takes part or is seen to die.
+    RoleChange = 7,
+    /// Writes wait for a start of PostgreSQL, or for the end of a lease.
+    Start = 15,
+    /// Each host exchanges its data.
+    Cutover = 20,
+    /// Writes wait for an operator or a clone.
+    Outage = 90,
+}
+
+impl Pause {
+    /// In milliseconds.
+    pub const fn ms(self) -> u64 {
+        self as u64 * 1_000
+    }
+}
+
+impl Step {
+    /// Whether a service of this shape can take it.
+    pub fn fits(self, shape: &Shape) -> bool {
+        use Step::*;
+        let (is_pair, has_standby) = (shape.layout == Layout::Pair, shape.instances > 1);
+        match self {
+            HandOver | Refill | Takeover | PairMigration => is_pair,
+            Backup | Restore | RehearseRestore | AbortRestore | RestoreDrill | Back | Discard
+            | ReleaseAndAdopt | Migration | LoseAllStateDirs | ReadOnlyDatabase => !is_pair,
+            LogicalUpgrade | PhysicalUpgrade | RehearseUpgrade | MinorUpgrade => shape.older,
+            Drill | ClosedPrimary => has_standby && !is_pair,
+            Switchover | ScheduledSwitchover | Failover | Evacuate | Reinit | ReplaceInstance
+            | MistakenFile | DroppedSlot | Verify => has_standby,
+            DenyFailover | LoseStateDir => shape.has_spare(),
+            LoweredSync => !shape.lease,
+            SetTiming => shape.layout != Layout::Regions,
+            UpgradeRegent => shape.origin == Origin::Previous,
+            _ => true,
+        }
+    }
+
+    /// Whether it has something to work on after these steps.
+    pub fn may_follow(self, earlier: &[Self]) -> bool {
+        use Step::*;
+        let last_of = |all: &[Self]| earlier.iter().rfind(|step| all.contains(step)).copied();
+        let is_upgraded = last_of(&[LogicalUpgrade, PhysicalUpgrade]).is_some();
+        match self {
+            Back | Discard => {
+                let keeping = [Restore, LogicalUpgrade, PhysicalUpgrade];
+                last_of(&[&keeping[..], &[Discard, ReleaseAndAdopt]].concat())
+                    .is_some_and(|last| keeping.contains(&last))
+            }
+            LogicalUpgrade | PhysicalUpgrade | RehearseUpgrade => !is_upgraded,
+            MinorUpgrade => !is_upgraded && !earlier.contains(&self),
+            UpgradeRegent => !earlier.contains(&self),
+            AddInstance => last_of(&[AddInstance, RemoveInstance]) != Some(AddInstance),
+            RemoveInstance => last_of(&[AddInstance, RemoveInstance]) == Some(AddInstance),
+            _ => true,
+        }
+    }
+
+    /// Whether the manual lets an operator take it beside this condition.
+    pub fn runs_under(self, condition: Condition) -> bool {
+        use Step::*;
+        match self {
+            // These need each host, or set the same holds themselves.
+            ReleaseAndAdopt | LoseAllStateDirs | ClosedPrimary | DenyFailover => {
+                matches!(condition, Condition::ArchiveAway | Condition::NodeAway)
+            }
+            RestoreNodes | RecoverQuorum => condition != Condition::NodeAway,
+            _ => true,
+        }
+    }
+
+    /// Whether it is a fault. A second fault beside it may stop writes for as long as both last.
+    pub fn is_fault(self) -> bool {
+        use Step::*;
+        matches!(
+            self,
+            Failover
+                | LoseHost
+                | CrashPostgres
+                | ReplaceInstance
+                | LoseStateDir
+                | FillDisk
+                | Takeover
+        )
+    }
+
+    /// How long it may pause the writes of a service of this shape.
+    pub fn pause(self, shape: &Shape) -> Pause {
+        use Step::*;
+        let with_spare = |pause: Pause, without| if shape.has_spare() { pause } else { without };
+        match self {
+            Switchover | ScheduledSwitchover | Failover | CrashPostgres | Drill | Evacuate
+            | Restart | RestartOne | AbortRestart | RaiseSetting | MistakenFile | MinorUpgrade
+            | Reboot => with_spare(Pause::RoleChange, Pause::Start),
+            LoseHost if shape.lease => Pause::Start,
+            LoseHost => with_spare(Pause::RoleChange, Pause::Start),
+            RestartInPlace | LowerSetting => Pause::Start,
+            Reinit | ReplaceInstance | DroppedSlot => with_spare(Pause::None, Pause::Outage),
+            Restore | Back | LogicalUpgrade => Pause::Cutover,
+            RestoreNodes | RecoverQuorum if !shape.lease => Pause::Cutover,
+            DenyFailover | LoseAllStateDirs | ReleaseAndAdopt | ClosedPrimary | FillDisk
+            | RestoreNodes | RecoverQuorum | PhysicalUpgrade | Takeover => Pause::Outage,
+            _ => Pause::None,
+        }
+    }
+}
+
+impl Condition {
+    /// Whether a service of this shape takes writes under it.
+    pub fn fits(self, shape: &Shape) -> bool {
+        match self {
+            Self::DeadStandby | Self::Cut => shape.has_spare(),
+            Self::SlowReplay => shape.instances > 1,
+            Self::FailingStart => shape.instances == 3,
+            Self::ArchiveAway => shape.layout != Layout::Pair,
+            Self::NodeAway | Self::NearlyFullDisk | Self::Paused | Self::Frozen => true,
+        }
+    }
+
+    /// Whether it takes the spare instance. A life has at most one such condition at a time.
+    pub fn takes_spare(self) -> bool {
+        matches!(self, Self::DeadStandby | Self::SlowReplay | Self::Cut | Self::FailingStart)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_has_each_limit_of_a_pause() {
+        let manual = include_str!("../../../docs/performance.md");
+        let table = manual.split("## How long writes pause").nth(1).unwrap_or_default();
+        let rows = table.lines().skip_while(|line| !line.starts_with("|--")).skip(1);
+        let limits: Vec<_> =
+            rows.map_while(|row| row.strip_prefix("| ")?.split(" s |").next()).collect();
+        let all = [Pause::None, Pause::RoleChange, Pause::Start, Pause::Cutover, Pause::Outage];
+        assert_eq!(limits, all.map(|pause| (pause as u64).to_string()));
+    }
+}
