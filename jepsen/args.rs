@@ -125,6 +125,8 @@ pub enum Verb {
         /// Default: each rule that a plan names
         rules: Vec<String>,
     },
+    /// Draw one service and what happens to it, run that through the real commands, and judge each step
+    Life(crate::life::Wish),
     /// Judge a run again, from its files alone
     Check { run: PathBuf },
     /// Write the histories of a run as EDN, for Elle, Knossos and Jepsen

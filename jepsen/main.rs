@@ -2,7 +2,7 @@
 //! results.
 //!
 //! - `plan`: what is done, and when. `faults`: how. `stage`: the lab, its clients and its health.
-//! - `run`: one run. `campaign`: series of runs.
+//! - `run`: one run. `campaign`: series of runs. `life`: operations in any order, on one service.
 //!
 //! The suite never retries a run to get another verdict.
 
@@ -12,6 +12,7 @@ mod error;
 mod faults;
 mod holder;
 mod interrupt;
+mod life;
 mod plan;
 mod quiet;
 mod run;
@@ -78,6 +79,7 @@ fn dispatch(Args { places, verb }: Args) -> Result<Outcome> {
             rules.iter().try_for_each(|name| rule(name).map(drop))?;
             campaign.mutations(&rules)
         }),
+        Verb::Life(wish) => with_labs(places, |it| life::run(&wish, &it.setup, &it.home)),
         Verb::Check { run } => {
             let verdict = judge(&run)?;
             print!("{}", verdict.text());

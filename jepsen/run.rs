@@ -73,7 +73,7 @@ fn sha256(files: impl IntoIterator<Item = PathBuf>) -> Result<String> {
     Ok(hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-fn unix_ms() -> u64 {
+pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
@@ -302,7 +302,7 @@ fn keep_explanation(stage: &Stage) -> Result {
 }
 
 /// The first panic in each log. No fault excuses one.
-fn panics(logs: &Path, time: u64) -> Vec<Finding> {
+pub fn panics(logs: &Path, time: u64) -> Vec<Finding> {
     let first = |entry: fs::DirEntry| {
         let text = String::from_utf8_lossy(&fs::read(entry.path()).ok()?).into_owned();
         let said = text[text.find("panicked at")?..].lines().take(2).collect::<Vec<_>>().join(" ");

@@ -36,7 +36,7 @@ pub fn replace(strike: &Strike) -> Result<String> {
 }
 
 /// Gives the node of a reserved machine an empty disk and this id. It does not start it.
-fn become_new(stage: &Stage, machine: &str, id: u64) -> Result {
+pub fn become_new(stage: &Stage, machine: &str, id: u64) -> Result {
     stage.kill_all(machine)?;
     stage.change_lab(|lab| {
         lab.nodes.iter_mut().filter(|node| node.machine() == machine).for_each(|node| node.id = id);

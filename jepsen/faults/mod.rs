@@ -16,6 +16,7 @@ mod step;
 mod strike;
 mod upgrade;
 
+pub use membership::become_new;
 pub use strike::{Strike, round};
 
 use crate::error::Result;

@@ -38,19 +38,28 @@ fn smaller(plan: &Plan) -> Vec<Plan> {
 }
 
 /// The smallest plan that still fails. `fails` returns `None` when the time is up.
-pub fn shrink(mut plan: Plan, mut fails: impl FnMut(&Plan) -> Option<bool>) -> Plan {
+pub fn shrink(plan: Plan, fails: impl FnMut(&Plan) -> Option<bool>) -> Plan {
+    greedily(plan, smaller, fails)
+}
+
+/// Takes the first of the `smaller` ones that still fails, until none does or the time is up.
+pub fn greedily<T>(
+    mut failed: T,
+    smaller: impl Fn(&T) -> Vec<T>,
+    mut fails: impl FnMut(&T) -> Option<bool>,
+) -> T {
     'smaller: loop {
-        for candidate in smaller(&plan) {
+        for candidate in smaller(&failed) {
             match fails(&candidate) {
                 Some(true) => {
-                    plan = candidate;
+                    failed = candidate;
                     continue 'smaller;
                 }
                 Some(false) => {}
-                None => return plan,
+                None => return failed,
             }
         }
-        return plan;
+        return failed;
     }
 }
 

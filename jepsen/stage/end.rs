@@ -54,6 +54,8 @@ pub fn clean(base: &Path, run: Option<&Path>) -> Result {
         }
         for instance in lab.databases.iter().flat_map(|all| &all.instances) {
             regent_forgetful::unmount_leftover(&instance.dir)?;
+            // Only the instances of a life have a disk in memory.
+            let _ = nix::mount::umount2(&instance.dir, nix::mount::MntFlags::MNT_DETACH);
         }
         runtime.block_on(regent_lab::down(&lab.dir))?;
     }

@@ -10,7 +10,7 @@ pub mod machine;
 pub mod observe;
 mod pgbouncer;
 mod processes;
-mod processors;
+pub mod processors;
 pub mod resolver;
 mod sites;
 mod up;

@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use regent_clients::Clock;
 use regent_core::command::Expect;
 use regent_core::id::ServiceName;
 use regent_forgetful::{Disk, Mount};
-use regent_lab::databases::{self, Front, Ground, Wanted};
+use regent_lab::databases::{self, Front, Ground, LabInstance, Wanted};
+use regent_lab::network::Network;
 use regent_lab::process::Fault as Signal;
 use regent_lab::regions::{Counts, Delay};
 use regent_lab::{Connections, Lab, LabNode, Launcher, Profile, network};
@@ -91,20 +92,13 @@ impl Stage {
             ground.bin_dir =
                 setup.sites_postgres.clone().doing("make sites without --sites-postgres")?;
         }
-        let machines = (1..=3).map(|id| format!("node-{id}")).chain(HOLDERS.map(str::to_owned));
-        for name in machines.chain((1..=wanted.instances.total).map(|at| format!("pg{at}"))) {
-            Machine::make(base.join("machines").join(name), &setup.mutant)?;
+        let mut stage = Self::lay_out(plan, setup, [run, base], &wanted, &ground, clock)?;
+        for name in HOLDERS {
+            Machine::make(stage.machine(name).dir, &setup.mutant)?;
         }
-        // PostgreSQL's user must get to its log.
-        fs::create_dir(base.join("logs"))?;
-        fs::set_permissions(base.join("logs"), Permissions::from_mode(0o755))?;
-        let (mut lab, _) = runtime.block_on(regent_lab::up(&lab_plan(plan, setup, base)?))?;
-        runtime.block_on(databases::lay_out(&mut lab, &wanted, &ground, &|_| {}))?;
-        join_holders(&mut lab)?;
-        let places = [run.to_owned(), base.to_owned(), setup.binary.clone()];
-        let stage = Self::of(lab, plan.clone(), places, clock)?;
+        stage.network = stage.change_lab(join_holders)?;
         stage.prepare_nodes()?;
-        stage.prepare_instances(&ground)?;
+        stage.prepare_instances()?;
         stage.change_lab(|lab| Ok(runtime.block_on(databases::begin(lab, &ground, &|_| {}))?))?;
         // The lab does not sync the files that it installs.
         stage.disks.lock().values().for_each(|mount| mount.disk().settle());
@@ -112,6 +106,41 @@ impl Stage {
             runtime.block_on(stage.keep_primaries_at_home())?;
         }
         Ok(stage)
+    }
+
+    /// Makes the machines and starts the nodes. The instances have their files, but no data and no agent.
+    pub fn lay_out(
+        plan: &Plan,
+        setup: &Setup,
+        [run, base]: [&Path; 2],
+        wanted: &Wanted,
+        ground: &Ground,
+        clock: Clock,
+    ) -> Result<Self> {
+        let (runtime, nodes) =
+            (tokio::runtime::Handle::current(), (1..=3).map(|id| format!("node-{id}")));
+        for name in nodes.chain((1..=wanted.instances.total).map(|at| format!("pg{at}"))) {
+            Machine::make(base.join("machines").join(name), &setup.mutant)?;
+        }
+        // PostgreSQL's user must get to its log.
+        fs::create_dir(base.join("logs"))?;
+        fs::set_permissions(base.join("logs"), Permissions::from_mode(0o755))?;
+        let (mut lab, _) = runtime.block_on(regent_lab::up(&lab_plan(plan, setup, base)?))?;
+        runtime.block_on(databases::lay_out(&mut lab, wanted, ground, &|_| {}))?;
+        for node in &lab.nodes {
+            symlink(&node.log, base.join("logs").join(format!("{}.log", node.machine())))?;
+        }
+        Self::of(lab, plan.clone(), [run.to_owned(), base.to_owned(), setup.binary.clone()], clock)
+    }
+
+    /// Keeps the logs of an instance off its disk, so that a fault of the disk does not take them.
+    pub fn keep_logs(&self, instance: &LabInstance) -> Result {
+        let server_log = self.base.join("logs").join(format!("{}-postgres.log", instance.id));
+        let owner = instance.dir.metadata()?;
+        fs::write(&server_log, "")?;
+        std::os::unix::fs::chown(&server_log, Some(owner.uid()), Some(owner.gid()))?;
+        symlink(server_log, instance.data_dir().with_extension("log"))?;
+        Ok(symlink(self.log(&instance.id), instance.log())?)
     }
 
     /// Writes the configuration of a node. With `joins` the node does not begin a cluster.
@@ -135,7 +164,6 @@ impl Stage {
         for node in &nodes {
             self.kill_all(&node.machine())?;
             self.configure(node, false)?;
-            symlink(&node.log, self.base.join("logs").join(format!("{}.log", node.machine())))?;
             self.mount(&node.machine(), &node.data_dir)?;
         }
         nodes.iter().try_for_each(|node| self.start_anyway(&node.machine()))?;
@@ -146,20 +174,14 @@ impl Stage {
         })
     }
 
-    fn prepare_instances(&self, ground: &Ground) -> Result {
+    fn prepare_instances(&self) -> Result {
         let lab = self.lab();
         self.runtime.block_on(databases::make_first_data(&lab, &|_| {}))?;
         if self.plan.has(Family::Dns) {
             self.resolve_names()?;
         }
         for instance in self.databases().instances {
-            // A fault of the disk must not take the logs.
-            let server_log = self.base.join("logs").join(format!("{}-postgres.log", instance.id));
-            fs::write(&server_log, "")?;
-            let owner = ground.owner.as_ref();
-            std::os::unix::fs::chown(&server_log, owner.map(|it| it.uid), owner.map(|it| it.gid))?;
-            symlink(server_log, instance.data_dir().with_extension("log"))?;
-            symlink(self.log(&instance.id), instance.log())?;
+            self.keep_logs(&instance)?;
             self.mount(&instance.id, &instance.dir)?;
         }
         Ok(())
@@ -214,7 +236,7 @@ impl Stage {
 }
 
 /// Gives each holder a machine in the lab's network, in the region of the suite.
-fn join_holders(lab: &mut Lab) -> Result {
+fn join_holders(lab: &mut Lab) -> Result<Network> {
     let region = lab.nodes[0].region.clone();
     let network = lab.network.as_mut().doing("find the lab's network")?;
     for (at, name) in (FIRST_HOLDER..).zip(HOLDERS) {
@@ -224,5 +246,5 @@ fn join_holders(lab: &mut Lab) -> Result {
         network.join(&machine)?;
         network.machines.push(machine);
     }
-    Ok(lab.save()?)
+    Ok(network.clone())
 }

@@ -1,0 +1,122 @@
+//! Drawing a life. Of several random candidates for each step, the one with the most untried pairs is taken.
+
+use rand::seq::IndexedRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use regent_report::life::{Condition, Coverage, Layout, Life, Move, Origin, Shape, Step};
+
+/// The beginning and the end of a life take as long as ten steps.
+const STEPS: usize = 18;
+/// More candidates would leave less to chance, and a pair can need several tries: a step has variants.
+const CANDIDATES: usize = 12;
+/// The previous release runs only these. Its known faults would end the life before the upgrade.
+const BEFORE_THE_UPGRADE: [Step; 5] =
+    [Step::Switchover, Step::CrashPostgres, Step::Backup, Step::BulkLoad, Step::ChangeSetting];
+
+type Random = rand::rngs::StdRng;
+
+/// Draws a life whose shape is `allowed`, from the steps of `among` that fit it; without any, from all steps.
+/// The same arguments give the same life.
+pub fn draw(seed: u64, tried: &Coverage, among: &[Step], allowed: impl Fn(&Shape) -> bool) -> Life {
+    let (mut random, mut tried) = (Random::seed_from_u64(seed), tried.clone());
+    let mut life = Life { seed, shape: shape(&mut random, allowed), steps: Vec::new() };
+    let upgrade_at = (life.shape.origin == Origin::Previous).then(|| random.random_range(0..3));
+    let mut under = Vec::new();
+    while life.steps.len() < STEPS {
+        let earlier: Vec<_> = life.steps.iter().map(|it| it.step).collect();
+        let mut steps = match upgrade_at {
+            Some(at) if earlier.len() < at => BEFORE_THE_UPGRADE.to_vec(),
+            Some(at) if earlier.len() == at => vec![Step::UpgradeRegent],
+            _ => Step::ALL.to_vec(),
+        };
+        if upgrade_at.is_none_or(|at| earlier.len() >= at) {
+            change(&mut under, &life.shape, &mut random);
+        }
+        steps.retain(|it| it.fits(&life.shape) && it.may_follow(&earlier));
+        steps.retain(|step| under.iter().all(|condition| step.runs_under(*condition)));
+        if steps.iter().any(|step| among.contains(step)) {
+            steps.retain(|step| among.contains(step));
+        }
+        let worth = |step: &Step| {
+            let later = earlier.iter().filter(|it| !tried.later.contains(&(**it, *step))).count();
+            let next = earlier.last().is_some_and(|it| !tried.next.contains(&(*it, *step)));
+            let under = under.iter().filter(|it| !tried.under.contains(&(*step, **it))).count();
+            let on = life.shape.traits().iter().any(|it| !tried.on.contains(&(*step, *it)));
+            3 * usize::from(next)
+                + 4 * under
+                + 2 * usize::from(on)
+                + 3 * later / earlier.len().max(1)
+        };
+        let candidates = (0..CANDIDATES).filter_map(|_| steps.choose(&mut random).copied());
+        let Some(step) = candidates.max_by_key(worth) else { continue };
+        life.steps.push(Move { step, under: under.clone(), pick: random.random_range(0..10_000) });
+        tried.add(&life.shape, &life.steps);
+    }
+    life
+}
+
+fn shape(random: &mut Random, allowed: impl Fn(&Shape) -> bool) -> Shape {
+    let mut all = Shape::all();
+    all.retain(allowed);
+    // Three instances are the usual service, and only a pair has the steps of a pair.
+    let weight = |shape: &Shape| match shape.layout {
+        Layout::Pair => 10,
+        Layout::Zones if shape.instances == 3 && !shape.lease && !shape.degrade => 6,
+        Layout::Zones | Layout::Regions => 1,
+    };
+    all.choose_weighted(random, weight).copied().unwrap_or_default()
+}
+
+/// A condition lasts for three steps on average, and two may overlap.
+fn change(under: &mut Vec<Condition>, shape: &Shape, random: &mut Random) {
+    under.retain(|_| random.random_ratio(2, 3));
+    let Some(&new) = Condition::ALL.choose(random) else { return };
+    let clashes = |old: &Condition| *old == new || old.takes_spare() && new.takes_spare();
+    let is_wanted = random.random_ratio([3, 1, 0][under.len()], 6);
+    if is_wanted && new.fits(shape) && !under.iter().any(clashes) {
+        under.push(new);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_seed_gives_one_life_whose_steps_fit() {
+        for seed in 0..200 {
+            let life = draw(seed, &Coverage::default(), &[], |_| true);
+            assert_eq!(life, draw(seed, &Coverage::default(), &[], |_| true));
+            assert!(life.shape.can_be() && life.steps.iter().all(|it| it.step.fits(&life.shape)));
+            let upgrades = life.steps.iter().filter(|it| it.step == Step::UpgradeRegent).count();
+            assert_eq!(upgrades, usize::from(life.shape.origin == Origin::Previous));
+        }
+    }
+
+    #[test]
+    fn a_draw_that_knows_the_tried_pairs_covers_more_of_them() {
+        let (mut guided, mut blind, all) =
+            (Coverage::default(), Coverage::default(), Coverage::possible());
+        for seed in 0..100 {
+            let (one, other) = (
+                draw(seed, &guided, &[], |_| true),
+                draw(seed, &Coverage::default(), &[], |_| true),
+            );
+            guided.add(&one.shape, &one.steps);
+            blind.add(&other.shape, &other.steps);
+        }
+        assert!(
+            guided.next.len() * 10 > blind.next.len() * 11,
+            "{} {}",
+            guided.next.len(),
+            blind.next.len()
+        );
+        assert!(
+            guided.under.len() * 10 > blind.under.len() * 12,
+            "{} {}",
+            guided.under.len(),
+            blind.under.len()
+        );
+        assert!(guided.next.is_subset(&all.next) && guided.later.is_subset(&all.later));
+        assert!(guided.under.is_subset(&all.under) && guided.on.is_subset(&all.on));
+    }
+}

@@ -1,0 +1,188 @@
+//! The options of `jepsen/run life`: one drawn life, a replay, a shrink, or a round of many lives.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use regent_report::Outcome;
+use regent_report::life::{Coverage, Layout, Life, Origin, Record, Shape, Step, record};
+
+use super::draw::draw;
+use super::live::{self, Means, live, verdict};
+use super::shrink::shrink;
+use crate::error::{Doing as _, Result};
+use crate::interrupt;
+use crate::run::{Setup, unix_ms};
+
+/// A round begins no life that would probably end after it.
+const USUAL_LIFE: Duration = Duration::from_secs(90);
+
+/// What to do.
+#[derive(Debug, clap::Args)]
+pub struct Wish {
+    /// Replay these lives: files, or directories of runs. A replay of a published life is published too
+    files: Vec<PathBuf>,
+    /// The seed of the drawn life; default: a random one
+    #[arg(long, conflicts_with_all = ["files", "minutes"])]
+    seed: Option<u64>,
+    /// Draw lives for this long, and publish each one in jepsen/results. With --shrink: its limit, by
+    /// default 30
+    #[arg(long)]
+    minutes: Option<u64>,
+    /// Drop steps and conditions of a failed life while it still fails, and write the rest beside its run
+    #[arg(long, requires = "files")]
+    shrink: bool,
+    /// Draw only these steps, such as those of a feature that you have changed
+    #[arg(long, value_delimiter = ',', value_parser = step, conflicts_with = "files")]
+    among: Vec<Step>,
+    /// Run so many lives at a time
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
+    jobs: u8,
+    /// Test the previous release in place of this one, to see that the judges can fail
+    #[arg(long)]
+    of_previous: bool,
+    /// The programs of two minor versions of an older PostgreSQL, the older one first
+    #[arg(
+        long,
+        env = "REGENT_JEPSEN_OLDER_POSTGRES",
+        value_delimiter = ':',
+        value_name = "DIR:DIR"
+    )]
+    older_postgres: Vec<PathBuf>,
+}
+
+fn step(name: &str) -> std::result::Result<Step, serde_json::Error> {
+    serde_json::from_value(name.into())
+}
+
+/// Does what the options ask for. `home` is the folder `jepsen`.
+pub fn run(wish: &Wish, setup: &Setup, home: &Path) -> Result<Outcome> {
+    let mut setup = setup.clone();
+    if wish.of_previous {
+        setup.binary =
+            setup.previous.take().doing("test the previous release without --previous")?;
+    }
+    let (results, is_loud) = (home.join("results"), wish.jobs == 1);
+    let means = Means {
+        setup: &setup,
+        older: &wish.older_postgres,
+        of_previous: wish.of_previous,
+        is_loud,
+        among: &wish.among,
+    };
+    let read = |path: &PathBuf| {
+        Record::read(&if path.is_dir() { path.join(live::FILE) } else { path.clone() })
+    };
+    if wish.shrink {
+        return shrink_one(
+            read(&wish.files[0])?,
+            &means,
+            Duration::from_secs(60 * wish.minutes.unwrap_or(30)),
+        );
+    }
+    if !wish.files.is_empty() {
+        let folder = results.join(record::FOLDER).canonicalize().ok();
+        let is_published =
+            |file: &Path| file.canonicalize().is_ok_and(|it| it.parent() == folder.as_deref());
+        let lives =
+            wish.files.iter().map(|file| Ok((read(file)?.life, is_published(file).then_some(0))));
+        let lives = Mutex::new(lives.collect::<Result<Vec<_>>>()?.into_iter());
+        return each_life(wish.jobs, &means, &results, &|| lives.lock().next());
+    }
+    let mut records = Record::published(&results)?;
+    records.retain(|record| record.of_previous == wish.of_previous);
+    let mut tried = Coverage::default();
+    records.iter().for_each(|record| tried.add(&record.life.shape, &record.tried()));
+    let allowed = |shape: &Shape| {
+        (shape.origin != Origin::Previous || setup.previous.is_some())
+            && (shape.layout != Layout::Pair || setup.sites_postgres.is_some())
+            && (wish.among.is_empty() || wish.among.iter().any(|step| step.fits(shape)))
+            && (!shape.older || wish.older_postgres.len() == 2)
+    };
+    let (began, round, tried) = (Instant::now(), unix_ms() / 1_000, Mutex::new((tried, 0)));
+    let next = || {
+        let (tried, count) = &mut *tried.lock();
+        let is_over = |minutes| began.elapsed() + USUAL_LIFE > Duration::from_secs(60 * minutes);
+        if *count > 0 && wish.minutes.is_none_or(is_over) {
+            return None;
+        }
+        let life = draw(
+            wish.seed.unwrap_or_else(|| rand::random_range(1..1_000_000_000)),
+            tried,
+            &wish.among,
+            allowed,
+        );
+        tried.add(&life.shape, &life.steps);
+        *count += 1;
+        Some((life, wish.minutes.map(|_| round)))
+    };
+    each_life(wish.jobs, &means, &results, &next)
+}
+
+/// The next life, with its round if it is to be published.
+type Next<'a> = &'a (dyn Fn() -> Option<(Life, Option<u64>)> + Sync);
+
+/// Runs lives until there is no next one. A violation goes before a broken run in the verdict.
+fn each_life(jobs: u8, means: &Means, results: &Path, next: Next) -> Result<Outcome> {
+    let runtime = tokio::runtime::Handle::current();
+    let job = || -> Result<Vec<Outcome>> {
+        let (_runtime, mut outcomes) = (runtime.enter(), Vec::new());
+        while let Some((life, round)) = next() {
+            let (record, dir) = live(&life, means)?;
+            println!("{}\n", verdict(&record, &dir));
+            outcomes.push(record.outcome());
+            if interrupt::has_come() {
+                break;
+            }
+            if let Some(round) = round {
+                let folder = results.join(record::FOLDER);
+                std::fs::create_dir_all(&folder)?;
+                let file = folder.join(format!("{}.json", record.name()));
+                std::fs::write(file, serde_json::to_string(&Record { round, ..record })? + "\n")?;
+            }
+        }
+        Ok(outcomes)
+    };
+    let all = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..jobs).map(|_| scope.spawn(job)).collect();
+        threads
+            .into_iter()
+            .map(|it| it.join().ok().doing("finish a life")?)
+            .collect::<Result<Vec<_>>>()
+    })?
+    .concat();
+    if all.len() > 1 {
+        println!(
+            "{} of {} lives have passed",
+            all.iter().filter(|it| **it == Outcome::Pass).count(),
+            all.len()
+        );
+    }
+    Ok([Outcome::Violation, Outcome::Broken]
+        .into_iter()
+        .find(|it| all.contains(it))
+        .unwrap_or(Outcome::Pass))
+}
+
+fn shrink_one(failed: Record, means: &Means, limit: Duration) -> Result<Outcome> {
+    let (began, means) = (Instant::now(), Means { is_loud: false, ..*means });
+    let wrong = failed.found.last().doing("shrink a life without a finding")?;
+    let step = |at: &str| at.split(" under ").next().map(str::to_owned);
+    let mut life = failed.life.clone();
+    life.steps.truncate(failed.ended.len());
+    let file = means.setup.out.join(format!("life-{}-shrunk.json", life.seed));
+    let small = shrink(life, |life| {
+        if began.elapsed() > limit || interrupt::has_come() {
+            return None;
+        }
+        let (record, _) = live(life, &means).ok()?;
+        let fails =
+            record.found.iter().any(|it| it.rule == wrong.rule && step(&it.at) == step(&wrong.at));
+        let steps: Vec<_> = life.steps.iter().map(ToString::to_string).collect();
+        eprintln!("{}: {}", if fails { "fails " } else { "passes" }, steps.join(", "));
+        Some(fails)
+    });
+    regent_report::records::write(&file, &small)?;
+    println!("{} steps are left\nreplay     jepsen/run life {}", small.steps.len(), file.display());
+    Ok(Outcome::Violation)
+}

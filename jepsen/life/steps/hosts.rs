@@ -1,0 +1,136 @@
+//! The chores of a host: new packages, a reboot, and new certificates.
+
+use std::fs;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use regent_lab::process::Fault as Signal;
+use regent_rpc::tls::WATCH_INTERVAL;
+
+use crate::error::{Doing as _, Result};
+use crate::life::birth::PROGRAMS;
+use crate::life::world::{Done, Stop, World, choose};
+use crate::stage::said;
+
+/// Each process has read a changed file by then.
+const READ: Duration = WATCH_INTERVAL.saturating_add(Duration::from_secs(1));
+/// The feature level of `regent wait --can-stop`.
+const STOP_CHECK: u64 = 19;
+
+pub fn minor_upgrade(world: &mut World, _: u64) -> Done {
+    let (link, newer) =
+        (world.stage.base.join(PROGRAMS), world.newer_minor.clone().doing("find a newer version")?);
+    let text = said(Command::new(newer.join("postgres")).arg("--version"))?;
+    let version = text.split_whitespace().nth(2).doing("read a version")?;
+    std::os::unix::fs::symlink(newer, link.with_extension("new"))?;
+    fs::rename(link.with_extension("new"), link)?;
+    world.restart("", &world.members.clone())?;
+    for name in world.sound() {
+        let runs = |world: &World| {
+            world.value(&name, "SHOW server_version").is_some_and(|it| it.starts_with(version))
+        };
+        world.effect(&format!("{name} runs {version}"), runs)?;
+    }
+    Ok(())
+}
+
+/// The runbook's reboot. The agent's unit sends SIGUSR1 when the host shuts down.
+pub fn reboot(world: &mut World, pick: u64) -> Done {
+    let name = choose(&world.running(), pick).doing("find an instance")?;
+    world.needs_level(STOP_CHECK)?;
+    world.regent(&format!("wait {} --can-stop {name} --allow pause --within 5s", world.service))?;
+    let agent = world.stage.first_process(&name).doing("find the agent")?;
+    world.off.insert(name.clone());
+    said(Command::new("kill").args(["-USR1", &agent.pid.to_string()]))?;
+    world.eventually("the agent has ended", |_| !agent.is_alive())?;
+    world.power_off(&name)?;
+    world.pass(Duration::from_secs(1))?;
+    Ok(world.power_on(&name)?)
+}
+
+/// Restarts the process of a machine as its unit does, and waits until it does its part again.
+fn restart_unit(world: &mut World, machine: &str) -> Done {
+    if world.off.contains(machine) {
+        return Ok(());
+    }
+    world.story.note(&format!("the unit of {machine} restarts"));
+    world.stage.restart(machine, Signal::Terminate)?;
+    if world.lasting.is_empty() {
+        world.regent(&format!("wait {} --within 30s", world.service)).map(drop)
+    } else {
+        // `regent wait` would wait for the end of the condition.
+        world.pass(Duration::from_millis(1_500))
+    }
+}
+
+pub fn restart_agents(world: &mut World, _: u64) -> Done {
+    let (primary, mut order) = (world.primary()?, world.members.clone());
+    order.sort_by_key(|name| *name == primary);
+    let started = |world: &World| world.value(&primary, "SELECT pg_postmaster_start_time()");
+    let before = started(world);
+    order.iter().try_for_each(|name| restart_unit(world, name))?;
+    world.effect("the primary's server has not restarted", |world| started(world) == before)
+}
+
+/// The page "Upgrade": the nodes, then the agents.
+pub fn upgrade_regent(world: &mut World, _: u64) -> Done {
+    let (before, primary) = (world.read("status")?["feature_level"].as_u64(), world.primary()?);
+    let mut instances: Vec<_> =
+        world.stage.databases().instances.into_iter().map(|one| one.id).collect();
+    instances.sort_by_key(|name| *name == primary);
+    for machine in world.stage.lab().nodes.iter().map(|node| node.machine()).chain(instances) {
+        world.stage.machine(&machine).install(Some(&world.stage.binary))?;
+        restart_unit(world, &machine)?;
+    }
+    world.cli = world.stage.binary.clone();
+    world.eventually("the feature level has risen", |world| {
+        world.glance("status")["feature_level"].as_u64() > before
+    })
+}
+
+/// Whether PostgreSQL shows the certificate of its file.
+fn serves_its_file(world: &World, name: &str) -> Result<bool> {
+    let instance = world.instance(name)?;
+    let mut client = Command::new("timeout");
+    client.args(["3", "openssl", "s_client", "-starttls", "postgres", "-connect"]);
+    let shown =
+        client.arg(format!("{}:{}", instance.host, instance.port)).stdin(Stdio::null()).output()?;
+    let file = fs::read_to_string(instance.server("crt"))?;
+    let first = file.split("-----END").next().doing("read a certificate")?;
+    Ok(String::from_utf8_lossy(&shown.stdout).contains(first.trim()))
+}
+
+fn all_serve_their_files(world: &mut World) -> Done {
+    world.eventually("each server shows its new certificate", |world| {
+        world.sound().iter().all(|name| serves_its_file(world, name).unwrap_or(false))
+    })
+}
+
+fn hand_out(world: &World) -> Result {
+    world.stage.databases().instances.iter().try_for_each(|one| world.hand_out(&one.id))
+}
+
+pub fn new_certificates(world: &mut World, _: u64) -> Done {
+    let nodes = world.stage.lab().nodes.into_iter().map(|node| node.machine());
+    nodes.chain(world.members.clone()).try_for_each(|machine| world.issue(&machine))?;
+    hand_out(world)?;
+    all_serve_their_files(world)
+}
+
+pub fn new_authority(world: &mut World, _: u64) -> Done {
+    let (dir, admin) = (world.stage.lab().pki_dir(), world.stage.lab().certificates().admin);
+    fs::copy(admin.cert, world.stage.base.join("old.crt"))?;
+    fs::copy(admin.key, world.stage.base.join("old.key"))?;
+    for step in ["begin", "switch", "finish"] {
+        world.regent(&format!("pki rotate --dir {} {step}", dir.display()))?;
+        hand_out(world)?;
+        world.pass(READ)?;
+    }
+    if world.aside("services list --cert old.crt --key old.key --timeout 2s").is_ok() {
+        return Err(Stop::Wrong(
+            "effect",
+            "a certificate of the old authority still counts".into(),
+        ));
+    }
+    all_serve_their_files(world)
+}

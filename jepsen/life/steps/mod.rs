@@ -1,0 +1,93 @@
+//! What each step does, one file for each family. A step runs the commands of the manual, and then looks at
+//! their effect in PostgreSQL. `../without-step.txt` names the commands that no step runs.
+
+mod chores;
+mod data;
+mod hosts;
+mod instances;
+mod mishaps;
+mod nodes;
+mod pair;
+mod roles;
+mod upkeep;
+
+use regent_report::life::Step;
+
+use super::world::{Done, World};
+
+/// Whether the step begins a job that goes on beside the next step.
+pub fn is_chore(step: Step) -> bool {
+    matches!(step, Step::Migration | Step::WorkTable | Step::BulkLoad | Step::LongTransaction)
+}
+
+/// Takes a step. `pick` chooses among its variants.
+pub fn take(world: &mut World, step: Step, pick: u64) -> Done {
+    let take: fn(&mut World, u64) -> Done = match step {
+        Step::Switchover => roles::switch_over,
+        Step::ScheduledSwitchover => roles::schedule,
+        Step::Failover => roles::fail_over,
+        Step::LoseHost => roles::lose_host,
+        Step::CrashPostgres => roles::crash,
+        Step::DenyFailover => roles::deny,
+        Step::Drill => roles::drill,
+        Step::Evacuate => roles::evacuate,
+        Step::Restart => upkeep::restart,
+        Step::RestartOne => upkeep::restart_one,
+        Step::RestartInPlace => upkeep::restart_in_place,
+        Step::AbortRestart => upkeep::abort_restart,
+        Step::Reload => upkeep::reload,
+        Step::Reinit => upkeep::reinit,
+        Step::RaiseSetting => |world, pick| upkeep::move_setting(world, pick, 2),
+        Step::LowerSetting => |world, pick| upkeep::move_setting(world, pick, -1),
+        Step::ChangeSetting => upkeep::change_setting,
+        Step::MistakenSetting => upkeep::mistaken_setting,
+        Step::MistakenFile => upkeep::mistaken_file,
+        Step::ChangePolicy => upkeep::change_policy,
+        Step::GuardedChange => upkeep::guarded_change,
+        Step::AddInstance => instances::add,
+        Step::RemoveInstance => instances::remove,
+        Step::ReplaceInstance => instances::replace,
+        Step::LoseStateDir => instances::lose_state_dir,
+        Step::LoseAllStateDirs => instances::lose_all_state_dirs,
+        Step::ReleaseAndAdopt => instances::release_and_adopt,
+        Step::ClosedPrimary => mishaps::closed_primary,
+        Step::ReadOnlyDatabase => mishaps::read_only_database,
+        Step::LoweredSync => mishaps::lowered_sync,
+        Step::RefusedLogin => mishaps::refused_login,
+        Step::DroppedSlot => mishaps::dropped_slot,
+        Step::FillDisk => mishaps::fill_disk,
+        Step::MoveLeader => nodes::move_leader,
+        Step::ReplaceNode => nodes::replace,
+        Step::RestoreNodes => nodes::restore,
+        Step::RecoverQuorum => nodes::recover_quorum,
+        Step::SetTiming => nodes::set_timing,
+        Step::BindOperator => nodes::bind_operator,
+        Step::PlanMaintenance => nodes::plan_maintenance,
+        Step::Backup => data::back_up,
+        Step::Restore => data::restore,
+        Step::RehearseRestore => data::rehearse_restore,
+        Step::AbortRestore => data::abort_restore,
+        Step::RestoreDrill => data::drill,
+        Step::Back => data::back,
+        Step::Discard => data::discard,
+        Step::Verify => data::verify,
+        Step::LogicalUpgrade => |world, _| data::upgrade(world, "logical"),
+        Step::PhysicalUpgrade => |world, _| data::upgrade(world, "physical"),
+        Step::RehearseUpgrade => data::rehearse_upgrade,
+        Step::MinorUpgrade => hosts::minor_upgrade,
+        Step::Reboot => hosts::reboot,
+        Step::RestartAgents => hosts::restart_agents,
+        Step::NewCertificates => hosts::new_certificates,
+        Step::NewAuthority => hosts::new_authority,
+        Step::UpgradeRegent => hosts::upgrade_regent,
+        Step::Migration => chores::migration,
+        Step::WorkTable => chores::work_table,
+        Step::BulkLoad => chores::bulk_load,
+        Step::LongTransaction => chores::long_transaction,
+        Step::HandOver => pair::hand_over,
+        Step::Refill => pair::refill,
+        Step::Takeover => pair::take_over,
+        Step::PairMigration => pair::migrate,
+    };
+    take(world, pick)
+}

@@ -1,0 +1,134 @@
+//! Steps that change the primary: by a command, or because it dies.
+
+use std::time::Duration;
+
+use regent_lab::process::Fault as Signal;
+use regent_report::life::Layout;
+
+use crate::life::world::{Done, Stop, World, each};
+use crate::plan::Part;
+use crate::run::unix_ms;
+
+/// A lost host returns when another instance takes writes, or after this time.
+const AWAY: Duration = Duration::from_secs(16);
+/// Where no failover can follow, it returns after this time.
+const BRIEFLY: Duration = Duration::from_secs(3);
+
+/// Judges that the role has left `old`, and that `wanted` has it, if the command named an instance.
+fn has_moved(world: &mut World, old: &str, wanted: Option<&str>) -> Done {
+    let what = format!("{} is the primary in place of {old}", wanted.unwrap_or("another instance"));
+    world.effect(&what, |world| match &world.primaries()[..] {
+        [new] => new != old && wanted.is_none_or(|wanted| wanted == new),
+        _ => false,
+    })
+}
+
+pub fn switch_over(world: &mut World, pick: u64) -> Done {
+    let old = world.primary()?;
+    let wanted = if pick % 2 == 0 { None } else { Some(world.standby(pick / 2)?) };
+    let to = wanted.as_ref().map(|name| format!("--to {name}")).unwrap_or_default();
+    world.regent(&format!("switchover {} {to} --wait --reason life", world.service))?;
+    has_moved(world, &old, wanted.as_deref())
+}
+
+pub fn schedule(world: &mut World, _: u64) -> Done {
+    let old = world.primary()?;
+    world.regent(&format!("switchover {} --at +2s --reason life", world.service))?;
+    world.eventually("the scheduled switchover has run", |world| {
+        world.primaries().iter().any(|new| *new != old)
+    })
+}
+
+pub fn fail_over(world: &mut World, _: u64) -> Done {
+    let old = world.primary()?;
+    world.regent(&format!("failover {} --yes --wait --reason life", world.service))?;
+    has_moved(world, &old, None)
+}
+
+pub fn lose_host(world: &mut World, _: u64) -> Done {
+    let old = world.primary()?;
+    world.power_off(&old)?;
+    let (lost_ms, has_spare) = (unix_ms(), world.shape.has_spare());
+    world.within(if has_spare { AWAY } else { BRIEFLY }, |world| {
+        world.writes_since(lost_ms) && !world.primaries().is_empty()
+    })?;
+    Ok(world.power_on(&old)?)
+}
+
+pub fn crash(world: &mut World, pick: u64) -> Done {
+    let name = if pick % 3 == 0 && world.running().len() > 1 {
+        world.standby(pick)?
+    } else {
+        world.primary()?
+    };
+    let postmaster = world.stage.processes(&name, Part::Postmaster).pop();
+    world.story.note(&format!("the postmaster of {name} is killed"));
+    postmaster.ok_or(Stop::Skipped("PostgreSQL does not run"))?.signal(Signal::Kill)?;
+    world.pass(BRIEFLY / 3)
+}
+
+/// The primary dies during a freeze. The operator denies the failover, and brings the host back.
+pub fn deny(world: &mut World, _: u64) -> Done {
+    let (old, window) = (world.primary()?, world.freeze()?);
+    world.current.answers = true;
+    world.power_off(&old)?;
+    world.eventually("Regent asks about the failover", |world| world.request().is_some())?;
+    let (service, approval, _) = world.request().unwrap_or_default();
+    let denied = world.regent(&format!("deny {service} {} --reason life", approval["id"]));
+    if denied.is_ok() && world.within(BRIEFLY, |world| !world.primaries().is_empty())? {
+        return Err(Stop::Wrong("effect", "a failover has followed its denial".into()));
+    }
+    world.power_on(&old)?;
+    world.regent(&format!("freeze remove {window} --reason life"))?;
+    world.current.answers = false;
+    denied.map(drop)
+}
+
+pub fn drill(world: &mut World, pick: u64) -> Done {
+    let (home, shape) = (world.primary()?, world.shape);
+    let first =
+        if pick % 2 == 0 && shape.instances == 3 && !shape.lease { "kill" } else { "switchover" };
+    let plan = format!(
+        "name = 'life-{}'\nservice = '{}'\n\
+         steps = [{{ do = '{first}' }}, {{ do = 'stay', seconds = 1 }}, {{ do = 'home' }}]",
+        unix_ms(),
+        world.service
+    );
+    std::fs::write(world.stage.base.join("drill.toml"), plan)?;
+    let started = "SELECT pg_postmaster_start_time()";
+    let before = world.value(&home, started);
+    world.regent("drill run drill.toml")?;
+    world.effect("the primary has been away, and is at home", |world| {
+        world.primaries() == [home.clone()] && world.value(&home, started) != before
+    })
+}
+
+pub fn evacuate(world: &mut World, pick: u64) -> Done {
+    let old = world.instance(&world.primary()?)?;
+    let is_whole = world.shape.layout == Layout::Regions && pick % 2 == 0;
+    let area = format!(
+        "--region {}{}",
+        old.region,
+        if is_whole { String::new() } else { format!(" --zone {}", old.zone) }
+    );
+    // The exit code is 0 only if nothing depends on the area any more.
+    world.current.may_refuse = &["may not be switched off"];
+    let moved = world
+        .regent(&format!("evacuate {area} --reason life"))
+        .and_then(|_| has_moved(world, &old.id, None));
+    if !matches!(moved, Ok(()) | Err(Stop::Refused(_))) {
+        return moved;
+    }
+    world.settle()?;
+    let back = if world.primary()? == old.id {
+        Ok(String::new())
+    } else {
+        world.regent(&format!("failback {area} --reason life"))
+    };
+    // An area stays closed until its evacuation has a failback or is aborted.
+    for one in each(&world.read("moves list")?["moves"]) {
+        drop(world.aside(&format!("moves abort {} --reason life", one["id"])));
+    }
+    moved.and(back)?;
+    world.effect("the primary is at home again", |world| world.primaries() == [old.id.clone()])
+}

@@ -1,0 +1,232 @@
+//! What a step works with: the lab, the application, and what the life has done so far. The methods here
+//! only look. They ask PostgreSQL itself wherever that is possible.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use regent_checkers::ledger::Shown;
+use regent_lab::databases::{ADMIN, LabInstance};
+use regent_lab::writer::Access;
+use regent_report::life::{Condition, Origin, Shape, Wrong};
+use tokio_postgres::SimpleQueryMessage;
+
+use super::application::{Application, Chore};
+use crate::error::{Doing as _, Error, Result};
+use crate::stage::Stage;
+
+/// The lease of each life's primary. The default of 3 s would lapse when lives share two cores.
+pub const TTL_MS: u64 = 6_000;
+const LOGIN: Duration = Duration::from_secs(2);
+const STATEMENT: Duration = Duration::from_secs(15);
+
+/// Why a step has ended early.
+pub enum Stop {
+    /// A command has ended with this text and an exit code other than 0.
+    Refused(String),
+    /// The step has nothing to work on.
+    Skipped(&'static str),
+    /// A judge has found this under this rule, and the life cannot go on.
+    Wrong(&'static str, String),
+    Broken(Error),
+}
+
+/// The result of a step, or of a part of one.
+pub type Done<T = ()> = std::result::Result<T, Stop>;
+
+impl<E: Into<Error>> From<E> for Stop {
+    fn from(error: E) -> Self {
+        Self::Broken(error.into())
+    }
+}
+
+/// A condition in force.
+pub struct Lasting {
+    pub condition: Condition,
+    /// Its machine, or the number of its window.
+    pub on: String,
+    /// Its thread, if it has one, ends when this is dropped.
+    pub _keeps: Option<std::sync::mpsc::Sender<()>>,
+}
+
+/// What is known about the step in progress.
+#[derive(Default)]
+pub struct Current {
+    /// The step with its conditions, or the question at the end.
+    pub name: String,
+    /// The step itself makes statements of the application fail.
+    pub causes_errors: bool,
+    /// The manual names a refusal for this case, with one of these words.
+    pub may_refuse: &'static [&'static str],
+    /// The step answers approval requests itself.
+    pub answers: bool,
+}
+
+/// One life in progress.
+pub struct World<'s> {
+    pub stage: &'s Stage,
+    pub shape: Shape,
+    /// The service that the steps work on.
+    pub service: String,
+    /// Its declared instances.
+    pub members: Vec<String>,
+    /// The program that the operator runs.
+    pub cli: PathBuf,
+    /// The programs of the newest minor version of the older PostgreSQL.
+    pub newer_minor: Option<PathBuf>,
+    pub application: Application,
+    pub chore: Option<Chore>,
+    pub lasting: Vec<Lasting>,
+    /// The words of each condition that has ended, and until when it may have effects.
+    pub ended: Vec<(Instant, Vec<String>)>,
+    pub current: Current,
+    /// Machines that no unit starts now.
+    pub off: BTreeSet<String>,
+    /// The moment of the data that the last cutover has kept.
+    pub kept_ms: Option<u64>,
+    /// Times to which no restore aims: no backup leads there, or the database had a mistake then.
+    pub unfit: Vec<(u64, u64)>,
+    /// The answers of `status` that no judge has seen yet.
+    pub shown: Vec<Shown>,
+    /// The judges have seen the application up to here.
+    pub judged_ms: u64,
+    pub found: Vec<Wrong>,
+    pub story: Story,
+    pub tended: Instant,
+}
+
+/// The file `story.txt` of a run: each step, each command with its output, and each finding.
+pub struct Story {
+    pub file: File,
+    pub began: Instant,
+    /// Steps and findings go to the terminal too.
+    pub is_loud: bool,
+}
+
+impl Story {
+    /// Writes a detail.
+    pub fn note(&self, text: &str) {
+        let (seconds, now) = (self.began.elapsed().as_secs_f32(), jiff::Timestamp::now());
+        // A full disk shows in the record of the life, which is written last.
+        let _ = writeln!(
+            &self.file,
+            "{seconds:6.1} {now:.3} {}",
+            text.trim_end().replace('\n', "\n       ")
+        );
+    }
+
+    /// Writes a step or a finding.
+    pub fn tell(&self, text: &str) {
+        self.note(&format!("== {text}"));
+        if self.is_loud {
+            eprintln!("{:>4} s  {text}", self.began.elapsed().as_secs());
+        }
+    }
+}
+
+impl World<'_> {
+    /// Records a finding after which the life can go on.
+    pub fn object(&mut self, rule: &str, text: String) {
+        self.story.tell(&format!("WRONG ({rule}): {text}"));
+        let text = text.replace(&self.stage.base.display().to_string(), "LAB");
+        self.found.push(Wrong { rule: rule.to_owned(), at: self.current.name.clone(), text });
+    }
+
+    pub fn instance(&self, name: &str) -> Result<LabInstance> {
+        self.stage.instance(name).doing(format!("find the instance {name}"))
+    }
+
+    /// The name of the cluster's first superuser.
+    pub fn superuser(&self) -> &'static str {
+        if self.shape.origin == Origin::Foreign { "dba" } else { "postgres" }
+    }
+
+    /// The first column of each row, as a superuser in the application's database.
+    pub fn sql(&self, instance: &str, text: &str) -> Result<Vec<String>> {
+        self.sql_as(ADMIN, regent_lab::databases::APP, instance, text)
+    }
+
+    pub fn sql_as(&self, user: &str, database: &str, on: &str, text: &str) -> Result<Vec<String>> {
+        let instance = self.instance(on)?;
+        let access = Access {
+            hosts: vec![(instance.host, instance.port)],
+            user: user.to_owned(),
+            dbname: database.to_owned(),
+            ..self.application.access.lock().clone()
+        };
+        let ask = async {
+            let session = access.host(0, LOGIN).await?;
+            let messages =
+                tokio::time::timeout(STATEMENT, session.client().simple_query(text)).await??;
+            let first = |message: &SimpleQueryMessage| match message {
+                SimpleQueryMessage::Row(row) => Some(row.get(0).unwrap_or_default().to_owned()),
+                _ => None,
+            };
+            Ok::<_, Error>(messages.iter().filter_map(first).collect())
+        };
+        self.stage.runtime.block_on(ask).doing(format!("ask {on} `{text}`"))
+    }
+
+    /// The one value of a query; `None` if the instance does not answer.
+    pub fn value(&self, instance: &str, text: &str) -> Option<String> {
+        self.sql(instance, text).ok()?.pop()
+    }
+
+    /// The instances of the service that let clients in and are no standbys.
+    pub fn primaries(&self) -> Vec<String> {
+        let leads =
+            |name: &&String| self.value(name, "SELECT pg_is_in_recovery()").as_deref() == Some("f");
+        self.members.iter().filter(leads).cloned().collect()
+    }
+
+    pub fn primary(&self) -> Result<String> {
+        crate::stage::retry(STATEMENT, || self.primaries().pop().doing("find the primary"))
+    }
+
+    pub fn is_under(&self, condition: Condition) -> bool {
+        self.lasting.iter().any(|lasting| lasting.condition == condition)
+    }
+
+    /// The instances that no condition impairs.
+    pub fn sound(&self) -> Vec<String> {
+        let is_hit = |name: &String| {
+            self.lasting
+                .iter()
+                .any(|lasting| lasting.condition.takes_spare() && lasting.on == *name)
+        };
+        self.members.iter().filter(|name| !is_hit(name)).cloned().collect()
+    }
+
+    /// One of the standbys whose host runs.
+    pub fn standby(&self, pick: u64) -> Done<String> {
+        let primary = self.primary()?;
+        let mut standbys = self.members.clone();
+        standbys.retain(|name| *name != primary && !self.off.contains(name));
+        choose(&standbys, pick).ok_or(Stop::Skipped("no standby runs"))
+    }
+
+    /// The instances whose host runs.
+    pub fn running(&self) -> Vec<String> {
+        self.members.iter().filter(|name| !self.off.contains(*name)).cloned().collect()
+    }
+
+    /// The instances that stream from the primary, as the primary sees it.
+    pub fn streaming(&self) -> Vec<String> {
+        let query = "SELECT split_part(application_name, ':', 1) FROM pg_stat_replication
+            WHERE state = 'streaming'";
+        let names = self.primaries().pop().and_then(|primary| self.sql(&primary, query).ok());
+        names.into_iter().flatten().filter(|name| self.members.contains(name)).collect()
+    }
+}
+
+/// One of `all`, by a step's `pick`.
+pub fn choose<T: Clone>(all: &[T], pick: u64) -> Option<T> {
+    all.get(pick as usize % all.len().max(1)).cloned()
+}
+
+/// The elements of a JSON array; none for another value.
+pub fn each(list: &serde_json::Value) -> impl DoubleEndedIterator<Item = &serde_json::Value> {
+    list.as_array().into_iter().flatten()
+}
