@@ -5,6 +5,7 @@
 #![cfg(test)]
 
 mod circles;
+mod commands;
 mod config;
 mod imports;
 mod manifests;
