@@ -10,6 +10,7 @@ use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::Lsn;
+use crate::role::observe::Observation;
 use crate::time::{Micros, Reading};
 
 /// What a standby receives and replays at once.
@@ -17,7 +18,8 @@ const NEAR_BYTES: u64 = 1 << 20;
 /// A standby further behind than this is waited for.
 const CLOSE_WITHIN: Micros = Micros::from_ms(1_000);
 
-/// One whose agent is not heard for this long will not catch up soon: the switchover is given up.
+/// A standby that is not heard or has no stream for this long will not catch up soon: the switchover is
+/// aborted.
 const HEARD_WITHIN: Micros = Micros::from_ms(10_000);
 
 /// The ends of the primary's WAL within [`CLOSE_WITHIN`], the oldest first, and when each was seen last.
@@ -43,16 +45,35 @@ impl Look<'_> {
         far
     }
 
-    /// Why a switchover that waits for `far` cannot be expected to begin.
-    pub(super) fn waits_in_vain(&mut self, far: &[InstanceName]) -> Option<Reason> {
+    /// Whether `wanted` streams from the primary, or without a wish a standby that could take the role.
+    /// Only a stream brings the primary's last WAL, so without one the role would return after the stop.
+    pub(super) fn has_heir(&self, primary: &Observation, wanted: Option<&InstanceName>) -> bool {
+        let is_heir = |name: &InstanceName| match wanted {
+            Some(wanted) => wanted == name,
+            None => {
+                self.spec.instance(name).is_some_and(|one| self.could_take_over(one))
+                    && !self.is_barred(name)
+            }
+        };
+        primary.senders.iter().any(|it| it.streams && is_heir(&it.to))
+    }
+
+    /// Why a switchover cannot be expected to begin. It waits for `far`, and perhaps for a stream.
+    pub(super) fn waits_in_vain(
+        &mut self,
+        far: &[InstanceName],
+        lacks_stream: Option<&Reason>,
+    ) -> Option<Reason> {
         let (now, facts) = (self.view.now, self.view.facts);
         let heard = |name| facts.of(self.name, name).is_some_and(|fact| is_fresh(fact, now));
-        let Some(silent) = far.iter().find(|name| !heard(name)) else {
+        let silent = far.iter().find(|name| !heard(name));
+        let silent = silent.map(|instance| reason!(agent_not_heard, instance));
+        let Some(why) = silent.or(lacks_stream.cloned()) else {
             self.memory.unheard = None;
             return None;
         };
         let since = *self.memory.unheard.get_or_insert(now);
-        (now.since(since) >= HEARD_WITHIN).then(|| reason!(agent_not_heard, instance = silent))
+        (now.since(since) >= HEARD_WITHIN).then_some(why)
     }
 
     /// Whether the standby has replayed what the primary had written a second ago. WAL that it has only

@@ -3,7 +3,6 @@
 use super::verdict::is_fresh;
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
-use crate::id::InstanceName;
 use crate::reason;
 use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
@@ -17,17 +16,13 @@ impl Look<'_> {
         let Some(seen) = fact.map(|fact| &fact.observation).filter(stops) else {
             return Action::Fine;
         };
-        let is_heir = |name: &InstanceName| {
-            self.spec.instance(name).is_some_and(|one| self.could_take_over(one))
-                && !self.is_barred(name)
-        };
         let why_not = if self.role.paused.is_some() {
             reason!(service_paused)
         } else if let Some(freeze) = self.freeze() {
             reason!(freeze_holds, freeze)
         } else if self.is_full() || seen.run != Run::Primary {
             reason!(cannot_checkpoint)
-        } else if !seen.senders.iter().any(|it| it.streams && is_heir(&it.to)) {
+        } else if !self.has_heir(seen, None) {
             reason!(no_heir)
         } else {
             let (service, seen) = (self.name.clone(), self.role.epoch);

@@ -77,7 +77,13 @@ impl Look<'_> {
             }
             _ => Vec::new(),
         };
-        if let Some(reason) = self.waits_in_vain(&far) {
+        let wanted = row.kind.wanted();
+        let lacks_stream = row.phase == Phase::Prepare && !self.has_heir(&fact.observation, wanted);
+        let lacks_stream = lacks_stream.then(|| match wanted {
+            Some(instance) => reason!(heir_without_stream, instance),
+            None => reason!(no_heir_streams),
+        });
+        if let Some(reason) = self.waits_in_vain(&far, lacks_stream.as_ref()) {
             let text = format!("{reason}; aborting the switchover");
             let command =
                 Command::Role(self.name.clone(), RoleCommand::CloseFence { fence: id, reason });
@@ -88,6 +94,9 @@ impl Look<'_> {
             let text =
                 format!("a switchover is announced; waiting for {} to catch up", names.join(", "));
             return Some(Action::Wait(text));
+        }
+        if let Some(why) = lacks_stream {
+            return Some(Action::Wait(format!("a switchover is announced; {why}")));
         }
         // A primary that is in no route has none to be taken out of.
         let awaits = self.spec.policy.await_routers.percent > 0

@@ -60,6 +60,21 @@ fn a_checkpoint_without_an_end_is_given_up_and_nobody_was_told_anything() {
 }
 
 #[test]
+fn the_primary_is_not_stopped_for_a_standby_that_has_no_stream() {
+    for (to, streaming) in [(None, None), (Some("c"), Some("b"))] {
+        let mut bench = Bench::established(spec(Mode::Lease));
+        let id = announce(&mut bench, to);
+        bench.says("a", |seen| {
+            seen.prepared = Some(id);
+            seen.senders.retain(|it| Some(it.to.as_str()) == streaming);
+        });
+        bench.decide_for(&ALL, 11_000);
+        assert_eq!(bench.proposals(), ["CloseFence"]);
+        assert!(bench.lines.iter().any(|line| line.contains("stream")), "{:?}", bench.lines);
+    }
+}
+
+#[test]
 fn no_checkpoint_is_waited_for_where_the_disk_is_full() {
     let mut bench = Bench::established(spec(Mode::Lease));
     let (kind, detail) = (ConditionKind::DiskFull, String::new());
