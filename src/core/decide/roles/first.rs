@@ -2,14 +2,24 @@
 
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
-use crate::id::InstanceName;
+use crate::id::{Epoch, InstanceName};
 use crate::role::DataIdentity;
 
 impl Look<'_> {
     /// The first primary: the instance that is out of recovery; else the one that is furthest, and of those
     /// the highest priority.
     pub(super) fn first(&mut self) -> Action {
-        if self.role.paused.is_some() {
+        // A pause forbids a change of the primary. After a restore of the nodes, the one instance with a
+        // primary's data only keeps its role, and would stop without the grant.
+        let leading = self
+            .role
+            .instances
+            .iter()
+            .filter(|(_, row)| row.data.is_some_and(|it| it.out_of_recovery));
+        let leading: Vec<_> = leading.map(|(name, _)| self.spec.instance(name)).collect();
+        let keeps_role =
+            self.role.epoch != Epoch::NONE && matches!(leading[..], [Some(one)] if one.electable());
+        if self.role.paused.is_some() && !keeps_role {
             return Action::Wait("no first primary yet: the service is paused".to_owned());
         }
         let mut missing = Vec::new();

@@ -116,3 +116,26 @@ fn a_fetch_that_brings_nothing_for_3_s_is_given_up_and_people_are_asked() {
     assert_eq!(approval.candidate, name("c"), "{:#?}", bench.lines);
     assert_eq!(bench.proposed.iter().filter(|it| *it == "OrderFetch").count(), 1);
 }
+
+#[test]
+fn a_pause_holds_back_the_first_primary_but_not_the_one_from_before_a_restore_of_the_nodes() {
+    use crate::command::{ClusterCommand, Command, RoleCommand};
+    let pause =
+        || Command::Role(service(), RoleCommand::SetPause { paused: true, reason: "so".into() });
+    let mut new = Bench::new(spec(Mode::Quorum));
+    new.apply(pause());
+    new.decide_for(&["a", "b", "c"], 1_000);
+    assert_eq!(new.role().holder, None);
+
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    bench.apply(pause());
+    let (incarnation, reason) = (crate::id::Incarnation { counter: 2, id: 8 }, "restore".into());
+    let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms: Some(0) };
+    bench.apply(Command::Cluster(restore));
+    [("a", 1), ("b", 2), ("c", 3)].into_iter().for_each(|(who, disk)| bench.start(who, disk));
+    bench.decide_for(&["a", "b", "c"], 1_000);
+    assert_eq!(
+        (bench.role().holder.clone(), bench.role().paused.is_some()),
+        (Some(name("a")), true)
+    );
+}
