@@ -2,9 +2,14 @@
 //!
 //! Each verb reads the declaration, changes it, and writes it back only if nobody else has changed it.
 
+use std::time::{Duration, Instant};
+
 use regent_core::id::{InstanceName, Locality};
-use regent_core::spec::{InstanceSpec, ServiceSpec};
+use regent_core::reason;
+use regent_core::reason::Value;
+use regent_core::spec::{InstanceSpec, ServiceSpec, Settings};
 use regent_rpc::convert::topology::{service_in, spec_out};
+use regent_rpc::convert::upkeep::{settings_in, settings_out};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
@@ -13,6 +18,10 @@ use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Context as _, Outcome};
 use crate::render::json;
+
+/// A change of the sync set takes milliseconds, unless no other standby can take the place.
+const LEAVES_WITHIN: Duration = Duration::from_secs(10);
+const LOOK_AGAIN: Duration = Duration::from_millis(250);
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
@@ -141,11 +150,44 @@ fn known(spec: &ServiceSpec, instance: &str) -> Outcome<usize> {
 
 async fn remove(context: &Context, service: &str, instance: &str) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
-    known(&read(&cluster, service).await?.0, instance)?;
-    let change =
-        |spec: &mut ServiceSpec| spec.instances.retain(|one| one.name.as_str() != instance);
-    let done = format!("{instance} is removed: stop its agent, then its PostgreSQL");
-    edit(context, service, &format!("remove {instance}"), change, done).await
+    let before = read(&cluster, service).await?;
+    let name = before.spec.instances[known(&before.spec, instance)?].name.clone();
+    let what = format!("remove {instance}");
+    let remove = || {
+        let change = |spec: &mut ServiceSpec| spec.instances.retain(|one| one.name != name);
+        let done = format!("{instance} is removed: stop its agent, then its PostgreSQL");
+        edit(context, service, &what, change, done)
+    };
+    let is_counted = |done: &Outcome| done.as_ref().is_err_and(is_in_sync_set);
+    let mut done = remove().await;
+    if !is_counted(&done) {
+        return done;
+    }
+    // The leader keeps each standby that streams in the sync set, unless the declaration forbids that.
+    let mut settings = before.settings.clone();
+    settings.instances.entry(name.clone()).or_default().never_sync = true;
+    apply(&cluster, &what, &before.spec, Some(&settings), before.revision, false).await?;
+    context.out.note(&format!("{instance} leaves the sync set"));
+    let deadline = Instant::now() + LEAVES_WITHIN;
+    while is_counted(&done) && Instant::now() < deadline {
+        tokio::time::sleep(LOOK_AGAIN).await;
+        done = remove().await;
+    }
+    if done.is_err() {
+        let now = read(&cluster, service).await?;
+        if now.settings == settings {
+            let undo = format!("take never_sync of {instance} back");
+            apply(&cluster, &undo, &now.spec, Some(&before.settings), now.revision, false).await?;
+        }
+    }
+    let hint = "commits still need this standby: start another one, and see `regent status`";
+    done.map_err(|error| if is_in_sync_set(&error) { error.hint(hint) } else { error })
+}
+
+/// Whether a removal was refused because a commit may wait for the instance.
+fn is_in_sync_set(error: &CliError) -> bool {
+    let by = error.reason.as_ref().and_then(|why| why.field("by"));
+    matches!(by, Some(Value::Reason(by)) if by.code() == reason!(in_uncovered_set).code())
 }
 
 async fn replace(
@@ -156,7 +198,7 @@ async fn replace(
     reason: String,
 ) -> Outcome {
     let cluster = Cluster::open(&context.globals)?;
-    let at = known(&read(&cluster, service).await?.0, instance)?;
+    let at = known(&read(&cluster, service).await?.spec, instance)?;
     let what = format!("replace the host of {instance}");
     if let Some(address) = address.clone() {
         // Approvers may guard the address, and a refusal must not come after the replacement.
@@ -180,18 +222,25 @@ async fn replace(
     Ok(())
 }
 
-/// The declaration, and the revision of its last change.
-async fn read(cluster: &Cluster, service: &str) -> Outcome<(ServiceSpec, u64)> {
+/// A declaration, and the revision of its last change.
+struct Stored {
+    spec: ServiceSpec,
+    settings: Settings,
+    revision: u64,
+}
+
+async fn read(cluster: &Cluster, service: &str) -> Outcome<Stored> {
     let request = v1::GetServiceRequest { name: service.to_owned(), read: None };
     let answer = cluster
         .call(&format!("read the declaration of {service:?}"), method::GET_SERVICE, &request)
         .await?;
-    let row = answer.service.unwrap_or_default();
-    let changed = row.changed;
-    let row = service_in(row).map_err(|error| {
+    let mut row = answer.service.unwrap_or_default();
+    let unreadable = |error| {
         CliError::internal(format!("the declaration of {service} cannot be read")).caused_by(error)
-    })?;
-    Ok((row.spec, changed))
+    };
+    let settings = row.settings.take().map(settings_in).transpose().map_err(unreadable)?;
+    let (settings, revision) = (settings.unwrap_or_default(), row.changed);
+    Ok(Stored { spec: service_in(row).map_err(unreadable)?.spec, settings, revision })
 }
 
 /// Applies the present declaration with a change.
@@ -202,15 +251,26 @@ async fn send(
     change: impl FnOnce(&mut ServiceSpec),
     dry_run: bool,
 ) -> Outcome<v1::ApplyServiceResponse> {
-    let (mut spec, revision) = read(cluster, service).await?;
+    let Stored { mut spec, revision, .. } = read(cluster, service).await?;
     change(&mut spec);
-    let condition = Some(v1::expect::Condition::Revision(revision));
+    apply(cluster, what, &spec, None, revision, dry_run).await
+}
+
+/// Applies a declaration if the stored one has this revision. Without `settings` the stored ones stay.
+async fn apply(
+    cluster: &Cluster,
+    what: &str,
+    spec: &ServiceSpec,
+    settings: Option<&Settings>,
+    revision: u64,
+    dry_run: bool,
+) -> Outcome<v1::ApplyServiceResponse> {
     let request = v1::ApplyServiceRequest {
         request: cluster.request(),
-        spec: Some(spec_out(&spec)),
-        expect: Some(v1::Expect { condition }),
+        spec: Some(spec_out(spec)),
+        expect: Some(v1::Expect { condition: Some(v1::expect::Condition::Revision(revision)) }),
         dry_run,
-        settings: None,
+        settings: settings.map(settings_out),
     };
     cluster.call(what, method::APPLY_SERVICE, &request).await
 }

@@ -273,9 +273,9 @@ async fn a_service_of_two_gets_a_new_standby_when_one_is_lost_for_good() {
     let primary = rig.redundant().await;
     let (lost, spare) = ((primary + 1) % 3, (primary + 2) % 3);
     let name = rig.name(spare).to_string();
+    // The standby streams, and is in the sync set.
+    well(&rig.cluster.verb(&["instances", "remove", SERVICE, name.as_str(), "--yes"]));
     rig.kill_host(spare);
-    let words = ["instances", "remove", SERVICE, name.as_str(), "--yes"];
-    until("a service of two", async || rig.cluster.verb(&words).status.success()).await;
     let load = Load::start(&rig).await;
 
     rig.kill_host(lost);
