@@ -192,6 +192,17 @@ async fn each_planted_difference_is_named_and_writes_cause_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_exact_sequence_of_a_former_primary_is_no_difference() {
+    let (site, primary) = up("verify-sequence").await;
+    site.sql(primary, "INSERT INTO queue (body) VALUES ('1')").await;
+    let next = site.switch_over(primary).await;
+    let last = "SELECT last_value FROM queue_id_seq";
+    assert_eq!([site.sql(primary, last).await, site.sql(next, last).await], ["1", "33"]);
+    let report = verify(&site, &[]);
+    assert_eq!(report["state"], "equal", "{report:#}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_verification_keeps_its_rate_yields_to_a_role_change_and_follows_a_failover() {
     let (mut site, primary) = up("verify-policy").await;
     site.sql(

@@ -38,14 +38,26 @@ impl Sequence {
 
     /// The number that each sequence would draw next.
     pub async fn next_values(reader: &mut Reader<'_>, all: &[Self]) -> Result<Vec<i128>, SqlError> {
+        Self::values(reader, all, false).await
+    }
+
+    /// With `as_logged`, the numbers that the server has logged in advance count as drawn.
+    async fn values(
+        reader: &mut Reader<'_>,
+        all: &[Self],
+        as_logged: bool,
+    ) -> Result<Vec<i128>, SqlError> {
         let one = |(at, it): (usize, &Self)| {
-            format!("SELECT {at}, last_value, is_called FROM {}", it.name)
+            format!("SELECT {at}, last_value, is_called, log_cnt FROM {}", it.name)
         };
         let sql = all.iter().enumerate().map(one).collect::<Vec<_>>().join(" UNION ALL ");
         let rows = reader.ask(&format!("{sql} ORDER BY 1")).await?;
         let next = |(row, it): (_, &Self)| {
             let step = if get(row, "is_called")? { it.step } else { 0 };
-            Ok(i128::from(get::<i64>(row, "last_value")?) + i128::from(step))
+            let ahead = i128::from(get::<i64>(row, "log_cnt")?)
+                * i128::from(as_logged)
+                * i128::from(it.step);
+            Ok(i128::from(get::<i64>(row, "last_value")?) + i128::from(step) + ahead)
         };
         rows.iter().zip(all).map(next).collect()
     }
@@ -81,8 +93,11 @@ impl Comparison<'_> {
     /// `None` for a sequence that the server does not have. The catalogs show whether that is a difference.
     async fn values(&mut self, at: usize, all: &[Sequence]) -> Result<Vec<Option<i128>>, Trouble> {
         let (mut parts, mut values) = (vec![all], Vec::new());
+        // A former primary keeps its exact value, while its successor has only the logged one. The successor
+        // has drawn none of the numbers between them, and its first draw reaches the standby through the WAL.
+        let as_logged = at != SOURCE && matches!(self.likeness, Likeness::Physical);
         while let Some(part) = parts.pop() {
-            match Sequence::next_values(&mut self.readers[at], part).await {
+            match Sequence::values(&mut self.readers[at], part, as_logged).await {
                 Ok(some) => values.extend(some.into_iter().map(Some)),
                 Err(error) if !is_dropped(&error) => return Err(Trouble::Sql(at, error)),
                 Err(_) if part.len() == 1 => values.push(None),
