@@ -124,7 +124,7 @@ impl Postgres {
     }
 
     /// Fails unless the archive that this host sees is the service's own.
-    async fn demand_own_archive(&self) -> Result<(), DiskError> {
+    pub(in crate::postgres) async fn demand_own_archive(&self) -> Result<(), DiskError> {
         let (options, programs, archive) = (&self.options, self.programs(), self.archive()?);
         let known = self.archived_systems().await.map_err(unasked)?;
         // An archive that is not prepared yet may not be listed.

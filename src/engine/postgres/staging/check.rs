@@ -140,7 +140,16 @@ impl Staging {
             self.live.logical_slots("would be lost: drop it, and make it again afterwards").await?;
         let prepared =
             self.live.prepared(FORGOTTEN, "is forgotten: commit it or roll it back").await?;
-        Ok([slots, prepared].concat())
+        let mut all = [slots, prepared].concat();
+        // The archive takes no WAL of the old version once it is prepared for the new one.
+        if self.live.options.archive.is_some()
+            && let Err(error) = self.live.demand_own_archive().await
+        {
+            all.push(format!(
+                "the archive would lack the last WAL of this version for good: {error}"
+            ));
+        }
+        Ok(all)
     }
 
     /// PostgreSQL's programs read WAL in the state directory. Release 0.2.0 could leave that to root.

@@ -253,12 +253,15 @@ async fn the_pause_of_a_logical_upgrade_does_not_grow_with_the_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_program_that_does_not_know_the_new_version_fails_the_plan() {
+async fn a_backup_program_without_its_repository_or_the_new_version_fails_the_plan() {
     let Some(new) = programs("18") else { return };
     let more = format!("[postgres]\nother_bin_dirs = [{new:?}]\n");
     let site =
         Site::up("upgrade-archive", Mode::Quorum, |text, _| text.replace("[postgres]\n", &more))
             .await;
+    well(&site.backup(site.rig.redundant().await, &[]));
+    fs::rename(site.store().join("repo"), site.store().join("away")).unwrap();
+    refused(&site.database("upgrade", "--to 18"), "would lack the last WAL");
     let old = "#!/bin/sh\n[ \"$2\" != check ] || { echo 'unknown version' >&2; exit 1; }\n";
     fs::write(site.store().join("pgbackrest"), old).unwrap();
     refused(&site.database("upgrade", "--to 18"), "unknown version");
