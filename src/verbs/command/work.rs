@@ -1,7 +1,7 @@
 //! `regent restart`, `reload` and `reinit`: work on the instances of a service.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regent_core::state::version::PERMITS_LEVEL;
 use regent_rpc::convert::sentences;
@@ -19,9 +19,13 @@ use crate::render::json;
 
 /// How often the work is looked at.
 const LOOK: Duration = Duration::from_millis(300);
+/// How often a line is repeated of which only a figure has changed.
+const COUNT_EACH: Duration = Duration::from_secs(5);
 /// Conditions that say how far work is, or why it does not get on.
 const TOLD: [&str; 3] = ["copying", "copy_failed", "starts_fail"];
 const PENDING: &str = "restart_pending";
+/// Conditions under which an instance goes on with its former settings.
+const REFUSED: [&str; 2] = ["config_invalid", "settings_differ"];
 
 /// Options of `restart`.
 #[derive(Debug, clap::Args)]
@@ -189,6 +193,9 @@ async fn begin(context: &Context, request: v1::BeginWorkRequest, common: Common)
             context.out.note(&format!("warning: another restart may be needed for {line}"));
         }
     }
+    for line in conditions(&cluster, service, &work, &REFUSED).await.unwrap_or_default().1 {
+        context.out.note(&format!("warning: changed settings are not in force on {line}"));
+    }
     context.out.value(
         || json!({ "service": service, "work": json::work(&work) }),
         || format!("{} {id} is done: {}", name(work.kind), work.done.join(", ")),
@@ -267,6 +274,7 @@ async fn newest(cluster: &Cluster, service: &str) -> Outcome<Option<v1::Work>> {
 /// Shows how the work gets on, until it ends. It goes on if this command ends first.
 async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) -> Outcome<v1::Work> {
     let (mut done, mut said) = (BTreeSet::new(), BTreeSet::new());
+    let mut counted: Option<(String, Instant)> = None;
     loop {
         let work = newest(cluster, service).await?.filter(|work| work.id == id);
         let Some(work) = work else {
@@ -285,7 +293,17 @@ async fn follow(context: &Context, cluster: &Cluster, service: &str, id: u64) ->
         // Another node may lead a moment later: this is only for people who watch.
         if let Ok(lines) = news(cluster, service, &work).await {
             for line in lines.into_iter().filter(|line| said.insert(line.clone())) {
-                context.out.note(&line);
+                // A line with a counter changes at each look. Its first words name the instance.
+                let (subject, rest) = line.split_once(": ").unwrap_or_default();
+                let kind = subject.to_owned() + &rest.replace(|c: char| c.is_ascii_digit(), "");
+                let is_young =
+                    |(last, at): &(String, Instant)| *last == kind && at.elapsed() < COUNT_EACH;
+                if !(work.instances.iter().any(|it| it == subject)
+                    && counted.as_ref().is_some_and(is_young))
+                {
+                    context.out.note(&line);
+                    counted = Some((kind, Instant::now()));
+                }
             }
         }
         tokio::time::sleep(LOOK).await;
