@@ -319,7 +319,8 @@ impl World<'_> {
                 return Ok(false);
             }
             self.tend()?;
-            std::thread::sleep(LOOK.max(began.elapsed() / 20));
+            // A look starts commands and logins, which take processor time from the service.
+            std::thread::sleep((3 * LOOK).max(began.elapsed() / 10).min(TEND));
         }
         Ok(true)
     }
