@@ -344,6 +344,10 @@ pub(crate) async fn promote(
     let timeline = u32::from_str_radix(&hex, 16).map_err(|_| SqlError::Hidden("the timeline"))?;
     let line = pg.disk(move |o, _| timeline_history::line(&o.data_dir, timeline)).await?;
     let at = line.ancestors.last().map_or(Lsn(0), |a| a.end);
+    let kept = pg.disk(move |o, p| pg_wal::keep_short_timeline(&o.data_dir, &line, p.owner)).await;
+    if let Err(error) = kept {
+        tracing::warn!(%error, "cannot keep a segment of the former timeline; a standby may need a reinit");
+    }
     Ok(Switch { timeline, at })
 }
 

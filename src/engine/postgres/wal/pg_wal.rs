@@ -6,7 +6,7 @@ use regent_core::role::Lsn;
 
 use super::timeline_history::Line;
 use crate::error::DiskError;
-use crate::postgres::pgdata::durable;
+use crate::postgres::pgdata::durable::{self, Owner};
 
 pub(crate) const PAGE: u64 = 8192;
 
@@ -49,6 +49,27 @@ pub(crate) fn files(dir: &Path) -> Result<Vec<(u32, String)>, DiskError> {
 /// The newest timeline that has WAL here. Segments prepared for later carry it too.
 pub(crate) fn newest_timeline(dir: &Path, at_least: u32) -> Result<u32, DiskError> {
     Ok(files(dir)?.into_iter().map(|(timeline, _)| timeline).fold(at_least, u32::max))
+}
+
+/// Keeps the only segment of the former timeline under its plain name, after a promotion.
+///
+/// With an archive, PostgreSQL renames the last segment of that timeline to `.partial`. If the timeline also
+/// began in it, a WAL sender needs the plain name for each standby on a still older timeline.
+pub(crate) fn keep_short_timeline(dir: &Path, line: &Line, owner: Owner) -> Result<(), DiskError> {
+    let [.., older, former] = &line.ancestors[..] else { return Ok(()) };
+    let wal = dir.join("pg_wal");
+    for name in durable::names(&wal)? {
+        let Some(plain) = name.strip_suffix(".partial") else { continue };
+        let bytes = wal.join(&name).metadata().map_or(0, |file| file.len());
+        if bytes > 0
+            && plain == format!("{:08X}{}", former.timeline, segment_number(older.end, bytes))
+        {
+            // The archive has the file as `.partial`, and must not get it as a whole segment.
+            durable::write(&wal.join(format!("archive_status/{plain}.done")), "", owner)?;
+            durable::copy(&wal.join(&name), &wal.join(plain), owner)?;
+        }
+    }
+    Ok(())
 }
 
 /// The name of the segment that holds `at`, without its timeline.

@@ -134,6 +134,26 @@ async fn a_standby_that_was_away_follows_a_primary_that_has_restarted() {
     away.until("at epoch 2", |o| o.position.epoch == epoch(2)).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_follows_two_promotions_within_one_segment_of_a_service_that_archives() {
+    let mut rig = Rig::new();
+    rig.settings = vec![("archive_mode", "on"), ("archive_command", "true")];
+    let old = rig.primary("a").await;
+    let (mut new, mut away) = tokio::join!(rig.standby("b", &old), rig.standby("c", &old));
+    let end = old.pg.observe(LONG).await.unwrap().position.end;
+    away.until("as far", |o| o.position.end >= end).await;
+    away.crash();
+    let end = old.pg.observe(LONG).await.unwrap().position.end;
+    new.until("as far", |o| o.position.end >= end).await;
+    assert_eq!(promote(&new, 2, 2).await, 2);
+    new.crash();
+    new.start(&StartAs::Standby { upstream: None }).await;
+    assert_eq!(promote(&new, 3, 3).await, 3);
+
+    away.start(&StartAs::Standby { upstream: Some(new.upstream_of("c")) }).await;
+    away.until("at epoch 3", |o| o.position.epoch == epoch(3)).await;
+}
+
 /// The second of two standbys has more WAL of `old` than the first one, which is then promoted.
 async fn fork_behind(rig: &Rig, old: &Node) -> (Node, Node) {
     let (new, ahead) = tokio::join!(rig.standby("b", old), rig.standby("c", old));
