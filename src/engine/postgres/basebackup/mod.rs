@@ -165,8 +165,8 @@ async fn has_more(pg: &Postgres, line: Option<&SourceLine>) -> Result<bool, Rebu
 fn arguments(options: &Options, source: &Source, layout: &Layout) -> Vec<OsString> {
     // No password in it: that comes from the passfile. A connection that was cut ends within a minute.
     let server = format!(
-        "host={} port={} user={REPLICATION} keepalives_idle=10 keepalives_interval=5 \
-         keepalives_count=6 tcp_user_timeout=60000{}{}",
+        "host={} port={} user={REPLICATION} connect_timeout=15 keepalives_idle=10 \
+         keepalives_interval=5 keepalives_count=6 tcp_user_timeout=60000{}{}",
         quoting::conn_value(&source.host),
         source.port,
         options.tls.as_ref().map(TlsFiles::words).unwrap_or_default(),

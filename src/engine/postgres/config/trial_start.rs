@@ -254,6 +254,37 @@ pub(crate) async fn starts(
     programs: &Programs,
     parameters: &Parameters,
 ) -> Result<Result<(), String>, DiskError> {
+    starts_with(options, programs, parameters, &MEMORY).await
+}
+
+/// Why the server would not get its memory, if its files ask for other memory than the running server has.
+/// `running` has the values of [`MEMORY`], in that order. The running server keeps its own meanwhile.
+///
+/// # Errors
+/// When it could not be asked.
+pub(crate) async fn lacks_memory(
+    options: &Options,
+    programs: &Programs,
+    running: [String; 2],
+) -> Result<Option<String>, DiskError> {
+    let (mut asked, mut differs) = (Parameters::new(), false);
+    for ((key, _), now) in MEMORY.into_iter().zip(running) {
+        // A start passes over a configuration that is invalid.
+        let Ok(then) = setting(programs, &options.data_dir, None, key).await? else {
+            return Ok(None);
+        };
+        differs |= then != now;
+        asked.insert(key.to_owned(), then);
+    }
+    Ok(if differs { starts_with(options, programs, &asked, &[]).await?.err() } else { None })
+}
+
+async fn starts_with(
+    options: &Options,
+    programs: &Programs,
+    parameters: &Parameters,
+    memory: &[(&str, &str)],
+) -> Result<Result<(), String>, DiskError> {
     let (data_dir, known) = (options.data_dir.clone(), programs.clone());
     let (scratch, is_laid) = beside(move || lay(&data_dir, &known)).await?;
     let dir = &scratch.0;
@@ -269,7 +300,7 @@ pub(crate) async fn starts(
     settings.push(("config_file", file.clone().into()));
     beside(move || put(&file, text.as_bytes(), owner)).await?;
     let said = if is_laid {
-        settings.extend(MEMORY.iter().chain(&LOG).map(|&(key, value)| (key, value.into())));
+        settings.extend(memory.iter().chain(&LOG).map(|&(key, value)| (key, value.into())));
         settings.push(("unix_socket_directories", dir.into()));
         let rules = dir.join("pg_hba.conf");
         beside(move || put(&rules, b"local all all reject\n", owner)).await?;

@@ -11,10 +11,12 @@ use super::error::refused;
 use super::sandbox::Kernel;
 use super::{Staging, dirs, foresight, logical, subscriptions};
 use crate::capability::StageError;
+use crate::error::{DiskError, SqlError};
 use crate::orders::Source;
 use crate::postgres::archive::catalog::Live;
 use crate::postgres::archive::route::{Route, Wanted};
 use crate::postgres::basebackup::{self, layout, paths};
+use crate::postgres::config::trial_start;
 use crate::postgres::connection::link::{Link, get};
 use crate::postgres::options::Archive;
 use crate::postgres::pgdata::{durable, pg_control};
@@ -46,7 +48,15 @@ impl Staging {
         let is_own = options.archive.as_ref() == Some(archive);
         let live = Live::read(options, programs).await?.filter(|_| is_own);
         let wanted = Wanted { to, history: order.history, backup: order.backup.as_deref() };
-        let route = archive.route((options, programs), live.as_ref(), wanted).await?;
+        let route = archive.route((options, programs), live.as_ref(), wanted).await;
+        // A repository that is not mounted only seems to lack a backup.
+        if route.is_err()
+            && is_own
+            && let Err(error @ DiskError::Setting(_)) = self.live.demand_own_archive().await
+        {
+            return Err(error.into());
+        }
+        let route = route?;
         if route.backup.space_count > 0 {
             return Err(refused("the backup has tablespaces, which a cutover cannot stage"));
         }
@@ -66,6 +76,7 @@ impl Staging {
         let (options, is_builder) = (&self.live.options, order.builder == self.me);
         if order.goal != Goal::Discard {
             self.check_swap(order).await?;
+            self.check_memory().await?;
         }
         if matches!(order.goal, Goal::Restore { .. } | Goal::Upgrade { way: Way::Logical, .. }) {
             self.open_state_dir(is_builder).await?;
@@ -101,7 +112,12 @@ impl Staging {
                     ((last + 1 - first) * segment_bytes) >> 20,
                     route.line.timeline
                 );
-                [way].into_iter().chain(route.why).chain(route.caveats).collect()
+                let now =
+                    pg_control::data_version(&options.data_dir)?.filter(|it| *it != backup.version);
+                let change = now.map(|now| {
+                    format!("the service goes from PostgreSQL {now} to {}", backup.version)
+                });
+                [way].into_iter().chain(change).chain(route.why).chain(route.caveats).collect()
             }
             Goal::Restore { to, .. } => {
                 self.has_room(self.size().await)?;
@@ -165,6 +181,28 @@ impl Staging {
             "PostgreSQL's user cannot enter {}: allow that in each directory above it (chmod o+x)",
             dir.display()
         )))
+    }
+
+    /// A cutover starts all servers at once, so no standby tries a changed setting first. A server that is
+    /// down has nothing to compare, and must not hold a restore up.
+    async fn check_memory(&self) -> Result<(), StageError> {
+        let by = Instant::now() + QUESTION;
+        let sql = "SELECT setting, current_setting('huge_pages') AS pages FROM pg_settings
+            WHERE name = 'shared_buffers'";
+        let ask = async {
+            let row =
+                self.live.monitor(by).await?.row("read the memory's settings", sql, by).await?;
+            Ok::<_, SqlError>([get(&row, "setting")?, get(&row, "pages")?])
+        };
+        let Ok(running) = ask.await else { return Ok(()) };
+        let why =
+            trial_start::lacks_memory(&self.live.options, self.live.programs(), running).await?;
+        StageError::unless(Vec::from_iter(why.map(|why| {
+            format!(
+                "shared_buffers or huge_pages has changed, and a trial start fails: {why}. Take the \
+                 change back, or run `regent restart` first"
+            )
+        })))
     }
 
     /// Fails unless the data directory is Regent's, and can be put aside.
