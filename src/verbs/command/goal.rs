@@ -8,6 +8,7 @@ use regent_rpc::pb::v1::preview_role_change_request::Change;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::causes::Causes;
 use super::{explanation, simulate};
 use crate::connect::Cluster;
 use crate::context::Context;
@@ -83,6 +84,7 @@ pub async fn wait(
     within: Duration,
 ) -> Outcome {
     let (begun, mut row) = (Instant::now(), v1::Operation::default());
+    let mut causes = Causes::new();
     let problem = loop {
         match look(cluster, service, operation).await {
             Ok((now, takes_writes)) => {
@@ -95,6 +97,7 @@ pub async fn wait(
                 }
                 if now.phase != row.phase {
                     context.out.note(&format!("operation {operation}: {}", now.phase));
+                    causes.progress();
                 }
                 row = now;
                 if takes_writes || row.over {
@@ -114,6 +117,7 @@ pub async fn wait(
             };
             break Some(("has not ended within the time of --within, and continues", why));
         }
+        causes.tell(context, cluster, service).await;
         tokio::time::sleep(LOOK_EVERY).await;
     };
     context.out.value(

@@ -12,6 +12,7 @@ use regent_rpc::pb::v1::observation::Run;
 use serde_json::json;
 use tokio::time::Instant;
 
+use super::causes::Causes;
 use super::{explanation, stop};
 use crate::connect::Cluster;
 use crate::context::Context;
@@ -93,13 +94,19 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
 }
 
 /// Waits until the service has a primary that takes writes.
-pub(super) async fn for_primary(cluster: &Cluster, service: &str, within: Duration) -> Outcome {
-    let began = Instant::now();
+pub(super) async fn for_primary(
+    context: &Context,
+    cluster: &Cluster,
+    service: &str,
+    within: Duration,
+) -> Outcome {
+    let (began, mut causes) = (Instant::now(), Causes::new());
     while began.elapsed() < within {
         let role = explanation::ask(cluster, service).await.ok().and_then(|answer| answer.role);
         if role.is_some_and(|role| role.holder_live && role.routes_open) {
             return Ok(());
         }
+        causes.tell(context, cluster, service).await;
         tokio::time::sleep(LOOK_EVERY).await;
     }
     Err(CliError::refused(format!("{service} takes no writes after {within:?}"))

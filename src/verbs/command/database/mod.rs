@@ -11,6 +11,7 @@ use regent_rpc::pb::v1;
 use regent_rpc::pb::v1::begin_cutover_request::{Depth, Goal};
 
 pub use self::show::headline;
+use super::causes::Causes;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Kind, Outcome};
@@ -270,12 +271,15 @@ async fn follow(
     mut now: v1::Cutover,
 ) -> Outcome {
     let (id, mut heard, mut said) = (now.id, Instant::now(), String::new());
+    let mut causes = Causes::new();
     while now.state() == CutoverState::Open {
         let line = headline(service, &now);
         if line != said {
             context.out.note(&line);
             said = line;
+            causes.progress();
         }
+        causes.tell(context, cluster, service).await;
         tokio::time::sleep(LOOK).await;
         match newest(cluster, service).await {
             Ok(next) if next.id == id => (now, heard) = (next, Instant::now()),
@@ -298,10 +302,11 @@ async fn follow(
             CliError::refused(format!("cutover {id} was aborted, and {service} has kept its data"));
         // The text above has the reasons already. A program that reads only the error needs them there.
         let reasons = now.given_up.iter().filter(|_| context.out.is_json());
-        return Err(reasons.fold(error, CliError::because));
+        let hint = "remove the cause, and run the command again";
+        return Err(reasons.fold(error, CliError::because).hint(hint));
     }
     if show::has_swapped(&now) {
-        super::wait::for_primary(cluster, service, OPENS_WITHIN).await?;
+        super::wait::for_primary(context, cluster, service, OPENS_WITHIN).await?;
         context.out.note(&format!(
             "{service} takes writes. If it has an archive, check its window in `regent status`"
         ));
