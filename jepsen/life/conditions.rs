@@ -29,19 +29,27 @@ const ARCHIVE_LINGERS: Duration = Duration::from_secs(70);
 const DISK: &[&str] = &["disk", "room", "space", "mib free"];
 
 /// A screen that names a condition has one of these words.
-fn words(lasting: &Lasting) -> Vec<String> {
-    let words: &[&str] = match lasting.condition {
-        Condition::DeadStandby | Condition::SlowReplay | Condition::Cut => {
-            &["standby", "candidate", &lasting.on]
-        }
+fn words(condition: Condition) -> &'static [&'static str] {
+    match condition {
+        Condition::DeadStandby | Condition::SlowReplay | Condition::Cut => &[
+            "standby",
+            "candidate",
+            "stream",
+            "not report",
+            "not heard",
+            "agent of",
+            "no data for",
+            "timeout expired",
+        ],
         Condition::FailingStart => &["could not map", "does not start", "standby"],
-        Condition::ArchiveAway => &["archive", "repo"],
+        Condition::ArchiveAway => {
+            &["repo", "empty archive", "archive lacks", "archive_", "archive would"]
+        }
         Condition::NodeAway => &["node", "voter", "coordinator"],
         Condition::NearlyFullDisk => DISK,
         Condition::Paused => &["pause"],
         Condition::Frozen => &["freeze", "frozen"],
-    };
-    words.iter().map(|word| (*word).to_owned()).collect()
+    }
 }
 
 impl World<'_> {
@@ -73,12 +81,12 @@ impl World<'_> {
     /// Whether a text names a condition that is in force or still has effects, the chore, or a refusal that
     /// the step expects.
     pub fn names_cause(&self, text: &str) -> bool {
-        let mut all: Vec<String> = self.lasting.iter().flat_map(words).collect();
-        let lingering = self.ended.iter().filter(|(until, _)| *until > Instant::now());
-        all.extend(lingering.flat_map(|(_, words)| words.clone()));
-        let disk = DISK.iter().filter(|_| self.shape.small_disk);
-        let chore = self.chore.iter().flat_map(|chore| chore.words);
-        all.extend(chore.chain(self.current.may_refuse).chain(disk).map(|it| (*it).to_owned()));
+        let lingering =
+            self.ended.iter().filter(|(until, _)| *until > Instant::now()).map(|it| it.1);
+        let conditions = self.lasting.iter().map(|it| it.condition).chain(lingering);
+        let mut all: Vec<&str> = conditions.flat_map(words).copied().collect();
+        all.extend(self.chore.iter().flat_map(|chore| chore.words).chain(self.current.may_refuse));
+        all.extend(DISK.iter().filter(|_| self.shape.small_disk));
         // The command line comes first, and is no part of the answer.
         let answer = text.split_once("`: ").map_or(text, |(_, answer)| answer).to_lowercase();
         all.iter().any(|word| answer.contains(word))
@@ -161,7 +169,7 @@ impl World<'_> {
     fn end(&mut self, lasting: Lasting) -> Done {
         let lingers =
             if lasting.condition == Condition::ArchiveAway { ARCHIVE_LINGERS } else { NOTICED };
-        self.ended.push((Instant::now() + lingers, words(&lasting)));
+        self.ended.push((Instant::now() + lingers, lasting.condition));
         let Lasting { condition, on, .. } = lasting;
         self.story.note(&format!("{condition} ends {on}"));
         match condition {

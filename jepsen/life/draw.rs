@@ -86,7 +86,7 @@ mod tests {
         for seed in 0..200 {
             let life = draw(seed, &Coverage::default(), &[], |_| true);
             assert_eq!(life, draw(seed, &Coverage::default(), &[], |_| true));
-            assert!(life.shape.can_be() && life.steps.iter().all(|it| it.step.fits(&life.shape)));
+            assert_eq!(life.flaw(), None);
             let upgrades = life.steps.iter().filter(|it| it.step == Step::UpgradeRegent).count();
             assert_eq!(upgrades, usize::from(life.shape.origin == Origin::Previous));
         }

@@ -34,8 +34,8 @@ pub struct Means<'s> {
 /// Runs a life, and returns its record and its directory.
 pub fn live(life: &Life, means: &Means) -> Result<(Record, PathBuf)> {
     let setup = means.setup;
-    if !life.shape.can_be() {
-        return fail(format!("no service has the shape: {}", life.shape));
+    if let Some(flaw) = life.flaw() {
+        return fail(format!("cannot run the life: {flaw}"));
     }
     let version = said(Command::new(&setup.binary).arg("--version"))?;
     let mut record = Record {
@@ -165,15 +165,18 @@ impl World<'_> {
 
 /// The verdict of a record, in words.
 pub fn verdict(record: &Record, dir: &Path) -> String {
+    let count = |how| record.ended.iter().filter(|ended| **ended == how).count();
     let found = record.found.iter().map(|it| format!("{:<10} {}: {}\n", it.rule, it.at, it.text));
     let broken =
         Some(&record.broken).filter(|it| !it.is_empty()).map(|it| format!("broken     {it}\n"));
     format!(
-        "seed       {} ({}): {} steps in {} s\n{}verdict    {}\nstory      {}",
+        "seed       {} ({}): {} steps in {} s, {} refused, {} skipped\n{}verdict    {}\nstory      {}",
         record.life.seed,
         record.life.shape,
         record.ended.len(),
         record.seconds,
+        count(Ended::Refused),
+        count(Ended::Skipped),
         found.chain(broken).collect::<String>(),
         record.outcome(),
         dir.join("story.txt").display()

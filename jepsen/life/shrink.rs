@@ -10,13 +10,8 @@ fn smaller(life: &Life) -> Vec<Life> {
         change(&mut other);
         let is_old = other.shape.origin == Origin::Previous;
         let upgrades = |life: &Life| life.steps.iter().any(|it| it.step == Step::UpgradeRegent);
-        let fits = other.steps.iter().all(|it| {
-            it.step.fits(&other.shape)
-                && it.under.iter().all(|condition| condition.fits(&other.shape))
-        });
         let keeps_upgrade = !is_old || upgrades(&other) == upgrades(life);
-        if other != *life && other.shape.can_be() && fits && keeps_upgrade && !all.contains(&other)
-        {
+        if other != *life && other.flaw().is_none() && keeps_upgrade && !all.contains(&other) {
             all.push(other);
         }
     };

@@ -79,8 +79,8 @@ pub struct World<'s> {
     pub application: Application,
     pub chore: Option<Chore>,
     pub lasting: Vec<Lasting>,
-    /// The words of each condition that has ended, and until when it may have effects.
-    pub ended: Vec<(Instant, Vec<String>)>,
+    /// Each condition that has ended, and until when it may have effects.
+    pub ended: Vec<(Instant, Condition)>,
     pub current: Current,
     /// Machines that no unit starts now.
     pub off: BTreeSet<String>,

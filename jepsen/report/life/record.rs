@@ -15,11 +15,12 @@ pub const FOLDER: &str = "lives";
 
 /// One service, and what happens to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Life {
     /// The seed that it was drawn from. It also chooses the moment of the last restore.
+    #[serde(default)]
     pub seed: u64,
     /// The service.
+    #[serde(default)]
     pub shape: Shape,
     /// In their order.
     pub steps: Vec<Move>,
@@ -101,6 +102,22 @@ pub struct Record {
     /// Written by a maintainer: the mistake of the suite, which a later commit has corrected.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub false_alarm: String,
+}
+
+impl Life {
+    /// Why it cannot be run.
+    pub fn flaw(&self) -> Option<String> {
+        let shape = &self.shape;
+        let misfit = |it: &&Move| {
+            !it.step.fits(shape) || !it.under.iter().all(|condition| condition.fits(shape))
+        };
+        let misfit = self
+            .steps
+            .iter()
+            .find(misfit)
+            .map(|it| format!("{it} does not fit the shape ({shape})"));
+        shape.flaw().map(str::to_owned).or(misfit)
+    }
 }
 
 impl Record {

@@ -77,22 +77,25 @@ impl Shape {
                 }
             }
         }
-        all.retain(Self::can_be);
+        all.retain(|shape| shape.flaw().is_none());
         all
     }
 
-    /// Whether Regent and the lab can make it.
-    pub fn can_be(&self) -> bool {
-        let fits_mode = if self.lease { !self.degrade } else { self.instances > 1 };
-        let fits_layout = match self.layout {
-            Layout::Zones => (1..=3).contains(&self.instances),
-            Layout::Regions => self.instances == 2 && self.has_spare(),
-            Layout::Pair => {
-                let is_plain = !(self.lease || self.degrade || self.older || self.is_adopted());
-                self.instances == 3 && is_plain
+    /// Why Regent or the lab cannot make it.
+    pub fn flaw(&self) -> Option<&'static str> {
+        let is_plain = !(self.lease || self.degrade || self.older || self.is_adopted());
+        Some(match self.layout {
+            _ if !(1..=3).contains(&self.instances) => "a shape has one to three instances",
+            _ if self.instances == 1 && !self.lease => "one instance needs `lease`",
+            _ if self.lease && self.degrade => "`degrade` is for quorum mode",
+            Layout::Regions if self.instances != 2 || !self.has_spare() => {
+                "`regions` needs two instances, and `lease` or `degrade`"
             }
-        };
-        fits_mode && fits_layout
+            Layout::Pair if self.instances != 3 || !is_plain => {
+                "a pair has three instances in quorum mode, is not adopted, and has no older version"
+            }
+            _ => return None,
+        })
     }
 
     /// Whether another tool made its first data.
