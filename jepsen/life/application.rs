@@ -113,7 +113,10 @@ impl Chore {
             for sql in transactions {
                 let began = Instant::now();
                 let once = async {
-                    let (session, _) = access.writable(Pace::STEADY, 0).await?;
+                    // A closed server refuses the login, and the job tries again.
+                    let Ok((session, _)) = access.writable(Pace::STEADY, 0).await else {
+                        return Ok(());
+                    };
                     session.batch(&format!("BEGIN; {sql}"), 10 * PATIENCE).await?;
                     told.lock().0 += 1;
                     sleep(hold.saturating_sub(began.elapsed())).await;

@@ -17,7 +17,7 @@ use crate::error::{Doing as _, Result, fail};
 /// A slow replay stands still for the first time, and runs for the second.
 const REPLAY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
 /// A nearly full disk has room for the WAL of a life, and not for a second copy of the data.
-const NEARLY_FULL_MIB: u64 = 64;
+const NEARLY_FULL_MIB: u64 = 160;
 /// The machine must have no huge pages. `postgres -C` and a reload accept the setting, and a start fails.
 const FAILS_A_START: &str = "huge_pages = on\n";
 const CUT: &str = "life";

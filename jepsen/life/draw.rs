@@ -2,7 +2,7 @@
 
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
-use regent_report::life::{Condition, Coverage, Layout, Life, Move, Origin, Shape, Step};
+use regent_report::life::{Condition, Coverage, Layout, Life, Move, Origin, Pause, Shape, Step};
 
 /// The beginning and the end of a life take as long as ten steps.
 const STEPS: usize = 18;
@@ -46,12 +46,22 @@ pub fn draw(seed: u64, tried: &Coverage, among: &[Step], allowed: impl Fn(&Shape
                 + 2 * usize::from(on)
                 + 3 * later / earlier.len().max(1)
         };
-        let candidates = (0..CANDIDATES).filter_map(|_| steps.choose(&mut random).copied());
+        let candidates = (0..CANDIDATES)
+            .filter_map(|_| steps.choose_weighted(&mut random, weight).ok().copied());
         let Some(step) = candidates.max_by_key(worth) else { continue };
         life.steps.push(Move { step, under: under.clone(), pick: random.random_range(0..10_000) });
         tried.add(&life.shape, &life.steps);
     }
     life
+}
+
+/// A step that replaces data or restarts servers leaves more behind for later steps, so it comes more often.
+fn weight(step: &Step) -> u32 {
+    match step.pause(&Shape::default()) {
+        _ if *step == Step::Restore => 6,
+        Pause::RoleChange | Pause::Start | Pause::Cutover => 2,
+        Pause::None | Pause::Outage => 1,
+    }
 }
 
 fn shape(random: &mut Random, allowed: impl Fn(&Shape) -> bool) -> Shape {

@@ -124,8 +124,8 @@ fn a_pause_holds_back_the_first_primary_but_not_the_one_from_before_a_restore_of
         || Command::Role(service(), RoleCommand::SetPause { paused: true, reason: "so".into() });
     let mut new = Bench::new(spec(Mode::Quorum));
     new.apply(pause());
-    new.decide_for(&["a", "b", "c"], 1_000);
-    assert_eq!(new.role().holder, None);
+    new.decide();
+    assert_eq!(new.proposals(), [""; 0]);
 
     let mut bench = Bench::established(spec(Mode::Quorum));
     bench.apply(pause());
@@ -133,9 +133,6 @@ fn a_pause_holds_back_the_first_primary_but_not_the_one_from_before_a_restore_of
     let restore = ClusterCommand::BeginIncarnation { incarnation, reason, hold_ms: Some(0) };
     bench.apply(Command::Cluster(restore));
     [("a", 1), ("b", 2), ("c", 3)].into_iter().for_each(|(who, disk)| bench.start(who, disk));
-    bench.decide_for(&["a", "b", "c"], 1_000);
-    assert_eq!(
-        (bench.role().holder.clone(), bench.role().paused.is_some()),
-        (Some(name("a")), true)
-    );
+    bench.decide();
+    assert_eq!(bench.proposals(), ["GrantFirst"]);
 }
