@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use regent_lab::databases::APP;
-use regent_report::life::{Condition, Layout, Move, Pause};
+use regent_report::life::{Condition, Layout, Move, Pause, Step};
 
 use super::world::{Done, Stop, World, each};
 use crate::run::unix_ms;
@@ -25,7 +25,10 @@ fn allowed_ms(world: &World, Move { step, under, .. }: &Move) -> Option<u64> {
     let (lacks_spare, is_held) =
         (under.iter().any(|it| it.takes_spare()), has(Condition::Paused) || has(Condition::Frozen));
     let pause = step.pause(&world.shape);
-    let stays_down = has(Condition::FailingStart) && is_held && pause > Pause::None;
+    // The loss of the nodes is a fault that restarts the primary.
+    let restarts =
+        is_held && pause > Pause::None || matches!(step, Step::RestoreNodes | Step::RecoverQuorum);
+    let stays_down = has(Condition::FailingStart) && restarts;
     if stays_down || step.is_fault() && (lacks_spare || is_held) {
         return None;
     }

@@ -147,11 +147,12 @@ impl Step {
         let with_spare = |pause: Pause, without| if shape.has_spare() { pause } else { without };
         match self {
             Switchover | ScheduledSwitchover | Failover | CrashPostgres | Drill | Evacuate
-            | Restart | RestartOne | AbortRestart | RaiseSetting | MistakenFile | MinorUpgrade
-            | Reboot => with_spare(Pause::RoleChange, Pause::Start),
+            | Restart | RestartOne | AbortRestart | RaiseSetting | MinorUpgrade | Reboot => {
+                with_spare(Pause::RoleChange, Pause::Start)
+            }
             LoseHost if shape.lease => Pause::Start,
             LoseHost => with_spare(Pause::RoleChange, Pause::Start),
-            RestartInPlace | LowerSetting => Pause::Start,
+            RestartInPlace | LowerSetting | MistakenFile => Pause::Start,
             Reinit | ReplaceInstance | DroppedSlot => with_spare(Pause::None, Pause::Outage),
             Restore | Back | LogicalUpgrade => Pause::Cutover,
             RestoreNodes | RecoverQuorum if !shape.lease => Pause::Cutover,

@@ -8,6 +8,7 @@ use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
+use crate::role::condition::ConditionKind;
 use crate::role::{CompleteProof, Loss, OutProof, Proof};
 use crate::spec::{InstanceSpec, Mode};
 use crate::state::role::judge::Case;
@@ -28,6 +29,8 @@ const WISH: Micros = Micros::from_ms(3_000);
 /// A fence under which nothing can be granted for this long goes back to the old primary, if that
 /// has stopped and can come back: a service without a primary is of no use (S13).
 pub(super) const BACK_AFTER: Micros = Micros::from_ms(5_000);
+/// The same while a standby restarts for a switchover.
+const RESTARTS_WITHIN: Micros = Micros::from_ms(12_000);
 /// Why people are asked about a candidate that has both proofs.
 pub(super) const OUT_OF_SCOPE: Reason = reason!(outside_failover_scope);
 
@@ -138,7 +141,10 @@ impl Look<'_> {
                 Err(None) => {}
             }
         }
-        if let Some(back) = self.way_back(fence, since, candidates.is_empty()) {
+        let may_go_back = since >= RESTARTS_WITHIN || !self.awaits_restart(fence);
+        if let Some(back) =
+            self.way_back(fence, since, candidates.is_empty()).filter(|_| may_go_back)
+        {
             return back;
         }
         if candidates.is_empty() {
@@ -273,6 +279,18 @@ impl Look<'_> {
             },
         );
         Action::Do(command, text)
+    }
+
+    /// Whether a switchover waits for a standby that must restart to detach, because it cannot reload its
+    /// configuration.
+    fn awaits_restart(&self, fence: &Fence) -> bool {
+        let is_deaf = |name: &InstanceName| {
+            let fact = self.view.facts.of(self.name, name).filter(|_| self.is_fresh(name));
+            fact.is_some_and(|it| it.observation.condition(ConditionKind::ConfigInvalid).is_some())
+        };
+        let mut standbys =
+            self.role.instances.keys().filter(|it| Some(*it) != self.role.holder.as_ref());
+        fence.kind.is_planned() && standbys.any(is_deaf)
     }
 
     /// Back to the old primary: it has stopped, and holds everything. `alone`: people can be asked about

@@ -70,12 +70,21 @@ impl<'l> Look<'l> {
         }
         let idle = self.memory.attempt.as_ref().map(|it| self.view.now.since(it.progress));
         let idle = idle.map_or(self.lasted(), |idle| idle.min(self.lasted()));
-        let is_late = idle >= PROMOTE_WITHIN && self.role.operation.is_some();
+        // A first grant has no limit, because its standbys may be cloned first. That ends if it cannot start.
+        let is_late = idle >= PROMOTE_WITHIN
+            && (self.role.operation.is_some() || self.fails_beside_a_standby());
         if is_late && !(finding.verdict == Verdict::Healthy && self.is_futile()) {
             let why = reason!(not_promoted, why = finding.why);
             return Finding { verdict: Verdict::PrimaryStalled, why };
         }
         Finding { verdict: Verdict::Healthy, why: finding.why }
+    }
+
+    fn fails_beside_a_standby(&self) -> bool {
+        let own = self.role.holder.as_ref().and_then(|holder| self.reported(holder));
+        let mut all = self.spec.instances.iter().filter_map(|one| self.reported(&one.name));
+        own.is_some_and(|seen| seen.condition(ConditionKind::StartsFail).is_some())
+            && all.any(|seen| seen.run == Run::Standby)
     }
 
     /// Tells people why a late candidate is not replaced.

@@ -260,7 +260,8 @@ async fn a_backup_program_without_its_repository_or_the_new_version_fails_the_pl
         Site::up("upgrade-archive", Mode::Quorum, |text, _| text.replace("[postgres]\n", &more))
             .await;
     well(&site.backup(site.rig.redundant().await, &[]));
-    fs::rename(site.store().join("repo"), site.store().join("away")).unwrap();
+    // This program knows each version, and lists an empty archive.
+    fs::write(site.store().join("pgbackrest"), "#!/bin/sh\n").unwrap();
     refused(&site.database("upgrade", "--to 18"), "would lack the last WAL");
     let old = "#!/bin/sh\n[ \"$2\" != check ] || { echo 'unknown version' >&2; exit 1; }\n";
     fs::write(site.store().join("pgbackrest"), old).unwrap();

@@ -115,6 +115,41 @@ fn stragglers_of_a_switchover_are_waited_for_from_its_cut_on() {
 }
 
 #[test]
+fn a_switchover_waits_longer_for_standbys_that_must_restart_to_detach() {
+    use crate::role::condition::{Condition, ConditionKind};
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    let invalid =
+        Condition { kind: ConditionKind::ConfigInvalid, since_ms: 1, detail: String::new() };
+    bench.says("b", |seen| seen.conditions = vec![invalid.clone()]);
+    bench.switchover(None);
+    bench.receipt("a", Proof::Resigned, Some(100_000), true);
+    bench.decide_for(&ALL, 11_000);
+    assert_eq!(bench.proposals(), [""; 0]);
+    bench.decide_for(&ALL, 2_000);
+    assert_eq!((bench.proposals()[0].as_str(), bench.holder()), ("GrantRole", "a"));
+}
+
+#[test]
+fn a_first_primary_that_cannot_start_is_replaced_by_a_standby() {
+    use crate::role::condition::{Condition, ConditionKind};
+    use crate::role::observe::Run;
+    let mut bench = Bench::new(spec(Mode::Quorum));
+    // The agents report in this tick.
+    bench.now += 150;
+    bench.tick();
+    assert_eq!((bench.holder(), bench.role().promoted), ("a", None));
+    bench.says("a", |seen| seen.run = Run::Down);
+    ["b", "c"].into_iter().for_each(|who| bench.says(who, |seen| seen.run = Run::Standby));
+    bench.proposals();
+    bench.decide_for(&ALL, 30_000);
+    assert_eq!(bench.proposals(), [""; 0], "it may still start");
+    let fails = Condition { kind: ConditionKind::StartsFail, since_ms: 1, detail: String::new() };
+    bench.says("a", |seen| seen.conditions = vec![fails.clone()]);
+    bench.decide_for(&ALL, 1_000);
+    assert_eq!(bench.proposals().first().map(String::as_str), Some("OpenFence"));
+}
+
+#[test]
 fn a_switchover_ends_one_way_or_the_other_if_the_primary_does_not_resign() {
     let mut crashed = Bench::established(spec(Mode::Quorum));
     crashed.switchover(None);
