@@ -11,6 +11,9 @@ use crate::run::unix_ms;
 /// The feature level at which an operator can promote quarantined data.
 const LAST_COPY: u64 = 19;
 
+/// An agent with an empty disk leaves the quarantine within this time, unless a sync set still counts it.
+const ADMITTED: Duration = Duration::from_secs(10);
+
 fn streams(world: &mut World, name: &str) -> Done {
     world.eventually(&format!("{name} streams"), |world| {
         world.streaming().iter().any(|it| it == name)
@@ -84,6 +87,9 @@ pub fn lose_state_dir(world: &mut World, pick: u64) -> Done {
     world.power_off(&name)?;
     world.wipe(&name, true)?;
     world.power_on(&name)?;
+    if !world.within(ADMITTED, |world| !is_quarantined(world, &name))? {
+        world.insist(&format!("instances replace {} {name} --yes --reason life", world.service))?;
+    }
     streams(world, &name)
 }
 

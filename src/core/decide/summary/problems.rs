@@ -154,6 +154,15 @@ impl Evidence<'_> {
                 it.lag.map_or(0, |lag| lag.bytes).saturating_add(it.replay_bytes.unwrap_or(0));
             match it.state {
                 InstanceState::Silent => match self.silent_quarantine(&it.name) {
+                    // Without a primary that runs, its data may be the last copy.
+                    Some(what)
+                        if self.primary_report().is_some_and(|it| it.run == Run::Primary) =>
+                    {
+                        found.push(warning(
+                            what,
+                            reason!(next_clone_quarantined, service, instance = it.name),
+                        ));
+                    }
                     Some(what) => found.push(warning(what, reason!(next_explain, service))),
                     None => silent.push(&it.name),
                 },

@@ -148,6 +148,9 @@ fn a_quarantine_is_named_instead_of_a_silent_host() {
         assert_eq!(named.count(), count, "{found:?}");
         let first = found.problems[0].what.to_string();
         assert!(first.starts_with(&format!("{who} is quarantined")), "{first}");
+        let removes =
+            found.problems.iter().any(|it| it.next.to_string().contains("remove its data_dir"));
+        assert_eq!(removes, who == "c", "only beside a primary that runs");
     }
 }
 
