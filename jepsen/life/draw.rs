@@ -29,7 +29,11 @@ pub fn draw(seed: u64, tried: &Coverage, among: &[Step], allowed: impl Fn(&Shape
             _ => Step::ALL.to_vec(),
         };
         if upgrade_at.is_none_or(|at| earlier.len() >= at) {
-            change(&mut under, &life.shape, &mut random);
+            let open = |condition: &Condition| {
+                let own = steps.iter().filter(|it| among.is_empty() || among.contains(it));
+                own.filter(|step| !tried.under.contains(&(**step, *condition))).count()
+            };
+            change(&mut under, &life.shape, &mut random, open);
         }
         steps.retain(|it| it.fits(&life.shape) && it.may_follow(&earlier));
         steps.retain(|step| under.iter().all(|condition| step.runs_under(*condition)));
@@ -76,14 +80,21 @@ fn shape(random: &mut Random, allowed: impl Fn(&Shape) -> bool) -> Shape {
     all.choose_weighted(random, weight).copied().unwrap_or_default()
 }
 
-/// A condition lasts for three steps on average, and two may overlap.
-fn change(under: &mut Vec<Condition>, shape: &Shape, random: &mut Random) {
+/// A condition lasts for three steps on average, and two may overlap. `open` counts its untried steps.
+fn change(
+    under: &mut Vec<Condition>,
+    shape: &Shape,
+    random: &mut Random,
+    open: impl Fn(&Condition) -> usize,
+) {
     under.retain(|_| random.random_ratio(2, 3));
-    let Some(&new) = Condition::ALL.choose(random) else { return };
-    let clashes = |old: &Condition| *old == new || old.takes_spare() && new.takes_spare();
-    let is_wanted = random.random_ratio([3, 1, 0][under.len()], 6);
-    if is_wanted && new.fits(shape) && !under.iter().any(clashes) {
-        under.push(new);
+    let clashes = |new: &Condition| {
+        under.iter().any(|old| old == new || old.takes_spare() && new.takes_spare())
+    };
+    let free: Vec<_> = Condition::ALL.iter().filter(|it| it.fits(shape) && !clashes(it)).collect();
+    let new = (0..3).filter_map(|_| free.choose(random).map(|it| **it)).max_by_key(open);
+    if random.random_ratio([3, 1, 0][under.len()], 6) {
+        under.extend(new);
     }
 }
 
