@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use regent_checkers::ledger::{Ledger, Write, is_harmful};
 use regent_clients::sql::{Dialling, Link, Scope, Session, Way};
-use regent_lab::writer::{Access, Pace};
+use regent_lab::writer::{Access, AccessError, Pace};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -122,11 +122,8 @@ impl Chore {
                     sleep(hold.saturating_sub(began.elapsed())).await;
                     session.batch("COMMIT", 10 * PATIENCE).await
                 };
-                match once.await {
-                    Err(error @ regent_lab::writer::AccessError::Postgres { .. }) => {
-                        told.lock().1.push(error.to_string());
-                    }
-                    Ok(()) | Err(_) => {}
+                if let Err(error @ AccessError::Postgres { .. }) = once.await {
+                    told.lock().1.push(error.to_string());
                 }
                 sleep(BETWEEN_CHORES).await;
             }

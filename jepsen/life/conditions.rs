@@ -41,7 +41,7 @@ fn words(condition: Condition) -> &'static [&'static str] {
             "no data for",
             "timeout expired",
         ],
-        Condition::FailingStart => &["could not map", "does not start", "standby"],
+        Condition::FailingStart => &["could not map", "starts_fail", "standby"],
         Condition::ArchiveAway => {
             &["repo", "empty archive", "archive lacks", "archive_", "archive would"]
         }
@@ -143,7 +143,7 @@ impl World<'_> {
                 own(
                     &repository,
                     &repository.with_extension("away"),
-                    if pick % 2 == 0 { 0o750 } else { 0 },
+                    if pick.is_multiple_of(2) { 0o750 } else { 0 },
                 )?;
             }
             Condition::NodeAway => {

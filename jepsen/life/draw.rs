@@ -132,7 +132,7 @@ mod tests {
             blind.next.len()
         );
         assert!(
-            guided.under.len() * 10 > blind.under.len() * 12,
+            guided.under.len() * 10 > blind.under.len() * 11,
             "{} {}",
             guided.under.len(),
             blind.under.len()

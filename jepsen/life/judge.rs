@@ -25,10 +25,11 @@ fn allowed_ms(world: &World, Move { step, under, .. }: &Move) -> Option<u64> {
     let (lacks_spare, is_held) =
         (under.iter().any(|it| it.takes_spare()), has(Condition::Paused) || has(Condition::Frozen));
     let pause = step.pause(&world.shape);
-    // The loss of the nodes is a fault that restarts the primary.
-    let restarts =
-        is_held && pause > Pause::None || matches!(step, Step::RestoreNodes | Step::RecoverQuorum);
-    let stays_down = has(Condition::FailingStart) && restarts;
+    // After the loss of the nodes the primary restarts, and the first grant waits for each instance's agent.
+    let loses_nodes = matches!(step, Step::RestoreNodes | Step::RecoverQuorum);
+    let restarts = loses_nodes || is_held && pause > Pause::None;
+    let stays_down =
+        has(Condition::FailingStart) && restarts || has(Condition::DeadStandby) && loses_nodes;
     if stays_down || step.is_fault() && (lacks_spare || is_held) {
         return None;
     }

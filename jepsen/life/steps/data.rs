@@ -182,7 +182,7 @@ pub fn verify(world: &mut World, pick: u64) -> Done {
     if world.shape.layout == Layout::Pair {
         return world.regent(&format!("verify {}", crate::stage::PAIR)).map(drop);
     }
-    let is_deep = pick % 2 == 0;
+    let is_deep = pick.is_multiple_of(2);
     if is_deep {
         let grant = "CREATE EXTENSION IF NOT EXISTS amcheck;
             GRANT EXECUTE ON FUNCTION bt_index_check(regclass, boolean), verify_heapam TO regent_rewind";
@@ -208,7 +208,8 @@ pub fn upgrade(world: &mut World, way: &str) -> Done {
 }
 
 pub fn rehearse_upgrade(world: &mut World, pick: u64) -> Done {
-    let (to, line) = upgrade_line(world, if pick % 2 == 0 { "logical" } else { "physical" })?;
+    let (to, line) =
+        upgrade_line(world, if pick.is_multiple_of(2) { "logical" } else { "physical" })?;
     world.regent(&format!("{line} --rehearse"))?;
     world
         .effect("the primary has its old version", |world| version(world).is_some_and(|it| it < to))

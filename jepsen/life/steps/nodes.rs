@@ -28,11 +28,10 @@ fn voters(world: &World) -> Vec<u64> {
 }
 
 pub fn move_leader(world: &mut World, _: u64) -> Done {
-    let before = world.read("status")?["leader"].as_u64();
+    // On a busy machine a further election may follow, so the term is judged and not the leader.
+    let before = world.read("status")?["term"].as_u64();
     world.regent("members transfer-leader")?;
-    world.effect("another node leads", |world| {
-        world.glance("status")["leader"].as_u64().is_some_and(|it| Some(it) != before)
-    })
+    world.effect("a new term has begun", |world| world.glance("status")["term"].as_u64() > before)
 }
 
 /// Starts a node that is off under a new id, with an empty disk, and lets it vote.

@@ -25,7 +25,7 @@ fn has_moved(world: &mut World, old: &str, wanted: Option<&str>) -> Done {
 
 pub fn switch_over(world: &mut World, pick: u64) -> Done {
     let old = world.primary()?;
-    let wanted = if pick % 2 == 0 { None } else { Some(world.standby(pick / 2)?) };
+    let wanted = if pick.is_multiple_of(2) { None } else { Some(world.standby(pick / 2)?) };
     let to = wanted.as_ref().map(|name| format!("--to {name}")).unwrap_or_default();
     world.regent(&format!("switchover {} {to} --wait --reason life", world.service))?;
     has_moved(world, &old, wanted.as_deref())
@@ -56,7 +56,7 @@ pub fn lose_host(world: &mut World, _: u64) -> Done {
 }
 
 pub fn crash(world: &mut World, pick: u64) -> Done {
-    let name = if pick % 3 == 0 && world.running().len() > 1 {
+    let name = if pick.is_multiple_of(3) && world.running().len() > 1 {
         world.standby(pick)?
     } else {
         world.primary()?
@@ -86,8 +86,11 @@ pub fn deny(world: &mut World, _: u64) -> Done {
 
 pub fn drill(world: &mut World, pick: u64) -> Done {
     let (home, shape) = (world.primary()?, world.shape);
-    let first =
-        if pick % 2 == 0 && shape.instances == 3 && !shape.lease { "kill" } else { "switchover" };
+    let first = if pick.is_multiple_of(2) && shape.instances == 3 && !shape.lease {
+        "kill"
+    } else {
+        "switchover"
+    };
     let plan = format!(
         "name = 'life-{}'\nservice = '{}'\n\
          steps = [{{ do = '{first}' }}, {{ do = 'stay', seconds = 1 }}, {{ do = 'home' }}]",
@@ -105,7 +108,7 @@ pub fn drill(world: &mut World, pick: u64) -> Done {
 
 pub fn evacuate(world: &mut World, pick: u64) -> Done {
     let old = world.instance(&world.primary()?)?;
-    let is_whole = world.shape.layout == Layout::Regions && pick % 2 == 0;
+    let is_whole = world.shape.layout == Layout::Regions && pick.is_multiple_of(2);
     let area = format!(
         "--region {}{}",
         old.region,

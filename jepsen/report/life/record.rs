@@ -99,6 +99,9 @@ pub struct Record {
     /// Written by a maintainer: the cause in Regent, which a later commit has mended.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub mended: String,
+    /// Written by a maintainer: what is known of a failure that stays open.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub known: String,
     /// Written by a maintainer: the mistake of the suite, which a later commit has corrected.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub false_alarm: String,

@@ -87,7 +87,11 @@ pub fn failures(records: &[Record]) -> String {
             record.found.first().map(|it| format!("`{}` in {}: {}", it.rule, it.at, it.text));
         let seen: String =
             first.unwrap_or_else(|| record.broken.clone()).chars().take(CELL).collect();
-        let seen = seen.replace(['|', '\n'], " ");
+        let seen = if record.known.is_empty() {
+            seen.replace(['|', '\n'], " ")
+        } else {
+            record.known.clone()
+        };
         let key = match pass {
             _ if !record.false_alarm.is_empty() => (4, record.false_alarm.clone()),
             _ if !record.mended.is_empty() => {

@@ -40,7 +40,7 @@ impl Causes {
         for what in own.flat_map(|it| it.problems).filter_map(|problem| problem.what) {
             // A text may have a figure that changes with each look.
             if self.told.insert(what.text.replace(|c: char| c.is_ascii_digit(), "")) {
-                context.out.note(&format!("meanwhile: {}", what.text));
+                context.out.note(&format!("meanwhile in {service}: {}", what.text));
             }
         }
         self.progress();

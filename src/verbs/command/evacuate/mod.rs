@@ -16,6 +16,7 @@ use regent_rpc::convert::words::StepProgress;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
+use super::causes::Causes;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::error::{CliError, Outcome};
@@ -223,6 +224,7 @@ fn obstacles(steps: &[v1::MoveStep], mode: Mode) -> Outcome<Option<String>> {
 /// Tells what happens to each service, until the round is over.
 async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Move> {
     let (mut told, mut over, begun) = (BTreeMap::new(), None, Instant::now());
+    let mut causes = Causes::new();
     loop {
         let seen = moves::show(cluster, id).await?;
         for step in &seen.steps {
@@ -240,7 +242,11 @@ async fn follow(context: &Context, cluster: &Cluster, id: u64) -> Outcome<v1::Mo
                 != Some(&step.progress)
             {
                 context.out.note(&format!("{}: {what}", step.service));
+                causes.progress();
             }
+        }
+        if let Some(step) = seen.steps.iter().find(|step| !told.contains_key(&step.service)) {
+            causes.tell(context, cluster, &step.service).await;
         }
         if !seen.end.is_empty() {
             let waited = over.get_or_insert_with(Instant::now).elapsed();
