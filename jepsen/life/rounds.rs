@@ -169,7 +169,9 @@ fn shrink_one(failed: Record, means: &Means, limit: Duration) -> Result<Outcome>
     let wrong = failed.found.last().doing("shrink a life without a finding")?;
     let step = |at: &str| at.split(" under ").next().map(str::to_owned);
     let mut life = failed.life.clone();
-    life.steps.truncate(failed.ended.len());
+    let last =
+        life.steps.iter().take(failed.ended.len()).rposition(|it| it.to_string() == wrong.at);
+    life.steps.truncate(last.map_or(failed.ended.len(), |at| at + 1));
     let file = means.setup.out.join(format!("life-{}-shrunk.json", life.seed));
     let small = shrink(life, |life| {
         if began.elapsed() > limit || interrupt::has_come() {

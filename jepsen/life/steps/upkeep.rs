@@ -2,6 +2,8 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
+use regent_report::life::Condition;
+
 use crate::error::Doing as _;
 use crate::life::birth::set;
 use crate::life::hosts::append;
@@ -100,7 +102,14 @@ pub fn move_setting(world: &mut World, pick: u64, by: i64) -> Done {
         return Err(Stop::Skipped("the setting is at its least"));
     }
     world.declare(|service| set(service, &["postgresql", "parameters", name], now + by))?;
+    let fails = world.is_under(Condition::FailingStart);
     restart(world, pick)?;
+    if fails && by < 0 {
+        // The former primary has started as a standby with the higher value, and the command has warned of
+        // that.
+        world.settle()?;
+        restart(world, pick)?;
+    }
     world.in_force(name, &(now + by).to_string())
 }
 
