@@ -37,10 +37,18 @@ mod tests {
     #[test]
     fn ports_are_different_from_each_other_and_can_be_listened_on() {
         let ports = free(10).expect("a machine with free ports");
-        let listeners: Vec<_> = ports
-            .iter()
-            .map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).expect("free"))
-            .collect();
+        // A child that another test has just forked holds the probe's socket until its exec.
+        let listen = |port: &u16| {
+            let began = std::time::Instant::now();
+            loop {
+                match TcpListener::bind((Ipv4Addr::LOCALHOST, *port)) {
+                    Ok(listener) => return listener,
+                    Err(error) => assert!(began.elapsed().as_secs() < 5, "{port}: {error}"),
+                }
+                std::thread::yield_now();
+            }
+        };
+        let listeners: Vec<_> = ports.iter().map(listen).collect();
         assert_eq!(listeners.len(), 10);
     }
 }
