@@ -116,6 +116,11 @@ impl Agent {
             self.look_after();
             self.status.publish(&self.machine, &self.guard);
         }
+        if let Some(session) = &self.link.session
+            && self.machine.must_let_lease_lapse()
+        {
+            session.abandon();
+        }
         self.stop_all().await;
         Ok(())
     }

@@ -16,7 +16,7 @@ const STOPPED_WITHIN: Micros = Micros::from_ms(75_000);
 pub enum Leave {
     /// The agent obeys its order as usual.
     Wait,
-    /// The primary keeps its role, and stops in order while its lease is renewed.
+    /// The primary keeps its role, stops in order while its lease is renewed, and stays down.
     StopPrimary,
     /// The agent stops what still runs, and ends.
     Go,
@@ -33,15 +33,20 @@ pub struct Facts<'a> {
     pub is_announced: bool,
     /// A new primary needs this instance for its first commit, or a step must not be broken off.
     pub is_needed: bool,
+    /// The lease holds, and its last renewal in the log names a pause. Its lapse would prove nothing (E5).
+    pub is_unbounded_in_log: bool,
     /// Since the shutdown began.
     pub waited: Micros,
 }
 
 /// What comes next.
-pub fn next(Facts { order, run, is_announced, is_needed, waited }: Facts<'_>) -> Leave {
+pub fn next(facts: Facts<'_>) -> Leave {
+    let Facts { order, run, is_announced, is_needed, is_unbounded_in_log, waited } = facts;
     let has_time = waited < CHANGE_WITHIN;
     match order {
-        Some(Order::Lead { .. }) if run == Run::Down || waited >= STOPPED_WITHIN => Leave::Go,
+        Some(Order::Lead { .. }) if waited >= STOPPED_WITHIN => Leave::Go,
+        Some(Order::Lead { .. }) if run == Run::Down && is_unbounded_in_log => Leave::StopPrimary,
+        Some(Order::Lead { .. }) if run == Run::Down => Leave::Go,
         Some(Order::Lead { .. }) if waited < ANNOUNCED_WITHIN || is_announced && has_time => {
             Leave::Wait
         }
@@ -84,7 +89,8 @@ mod tests {
         ] {
             let waited = Micros::from_ms(seconds * 1_000);
             let (is_announced, is_needed) = (is_wanted, is_wanted);
-            let facts = Facts { order: Some(order), run, is_announced, is_needed, waited };
+            let (order, is_unbounded_in_log) = (Some(order), false);
+            let facts = Facts { order, run, is_announced, is_needed, is_unbounded_in_log, waited };
             assert_eq!(next(facts), want, "{facts:?}");
         }
     }

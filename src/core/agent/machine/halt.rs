@@ -9,9 +9,11 @@ use crate::agent::messages::{Ask, Instruction};
 use crate::agent::{Halt, Step};
 use crate::cutover::{CutoverOrder, CutoverReport, Goal, Said, Stage, Way};
 use crate::id::Revision;
+use crate::lease::holder::Standing;
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::condition::ConditionKind;
 use crate::role::observe::Run;
+use crate::spec::{Mode, Policy, TooFewSync};
 
 #[derive(Debug, Default)]
 pub(super) struct Cutover {
@@ -117,7 +119,25 @@ impl Machine {
             run: self.local.run(),
             is_announced: told.is_some_and(|told| told.prepare.is_some()),
             is_needed: is_busy || told.is_some_and(|told| !told.promoted),
+            is_unbounded_in_log: self
+                .session()
+                .is_some_and(|it| it.committed_pause.is_some() && it.standing == Standing::Held),
             waited: self.now().since(since),
         }))
+    }
+
+    /// Whether the primary has stopped for the shutdown of its host. This start of the agent starts no server
+    /// any more.
+    pub(super) fn has_stopped_for_good(&self) -> bool {
+        self.local.conditions.since(ConditionKind::HostStops).is_some()
+            && self.local.run() == Run::Down
+    }
+
+    /// Whether an agent that leaves must let its lease lapse, and not close it. Only a lapse proves the end
+    /// of a primary whose commits may wait for no standby, because a receipt does not outlast a reboot.
+    pub fn must_let_lease_lapse(&self) -> bool {
+        let may_be_alone =
+            |it: &Policy| it.mode == Mode::Lease || it.on_too_few_sync == TooFewSync::Degrade;
+        self.leads() && self.policy().is_none_or(may_be_alone)
     }
 }

@@ -105,7 +105,8 @@ impl Machine {
         let told = self.instruction().filter(|told| told.spec.policy.mode == Mode::Lease);
         let fencer = &self.facts.fencer;
         Pausing {
-            told: told.and_then(|told| told.paused),
+            // To the log, a primary that has stopped for good is one whose pause is over.
+            told: told.and_then(|told| told.paused).filter(|_| !self.has_stopped_for_good()),
             committed: self.session().and_then(|session| session.committed_pause),
             posted: self.disarming().filter(|pause| *pause > fencer.pause),
             unbounded: fencer.is_unbounded,

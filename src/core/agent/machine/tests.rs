@@ -408,3 +408,21 @@ fn a_resting_primary_that_crashes_leaves_the_leader_a_beat_before_it_restarts() 
     assert_eq!(begun(&bench.renew(33)), [""; 0]);
     assert_eq!(begun(&bench.pass(290)).len(), 1);
 }
+
+#[test]
+fn a_paused_primary_that_stops_with_its_host_leaves_after_a_renewal_without_the_pause() {
+    let (mut bench, pause) = (Bench::serving(), Some(Revision(11)));
+    let mut paused = told(10, lead());
+    (paused.at.1, paused.paused, paused.spec.policy.mode) =
+        (Revision(11), pause, crate::spec::Mode::Lease);
+    bench.on(Event::Instructed(paused));
+    bench.facts.session.as_mut().unwrap().committed_pause = pause;
+    bench.on(Event::HostStops);
+
+    let effects = [bench.on(ended(1)), bench.pass(100)].concat();
+    let names_no_pause = |it: &Effect| matches!(it, Effect::Carry(Some(it)) if it.pause.is_none());
+    assert!(effects.iter().any(names_no_pause), "{effects:?}");
+    assert!(!effects.iter().any(|it| matches!(it, Effect::Exit | Effect::Begin(_))), "{effects:?}");
+    assert!(bench.renew(2).iter().any(|it| matches!(it, Effect::Exit)));
+    assert!(bench.machine.must_let_lease_lapse());
+}
