@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::role::condition::{Condition, ConditionKind, MAX_CONDITIONS};
+use crate::role::condition::{Condition, ConditionKind, MAX_CONDITIONS, OWN_COMMIT_WAITS};
 use crate::time::{Micros, Reading};
 
 /// A disk that has not finished a write for this long is told of: no sound one needs it, and the leader
@@ -294,8 +294,7 @@ impl Conditions {
                  unreplicated writes with on_too_few_sync = \"degrade\""
             ),
             Cause::Lock(holder) => format!(
-                "the agent's own commit waits for a lock of {holder}: end that transaction; writes \
-                 elsewhere may go on"
+                "{OWN_COMMIT_WAITS} of {holder}: end that transaction; writes elsewhere may go on"
             ),
             Cause::Disk(event) => {
                 format!(

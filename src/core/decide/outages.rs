@@ -12,7 +12,7 @@ use super::roles::verdict::{self, Verdict};
 use crate::calendar::Span;
 use crate::command::{Command, ServiceCommand};
 use crate::id::{InstanceName, Revision, ServiceName};
-use crate::role::condition::ConditionKind;
+use crate::role::condition::{Condition, ConditionKind};
 use crate::role::observe::Run;
 use crate::role::{FenceKind, Phase};
 use crate::state::recovery::Outage;
@@ -99,9 +99,10 @@ fn trouble(health: &Health<'_>) -> Option<&'static str> {
     if !role.routes_open || seen.is_some_and(|seen| seen.run != Run::Primary) {
         return Some(Verdict::PrimaryRestarting.as_str());
     }
+    let stops_clients = |found: &Condition| !found.is_of_own_commit();
     BLOCK
         .into_iter()
-        .find(|kind| seen.is_some_and(|seen| seen.condition(*kind).is_some()))
+        .find(|kind| seen.is_some_and(|seen| seen.condition(*kind).is_some_and(stops_clients)))
         .map(ConditionKind::as_str)
 }
 

@@ -151,6 +151,16 @@ pub struct Condition {
     pub detail: String,
 }
 
+/// The beginning of the detail of `commits_wait` when only the agent's commit is known to wait.
+pub(crate) const OWN_COMMIT_WAITS: &str = "the agent's own commit waits for a lock";
+
+impl Condition {
+    /// Whether a lock holds up the agent's test commit. Clients write other tables, and may go on.
+    pub fn is_of_own_commit(&self) -> bool {
+        self.kind == ConditionKind::CommitsWait && self.detail.starts_with(OWN_COMMIT_WAITS)
+    }
+}
+
 /// Whether an instance with these conditions gets the role only when no other instance can have it.
 /// It holds the data, but clients could not write to it.
 pub fn bars(conditions: &[Condition]) -> bool {

@@ -126,6 +126,11 @@ impl Evidence<'_> {
         primary: &InstanceName,
         seen: &Observation,
     ) -> Answer {
+        let is_without_lease = role.lease.is_none() && role.lapse_counts(self.spec.policy.mode);
+        if seen.run == Run::Down && is_without_lease && role.paused.is_some() {
+            let next = reason!(next_resume_to_start, service = self.spec.name);
+            return down(reason!(health_down_in_pause, primary), next);
+        }
         if seen.run != Run::Primary {
             let what = match role.promoted {
                 None => reason!(health_closed, primary),
@@ -136,7 +141,8 @@ impl Evidence<'_> {
         let commits = self.commit_age_ms().is_some_and(|ms| ms <= COMMIT_WITHIN_MS);
         let is_open = role.routes_open && seen.serving == role.epoch;
         let first_of = |kinds: &[ConditionKind]| {
-            let found = kinds.iter().find_map(|kind| seen.condition(*kind))?;
+            let mut held = kinds.iter().filter_map(|kind| seen.condition(*kind));
+            let found = held.find(|it| !it.is_of_own_commit())?;
             Some(super::problems::condition(primary, found))
         };
         // A busy disk is called stalled after half a second, while commits may still return.
@@ -176,7 +182,10 @@ impl Evidence<'_> {
         match blocked {
             Some(what) => down(what, next),
             None if !is_open => down(reason!(health_closed, primary), next),
-            None => unknown(reason!(health_no_commit, primary), next),
+            None => match seen.conditions.iter().find(|it| it.is_of_own_commit()) {
+                Some(lock) => unknown(super::problems::condition(primary, lock), Reason::NONE),
+                None => unknown(reason!(health_no_commit, primary), next),
+            },
         }
     }
 

@@ -14,6 +14,7 @@ use crate::id::Nonce;
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::Lsn;
+use crate::role::condition::{Condition, ConditionKind, OWN_COMMIT_WAITS};
 use crate::role::observe::Discarded;
 use crate::spec::{Mode, SyncScope};
 use crate::state::State;
@@ -110,6 +111,19 @@ fn a_standby_that_receives_and_does_not_replay_is_a_warning_after_a_minute() {
         assert_eq!(codes(&it.now()), wanted);
     }
     assert_eq!(it.after(200).severity(), Severity::Ok);
+}
+
+#[test]
+fn a_lock_on_the_agents_table_is_no_evidence_that_clients_cannot_write() {
+    let mut it = Watched::new(Bench::established(spec(Mode::Quorum)));
+    for (detail, writes) in [(OWN_COMMIT_WAITS, Writes::Unknown), ("commits wait", Writes::Down)] {
+        let kind = ConditionKind::CommitsWait;
+        it.bench.says("a", |seen| {
+            seen.canary.as_mut().unwrap().returned = None;
+            seen.conditions = vec![Condition { kind, since_ms: 5_000, detail: detail.to_owned() }];
+        });
+        assert_eq!((it.now().writes, codes(&it.now())), (writes, vec!["health_condition"]));
+    }
 }
 
 #[test]
