@@ -121,6 +121,9 @@ impl Agent {
             builder: order.and_then(|order| {
                 Some(Source { port: order.staged.port, ..self.tools.source(&order.builder).ok()? })
             }),
+            builders_server: order
+                .filter(|order| order.builder != self.tools.me)
+                .and_then(|order| self.tools.source(&order.builder).ok()),
             delayed: order.and_then(|order| match &order.goal {
                 Goal::Restore { delayed: Some(name), .. } => self.tools.source(name).ok(),
                 _ => None,

@@ -25,6 +25,8 @@ pub(crate) struct Situation {
     /// The builder's copy, and the delayed standby.
     pub builder: Option<Source>,
     pub delayed: Option<Source>,
+    /// The builder's own server, unless this instance is the builder.
+    pub builders_server: Option<Source>,
     /// The halt that is in force.
     pub halted: Halt,
     /// What the instance's server is, if it serves or streams.

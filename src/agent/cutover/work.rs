@@ -11,8 +11,10 @@ use parking_lot::Mutex;
 use regent_core::agent::Halt;
 use regent_core::cutover::{CutoverOrder, Depth, Goal, Said, Stage, Way};
 use regent_core::id::Revision;
-use regent_engine::{Slots, StageError, Stager};
+use regent_engine::{Slots, Source, StageError, Stager};
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 
 use super::{Outcome, Situation};
 use crate::report::Report;
@@ -24,6 +26,8 @@ const TELL_EACH: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_secs(1);
 /// Between two looks at the disks beside a copy.
 const MEASURE_EACH: Duration = Duration::from_millis(200);
+/// This time allows three lost packets in a connection's handshake.
+const REACH_WITHIN: Duration = Duration::from_secs(8);
 
 /// The worker of one agent.
 pub(crate) struct Worker {
@@ -197,6 +201,9 @@ impl Worker {
         };
         let unknown = || StageError::Refused(vec![format!("{} is not declared", order.builder)]);
         let (mut notes, mut staged) = (Vec::new(), None);
+        if matches!(order.stage, Stage::Check | Stage::Copy) {
+            reach_builder(order, now).await?;
+        }
         match order.stage {
             Stage::Check => notes = staging.check(order, now.delayed.as_ref()).await?,
             Stage::Build if order.goal == Goal::Discard => staging.discard_kept().await?,
@@ -230,6 +237,25 @@ impl Worker {
         }
         Ok(Said::Done { notes, staged })
     }
+}
+
+/// In a physical upgrade the standbys clone only after the stop, so a broken link would show too late.
+async fn reach_builder(order: &CutoverOrder, now: &Situation) -> Result<(), StageError> {
+    let (Goal::Upgrade { way: Way::Physical, .. }, Some(Source { host, port })) =
+        (&order.goal, &now.builders_server)
+    else {
+        return Ok(());
+    };
+    let why = match timeout(REACH_WITHIN, TcpStream::connect((host.as_str(), *port))).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no answer within {REACH_WITHIN:?}"),
+    };
+    let builder = &order.builder;
+    Err(StageError::Refused(vec![format!(
+        "this standby cannot reach {builder} at {host}:{port} to clone the upgraded data ({why}): repair \
+         that link"
+    )]))
 }
 
 /// Returns when a copy or its slots are about to fill a disk of the running instance. The plan has checked

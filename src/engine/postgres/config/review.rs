@@ -78,7 +78,9 @@ pub(crate) async fn review(pg: &Postgres, anew: bool) -> Result<Review, DiskErro
     hba_rules::settle(&pg.options, pg.programs()).await;
     let found = look(pg).await?;
     let by = Instant::now() + QUESTIONS;
-    if !found.is_deaf
+    // A directory whose server does not run may be of another system, which the nodes have refused.
+    if runs
+        && !found.is_deaf
         && let Err(error) = pg.change(|o, programs| host_files::keep(o, programs.owner)).await
     {
         tracing::warn!(%error, "cannot save this host's own settings; a clone would lose them");
