@@ -109,7 +109,8 @@ impl World<'_> {
         Ok(fs::write(self.host_settings(), text)?)
     }
 
-    fn repository(&self) -> Result<PathBuf> {
+    /// The directory of the backup program's repository.
+    pub fn repository(&self) -> Result<PathBuf> {
         Ok(self.stage.databases().archive_dir.doing("find the archive")?.join("repo"))
     }
 

@@ -122,8 +122,8 @@ impl World<'_> {
         Ok(())
     }
 
-    /// Waits until the archive has each commit so far.
-    pub fn archive_all(&mut self) -> Done {
+    /// Waits until the archive has each commit so far, and returns the name of the last segment.
+    pub fn archive_all(&mut self) -> Done<String> {
         let primary = self.primary()?;
         let switch = "INSERT INTO scratch (body) VALUES (''); COMMIT;
             SELECT pg_walfile_name(pg_switch_wal())";
@@ -134,7 +134,8 @@ impl World<'_> {
         );
         self.eventually("the archive has all WAL", |world| {
             world.value(&primary, &query).as_deref() == Some("t")
-        })
+        })?;
+        Ok(segment)
     }
 
     /// Declares a service of one instance, starts its agent without data, and returns that instance.

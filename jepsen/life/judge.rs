@@ -106,7 +106,7 @@ impl World<'_> {
         // The judge of an answer needs the rows of the next moment too.
         let (ripe, young): (Vec<_>, _) =
             std::mem::take(&mut self.shown).into_iter().partition(|it| it.at_ms + 1_000 < to_ms);
-        self.shown = young;
+        self.shown = if self.current.causes_errors { Vec::new() } else { young };
         let contradiction = ripe.iter().find_map(|shown| ledger.contradiction(shown));
         if let Some(text) = contradiction.filter(|_| !self.current.causes_errors) {
             self.object("status", text);

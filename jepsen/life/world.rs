@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use regent_checkers::ledger::Shown;
 use regent_lab::databases::{ADMIN, LabInstance};
-use regent_lab::writer::Access;
+use regent_lab::writer::{Access, Session};
 use regent_report::life::{Condition, Origin, Shape, Wrong};
 use tokio_postgres::SimpleQueryMessage;
 
@@ -148,7 +148,8 @@ impl World<'_> {
         self.sql_as(ADMIN, regent_lab::databases::APP, instance, text)
     }
 
-    pub fn sql_as(&self, user: &str, database: &str, on: &str, text: &str) -> Result<Vec<String>> {
+    /// A session, which ends when it is dropped.
+    pub fn log_in(&self, user: &str, database: &str, on: &str) -> Result<Session> {
         let instance = self.instance(on)?;
         let access = Access {
             hosts: vec![(instance.host, instance.port)],
@@ -156,8 +157,12 @@ impl World<'_> {
             dbname: database.to_owned(),
             ..self.application.access.lock().clone()
         };
+        Ok(self.stage.runtime.block_on(access.host(0, LOGIN))?)
+    }
+
+    pub fn sql_as(&self, user: &str, database: &str, on: &str, text: &str) -> Result<Vec<String>> {
+        let session = self.log_in(user, database, on).doing(format!("ask {on} `{text}`"))?;
         let ask = async {
-            let session = access.host(0, LOGIN).await?;
             let messages =
                 tokio::time::timeout(STATEMENT, session.client().simple_query(text)).await??;
             let first = |message: &SimpleQueryMessage| match message {

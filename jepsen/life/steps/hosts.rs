@@ -5,8 +5,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use regent_lab::process::Fault as Signal;
+use regent_report::life::Condition;
 use regent_rpc::tls::WATCH_INTERVAL;
 
+use super::mishaps::{is_gone, is_shown};
 use crate::error::{Doing as _, Result};
 use crate::life::birth::PROGRAMS;
 use crate::life::world::{Done, Stop, World, choose};
@@ -40,12 +42,20 @@ pub fn reboot(world: &mut World, pick: u64) -> Done {
     world.needs_level(STOP_CHECK)?;
     world.regent(&format!("wait {} --can-stop {name} --allow pause --within 5s", world.service))?;
     let agent = world.stage.first_process(&name).doing("find the agent")?;
+    let stays_down = world.is_under(Condition::Paused) && world.primary()? == name;
     world.off.insert(name.clone());
     said(Command::new("kill").args(["-USR1", &agent.pid.to_string()]))?;
     world.eventually("the agent has ended", |_| !agent.is_alive())?;
     world.power_off(&name)?;
     world.pass(Duration::from_secs(1))?;
-    Ok(world.power_on(&name)?)
+    world.power_on(&name)?;
+    if stays_down && world.shape.lease {
+        world.eventually("status advises the end of the pause", |world| {
+            world.health()["problems"][0]["next"].to_string().contains("regent resume")
+        })?;
+        world.relieve()?;
+    }
+    Ok(())
 }
 
 /// Restarts the process of a machine as its unit does, and waits until it does its part again.
@@ -114,6 +124,20 @@ pub fn new_certificates(world: &mut World, _: u64) -> Done {
     let nodes = world.stage.lab().nodes.into_iter().map(|node| node.machine());
     nodes.chain(world.members.clone()).try_for_each(|machine| world.issue(&machine))?;
     hand_out(world)?;
+    all_serve_their_files(world)
+}
+
+/// A host gets a new certificate, and keeps its old key.
+pub fn wrong_key(world: &mut World, pick: u64) -> Done {
+    let instance = world.instance(&choose(&world.sound(), pick).doing("find an instance")?)?;
+    let (name, pki) = (&instance.id, world.stage.lab().pki_dir());
+    world.issue(name)?;
+    let certificate = pki.join(format!("agent-{}+{name}.crt", world.service));
+    world.put(&instance, &certificate, &instance.server("crt"))?;
+    let shown = is_shown(world, "certificate_not_loaded");
+    world.hand_out(name)?;
+    shown?;
+    is_gone(world, "certificate_not_loaded")?;
     all_serve_their_files(world)
 }
 

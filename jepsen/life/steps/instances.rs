@@ -14,7 +14,7 @@ const LAST_COPY: u64 = 19;
 /// An agent with an empty disk leaves the quarantine within this time, unless a sync set still counts it.
 const ADMITTED: Duration = Duration::from_secs(10);
 
-fn streams(world: &mut World, name: &str) -> Done {
+pub fn streams(world: &mut World, name: &str) -> Done {
     world.eventually(&format!("{name} streams"), |world| {
         world.streaming().iter().any(|it| it == name)
     })

@@ -2,6 +2,7 @@
 //! their effect in PostgreSQL. `../without-step.txt` names the commands that no step runs.
 
 mod chores;
+mod damage;
 mod data;
 mod hosts;
 mod instances;
@@ -27,6 +28,7 @@ pub fn take(world: &mut World, step: Step, pick: u64) -> Done {
         Step::ScheduledSwitchover => roles::schedule,
         Step::Failover => roles::fail_over,
         Step::LoseHost => roles::lose_host,
+        Step::LoseRegion => roles::lose_region,
         Step::CrashPostgres => roles::crash,
         Step::DenyFailover => roles::deny,
         Step::Drill => roles::drill,
@@ -52,10 +54,22 @@ pub fn take(world: &mut World, step: Step, pick: u64) -> Done {
         Step::ReleaseAndAdopt => instances::release_and_adopt,
         Step::ClosedPrimary => mishaps::closed_primary,
         Step::ReadOnlyDatabase => mishaps::read_only_database,
+        Step::ReadOnlyServer => mishaps::read_only_server,
         Step::LoweredSync => mishaps::lowered_sync,
         Step::RefusedLogin => mishaps::refused_login,
         Step::DroppedSlot => mishaps::dropped_slot,
         Step::FillDisk => mishaps::fill_disk,
+        Step::FullConnections => mishaps::full_connections,
+        Step::LockedSchema => mishaps::locked_schema,
+        Step::ForeignStream => mishaps::foreign_stream,
+        Step::PausedReplay => mishaps::paused_replay,
+        Step::Wraparound => mishaps::wraparound,
+        Step::OldCollation => mishaps::old_collation,
+        Step::DamagedStandby => damage::damaged_standby,
+        Step::DamagedPage => damage::damaged_page,
+        Step::OtherSystem => damage::other_system,
+        Step::ArchiveGap => damage::archive_gap,
+        Step::DamagedNode => nodes::damage,
         Step::MoveLeader => nodes::move_leader,
         Step::ReplaceNode => nodes::replace,
         Step::RestoreNodes => nodes::restore,
@@ -78,6 +92,7 @@ pub fn take(world: &mut World, step: Step, pick: u64) -> Done {
         Step::Reboot => hosts::reboot,
         Step::RestartAgents => hosts::restart_agents,
         Step::NewCertificates => hosts::new_certificates,
+        Step::WrongKey => hosts::wrong_key,
         Step::NewAuthority => hosts::new_authority,
         Step::UpgradeRegent => hosts::upgrade_regent,
         Step::Migration => chores::migration,

@@ -2,12 +2,15 @@
 
 use regent_lab::LabNode;
 
+use super::damage::{find, overwrite};
 use crate::error::Doing as _;
 use crate::faults::become_new;
-use crate::life::world::{Done, TTL_MS, World, choose, each};
+use crate::life::world::{Done, Stop, TTL_MS, World, choose, each};
 
 /// A restored node has an id that the old cluster never gave out.
 const ABOVE_ALL: u64 = 1_000_000;
+/// A place behind the header of a segment of the Raft log.
+const IN_THE_FIRST_RECORDS: u64 = 600;
 
 fn running(world: &World) -> Vec<LabNode> {
     world
@@ -52,6 +55,22 @@ pub fn replace(world: &mut World, pick: u64) -> Done {
     world.regent(&format!("members remove {}", node.id))?;
     world.power_off(&node.machine())?;
     world.effect("the node is no voter", |world| voters(world).len() == 2)?;
+    join(world, &node)
+}
+
+/// An acknowledged record of a node's Raft log is damaged. The node must not start, and is replaced.
+pub fn damage(world: &mut World, pick: u64) -> Done {
+    let node = choose(&running(world), pick).doing("find a node")?;
+    world.power_off(&node.machine())?;
+    let oldest =
+        find(&node.data_dir, "wal-0").into_iter().min().doing("find a segment of the log")?;
+    overwrite(&oldest, IN_THE_FIRST_RECORDS)?;
+    let said =
+        world.run(Some(&node.machine()), &format!("server --config {}", node.config.display()))?;
+    if said.code == 0 || !said.text.contains("corrupt") {
+        return Err(Stop::Wrong("effect", "a node has not named its damaged log".into()));
+    }
+    world.insist(&format!("members remove {}", node.id))?;
     join(world, &node)
 }
 

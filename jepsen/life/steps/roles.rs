@@ -55,6 +55,24 @@ pub fn lose_host(world: &mut World, _: u64) -> Done {
     Ok(world.power_on(&old)?)
 }
 
+/// The page "When a region is gone": each machine of the primary's region is off until another one writes.
+pub fn lose_region(world: &mut World, _: u64) -> Done {
+    let region = world.instance(&world.primary()?)?.region;
+    let nodes = world.stage.lab().nodes.into_iter().filter(|node| node.region == region);
+    let mut lost = world.running();
+    lost.retain(|name| world.instance(name).is_ok_and(|it| it.region == region));
+    lost.extend(nodes.map(|node| node.machine()));
+    world.current.answers = true;
+    lost.iter().try_for_each(|machine| world.power_off(machine))?;
+    let lost_ms = unix_ms();
+    world.eventually("the operator has approved", |world| world.approve(true).is_ok())?;
+    world.eventually("another region takes writes", |world| {
+        world.writes_since(lost_ms) && !world.primaries().is_empty()
+    })?;
+    world.current.answers = false;
+    Ok(lost.iter().try_for_each(|machine| world.power_on(machine))?)
+}
+
 pub fn crash(world: &mut World, pick: u64) -> Done {
     let name = if pick.is_multiple_of(3) && world.running().len() > 1 {
         world.standby(pick)?

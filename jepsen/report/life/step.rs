@@ -31,11 +31,13 @@ macro_rules! words {
 words! {
     /// What an operator, a host or the application does. `jepsen/life/steps` says how.
     Step:
-    Switchover ScheduledSwitchover Failover LoseHost CrashPostgres DenyFailover Drill Evacuate
+    Switchover ScheduledSwitchover Failover LoseHost LoseRegion CrashPostgres DenyFailover Drill Evacuate
     Restart RestartOne RestartInPlace AbortRestart Reload Reinit
     RaiseSetting LowerSetting ChangeSetting MistakenSetting MistakenFile ChangePolicy GuardedChange
     AddInstance RemoveInstance ReplaceInstance LoseStateDir LoseAllStateDirs ReleaseAndAdopt
     ClosedPrimary ReadOnlyDatabase LoweredSync RefusedLogin DroppedSlot FillDisk
+    FullConnections LockedSchema ForeignStream PausedReplay Wraparound OldCollation WrongKey
+    ReadOnlyServer DamagedStandby DamagedPage OtherSystem ArchiveGap DamagedNode
     MoveLeader ReplaceNode RestoreNodes RecoverQuorum SetTiming BindOperator PlanMaintenance
     Backup Restore RehearseRestore AbortRestore RestoreDrill Back Discard Verify
     LogicalUpgrade PhysicalUpgrade RehearseUpgrade
@@ -80,14 +82,18 @@ impl Step {
         match self {
             HandOver | Refill | Takeover | PairMigration => is_pair,
             Backup | Restore | RehearseRestore | AbortRestore | RestoreDrill | Back | Discard
-            | ReleaseAndAdopt | Migration | LoseAllStateDirs | ReadOnlyDatabase => !is_pair,
+            | ReleaseAndAdopt | Migration | LoseAllStateDirs | ReadOnlyDatabase | ArchiveGap => {
+                !is_pair
+            }
             LogicalUpgrade | PhysicalUpgrade | RehearseUpgrade | MinorUpgrade => shape.older,
-            Drill | ClosedPrimary => has_standby && !is_pair,
+            Drill | ClosedPrimary | DamagedPage => has_standby && !is_pair,
             Switchover | ScheduledSwitchover | Failover | Evacuate | Reinit | ReplaceInstance
-            | MistakenFile | DroppedSlot | Verify => has_standby,
+            | MistakenFile | DroppedSlot | Verify | ForeignStream | PausedReplay
+            | DamagedStandby | OtherSystem => has_standby,
             DenyFailover | LoseStateDir => shape.has_spare(),
             LoweredSync => !shape.lease,
             SetTiming => shape.layout != Layout::Regions,
+            LoseRegion => shape.layout == Layout::Regions,
             UpgradeRegent => shape.origin == Origin::Previous,
             _ => true,
         }
@@ -121,7 +127,12 @@ impl Step {
             ReleaseAndAdopt | LoseAllStateDirs | ClosedPrimary | DenyFailover => {
                 matches!(condition, Condition::ArchiveAway | Condition::NodeAway)
             }
-            RestoreNodes | RecoverQuorum => condition != Condition::NodeAway,
+            // These take a second node, or all.
+            RestoreNodes | RecoverQuorum | DamagedNode | LoseRegion => {
+                condition != Condition::NodeAway
+            }
+            // These need the archive.
+            ArchiveGap | DamagedPage => condition != Condition::ArchiveAway,
             _ => true,
         }
     }
@@ -133,6 +144,9 @@ impl Step {
             self,
             Failover
                 | LoseHost
+                | LoseRegion
+                | DamagedStandby
+                | OtherSystem
                 | CrashPostgres
                 | ReplaceInstance
                 | LoseStateDir
@@ -153,11 +167,15 @@ impl Step {
             LoseHost if shape.lease => Pause::Start,
             LoseHost => with_spare(Pause::RoleChange, Pause::Start),
             RestartInPlace | LowerSetting | MistakenFile => Pause::Start,
-            Reinit | ReplaceInstance | DroppedSlot => with_spare(Pause::None, Pause::Outage),
+            Reinit | ReplaceInstance | DroppedSlot | DamagedStandby | OtherSystem => {
+                with_spare(Pause::None, Pause::Outage)
+            }
+            DamagedPage => with_spare(Pause::RoleChange, Pause::Outage),
             Restore | Back | LogicalUpgrade => Pause::Cutover,
             RestoreNodes | RecoverQuorum if !shape.lease => Pause::Cutover,
             DenyFailover | LoseAllStateDirs | ReleaseAndAdopt | ClosedPrimary | FillDisk
-            | RestoreNodes | RecoverQuorum | PhysicalUpgrade | Takeover => Pause::Outage,
+            | RestoreNodes | RecoverQuorum | PhysicalUpgrade | Takeover | LoseRegion
+            | ReadOnlyServer => Pause::Outage,
             _ => Pause::None,
         }
     }
