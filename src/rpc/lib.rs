@@ -37,6 +37,7 @@ pub mod path;
 pub mod pb;
 pub mod pki;
 pub mod post;
+mod proxy;
 pub mod release;
 pub mod room;
 pub mod suggest;

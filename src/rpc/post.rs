@@ -1,17 +1,19 @@
 //! One HTTP POST to a server outside the cluster. A URL can be a secret, so no error has one.
 
 use std::io::Read as _;
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::Uri;
 use tokio_rustls::rustls::crypto::ring;
+use ureq::ProxyProtocol;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
 /// Enough of an answer for the server's reason.
 const MAX_ANSWER_BYTES: u64 = 4_096;
+const NO_HTTP_PROXY: &str =
+    "the proxy variable for this URL names no HTTP proxy; SOCKS is not supported";
 
 /// A request.
 pub struct Post {
@@ -84,9 +86,13 @@ impl Post {
             .root_certs(RootCerts::new_with_certs(&roots))
             .unversioned_rustls_crypto_provider(Arc::new(ring::default_provider()));
         let host = self.url.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_local = host == "localhost" || host.parse().is_ok_and(|it: IpAddr| it.is_loopback());
-        let proxy =
-            ureq::Proxy::try_from_env().filter(|it| !is_local && !it.is_no_proxy(&self.url));
+        let proxy = crate::proxy::for_url(&self.url, |name| std::env::var(name).ok());
+        // The value may have a password, so the error leaves it out.
+        let usable =
+            |it: &ureq::Proxy| matches!(it.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
+        let proxy = proxy
+            .map(|it| ureq::Proxy::new(&it).ok().filter(usable).ok_or(NO_HTTP_PROXY))
+            .transpose()?;
         let host = match &proxy {
             Some(proxy) => format!("{host} (through the proxy {}:{})", proxy.host(), proxy.port()),
             None => host.to_owned(),
