@@ -26,6 +26,7 @@ impl World<'_> {
     pub fn end_life(&mut self, seed: u64) -> Done {
         self.ask("does it heal?");
         self.relieve()?;
+        super::steps::acknowledge_losses(self)?;
         self.heal()?;
         self.copies_agree()?;
         self.take(

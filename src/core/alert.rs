@@ -1,12 +1,13 @@
 //! The vocabulary of alerts and notifications (docs/notifications.md).
 //!
 //! A symptom is one trouble of one service or node. Symptoms that begin together make one alert. An alert
-//! causes a notification when it opens, escalates and resolves. The words of `as_str` are an interface.
+//! causes a notification when it opens, changes and resolves. The words of `as_str` are an interface.
 
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::Revision;
+use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
 use crate::time::WallMs;
 
 /// The symptoms of one alert. With the longest names they still fit one log entry.
@@ -56,6 +57,21 @@ pub enum AlertKind {
     /// `regent notify test`, also sent directly.
     #[n(10)]
     Test,
+    /// Commits wait for no standby, although the policy asks for one.
+    #[n(11)]
+    Unprotected,
+    /// The primary refuses the application's new sessions or their writes.
+    #[n(12)]
+    ClientsRefused,
+    /// The service has no backup, or only an old one.
+    #[n(13)]
+    Backup,
+    /// The loss of one more node would stop all failovers.
+    #[n(14)]
+    NoSpareNode,
+    /// Any other problem that has lasted for minutes.
+    #[n(15)]
+    Degraded,
 }
 
 worded!(AlertKind {
@@ -70,7 +86,19 @@ worded!(AlertKind {
     Certificate = "certificate",
     NoQuorum = "no_quorum",
     Test = "test",
+    Unprotected = "unprotected",
+    ClientsRefused = "clients_refused",
+    Backup = "backup",
+    NoSpareNode = "no_spare_node",
+    Degraded = "degraded",
 });
+
+impl AlertKind {
+    /// The feature level from which the log can hold it.
+    pub fn level(self) -> u32 {
+        if self > Self::Test { PROBLEMS_LEVEL } else { ALERTS_LEVEL }
+    }
+}
 
 /// How urgent an alert is, the least first.
 #[derive(
@@ -104,7 +132,7 @@ pub struct Symptom {
     /// The operation of a failover or of an approval request.
     #[n(2)]
     pub operation: Option<Revision>,
-    /// The instance of a certificate, or the region that lags; else empty.
+    /// The instance of a certificate, the region that lags, or the code of a problem; else empty.
     #[n(3)]
     pub part: String,
 }
@@ -135,9 +163,17 @@ pub enum Transition {
     /// Its last symptom is gone.
     #[n(2)]
     Resolved,
+    /// Its cause, its next step or its severity has changed.
+    #[n(3)]
+    Updated,
 }
 
-worded!(Transition { Opened = "opened", Escalated = "escalated", Resolved = "resolved" });
+worded!(Transition {
+    Opened = "opened",
+    Escalated = "escalated",
+    Resolved = "resolved",
+    Updated = "updated",
+});
 
 /// One transition of one alert.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -151,10 +187,10 @@ pub struct Notification {
     /// What has happened.
     #[n(2)]
     pub transition: Transition,
-    /// The highest severity that the alert has had.
+    /// The alert's severity.
     #[n(3)]
     pub severity: AlertSeverity,
-    /// The severity before an escalation.
+    /// The severity before an escalation, or the one that this update ends.
     #[n(4)]
     pub escalated_from: Option<AlertSeverity>,
     /// When the alert opened.
@@ -166,6 +202,10 @@ pub struct Notification {
     /// The text.
     #[n(7)]
     pub message: Message,
+    /// The number of the alert's updates so far.
+    #[n(8)]
+    #[serde(skip)]
+    pub update_count: Option<u32>,
 }
 
 impl Notification {
@@ -177,7 +217,18 @@ impl Notification {
         message: Message,
     ) -> Self {
         let (alert, transition) = (format!("{}-{tag}", at.0), Transition::Opened);
-        Self { alert, kind, transition, severity, escalated_from: None, opened_at: at, at, message }
+        let (escalated_from, update_count) = (None, None);
+        Self {
+            alert,
+            kind,
+            transition,
+            severity,
+            escalated_from,
+            opened_at: at,
+            at,
+            message,
+            update_count,
+        }
     }
 
     /// The next notification of the same alert. It names the same services, because receivers route by them.
@@ -185,14 +236,32 @@ impl Notification {
     pub fn then(&self, transition: Transition, at: WallMs, message: Message) -> Self {
         let message = Message { services: self.message.services.clone(), ..message };
         let mut next = Self { transition, at, message, ..self.clone() };
+        // An update has ended the former severity at each receiver.
+        next.escalated_from.take_if(|_| self.transition == Transition::Updated);
         if transition == Transition::Escalated {
             (next.escalated_from, next.severity) = (Some(self.severity), AlertSeverity::Critical);
         }
         next
     }
 
+    /// The next notification of the same alert, with a new text and perhaps a new severity.
+    #[must_use]
+    pub fn updated(&self, severity: AlertSeverity, at: WallMs, message: Message) -> Self {
+        let next = self.then(Transition::Updated, at, message);
+        Self {
+            severity,
+            escalated_from: Some(self.severity)
+                .filter(|it| *it != severity)
+                .or(next.escalated_from),
+            update_count: Some(self.update_count.unwrap_or(0).saturating_add(1)),
+            ..next
+        }
+    }
+
     /// The same for each attempt, and on each node.
     pub fn id(&self) -> String {
-        format!("{}-{}", self.alert, self.transition.as_str())
+        let count = self.update_count.filter(|_| self.transition != Transition::Resolved);
+        let count = count.map(|count| format!("-{count}")).unwrap_or_default();
+        format!("{}-{}{count}", self.alert, self.transition.as_str())
     }
 }

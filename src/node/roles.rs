@@ -171,7 +171,14 @@ impl NodeContext {
             regent_faults::reach("after", &command);
             match reply {
                 Some(Reply::Rejected(why)) => {
-                    tracing::info!(%service, %why, "a proposal of the leader was rejected");
+                    if self.reports.refuse(service, Some(why.to_string())) {
+                        tracing::info!(%service, %why, "a proposal of the leader was rejected");
+                    }
+                    self.summaries.lock().refused(
+                        service,
+                        why.to_string().into(),
+                        self.clock.now(),
+                    );
                     return false;
                 }
                 Some(Reply::Done { revision })
@@ -183,6 +190,7 @@ impl NodeContext {
                 None => return false,
             }
         }
+        self.reports.refuse(service, None);
         true
     }
 }

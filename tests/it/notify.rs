@@ -54,6 +54,9 @@ async fn each_node_sends_a_signed_test_and_the_last_node_reports_the_lost_quorum
     cluster.kill(1).await;
     cluster.kill(2).await;
     until("the alert of node 3", async || inbox.events("no_quorum.opened").len() == 1).await;
+    // A restart of the nodes is a likely repair.
+    cluster.kill(3).await;
+    cluster.restart(3);
     cluster.restart(1);
     until("its resolution", async || inbox.events("no_quorum.resolved").len() == 1).await;
 }

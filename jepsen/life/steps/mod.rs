@@ -14,6 +14,7 @@ mod upkeep;
 
 use regent_report::life::Step;
 
+pub use self::roles::acknowledge_losses;
 use super::world::{Done, World};
 
 /// Whether the step begins a job that goes on beside the next step.

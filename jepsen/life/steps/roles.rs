@@ -45,14 +45,57 @@ pub fn fail_over(world: &mut World, _: u64) -> Done {
     has_moved(world, &old, None)
 }
 
+/// The primary's host dies. Without a condition, the failover must be the one that `status` has foreseen.
 pub fn lose_host(world: &mut World, _: u64) -> Done {
     let old = world.primary()?;
+    let forecast =
+        world.glance(&format!("status {}", world.service))["health"][0]["next_failover"].take();
+    world.story.note(&format!("status: {}", forecast["text"]));
     world.power_off(&old)?;
     let (lost_ms, has_spare) = (unix_ms(), world.shape.has_spare());
     world.within(if has_spare { AWAY } else { BRIEFLY }, |world| {
         world.writes_since(lost_ms) && !world.primaries().is_empty()
     })?;
+    if forecast["outcome"] == "changes"
+        && forecast["takes_writes"] == true
+        && world.lasting.is_empty()
+    {
+        judge_forecast(world, &forecast, lost_ms)?;
+    }
     Ok(world.power_on(&old)?)
+}
+
+/// Compares a forecast that promises a failover without an operator with the failover that has followed.
+fn judge_forecast(world: &mut World, forecast: &serde_json::Value, lost_ms: u64) -> Done {
+    let all = world.read(&format!("operations list {}", world.service))?;
+    let is_new =
+        |it: &&serde_json::Value| it["history"][0]["at_ms"].as_u64() >= Some(lost_ms - 1_000);
+    let failover = each(&all["operations"]).filter(is_new).find(|it| it["kind"] == "failover");
+    let failover = failover.cloned().unwrap_or_default();
+    let wrong = if !each(&forecast["candidates"]).any(|it| *it == failover["to"]) {
+        format!("the role went to {}", failover["to"])
+    } else if !failover["approval"].is_null() {
+        "the failover needed an approval".to_owned()
+    } else if forecast["loss_ms"] == 0 && failover["loss"]["ms"] != 0 {
+        format!("the bound of the loss is {} ms", failover["loss"]["ms"])
+    } else if !world.writes_since(lost_ms) {
+        "writes have not returned".to_owned()
+    } else {
+        return Ok(());
+    };
+    world.object("forecast", format!("status said {}, and {wrong}", forecast["text"]));
+    Ok(())
+}
+
+/// The operator acknowledges the losses that the judge of the rows has accepted.
+pub fn acknowledge_losses(world: &mut World) -> Done {
+    let is_open =
+        |world: &World| each(&world.health()["problems"]).any(|it| it["code"] == "commits_lost");
+    if is_open(world) {
+        world.regent(&format!("operations acknowledge {} --reason life", world.service))?;
+        world.effect("no loss is open", |world| !is_open(world))?;
+    }
+    Ok(())
 }
 
 /// The page "When a region is gone": each machine of the primary's region is off until another one writes.

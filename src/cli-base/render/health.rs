@@ -2,7 +2,7 @@
 
 use regent_rpc::convert::words::{ExposureKind, InstanceState, Run, Severity, Writes};
 use regent_rpc::pb::v1::ServiceHealth;
-use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, Problem};
+use regent_rpc::pb::v1::service_health::{Exposure, Instance, Lag, NextFailover, Problem};
 use serde_json::{Value, json};
 
 use super::table::Table;
@@ -61,7 +61,11 @@ pub fn service(it: &ServiceHealth) -> String {
             false => cell.unwrap_or_else(|| "unknown".to_owned()),
         };
         let place = one.locality.clone().unwrap_or_default();
-        let role = if one.sync { "sync standby" } else { "standby" };
+        let role = match (one.old_primary, one.sync) {
+            (true, _) => "OLD PRIMARY",
+            (false, true) => "sync standby",
+            (false, false) => "standby",
+        };
         table.row([
             one.name.clone(),
             format!("{}/{}", place.region, place.zone),
@@ -75,7 +79,22 @@ pub fn service(it: &ServiceHealth) -> String {
     let mut losses = Table::pairs();
     losses.pair("Data loss if the primary is lost:", exposure(it.primary_loss.as_ref()));
     losses.pair("Data loss if its region is lost:", exposure(it.region_loss.as_ref()));
-    format!("{}\n{table}\n{losses}", describe(it))
+    let next = it
+        .next_failover
+        .as_ref()
+        .map(|it| format!("\n{}\n", next_failover(it)))
+        .unwrap_or_default();
+    format!("{}\n{table}\n{losses}{next}", describe(it))
+}
+
+/// The forecast for the loss of the primary's host, with the age of the standbys' trials.
+pub fn next_failover(it: &NextFailover) -> String {
+    let what = it.what.as_ref().map_or("", |it| &it.text);
+    match it.checked_ms {
+        Some(ms) => format!("{what} Checked {} ago.", span(ms.next_multiple_of(1_000).max(1_000))),
+        None if it.candidates.is_empty() => what.to_owned(),
+        None => format!("{what} Not each standby has tried that yet."),
+    }
 }
 
 /// Whether the service takes writes, in one sentence.
@@ -95,7 +114,10 @@ pub fn headline(it: &ServiceHealth) -> String {
 pub fn describe(it: &ServiceHealth) -> String {
     let (mut lines, mut steps) = (format!("{}\n", headline(it)), Vec::new());
     for problem in &it.problems {
-        lines += &format!("{INDENT}- {}\n", fact(problem));
+        // The headline has the severity of an outage.
+        let is_urgent = problem.severity == "critical" && it.writes() == Some(Writes::Ok);
+        lines +=
+            &format!("{INDENT}- {}{}\n", if is_urgent { "CRITICAL: " } else { "" }, fact(problem));
         if let Some(next) = problem.next.as_ref().filter(|next| !steps.contains(next)) {
             lines += &format!("{INDENT}  Next: {}\n", next.text);
             steps.push(next);
@@ -145,6 +167,7 @@ fn has_problem(it: &ServiceHealth, code: &str) -> bool {
 fn writes(it: &ServiceHealth) -> String {
     match it.writes() {
         Some(Writes::Ok) if has_problem(it, "health_unprotected") => "ok, UNPROTECTED".to_owned(),
+        Some(Writes::Ok) if it.severity() == Some(Severity::Critical) => "ok, CRITICAL".to_owned(),
         Some(Writes::Ok) if it.severity() != Some(Severity::Ok) => "ok, see notes".to_owned(),
         Some(Writes::Ok) => "ok".to_owned(),
         _ => format!("{} {}", it.writes.to_uppercase(), lasts(it)),
@@ -213,6 +236,24 @@ fn exposure(it: Option<&Exposure>) -> String {
     }
 }
 
+/// A problem for programs. A leader of an older release gives only the severity and the sentences.
+pub fn problem_as_json(it: &Problem) -> Value {
+    let [what, next] = [&it.what, &it.next].map(|reason| reason.as_ref().map(json::reason));
+    let [code, instance, runbook] =
+        [&it.code, &it.instance, &it.runbook].map(|it| Some(it).filter(|it| !it.is_empty()));
+    json!({
+        "code": code,
+        "severity": it.severity,
+        "planned": it.planned,
+        "instance": instance,
+        "operation": it.operation,
+        "since_ms": it.since_ms,
+        "what": what,
+        "next": next,
+        "runbook": runbook,
+    })
+}
+
 /// A summary for programs.
 pub fn as_json(it: &ServiceHealth) -> Value {
     let lag = |it: Lag| json!({ "ms": it.ms, "bytes": it.bytes, "lower_bound": it.lower_bound });
@@ -227,12 +268,20 @@ pub fn as_json(it: &ServiceHealth) -> Value {
             "report_age_ms": it.report_age_ms,
             "lag": it.lag.map(lag),
             "replay_bytes": it.replay_bytes,
+            "old_primary": it.old_primary,
             "stop": Some(&it.stop).filter(|word| !word.is_empty()),
         })
     };
-    let problem = |it: &Problem| {
-        let [what, next] = [&it.what, &it.next].map(|reason| reason.as_ref().map(json::reason));
-        json!({ "severity": it.severity, "what": what, "next": next })
+    let next = |it: &NextFailover| {
+        json!({
+            "text": next_failover(it),
+            "outcome": it.outcome,
+            "candidates": it.candidates,
+            "loss_ms": it.loss_ms,
+            "takes_writes": it.takes_writes,
+            "replay_ms": it.replay_ms,
+            "checked_ms": it.checked_ms,
+        })
     };
     let regions = it.regions.iter().map(|it| json!({ "name": it.name, "lag": it.lag.map(lag) }));
     json!({
@@ -247,6 +296,7 @@ pub fn as_json(it: &ServiceHealth) -> Value {
         "regions": Value::from_iter(regions),
         "primary_loss": it.primary_loss.as_ref().map(exposure),
         "region_loss": it.region_loss.as_ref().map(exposure),
-        "problems": Value::from_iter(it.problems.iter().map(problem)),
+        "problems": Value::from_iter(it.problems.iter().map(problem_as_json)),
+        "next_failover": it.next_failover.as_ref().map(next),
     })
 }

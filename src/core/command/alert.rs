@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::alert::{AlertSeverity, Message, Symptom};
 use crate::id::Revision;
+use crate::state::version::{ALERTS_LEVEL, PROBLEMS_LEVEL};
 
 /// A change of an alert, or of a receiver's place in the outbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -59,4 +60,29 @@ pub enum AlertCommand {
         #[n(2)]
         refused_count: u64,
     },
+    /// Gives an alert a new text, and perhaps another severity.
+    #[n(6)]
+    Update {
+        #[n(0)]
+        id: Revision,
+        #[n(1)]
+        severity: AlertSeverity,
+        #[n(2)]
+        message: Message,
+    },
+}
+
+impl AlertCommand {
+    pub(super) fn level(&self) -> u32 {
+        match self {
+            Self::Open { symptoms, .. } | Self::Clear { symptoms, .. } => {
+                symptoms.iter().map(|it| it.kind.level()).max().unwrap_or(ALERTS_LEVEL)
+            }
+            Self::Update { .. } => PROBLEMS_LEVEL,
+            Self::Escalate { .. }
+            | Self::Subscribe { .. }
+            | Self::Unsubscribe { .. }
+            | Self::Acknowledge { .. } => ALERTS_LEVEL,
+        }
+    }
 }

@@ -33,9 +33,7 @@ use crate::id::{ElectionName, Revision, ServiceName};
 use crate::role::Armed;
 use crate::state::cutover::CutoverChange;
 use crate::state::pair::PairChange;
-use crate::state::version::{
-    ALERTS_LEVEL, PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL,
-};
+use crate::state::version::{PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL};
 
 /// A condition on the row a command changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -137,7 +135,7 @@ impl Command {
             Self::Cutover(_, change) => change.level(),
             Self::Approval(_, command) => command.level(),
             Self::Verify(..) => VERIFY_LEVEL,
-            Self::Alert(_) => ALERTS_LEVEL,
+            Self::Alert(command) => command.level(),
         };
         u16::try_from(level).expect("feature levels are small")
     }

@@ -4,12 +4,14 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::Expect;
-use crate::id::{Epoch, InstanceName, PartitionName};
+use crate::id::{Epoch, InstanceName, PartitionName, Revision};
 use crate::reason::Reason;
 use crate::spec::{ServiceSpec, Settings};
 use crate::state::recovery::{MeasuredLoss, Outage};
+use crate::state::role::aftermath::Closed;
 use crate::state::version::{
-    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, MEASURES_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL, UPKEEP_LEVEL,
+    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, MEASURES_LEVEL, PROBLEMS_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL,
+    UPKEEP_LEVEL,
 };
 
 /// The declaration of a service, which names the service itself.
@@ -110,6 +112,16 @@ pub enum ServiceCommand {
         #[n(0)]
         loss: Box<MeasuredLoss>,
     },
+    /// An operator or the leader ends what a failover has left open. Without `operation`: each failover.
+    #[n(6)]
+    Acknowledge {
+        #[n(0)]
+        operation: Option<Revision>,
+        #[n(1)]
+        closed: Closed,
+        #[n(2)]
+        reason: Reason,
+    },
 }
 
 impl ServiceCommand {
@@ -120,6 +132,7 @@ impl ServiceCommand {
             }
             Self::RecordOutage { .. } => DRILLS_LEVEL,
             Self::BeginRecord | Self::RecordLoss { .. } => MEASURES_LEVEL,
+            Self::Acknowledge { .. } => PROBLEMS_LEVEL,
         }
     }
 
@@ -130,6 +143,7 @@ impl ServiceCommand {
             Self::AssignPartition { .. } => "partition.assign",
             Self::RecordOutage { .. } | Self::BeginRecord => "outage.record",
             Self::RecordLoss { .. } => "loss.record",
+            Self::Acknowledge { .. } => "failover.acknowledge",
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use super::replay::Pace;
 use crate::agent::calm::{BEAT, CALL_WITHIN, SILENT_AFTER, STANDBY_REST};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::role::observe::Observation;
@@ -34,6 +35,8 @@ pub struct Facts {
 #[derive(Clone, Debug, Default)]
 struct Known {
     instances: BTreeMap<InstanceName, Fact>,
+    /// The standbys that have WAL to replay.
+    replays: BTreeMap<InstanceName, Pace>,
     /// The count of [`Facts::news`] at its last news.
     news: u64,
 }
@@ -77,6 +80,21 @@ impl Routers {
 }
 
 impl Facts {
+    /// A copy of the reports of one service.
+    #[must_use]
+    pub fn only_of(&self, service: &ServiceName) -> Self {
+        let own =
+            self.rows.get_key_value(service).map(|(name, known)| (name.clone(), known.clone()));
+        Self { rows: own.into_iter().collect(), ..Self::default() }
+    }
+
+    /// The time that a standby needs for the WAL that it has not replayed, at its recent rate. `None`: it
+    /// has next to none, or its replay does not advance.
+    pub fn replay_ms(&self, service: &ServiceName, instance: &InstanceName) -> Option<u64> {
+        let bytes = self.of(service, instance)?.observation.replay_lag_bytes;
+        self.rows.get(service)?.replays.get(instance)?.time_ms(bytes)
+    }
+
     /// An observation arrived; `age` is how long relays had it.
     pub fn observed(
         &mut self,
@@ -89,6 +107,10 @@ impl Facts {
         let heard = now.minus(age);
         let known = self.rows.entry(service.clone()).or_default();
         known.advance_standbys(instance, &observation);
+        match Pace::after(known.replays.get(instance), &observation, heard) {
+            Some(pace) => drop(known.replays.insert(instance.clone(), pace)),
+            None => drop(known.replays.remove(instance)),
+        }
         let is_news = match known.instances.get_mut(instance) {
             Some(fact) if fact.heard.since(heard) > Micros(0) => false,
             Some(fact) => {

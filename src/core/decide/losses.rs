@@ -1,10 +1,14 @@
 //! The leader records the transactions that rewinds have discarded, each with the failover that lost them.
+//! It also ends what a failover has left open, as soon as the facts do.
 
 use super::Decision;
 use super::health::Health;
 use crate::command::{Command, ServiceCommand};
 use crate::id::{InstanceName, Revision};
+use crate::reason;
+use crate::role::observe::{Observation, Run};
 use crate::state::recovery::MeasuredLoss;
+use crate::state::role::aftermath::{Aftermath, Closed};
 
 /// Proposes each reported loss that the log lacks.
 pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
@@ -20,6 +24,38 @@ pub(super) fn record(health: &Health<'_>, decision: &mut Decision) {
             let command = ServiceCommand::RecordLoss { loss: Box::new(loss) };
             decision.propose(Command::Service(name.clone(), command), text);
         }
+    }
+}
+
+/// Ends a waived fence when the old primary reports, and a loss that a rewind has measured as none.
+pub(super) fn close(health: &Health<'_>, decision: &mut Decision) {
+    let (state, name) = (health.view.state, &health.spec.name);
+    for Aftermath { operation: id, from, waived_by, loss, .. } in state.aftermath(name) {
+        let is_ended = |seen: &Observation| match seen.run {
+            Run::Standby | Run::Rebuilding => true,
+            // An instance in quarantine may be a copy, whose original runs on.
+            Run::Down => health.role.instances.get(from).is_some_and(|it| it.quarantined.is_none()),
+            Run::Primary => from == health.primary && seen.serving == health.role.epoch,
+            Run::Starting | Run::Stopping => false,
+        };
+        let is_whole = |it: &MeasuredLoss| {
+            let is_its = it.operation == Some(*id) && it.instance == *from;
+            is_its && it.discarded.count == 0 && !it.discarded.is_partial
+        };
+        let row = state.operations().get(&(name.clone(), *id));
+        let (fence, reason) = if waived_by.is_some() && health.seen(from).is_some_and(is_ended) {
+            (true, reason!(old_primary_reports, from))
+        } else if loss.is_some() && state.measured_losses(name).iter().any(is_whole) {
+            (false, reason!(rewind_found_no_loss, from))
+        } else if loss.is_some() && row.is_some_and(|row| state.is_of_drill(name, *id, row)) {
+            (false, reason!(drill_needs_no_acknowledgement))
+        } else {
+            continue;
+        };
+        let text = format!("{name}: {reason}; closing that problem of failover {id}");
+        let (operation, closed) = (Some(*id), Closed { fence, loss: !fence });
+        let command = ServiceCommand::Acknowledge { operation, closed, reason };
+        decision.propose(Command::Service(name.clone(), command), text);
     }
 }
 

@@ -18,6 +18,7 @@ mod losses;
 pub mod moves;
 pub mod outages;
 pub mod pairs;
+mod replay;
 pub mod roles;
 pub mod schedule;
 mod stops;

@@ -55,6 +55,7 @@ impl Outages {
         for name in view.state.roles().keys() {
             let Ok(health) = Health::of(view, name) else { continue };
             super::admissions::record(&health, &mut decision);
+            super::losses::close(&health, &mut decision);
             if view.state.level() >= MEASURES_LEVEL {
                 let is_new = view.state.records().get(name).is_none_or(|row| row.since.is_none());
                 if is_new && health.role.promoted.is_some() {

@@ -88,6 +88,10 @@ pub enum ConditionKind {
     BackupDamaged,
     /// The backup program cannot read a part of the archive, such as one of two repositories.
     ArchiveUnreadable,
+    /// A trial login to another instance fails, by TLS or by its password. This one could not follow it.
+    PeerRefuses,
+    /// A trial login to another instance gets no answer.
+    PeerUnreachable,
     /// A kind that only a later release knows.
     Other,
 }
@@ -130,6 +134,8 @@ worded!(ConditionKind {
     DatabaseReadOnly = "database_read_only",
     BackupDamaged = "backup_damaged",
     ArchiveUnreadable = "archive_unreadable",
+    PeerRefuses = "peer_refuses",
+    PeerUnreachable = "peer_unreachable",
     Other = "other",
 });
 
@@ -166,4 +172,12 @@ impl Condition {
 pub fn bars(conditions: &[Condition]) -> bool {
     use ConditionKind::{ApplicationRefused, ClientsShutOut, HostStops};
     conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused | HostStops))
+}
+
+/// Whether an instance with these conditions has failed a trial of what a role change needs. It ranks behind
+/// the others, unless an operator names it.
+pub fn is_unfit(conditions: &[Condition]) -> bool {
+    conditions
+        .iter()
+        .any(|it| matches!(it.kind, ConditionKind::HostDiffers | ConditionKind::PeerRefuses))
 }

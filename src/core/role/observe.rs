@@ -110,6 +110,8 @@ pub struct Gauges {
     pub commit_us: Option<u64>,
     /// The room on the fuller one of the disks of data and WAL.
     pub least_free_bytes: Option<u64>,
+    /// The time since the agent has tried its files and its logins to the other instances.
+    pub trial_age_ms: Option<u64>,
 }
 
 /// The transactions that a rewind discards. The WAL does not say whether their commits were acknowledged.

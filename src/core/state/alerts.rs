@@ -117,6 +117,7 @@ pub(super) fn run(draft: &mut Draft<'_>, command: AlertCommand) -> Result<Reply,
         }
         AlertCommand::Escalate { id, message } => escalate(draft, id, message),
         AlertCommand::Clear { id, symptoms, message } => clear(draft, id, symptoms, message),
+        AlertCommand::Update { id, severity, message } => update(draft, id, severity, message),
         AlertCommand::Subscribe { receiver } => subscribe(draft, receiver),
         AlertCommand::Unsubscribe { receiver } => unsubscribe(draft, receiver),
         AlertCommand::Acknowledge { receiver, through, refused_count } => {
@@ -160,6 +161,23 @@ fn escalate(draft: &mut Draft<'_>, id: Revision, message: Message) -> Option<()>
     let row = draft.rows().alerts().get(&id);
     let mut row = Alert::clone(row.filter(|it| it.last.severity < AlertSeverity::Critical)?);
     row.last = row.last.then(Transition::Escalated, draft.at, bounded(message));
+    append(draft, row.last.clone());
+    draft.set_alert(&id, Some(row));
+    Some(())
+}
+
+fn update(
+    draft: &mut Draft<'_>,
+    id: Revision,
+    severity: AlertSeverity,
+    message: Message,
+) -> Option<()> {
+    let mut row = Alert::clone(draft.rows().alerts().get(&id)?);
+    let next = row.last.updated(severity, draft.at, bounded(message));
+    if (next.severity, &next.message) == (row.last.severity, &row.last.message) {
+        return None;
+    }
+    row.last = next;
     append(draft, row.last.clone());
     draft.set_alert(&id, Some(row));
     Some(())

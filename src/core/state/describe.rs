@@ -36,7 +36,7 @@ pub(super) fn scope(scope: &Scope) -> String {
 }
 
 /// `text`, cut at a character so that it has at most `most` bytes.
-pub(super) fn clip(text: &str, most: usize) -> &str {
+pub(crate) fn clip(text: &str, most: usize) -> &str {
     if text.len() <= most {
         return text;
     }

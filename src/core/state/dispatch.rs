@@ -131,6 +131,9 @@ fn of_service(draft: &mut Draft<'_>, name: &ServiceName, command: ServiceCommand
             partition::assign(draft, name, &partition, to, seen)
         }
         ServiceCommand::RecordOutage { outage } => recovery::record(draft, name, *outage),
+        ServiceCommand::Acknowledge { operation, closed, reason } => {
+            super::role::aftermath::close(draft, name, (operation, closed), &reason)
+        }
         ServiceCommand::BeginRecord => recovery::begin(draft, name),
         ServiceCommand::RecordLoss { loss } => recovery::record_loss(draft, name, *loss),
     }

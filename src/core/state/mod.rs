@@ -39,7 +39,7 @@ pub mod cluster;
 pub mod cutover;
 mod declare;
 mod dedup;
-mod describe;
+pub(crate) mod describe;
 mod dispatch;
 pub mod drills;
 pub mod election;

@@ -89,6 +89,10 @@ pub struct Record {
     #[n(4)]
     #[serde(skip)]
     pub losses: Option<Vec<MeasuredLoss>>,
+    /// The failovers that have left something open, the oldest first; `None` below feature level 19.
+    #[n(5)]
+    #[serde(skip)]
+    pub aftermath: Option<Vec<super::role::aftermath::Aftermath>>,
 }
 
 /// The transactions that one instance had, and the next primary lacked.
@@ -224,7 +228,7 @@ pub(super) fn set_targets(
     Ok(Reply::Done { revision: draft.revision })
 }
 
-fn record_of(draft: &Draft<'_>, name: &ServiceName) -> Record {
+pub(super) fn record_of(draft: &Draft<'_>, name: &ServiceName) -> Record {
     draft.rows().records().get(name).map(|row| Record::clone(row)).unwrap_or_default()
 }
 

@@ -73,7 +73,12 @@ fn databases_text(view: &DatabasesView) -> String {
         table.row([
             one.id.clone(),
             one.zone.clone(),
-            one.role.clone(),
+            // An agent that has lost its right still names the role that it had.
+            if one.role == "primary" && !one.is_primary() {
+                "closed".to_owned()
+            } else {
+                one.role.clone()
+            },
             life(one.agent, one.healthy).to_owned(),
             format!("{}:{}", one.host, one.port),
             one.http.clone(),

@@ -28,6 +28,8 @@ pub struct Said {
 pub struct Reports {
     lines: Mutex<BTreeMap<String, Vec<Said>>>,
     verdicts: Mutex<BTreeMap<Verdict, u64>>,
+    /// Why the log has refused the last proposal about each service.
+    refusals: Mutex<BTreeMap<String, String>>,
 }
 
 impl Reports {
@@ -50,6 +52,7 @@ impl Reports {
                 match before.iter().find(|old| old.line == line) {
                     Some(old) => old.clone(),
                     None => {
+                        self.refusals.lock().remove(&service);
                         news.push(line.clone());
                         Said { at, line }
                     }
@@ -75,19 +78,37 @@ impl Reports {
         self.verdicts.lock().clone()
     }
 
-    /// What was said last of `service`.
+    /// Keeps the fate of a service's last proposal: `None` if it took effect. Returns whether that is news.
+    pub fn refuse(&self, service: &ServiceName, why: Option<String>) -> bool {
+        let mut refusals = self.refusals.lock();
+        match why {
+            Some(why) => refusals.insert(service.to_string(), why.clone()) != Some(why),
+            None => refusals.remove(service.as_str()).is_some(),
+        }
+    }
+
+    /// What was said last of `service`. A proposal that the log has refused is no action.
     pub fn of(&self, service: &ServiceName) -> Vec<Said> {
-        self.lines.lock().get(service.as_str()).cloned().unwrap_or_default()
+        let mut all = self.lines.lock().get(service.as_str()).cloned().unwrap_or_default();
+        if let Some(why) = self.refusals.lock().get(service.as_str()) {
+            for Said { line, .. } in all.iter_mut().filter(|it| it.line.acted) {
+                (line.acted, line.text) =
+                    (false, format!("{}; the log refuses that: {why}", line.text));
+            }
+        }
+        all
     }
 
     /// Only what is said of services that `exist` is kept.
     pub fn keep_only(&self, exist: impl Fn(&str) -> bool) {
         self.lines.lock().retain(|service, _| service.is_empty() || exist(service));
+        self.refusals.lock().retain(|service, _| exist(service));
     }
 
     /// Another node leads.
     pub fn clear(&self) {
         self.lines.lock().clear();
         self.verdicts.lock().clear();
+        self.refusals.lock().clear();
     }
 }

@@ -61,7 +61,7 @@ const KEYS: &[(&str, &[&str])] = &[
     ("audit", &["keep_records"]),
     ("log", &["format", "level"]),
     ("hooks", &["question", "fence", "timeout_ms"]),
-    ("notify", &["escalate_after_ms", "receivers"]),
+    ("notify", &["escalate_after_ms", "console_url", "receivers"]),
     ("notify.receivers[]", &["name", "kind", "url", "secret_file", "ca_file", "min_severity"]),
     ("otlp", &["endpoint"]),
     ("dns", &["listen", "zone", "ttl", "ns"]),

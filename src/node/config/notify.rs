@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use regent_core::alert::AlertSeverity;
+use regent_core::alert::{AlertKind, AlertSeverity, Notification};
 use regent_core::id::ServiceName;
 use regent_rpc::post::parse_url;
 use serde::{Deserialize, Serialize};
@@ -17,13 +17,16 @@ const MAX_RECEIVERS: usize = 16;
 pub struct Notify {
     /// An approval request without an answer becomes critical after this time.
     pub escalate_after_ms: u64,
+    /// The address of a console. Each message links to it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub console_url: Option<String>,
     /// The same list on each node.
     pub receivers: Vec<Receiver>,
 }
 
 impl Default for Notify {
     fn default() -> Self {
-        Self { escalate_after_ms: 300_000, receivers: Vec::new() }
+        Self { escalate_after_ms: 300_000, console_url: None, receivers: Vec::new() }
     }
 }
 
@@ -65,6 +68,21 @@ impl Receiver {
         let default = (self.kind == ReceiverKind::PagerDuty).then_some(AlertSeverity::Warning);
         Some(severity) >= self.min_severity.or(default)
     }
+
+    /// Whether it gets this alert at this severity. By default a lesser problem pages no one either.
+    pub fn takes(&self, kind: AlertKind, severity: AlertSeverity) -> bool {
+        let is_lesser = kind == AlertKind::Degraded && severity < AlertSeverity::Critical;
+        self.wants(severity)
+            && !(is_lesser && self.kind == ReceiverKind::PagerDuty && self.min_severity.is_none())
+    }
+
+    /// Whether it gets this notification. It hears of the end of each severity that it has got.
+    pub fn hears(&self, it: &Notification) -> bool {
+        [it.severity]
+            .into_iter()
+            .chain(it.escalated_from)
+            .any(|severity| self.takes(it.kind, severity))
+    }
 }
 
 impl Notify {
@@ -77,6 +95,14 @@ impl Notify {
         if self.escalate_after_ms < 1_000 {
             let problem = format!("it is {}", self.escalate_after_ms);
             bad("notify.escalate_after_ms", problem, "use at least 1000; the unit is milliseconds");
+        }
+        if self
+            .console_url
+            .as_deref()
+            .is_some_and(|it| parse_url(it).is_none() || it.contains(['#', '?', '|', '>']))
+        {
+            let fix = "write the HTTP or HTTPS address of `regent console --public-url`, without its token";
+            bad("notify.console_url", "it is no plain address".to_owned(), fix);
         }
         if self.receivers.len() > MAX_RECEIVERS {
             bad(

@@ -9,7 +9,7 @@ use regent_core::time::WallMs;
 
 use crate::context::NodeContext;
 use crate::http::Metrics;
-use crate::http::metrics::{GaugeF, OfService};
+use crate::http::metrics::{GaugeF, OfProblem, OfService};
 
 pub(super) fn fill(metrics: &Metrics, context: &NodeContext, leads: bool) {
     let (mut all, mut rpos_ms) = (Vec::new(), BTreeMap::new());
@@ -64,6 +64,19 @@ fn show(
         Severity::Critical => Some(2.0),
         Severity::Unknown => Some(3.0),
     });
+    metrics.service_problem.clear();
+    for (service, it) in
+        all.iter().flat_map(|one| one.problems.iter().map(move |it| (&one.service, it)))
+    {
+        let labels = OfProblem {
+            service: service.to_string(),
+            code: it.code.as_str(),
+            severity: it.severity.as_str(),
+            subject: it.instance.as_ref().map(ToString::to_string).unwrap_or_default(),
+            planned: if it.is_planned { "true" } else { "false" },
+        };
+        metrics.service_problem.get_or_create(&labels).set(1.0);
+    }
     set(&metrics.service_primary_loss, &|it| loss(it.primary_loss));
     set(&metrics.service_region_loss, &|it| loss(it.region_loss));
     let rpo_ms = |it: &ServiceSummary| rpos_ms.get(&it.service).copied().unwrap_or(0);
@@ -75,7 +88,7 @@ fn show(
 
 #[cfg(test)]
 mod tests {
-    use regent_core::decide::summary::Lag;
+    use regent_core::decide::summary::{Code, Lag, Problem};
 
     use super::*;
 
@@ -109,6 +122,25 @@ mod tests {
         assert_eq!(worst(exact(100), at_least(900)), None);
         assert_eq!(worst(None, at_least(6_000)), Some(6_000));
         assert_eq!(region_lag_ms(&orders(), 5_000), None);
+    }
+
+    #[test]
+    fn each_problem_code_has_a_series_with_its_severity_while_it_is_open() {
+        let metrics = Metrics::new();
+        for code in Code::all() {
+            let problems = vec![Problem::new(code, "the fact".into(), "the step".into())];
+            show(&metrics, &[ServiceSummary { problems, ..orders() }], &BTreeMap::new(), WallMs(0));
+            let page = metrics.render();
+            let series = Vec::from_iter(
+                page.lines().filter(|it| it.starts_with("regent_service_problem_flag{")),
+            );
+            let labels = format!(
+                "service=\"orders\",code=\"{}\",severity=\"{}\"",
+                code.as_str(),
+                code.severity()
+            );
+            assert!(matches!(series[..], [one] if one.contains(&labels)), "{labels}: {series:?}");
+        }
     }
 
     #[test]

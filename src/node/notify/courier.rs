@@ -1,13 +1,16 @@
 //! The delivery to one receiver: in order, at least once, with backoff. Each receiver has its own task.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification, Transition};
 use regent_core::command::{AlertCommand, Command};
+use regent_core::time::WallMs;
 use tokio::time::{Instant, sleep};
 
 use super::LOOK;
+use super::formats::Setting;
 use super::send::Failure;
 use crate::config::{Receiver, ReceiverKind};
 use crate::context::NodeContext;
@@ -22,6 +25,8 @@ const REFUSALS_BEFORE_SKIP: u32 = 5;
 const MAX_TRIED: usize = 8;
 /// Alertmanager forgets an alert that is not repeated, and keeps none over its restart.
 const REPEAT_EACH: Duration = Duration::from_secs(30);
+/// Alertmanager asks its clients to repeat a resolved alert for this long.
+const REPEAT_END_MS: u64 = 300_000;
 /// Elections and rolling restarts take less.
 const ALONE_FOR: Duration = Duration::from_secs(15);
 const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
@@ -32,6 +37,8 @@ pub(super) struct Courier {
     /// The attempts in a row that the receiver has refused.
     refusal_count: u32,
     repeated_at: Option<Instant>,
+    /// The notifications that have lately ended an alert at Alertmanager, each as it was first sent.
+    ends: Vec<(Notification, Setting)>,
     /// Since when this node reaches no majority.
     alone_since: Option<Instant>,
     /// This node's alert about that, and whether the receiver has it.
@@ -40,14 +47,36 @@ pub(super) struct Courier {
 
 impl Courier {
     pub fn new(node: Arc<NodeContext>, receiver: Receiver) -> Self {
-        Self {
-            node,
-            receiver,
-            refusal_count: 0,
-            repeated_at: None,
-            alone_since: None,
-            no_quorum: None,
-        }
+        let (refusal_count, repeated_at, ends, alone_since, no_quorum) = Default::default();
+        let mut this =
+            Self { node, receiver, refusal_count, repeated_at, ends, alone_since, no_quorum };
+        let opened_at =
+            std::fs::read_to_string(this.marker()).ok().and_then(|it| it.trim().parse().ok());
+        this.no_quorum = opened_at.map(|ms| (this.lost_quorum(WallMs(ms)), true));
+        this
+    }
+
+    /// This file has the time of an open `no_quorum`, so that the next start of the node can resolve it.
+    fn marker(&self) -> PathBuf {
+        self.node.config.data_dir.join(format!("no-quorum.{}", self.receiver.name))
+    }
+
+    fn lost_quorum(&self, at: WallMs) -> Notification {
+        let node = self.node.node;
+        let message = Message {
+            title: format!("node {node} reaches no majority of the coordinators"),
+            lines: vec![
+                "Unless the others have a majority, failovers and other alerts stop.".into(),
+                "Next: regent status".into(),
+            ],
+            services: Vec::new(),
+        };
+        Notification::opened(
+            format!("node{node}"),
+            (AlertKind::NoQuorum, AlertSeverity::Critical),
+            at,
+            message,
+        )
     }
 
     pub async fn run(mut self) {
@@ -75,15 +104,28 @@ impl Courier {
         }
     }
 
-    async fn send(&self, notification: &Notification) -> Result<(), Failure> {
-        self.receiver.send(&self.node.config.cluster, notification, self.node.clock.wall()).await
+    async fn send(&mut self, it: &Notification) -> Result<(), Failure> {
+        let mut setting = self.node.setting_of(it);
+        if it.kind == AlertKind::NoQuorum {
+            setting.before = Some(self.lost_quorum(it.opened_at).message);
+        }
+        self.receiver.send(it, setting.clone()).await?;
+        if it.transition == Transition::Resolved && self.receiver.kind == ReceiverKind::Alertmanager
+        {
+            self.ends.push((it.clone(), setting));
+        }
+        Ok(())
     }
 
     /// A deposed leader could open an alert again that its successor has resolved.
     async fn is_confirmed_leader(&self) -> bool {
         self.node.leadership.is_here()
-            && self.node.reads.linearizable(Instant::now() + CONFIRM_WITHIN).await.is_ok()
+            && self.has_majority().await
             && self.node.leadership.is_here()
+    }
+
+    async fn has_majority(&self) -> bool {
+        self.node.reads.linearizable(Instant::now() + CONFIRM_WITHIN).await.is_ok()
     }
 
     fn has_pending(&self) -> bool {
@@ -109,13 +151,13 @@ impl Courier {
     ///
     /// A wrong key is refused with the same status as a wrong message. So a notification is dropped only
     /// when the receiver takes a later one.
-    async fn deliver_next(&self) -> Result<(u64, u64), Failure> {
-        let receiver = &self.receiver.name;
+    async fn deliver_next(&mut self) -> Result<(u64, u64), Failure> {
+        let receiver = &self.receiver.name.clone();
         let most = if self.refusal_count < REFUSALS_BEFORE_SKIP { 1 } else { MAX_TRIED };
         let (end, next) = {
             let state = self.node.state.read();
             let pending = || state.outbox().pending(receiver);
-            let wanted = pending().filter(|(_, it)| self.receiver.wants(it.severity)).take(most);
+            let wanted = pending().filter(|(_, it)| self.receiver.hears(it)).take(most);
             let end = pending().last().map_or(0, |(number, _)| number);
             (end, Vec::from_iter(wanted.map(|(number, it)| (number, it.clone()))))
         };
@@ -144,18 +186,29 @@ impl Courier {
     /// Without a leader each node repeats, or Alertmanager would call the alerts resolved.
     async fn repeat(&mut self) -> Result<(), Failure> {
         let is_due = self.repeated_at.is_none_or(|at| at.elapsed() >= REPEAT_EACH);
-        let is_in_charge = self.node.leadership.is_here() || self.no_quorum.is_some();
-        if self.receiver.kind != ReceiverKind::Alertmanager || !is_due || !is_in_charge {
+        if self.receiver.kind != ReceiverKind::Alertmanager || !is_due {
             return Ok(());
         }
-        let open = Vec::from_iter(self.node.state.read().alerts().values().cloned());
-        let all = open.iter().map(|it| &it.last).chain(self.no_quorum.iter().map(|(it, _)| it));
-        for notification in Vec::from_iter(all) {
-            if self.receiver.wants(notification.severity) {
-                self.send(notification).await?;
+        let now = self.node.clock.wall();
+        self.ends.retain(|(_, first)| now.0.saturating_sub(first.now.0) < REPEAT_END_MS);
+        for (notification, setting) in &self.ends {
+            self.receiver.send(notification, setting.clone()).await?;
+        }
+        let is_in_charge = self.node.leadership.is_here() || self.no_quorum.is_some();
+        if is_in_charge {
+            let open =
+                Vec::from_iter(self.node.state.read().alerts().values().map(|it| it.last.clone()));
+            for mut it in open.into_iter().chain(self.no_quorum.clone().map(|(it, _)| it)) {
+                // Another post of the severity that an update has ended would let it linger again.
+                it.escalated_from.take_if(|_| it.transition == Transition::Updated);
+                if self.receiver.hears(&it) {
+                    self.send(&it).await?;
+                }
             }
         }
-        self.repeated_at = Some(Instant::now());
+        if is_in_charge || !self.ends.is_empty() {
+            self.repeated_at = Some(Instant::now());
+        }
         Ok(())
     }
 
@@ -166,24 +219,19 @@ impl Courier {
             self.node.is_alone().then(|| self.alone_since.unwrap_or_else(Instant::now));
         if self.no_quorum.is_none() && self.alone_since.is_some_and(|it| it.elapsed() >= ALONE_FOR)
         {
-            let message = Message {
-                title: format!("node {node} reaches no majority of the coordinators"),
-                lines: vec![
-                    "Unless the others have a majority, failovers and other alerts stop.".into(),
-                    "Next: regent status".into(),
-                ],
-                services: Vec::new(),
-            };
-            let class = (AlertKind::NoQuorum, AlertSeverity::Critical);
-            self.no_quorum =
-                Some((Notification::opened(format!("node{node}"), class, now, message), false));
+            self.no_quorum = Some((self.lost_quorum(now), false));
+            // A full or stalled disk must not hold the alert up.
+            let (marker, text) = (self.marker(), format!("{}\n", now.0));
+            let write = regent_tasks::spawn_blocking(move || std::fs::write(marker, text));
+            let _ = tokio::time::timeout(CONFIRM_WITHIN, write).await;
         }
         match self.no_quorum.clone() {
             Some((opened, false)) => {
                 self.send(&opened).await?;
                 self.no_quorum = Some((opened, true));
             }
-            Some((opened, true)) if self.alone_since.is_none() => {
+            // A node that has just started does not know yet that it is alone.
+            Some((opened, true)) if self.alone_since.is_none() && self.has_majority().await => {
                 let title = format!("node {node} reaches a majority of the coordinators again");
                 self.send(&opened.then(
                     Transition::Resolved,
@@ -192,6 +240,7 @@ impl Courier {
                 ))
                 .await?;
                 self.no_quorum = None;
+                let _ = tokio::fs::remove_file(self.marker()).await;
             }
             _ => {}
         }

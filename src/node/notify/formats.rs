@@ -1,7 +1,7 @@
 //! A notification in the format of each kind of receiver. docs/notifications.md names the specifications.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use regent_core::alert::{AlertSeverity, Notification, Transition};
+use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification, Transition};
 use regent_core::time::WallMs;
 use regent_rpc::post::{Post, parse_url};
 use ring::hmac;
@@ -20,15 +20,24 @@ const MAX_SECTION_CHARS: usize = 3_000;
 /// Alertmanager tells nobody of an alert that ends within its `group_wait`, which is 30 s by default.
 const LINGER_MS: u64 = 60_000;
 
+/// The surroundings of one attempt.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Setting {
+    pub cluster: String,
+    pub console_url: Option<String>,
+    /// The alert's text before this notification.
+    pub before: Option<Message>,
+    /// The time of this attempt.
+    pub now: WallMs,
+}
+
 /// A notification on its way to one receiver.
 pub(super) struct Envelope<'a> {
     pub receiver: &'a Receiver,
     /// The content of its `secret_file`, or nothing.
     pub secret: &'a str,
-    pub cluster: &'a str,
     pub notification: &'a Notification,
-    /// The time of this attempt.
-    pub now: WallMs,
+    pub setting: &'a Setting,
 }
 
 /// Reasons and messages of servers come from other people. Some characters reverse the text that follows.
@@ -104,17 +113,36 @@ impl Envelope<'_> {
         Some(one)
     }
 
-    /// PagerDuty does not page twice for one key, and Alertmanager's labels never change. So an escalated
-    /// alert is two alerts there, and the resolution ends both.
-    fn severities(&self) -> impl Iterator<Item = AlertSeverity> {
-        let former = self.notification.escalated_from.filter(|it| self.receiver.wants(*it));
-        [self.notification.severity].into_iter().chain(former)
+    /// The screen of the console that an operator needs first.
+    fn link(&self) -> Option<String> {
+        let screen = match (self.notification.kind, self.only_service()) {
+            (AlertKind::Approval, _) => "approvals".to_owned(),
+            (AlertKind::NoQuorum | AlertKind::NoSpareNode, _) => "coordinators".to_owned(),
+            (_, Some(service)) => format!("fleet/{service}"),
+            (_, None) => "problems".to_owned(),
+        };
+        Some(format!("{}/#/{screen}", self.setting.console_url.as_ref()?.trim_end_matches('/')))
+    }
+
+    /// PagerDuty does not page twice for one key, and Alertmanager's labels never change. So each severity
+    /// of an alert is an alert of its own there. These go on, and those end.
+    fn severities(&self) -> (Vec<AlertSeverity>, Vec<AlertSeverity>) {
+        let it = self.notification;
+        let takes = |severity: &AlertSeverity| {
+            it.kind == AlertKind::Test || self.receiver.takes(it.kind, *severity)
+        };
+        let all = Vec::from_iter([it.severity].into_iter().chain(it.escalated_from).filter(takes));
+        match it.transition {
+            Transition::Opened | Transition::Escalated => (all, Vec::new()),
+            Transition::Updated => all.into_iter().partition(|severity| *severity == it.severity),
+            Transition::Resolved => (Vec::new(), all),
+        }
     }
 
     fn data(&self) -> Value {
         let it = self.notification;
         json!({
-            "cluster": self.cluster,
+            "cluster": self.setting.cluster,
             "alert": it.alert,
             "kind": it.kind.as_str(),
             "transition": it.transition.as_str(),
@@ -123,6 +151,7 @@ impl Envelope<'_> {
             "title": self.title(),
             "lines": self.lines(),
             "services": it.message.services,
+            "link": self.link(),
         })
     }
 
@@ -135,7 +164,7 @@ impl Envelope<'_> {
         let mut event = json!({
             "specversion": "1.0",
             "id": it.id(),
-            "source": format!("/regent/{}", String::from_iter(self.cluster.bytes().map(encoded))),
+            "source": format!("/regent/{}", String::from_iter(self.setting.cluster.bytes().map(encoded))),
             "type": format!("regent.{}.{}", it.kind.as_str(), it.transition.as_str()),
             "time": rfc3339(it.at),
             "datacontenttype": "application/json",
@@ -149,7 +178,7 @@ impl Envelope<'_> {
 
     /// Each line of the secret is a key, so that a key can be replaced without a gap.
     fn signed(&self, mut post: Post) -> Result<Post, String> {
-        let (id, seconds) = (self.notification.id(), self.now.0 / 1_000);
+        let (id, seconds) = (self.notification.id(), self.setting.now.0 / 1_000);
         let content = format!("{id}.{seconds}.{}", post.body);
         let sign = |key: &str| {
             let key = BASE64_STANDARD.decode(key.trim_start_matches("whsec_")).ok();
@@ -176,10 +205,15 @@ impl Envelope<'_> {
             let key = format!("regent-{}-{}", it.alert, severity.as_str());
             json!({ "routing_key": self.secret, "event_action": action, "dedup_key": key })
         };
-        if it.transition == Transition::Resolved {
-            return self.severities().map(|severity| event("resolve", severity)).collect();
+        let (open, ended) = self.severities();
+        let ends = ended.into_iter().map(|severity| event("resolve", severity));
+        if open.is_empty() {
+            return ends.collect();
         }
-        let (mut trigger, cluster) = (event("trigger", it.severity), plain(self.cluster));
+        let (mut trigger, cluster) = (event("trigger", it.severity), plain(&self.setting.cluster));
+        if let Some(link) = self.link() {
+            trigger["links"] = json!([{ "href": link, "text": "Regent's console" }]);
+        }
         trigger["client"] = "Regent".into();
         trigger["payload"] = json!({
             "summary": cut(&format!("[{cluster}] {}", self.title()), MAX_SUMMARY_CHARS),
@@ -190,7 +224,7 @@ impl Envelope<'_> {
             "class": it.kind.as_str(),
             "custom_details": self.data(),
         });
-        vec![trigger]
+        [trigger].into_iter().chain(ends).collect()
     }
 
     fn slack(&self) -> Value {
@@ -205,34 +239,55 @@ impl Envelope<'_> {
             Transition::Opened => it.severity.as_str(),
             other => other.as_str(),
         };
-        let title = format!("{} [{}] {}", word.to_uppercase(), plain(self.cluster), self.title());
+        let title =
+            format!("{} [{}] {}", word.to_uppercase(), plain(&self.setting.cluster), self.title());
         let sections =
             [title.clone(), self.lines().join("\n")].into_iter().filter(|it| !it.is_empty());
         let mut blocks =
             Vec::from_iter(sections.map(|it| json!({ "type": "section", "text": text(&it) })));
         let footer = format!("{}, alert {}", rfc3339(it.at), it.alert);
-        blocks.push(json!({ "type": "context", "elements": [text(&footer)] }));
+        let link = self
+            .link()
+            .map(|it| json!({ "type": "mrkdwn", "text": format!("<{}|Console>", escaped(&it)) }));
+        let elements = Vec::from_iter([text(&footer)].into_iter().chain(link));
+        blocks.push(json!({ "type": "context", "elements": elements }));
         json!({ "text": escaped(&title), "mrkdwn": false, "blocks": blocks })
     }
 
     fn alertmanager(&self) -> Value {
         let it = self.notification;
-        let alerts = self.severities().map(|severity| {
+        let (open, ended) = self.severities();
+        let all =
+            open.into_iter().map(|it| (it, false)).chain(ended.into_iter().map(|it| (it, true)));
+        let alerts = all.map(|(severity, has_ended)| {
             let mut alert = json!({
                 "labels": {
                     "alertname": format!("regent_{}", it.kind.as_str()),
-                    "cluster": plain(self.cluster),
+                    "cluster": plain(&self.setting.cluster),
                     "severity": severity.as_str(),
                     "regent_alert": it.alert,
                 },
                 "annotations": { "summary": self.title(), "description": self.lines().join("\n") },
-                "startsAt": rfc3339(it.opened_at.min(self.now)),
+                "startsAt": rfc3339(it.opened_at.min(self.setting.now)),
             });
             if let Some(service) = self.only_service() {
                 alert["labels"]["service"] = service.into();
             }
-            if it.transition == Transition::Resolved {
-                alert["endsAt"] = rfc3339(WallMs(self.now.0 + LINGER_MS)).into();
+            if let Some(link) = self.link() {
+                alert["generatorURL"] = link.into();
+            }
+            // Alertmanager shows the newest annotations, also in the first page of an alert that lingers.
+            if let Some(before) = self.setting.before.as_ref().filter(|_| has_ended) {
+                let description =
+                    Vec::from_iter(before.lines.iter().map(|it| plain(it))).join("\n");
+                alert["annotations"] = json!({
+                    "summary": plain(&before.title),
+                    "description": description,
+                    "resolution": self.title(),
+                });
+            }
+            if has_ended {
+                alert["endsAt"] = rfc3339(WallMs(self.setting.now.0 + LINGER_MS)).into();
             }
             alert
         });

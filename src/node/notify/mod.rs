@@ -55,6 +55,7 @@ impl NodeContext {
     async fn decide_alerts(&self, term: u64, members: &Mutex<Members>) {
         let mut alerts = Alerts::new(self.config.notify.escalate_after_ms);
         loop {
+            alerts.voters = self.placed_voters();
             let decision = self.with_view(term, |view| {
                 alerts.decide(view, &self.summaries.lock(), &members.lock())
             });
@@ -96,6 +97,17 @@ impl NodeContext {
         NodeFacts { receivers, expiring: self.tls.expiry_warnings() }
     }
 
+    /// The surroundings of an attempt that begins now.
+    fn setting_of(&self, it: &Notification) -> formats::Setting {
+        let state = self.state.read();
+        let own = state.notifications().values().filter(|one| one.alert == it.alert);
+        let before =
+            own.take_while(|one| one.id() != it.id()).last().map(|one| one.message.clone());
+        let (cluster, console_url) =
+            (self.config.cluster.clone(), self.config.notify.console_url.clone());
+        formats::Setting { cluster, console_url, before, now: self.clock.wall() }
+    }
+
     /// Sends a test alert and its resolution, whatever the receiver's `min_severity`.
     pub(crate) async fn test_receiver(
         &self,
@@ -109,7 +121,10 @@ impl NodeContext {
         let opened = Notification::opened(format!("node{node}"), class, now, message.clone());
         let resolved = opened.then(Transition::Resolved, now, message);
         for notification in [opened, resolved] {
-            receiver.send(&self.config.cluster, &notification, now).await.map_err(|it| it.why)?;
+            receiver
+                .send(&notification, self.setting_of(&notification))
+                .await
+                .map_err(|it| it.why)?;
         }
         Ok(())
     }

@@ -9,7 +9,7 @@ use regent_core::alert::{AlertKind, AlertSeverity, Message, Notification};
 use regent_core::time::WallMs;
 use regent_rpc::post;
 
-use super::formats::{Envelope, plain};
+use super::formats::{Envelope, Setting, plain};
 use crate::config::{Receiver, ReceiverKind};
 
 /// The time for one request.
@@ -49,7 +49,8 @@ impl Receiver {
             now,
             Message::default(),
         );
-        let posts = Envelope { receiver: self, secret, cluster: "", notification, now }.posts()?;
+        let posts = Envelope { receiver: self, secret, notification, setting: &Setting::default() }
+            .posts()?;
         if self.ca_file.is_some() || posts.iter().any(|it| it.url.scheme_str() == Some("https")) {
             post::authorities(self.ca_file.as_deref())?;
         }
@@ -68,29 +69,19 @@ impl Receiver {
         }
     }
 
-    pub(super) async fn send(
-        &self,
-        cluster: &str,
-        it: &Notification,
-        now: WallMs,
-    ) -> Result<(), Failure> {
-        let (receiver, cluster, it) = (self.clone(), cluster.to_owned(), it.clone());
+    pub(super) async fn send(&self, it: &Notification, setting: Setting) -> Result<(), Failure> {
+        let (receiver, it) = (self.clone(), it.clone());
         let (tell, told) = tokio::sync::oneshot::channel();
         std::thread::Builder::new()
             .name("notify".to_owned())
-            .spawn(move || tell.send(receiver.send_blocking(&cluster, &it, now)))
+            .spawn(move || tell.send(receiver.send_blocking(&it, &setting)))
             .map_err(|error| format!("cannot start a thread: {error}"))?;
         told.await.map_err(|_| "the HTTP client has panicked".to_owned())?
     }
 
-    fn send_blocking(
-        &self,
-        cluster: &str,
-        notification: &Notification,
-        now: WallMs,
-    ) -> Result<(), Failure> {
+    fn send_blocking(&self, notification: &Notification, setting: &Setting) -> Result<(), Failure> {
         let secret = &self.secret()?;
-        for post in (Envelope { receiver: self, secret, cluster, notification, now }).posts()? {
+        for post in (Envelope { receiver: self, secret, notification, setting }).posts()? {
             let answer = post.send(self.ca_file.as_deref(), TIMEOUT)?;
             if (200..300).contains(&answer.status) {
                 continue;

@@ -5,7 +5,7 @@ use regent_core::time::WallMs;
 use regent_rpc::post::Post;
 use serde_json::{Value, json};
 
-use super::formats::Envelope;
+use super::formats::{Envelope, Setting};
 
 const KEY: &str = "MDEyMzQ1Njc4OTAxMjM0NTY3ODkwMTIz";
 
@@ -26,7 +26,10 @@ fn life(title: &str) -> [Notification; 3] {
 
 fn posts(keys: &str, secret: &str, notification: &Notification) -> Result<Vec<Post>, String> {
     let receiver = &toml::from_str(&format!("name = 'r'\n{keys}")).expect("well formed");
-    Envelope { receiver, secret, cluster: "eu prod", notification, now: WallMs(9_000) }.posts()
+    let before = Some(Message { title: "before".into(), ..Message::default() });
+    let console_url = keys.contains("#console").then(|| "https://c/regent/".to_owned());
+    let setting = &Setting { cluster: "eu prod".into(), console_url, before, now: WallMs(9_000) };
+    Envelope { receiver, secret, notification, setting }.posts()
 }
 
 fn bodies(keys: &str, secret: &str, notification: &Notification) -> Vec<Value> {
@@ -105,5 +108,50 @@ fn alertmanager_gets_the_same_labels_at_the_end_of_an_alert() {
             [&escalated[0]["labels"], &opened[0]["labels"]]
         );
         assert!(opened[0]["endsAt"].is_null() && resolved[1]["endsAt"] == "1970-01-01T00:01:09Z");
+    }
+}
+
+#[test]
+fn an_alert_that_becomes_a_warning_ends_the_critical_page() {
+    let [_, critical, _] = life("down");
+    let warning = critical.updated(AlertSeverity::Warning, WallMs(3_000), Message::default());
+    let actions = |keys: &str, it: &Notification| {
+        let action =
+            |it: &Value| format!("{} {}", it["event_action"], it["dedup_key"]).replace('"', "");
+        Vec::from_iter(bodies(&format!("kind = 'pagerduty'\n{keys}"), "key", it).iter().map(action))
+    };
+    let end = "resolve regent-1000-7-critical";
+    assert_eq!(actions("", &warning), ["trigger regent-1000-7-warning", end]);
+    assert_eq!(actions("min_severity = 'critical'", &warning), [end]);
+    let resolved = warning.then(Transition::Resolved, WallMs(4_000), Message::default());
+    assert_eq!(actions("", &resolved), ["resolve regent-1000-7-warning"]);
+    let again = warning.then(Transition::Escalated, WallMs(4_000), Message::default());
+    assert_ne!(again.id(), critical.id());
+}
+
+#[test]
+fn an_alert_that_lingers_at_alertmanager_keeps_its_summary() {
+    let [opened, ..] = life("t");
+    let resolved = opened.then(
+        Transition::Resolved,
+        WallMs(2_000),
+        Message { title: "over".into(), ..Message::default() },
+    );
+    let alert = &bodies("kind = 'alertmanager'\nurl = 'http://h'", "", &resolved)[0][0];
+    assert_eq!(
+        [&alert["annotations"]["summary"], &alert["annotations"]["resolution"]],
+        ["before", "over"]
+    );
+}
+
+#[test]
+fn each_format_links_to_the_console() {
+    for (kind, secret) in
+        [("webhook", KEY), ("pagerduty", "key"), ("slack", "https://h/x"), ("alertmanager", "")]
+    {
+        let body =
+            &bodies(&format!("kind = '{kind}'\nurl = 'http://h'\n#console"), secret, &life("t")[0])
+                [0];
+        assert!(body.to_string().contains("https://c/regent/#/approvals"), "{kind}: {body}");
     }
 }

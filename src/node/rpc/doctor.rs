@@ -22,6 +22,7 @@ const SERVICES_AT_ONCE: usize = 50;
 pub struct Memory {
     /// Lock it after the state and the facts.
     pub(crate) baselines: parking_lot::Mutex<Baselines>,
+    pub(super) next_failovers: super::next_failover::Recent,
     /// Each page copies the state, so one is computed at a time.
     turn: Arc<tokio::sync::Mutex<()>>,
 }

@@ -19,6 +19,7 @@ pub mod gate;
 pub mod guard;
 pub mod moves;
 pub mod mux;
+mod next_failover;
 pub mod notify;
 pub mod operation;
 pub mod page;

@@ -6,12 +6,14 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_core::authz::Verb;
-use regent_core::command::{Command, RoleCommand, WorkCommand};
+use regent_core::command::{Command, RoleCommand, ServiceCommand, WorkCommand};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::reason::Reason;
+use regent_core::reply::Reply;
 use regent_core::state::State;
 use regent_core::state::approvals::ApprovalRequest;
 use regent_core::state::bindings::Reach;
+use regent_core::state::role::aftermath::Closed;
 use regent_core::state::role::row::ServiceRole;
 use regent_core::state::windows::Freeze;
 use regent_rpc::convert::common::{freshness, instance_name, service_name, text};
@@ -337,7 +339,8 @@ impl OperationService for OperationHandler {
             self.0.admit_list(&request, Verb::OperationsRead, &request.get_ref().service)?;
         let request = request.into_inner();
         let service = one_or_all(&request.service)?;
-        self.0.with_view(self.leading_term(caller.until).await?, |view| {
+        let term = self.leading_term(caller.until).await?;
+        let mut answer = self.0.with_view(term, |view| {
             let (all, reach) = (view.state.services(), view.state.reach(&caller.principal));
             if let Some(name) = service.as_ref().filter(|name| !all.contains_key(*name)) {
                 return Err(status::not_found("service", name.as_str()));
@@ -350,8 +353,12 @@ impl OperationService for OperationHandler {
             let found = summaries.of(view, rows.map(|(_, row)| row.as_ref()));
             let (services, more) = page(found.map(|it| summary_out(&it, view.wall)));
             let stamp = Some(self.0.stamp(view.state, 0));
-            Ok(Response::new(v1::ListHealthResponse { stamp, services, more }))
-        })
+            Ok(v1::ListHealthResponse { stamp, services, more })
+        })?;
+        if let Some(one) = answer.services.first_mut().filter(|_| service.is_some()) {
+            self.0.add_next_failover(term, one).await;
+        }
+        Ok(Response::new(answer))
     }
 
     async fn list_findings(
@@ -424,6 +431,24 @@ impl OperationService for OperationHandler {
         let v1::ResumeRequest { request: id, service, reason } = request.get_ref().clone();
         let stamp = self.set_pause(&request, (id, &service, &reason), false).await?;
         Ok(Response::new(v1::ResumeResponse { stamp: Some(stamp) }))
+    }
+
+    async fn acknowledge_failover(
+        &self,
+        request: Request<v1::AcknowledgeFailoverRequest>,
+    ) -> Result<Response<v1::AcknowledgeFailoverResponse>, Status> {
+        let caller = self.0.admit(&request, Verb::OperationsRun, &request.get_ref().service)?;
+        let request = request.into_inner();
+        let command = ServiceCommand::Acknowledge {
+            operation: Some(Revision(request.operation)).filter(|id| id.0 > 0),
+            closed: Closed { fence: request.primary_is_gone, loss: !request.primary_is_gone },
+            reason: reason(&request.reason)?,
+        };
+        let command = Command::Service(service_name("service", &request.service)?, command);
+        let reply = self.0.write(caller, request.request, &command).await?;
+        let (stamp, changed) =
+            (Some(self.0.stamp_at(reply.revision())), matches!(reply, Reply::Done { .. }));
+        Ok(Response::new(v1::AcknowledgeFailoverResponse { stamp, changed }))
     }
 
     async fn list_approvals(

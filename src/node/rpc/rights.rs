@@ -26,8 +26,14 @@ pub fn verb_of(path: &str) -> Option<Verb> {
             _ => Verb::ElectionsWrite,
         },
         "regent.v1.OperationService" => match method {
-            "Switchover" | "Failover" | "AbortOperation" | "Pause" | "Resume" | "BeginWork"
-            | "EndWork" => Verb::OperationsRun,
+            "Switchover"
+            | "Failover"
+            | "AbortOperation"
+            | "Pause"
+            | "Resume"
+            | "BeginWork"
+            | "EndWork"
+            | "AcknowledgeFailover" => Verb::OperationsRun,
             "AnswerApproval" | "WithdrawApproval" | "AllowPolicy" => Verb::ApprovalsAnswer,
             _ => Verb::OperationsRead,
         },

@@ -13,5 +13,9 @@ pub fn finding_out(service: &str, finding: &Finding) -> v1::Finding {
         severity: severity.as_str().to_owned(),
         what,
         fix,
+        problem: match finding {
+            Finding::Listed(problem) => problem.code.as_str().to_owned(),
+            _ => String::new(),
+        },
     }
 }

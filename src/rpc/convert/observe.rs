@@ -87,6 +87,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         rest_ms: seen.rest_ms,
         commit_us: seen.gauges.commit_us,
         least_free_bytes: seen.gauges.least_free_bytes,
+        trial_age_ms: seen.gauges.trial_age_ms,
     }
 }
 
@@ -224,7 +225,11 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         restorable: seen.restorable.map(restorable_in),
         discarded: seen.discarded.map(discarded_in).transpose()?,
         rest_ms: seen.rest_ms,
-        gauges: Gauges { commit_us: seen.commit_us, least_free_bytes: seen.least_free_bytes },
+        gauges: Gauges {
+            commit_us: seen.commit_us,
+            least_free_bytes: seen.least_free_bytes,
+            trial_age_ms: seen.trial_age_ms,
+        },
     })
 }
 

@@ -196,7 +196,11 @@ fn observation() -> impl Strategy<Value = Observation> {
         struck: Revision(texts.3[0]),
         lacks_site_slot: texts.3[0] % 2 == 0,
         rest_ms: texts.3[1],
-        gauges: Gauges { commit_us: Some(texts.3[2]), least_free_bytes: Some(texts.3[3]) },
+        gauges: Gauges {
+            commit_us: Some(texts.3[2]),
+            least_free_bytes: Some(texts.3[3]),
+            trial_age_ms: Some(texts.3[1]),
+        },
         discarded: (texts.3[0] % 3 == 1).then(|| regent_core::role::observe::Discarded {
             fork: regent_core::role::Lsn(7),
             timeline: 2,

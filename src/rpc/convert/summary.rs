@@ -1,5 +1,6 @@
 //! Health summaries and measured losses for the wire.
 
+use regent_core::decide::forecast::NextFailover;
 use regent_core::decide::summary::{Exposure, InstanceSummary, Lag, Problem, ServiceSummary};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::state::State;
@@ -26,11 +27,18 @@ pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
         replay_bytes: it.replay_bytes,
         stop: it.stop.word().to_owned(),
         stop_why: reason_out(&it.stop.why()),
+        old_primary: it.is_old_primary,
     };
     let problem = |it: &Problem| wire::Problem {
         severity: it.severity.as_str().to_owned(),
         what: reason_out(&it.what),
         next: reason_out(&it.next),
+        code: it.code.as_str().to_owned(),
+        instance: it.instance.as_ref().map(ToString::to_string).unwrap_or_default(),
+        operation: it.operation.map(|id| id.0),
+        since_ms: it.since.map(|at| at.0),
+        planned: it.is_planned,
+        runbook: it.code.runbook().to_owned(),
     };
     let region = |(name, lag): (&String, &Option<Lag>)| wire::Region {
         name: name.clone(),
@@ -50,6 +58,27 @@ pub fn summary_out(summary: &ServiceSummary, now: WallMs) -> v1::ServiceHealth {
         region_loss: Some(exposure_out(summary.region_loss)),
         restorable: summary.restorable.as_ref().map(restorable_out),
         problems: summary.problems.iter().map(problem).collect(),
+        next_failover: None,
+    }
+}
+
+/// The forecast for the loss of the primary's host.
+pub fn next_failover_out(
+    NextFailover { forecast, what, checked_ms }: &NextFailover,
+) -> wire::NextFailover {
+    wire::NextFailover {
+        what: reason_out(what),
+        outcome: forecast.fate.as_str().to_owned(),
+        candidates: forecast
+            .candidate
+            .iter()
+            .chain(&forecast.equals)
+            .map(ToString::to_string)
+            .collect(),
+        loss_ms: forecast.loss.ms,
+        takes_writes: forecast.takes_writes,
+        replay_ms: forecast.replay.as_ref().map_or(0, |(_, ms)| *ms),
+        checked_ms: *checked_ms,
     }
 }
 

@@ -2459,6 +2459,9 @@ pub struct Observation {
     /// The agent rests, and its next observation is due after this long. 0: it does not rest.
     #[prost(uint64, tag = "34")]
     pub rest_ms: u64,
+    /// The time since the agent has tried its logins to the other instances. Absent: it has not.
+    #[prost(uint64, optional, tag = "35")]
+    pub trial_age_ms: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Observation`.
 pub mod observation {
@@ -6022,6 +6025,29 @@ pub struct ResumeResponse {
     pub stamp: ::core::option::Option<Stamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcknowledgeFailoverRequest {
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<RequestId>,
+    #[prost(string, tag = "2")]
+    pub service: ::prost::alloc::string::String,
+    /// 0: each failover of the service.
+    #[prost(uint64, tag = "3")]
+    pub operation: u64,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// True confirms that the old primary runs no more. False acknowledges the lost commits.
+    #[prost(bool, tag = "5")]
+    pub primary_is_gone: bool,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AcknowledgeFailoverResponse {
+    #[prost(message, optional, tag = "1")]
+    pub stamp: ::core::option::Option<Stamp>,
+    /// False: no such problem was open.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListApprovalsRequest {
     /// Empty: the approvals of all services.
     #[prost(string, tag = "1")]
@@ -6508,6 +6534,9 @@ pub struct ServiceHealth {
     /// Unless `writes` is "ok", the first problem says why.
     #[prost(message, repeated, tag = "13")]
     pub problems: ::prost::alloc::vec::Vec<service_health::Problem>,
+    /// Only in the answer for one service, and while it takes writes.
+    #[prost(message, optional, tag = "14")]
+    pub next_failover: ::core::option::Option<service_health::NextFailover>,
 }
 /// Nested message and enum types in `ServiceHealth`.
 pub mod service_health {
@@ -6561,6 +6590,9 @@ pub mod service_health {
         /// The cost of a stop, or its obstacle.
         #[prost(message, optional, tag = "10")]
         pub stop_why: ::core::option::Option<super::Reason>,
+        /// True: a failover has replaced it, and nothing proves that it has stopped.
+        #[prost(bool, tag = "11")]
+        pub old_primary: bool,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Region {
@@ -6579,6 +6611,48 @@ pub mod service_health {
         /// The operator's next step.
         #[prost(message, optional, tag = "3")]
         pub next: ::core::option::Option<super::Reason>,
+        /// Stable (docs/problems.md). Later releases may add codes. Empty: the leader is of an older release.
+        #[prost(string, tag = "4")]
+        pub code: ::prost::alloc::string::String,
+        /// Empty: it is about no single instance.
+        #[prost(string, tag = "5")]
+        pub instance: ::prost::alloc::string::String,
+        /// The failover or the approval request that it is about.
+        #[prost(uint64, optional, tag = "6")]
+        pub operation: ::core::option::Option<u64>,
+        /// It began then or earlier.
+        #[prost(uint64, optional, tag = "7")]
+        pub since_ms: ::core::option::Option<u64>,
+        /// True: a time of maintenance explains it, and has lowered its severity.
+        #[prost(bool, tag = "8")]
+        pub planned: bool,
+        /// The page of the manual that says what to do.
+        #[prost(string, tag = "9")]
+        pub runbook: ::prost::alloc::string::String,
+    }
+    /// What follows if the primary's host dies now.
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct NextFailover {
+        #[prost(message, optional, tag = "1")]
+        pub what: ::core::option::Option<super::Reason>,
+        /// "changes", "asks" or "stuck".
+        #[prost(string, tag = "2")]
+        pub outcome: ::prost::alloc::string::String,
+        /// The standbys of which one takes over.
+        #[prost(string, repeated, tag = "3")]
+        pub candidates: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// Absent: no bound is known.
+        #[prost(uint64, optional, tag = "4")]
+        pub loss_ms: ::core::option::Option<u64>,
+        /// True: commits return without an operator.
+        #[prost(bool, tag = "5")]
+        pub takes_writes: bool,
+        /// The time for which writes would wait for a standby's replay.
+        #[prost(uint64, tag = "6")]
+        pub replay_ms: u64,
+        /// The age of the oldest trial of a standby. Absent: one of them has made none.
+        #[prost(uint64, optional, tag = "7")]
+        pub checked_ms: ::core::option::Option<u64>,
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6622,6 +6696,9 @@ pub struct Finding {
     pub what: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub fix: ::prost::alloc::string::String,
+    /// The code in the leader's list of problems, if the finding is from there.
+    #[prost(string, tag = "6")]
+    pub problem: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 pub mod operation_service_client {
@@ -7010,6 +7087,33 @@ pub mod operation_service_client {
                 .insert(GrpcMethod::new("regent.v1.OperationService", "Resume"));
             self.inner.unary(req, path, codec).await
         }
+        /// Ends the problems that a failover has left open: lost commits, and a waived fence. Needs feature level 19.
+        pub async fn acknowledge_failover(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AcknowledgeFailoverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcknowledgeFailoverResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::SmallCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/regent.v1.OperationService/AcknowledgeFailover",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("regent.v1.OperationService", "AcknowledgeFailover"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_approvals(
             &mut self,
             request: impl tonic::IntoRequest<super::ListApprovalsRequest>,
@@ -7269,6 +7373,14 @@ pub mod operation_service_server {
             &self,
             request: tonic::Request<super::ResumeRequest>,
         ) -> std::result::Result<tonic::Response<super::ResumeResponse>, tonic::Status>;
+        /// Ends the problems that a failover has left open: lost commits, and a waived fence. Needs feature level 19.
+        async fn acknowledge_failover(
+            &self,
+            request: tonic::Request<super::AcknowledgeFailoverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AcknowledgeFailoverResponse>,
+            tonic::Status,
+        >;
         async fn list_approvals(
             &self,
             request: tonic::Request<super::ListApprovalsRequest>,
@@ -7491,6 +7603,10 @@ pub mod operation_service_server {
                     let (inner, messages) = (self.inner.clone(), resume_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.resume(req))
                 }
+                "/regent.v1.OperationService/AcknowledgeFailover" => {
+                    let (inner, messages) = (self.inner.clone(), acknowledge_failover_messages());
+                    crate::unary::serve(grpc, req, inner, messages, |it, req| it.acknowledge_failover(req))
+                }
                 "/regent.v1.OperationService/ListApprovals" => {
                     let (inner, messages) = (self.inner.clone(), list_approvals_messages());
                     crate::unary::serve(grpc, req, inner, messages, |it, req| it.list_approvals(req))
@@ -7596,6 +7712,10 @@ pub mod operation_service_server {
     }
     #[inline(never)]
     fn resume_messages() -> crate::unary::Messages<super::ResumeRequest, super::ResumeResponse> {
+        crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
+    }
+    #[inline(never)]
+    fn acknowledge_failover_messages() -> crate::unary::Messages<super::AcknowledgeFailoverRequest, super::AcknowledgeFailoverResponse> {
         crate::unary::Messages { read: crate::unary::read, write: crate::unary::write }
     }
     #[inline(never)]

@@ -92,10 +92,19 @@ async fn test_node(
         .problems)
 }
 
+/// The open alerts and the receivers.
+pub async fn fetch(cluster: &Cluster) -> Outcome<v1::ListAlertsResponse> {
+    cluster.call("cannot list the alerts", method::LIST_ALERTS, &v1::ListAlertsRequest {}).await
+}
+
 async fn status(context: &Context, cluster: &Cluster) -> Outcome {
-    let found = cluster
-        .call("cannot list the alerts", method::LIST_ALERTS, &v1::ListAlertsRequest {})
-        .await?;
+    let found = fetch(cluster).await?;
+    context.out.screen(|| as_json(&found), || as_text(&found));
+    Ok(())
+}
+
+/// The same for programs.
+pub fn as_json(found: &v1::ListAlertsResponse) -> serde_json::Value {
     let alerts = Vec::from_iter(found.alerts.iter().map(|it| {
         let v1::OpenAlert { id, kind, severity, opened_at_ms, title } = it;
         json!({ "id": id, "kind": kind, "severity": severity, "opened_at_ms": opened_at_ms, "title": title })
@@ -106,8 +115,7 @@ async fn status(context: &Context, cluster: &Cluster) -> Outcome {
             "dropped": it.dropped, "problem": it.problem,
         })
     }));
-    context.out.screen(|| json!({ "alerts": alerts, "receivers": receivers }), || as_text(&found));
-    Ok(())
+    json!({ "alerts": alerts, "receivers": receivers })
 }
 
 fn as_text(found: &v1::ListAlertsResponse) -> String {

@@ -221,7 +221,8 @@ fn outages(of: &v1::Recovery) -> Table {
         table.row([
             text::second(it.time.unwrap_or_default().from_ms),
             it.cause.clone(),
-            human(it.detect_ms),
+            // A leader that was elected during the outage has not seen it begin.
+            if it.detect_ms == 0 { "unknown".to_owned() } else { human(it.detect_ms) },
             human(length_ms(it)),
             it.lost_ms.map_or("unknown".to_owned(), human),
             it.discarded_count.map(|count| format!("{count} commits")).unwrap_or_default(),

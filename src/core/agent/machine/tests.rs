@@ -417,6 +417,7 @@ fn a_paused_primary_that_stops_with_its_host_leaves_after_a_renewal_without_the_
         (Revision(11), pause, crate::spec::Mode::Lease);
     bench.on(Event::Instructed(paused));
     bench.facts.session.as_mut().unwrap().committed_pause = pause;
+    bench.facts.fencer.pause = Revision(11);
     bench.on(Event::HostStops);
 
     let effects = [bench.on(ended(1)), bench.pass(100)].concat();

@@ -1,4 +1,5 @@
-//! The symptoms of all services and nodes at one look. Missing evidence never makes a symptom absent.
+//! The symptoms of all services and nodes at one look. The list of problems gives them their severities.
+//! Missing evidence never makes a symptom absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,16 +7,18 @@ use super::Members;
 use super::wording::{self, span};
 use crate::alert::AlertSeverity::{self, Critical, Info, Warning};
 use crate::alert::{AlertKind, Symptom};
-use crate::calendar::Span;
+use crate::decide::doctor::{Advice, ClusterRisk, Finding, examine_voters};
 use crate::decide::roles::View;
-use crate::decide::summary::{InstanceState, ServiceSummary, Severity, Summaries, Writes};
+use crate::decide::summary::{
+    Code, InstanceState, Problem, ServiceSummary, Severity, Summaries, Writes,
+};
+use crate::decide::voters::Voter;
 use crate::id::{InstanceName, Revision};
 use crate::role::OutProof;
-use crate::role::condition::ConditionKind;
 use crate::spec::ServiceSpec;
-use crate::state::approvals::{ApprovalRequest, Subject};
+use crate::state::approvals::ApprovalRequest;
 use crate::state::drills::{Outcome, Stage};
-use crate::state::windows::WindowKind;
+use crate::state::version::PROBLEMS_LEVEL;
 
 /// This many outages within [`REPEATED_WITHIN_MS`] are a repeated failure.
 const REPEATED_COUNT: usize = 3;
@@ -45,13 +48,25 @@ fn symptom(kind: AlertKind, subject: &impl ToString) -> Symptom {
     Symptom { kind, subject: subject.to_string(), operation: None, part: String::new() }
 }
 
-/// A role change may ask again with other figures. That is the same symptom.
 pub(super) fn of_request(request: &ApprovalRequest<'_>) -> Symptom {
-    let id = match request.subject {
-        Subject::RoleChange(id) => id,
-        _ => request.approval.id,
-    };
-    Symptom { operation: Some(id), ..symptom(AlertKind::Approval, request.service) }
+    Symptom { operation: Some(request.id()), ..symptom(AlertKind::Approval, request.service) }
+}
+
+fn urgency(problem: &Problem) -> AlertSeverity {
+    match problem.severity {
+        _ if problem.is_planned => Info,
+        Severity::Ok => Info,
+        Severity::Warning | Severity::Unknown => Warning,
+        Severity::Critical => Critical,
+    }
+}
+
+fn next_of(problem: &Problem, service: &str) -> String {
+    if problem.next.is_empty() {
+        format!("regent status {service}")
+    } else {
+        problem.next.to_string()
+    }
 }
 
 impl<'a> Survey<'a> {
@@ -76,10 +91,12 @@ impl<'a> Survey<'a> {
             {
                 survey.writes(spec, &summary, active);
                 survey.lag(spec, &summary);
+                survey.others(&summary, active);
             }
             survey.failovers(&summary, since, active);
             survey.repeated_failure(spec);
             survey.conditions(&summary);
+            survey.weigh_approvals(&summary);
             survey.summaries.insert(spec.name.to_string(), summary);
         }
         survey.drills(since, active);
@@ -121,24 +138,62 @@ impl<'a> Survey<'a> {
             ""
         };
         let fact = format!("{name} {writes} no writes{asks}: {why}");
-        if cause.severity == Severity::Critical {
-            let severity =
-                if self.is_planned(spec, summary.primary.as_ref()) { Info } else { Critical };
-            self.add(outage, severity, fact, next);
+        let is_silent = summary.instances.iter().all(|it| it.state == InstanceState::Silent);
+        if summary.writes == Writes::Down || is_silent && cause.severity != Severity::Unknown {
+            self.add(outage, urgency(cause), fact, next);
         } else if !active.contains(&outage) {
-            self.add(untested, Warning, fact, next);
+            self.add(untested, urgency(cause), fact, next);
         }
     }
 
-    fn is_planned(&self, spec: &ServiceSpec, primary: Option<&InstanceName>) -> bool {
-        self.view.state.windows().values().any(|row| {
-            row.spec.kind == WindowKind::Maintenance
-                && primary.is_some_and(|it| row.spec.selector.matches(spec, it))
-                && !row.open_within(Span::of(self.view.wall, 1)).is_empty()
-        })
+    /// The problems whose alerts need no more than the list says.
+    fn others(&mut self, summary: &ServiceSummary, active: &BTreeSet<&Symptom>) {
+        use AlertKind::{Backup, ClientsRefused, Degraded, Unprotected};
+        let (name, kinds) =
+            (summary.service.as_str(), [Unprotected, ClientsRefused, Backup, Degraded]);
+        // An outage has its own alert, and hides the reports that the others rest on.
+        if summary.writes != Writes::Ok {
+            let own = active.iter().filter(|it| it.subject == name && kinds.contains(&it.kind));
+            return self.unknown.extend(own.map(|it| (*it).clone()));
+        }
+        for problem in &summary.problems {
+            let Some(kind) = problem.code.alert().filter(|it| kinds.contains(it)) else { continue };
+            let key = Symptom { part: problem.code.as_str().to_owned(), ..symptom(kind, &name) };
+            if self.present.get(&key).is_none_or(|it| it.severity < urgency(problem)) {
+                self.add(
+                    key,
+                    urgency(problem),
+                    format!("{name}: {}", problem.what),
+                    next_of(problem, name),
+                );
+            }
+        }
     }
 
-    /// A failover is a symptom until it is announced, and then until the old primary is back.
+    fn weigh_approvals(&mut self, summary: &ServiceSummary) {
+        for problem in summary.problems.iter().filter(|it| it.code == Code::ApprovalWaits) {
+            let is_its =
+                |it: &Symptom| it.kind == AlertKind::Approval && it.operation == problem.operation;
+            for (_, sign) in self.present.iter_mut().filter(|(it, _)| is_its(it)) {
+                sign.severity = urgency(problem);
+            }
+        }
+    }
+
+    /// A cluster of one or two nodes has no spare by choice.
+    pub fn spare_node(&mut self, voters: &[Voter]) {
+        let is_short = |it: &ClusterRisk| match it {
+            ClusterRisk::NoSpareNode { up_count, voter_count } => up_count < voter_count,
+            _ => false,
+        };
+        if let Some(risk) = examine_voters(voters).into_iter().find(is_short) {
+            let Advice { what, fix } = Finding::Cluster(risk).advice("");
+            self.add(symptom(AlertKind::NoSpareNode, &"the coordinators"), Warning, what, fix);
+        }
+    }
+
+    /// A failover is a symptom until it is announced, and then until the old primary is back and none of its
+    /// problems is open.
     fn failovers(
         &mut self,
         summary: &ServiceSummary,
@@ -154,15 +209,31 @@ impl<'a> Survey<'a> {
             let old = summary.instances.iter().find(|it| it.name == *from);
             let is_back = summary.primary.as_ref() == Some(from)
                 || old.is_none_or(|it| it.state.replicates());
-            if is_news || active.contains(&key) && !(is_back && summary.writes == Writes::Ok) {
+            let open = summary
+                .problems
+                .iter()
+                .find(|it| it.operation == Some(id) && it.code.alert() == Some(key.kind));
+            let is_over = open.is_none() && is_back && summary.writes == Writes::Ok;
+            if is_news || active.contains(&key) && !is_over {
                 let is_drill = state.is_of_drill(name, id, row);
-                let severity = match row.loss.ms {
-                    _ if is_drill => Info,
-                    Some(0) if row.out != Some(OutProof::Approved) => Warning,
-                    _ => Critical,
+                // Below that level the log keeps no problem of a failover, so its proofs alone count.
+                let is_unproven = match state.level() >= PROBLEMS_LEVEL {
+                    true => old.is_some_and(|it| it.is_old_primary),
+                    false => row.out == Some(OutProof::Approved),
                 };
-                let fact = wording::failover(summary, (from, to), row, is_drill);
-                self.add(key, severity, fact, format!("regent report {id}"));
+                let severity = match open {
+                    _ if is_drill => Info,
+                    Some(problem) => urgency(problem),
+                    None if state.level() < PROBLEMS_LEVEL
+                        && (is_unproven || row.loss.ms != Some(0)) =>
+                    {
+                        Critical
+                    }
+                    None => Warning,
+                };
+                let fact = wording::failover(summary, (from, to), row, (is_drill, is_unproven));
+                let next = open.map(|it| format!(", then {}", it.next)).unwrap_or_default();
+                self.add(key, severity, fact, format!("regent report {id}{next}"));
             }
         }
     }
@@ -190,6 +261,7 @@ impl<'a> Survey<'a> {
             let key = Symptom { part: region.clone(), ..symptom(AlertKind::Lag, name) };
             let how = match lag {
                 _ if summary.writes != Writes::Ok => None,
+                None if summary.is_cloning_in(region) => None,
                 None => Some("does not report its lag".to_owned()),
                 Some(lag) if lag.ms > rpo_ms => Some(format!("lags by {}", span(lag.ms))),
                 Some(lag) if lag.is_lower_bound => None,
@@ -199,40 +271,38 @@ impl<'a> Survey<'a> {
             if let Some(how) = how {
                 let fact =
                     format!("{name}: region {region} {how}, and the RPO is {}", span(rpo_ms));
-                self.add(key, Warning, fact, format!("regent status {name}"));
+                let listed = summary.problems.iter().find(|it| it.code == Code::RpoExceeded);
+                self.add(
+                    key,
+                    listed.map_or(Warning, urgency),
+                    fact,
+                    format!("regent status {name}"),
+                );
             }
         }
     }
 
     fn conditions(&mut self, summary: &ServiceSummary) {
-        let (name, facts) = (&summary.service, self.view.facts);
+        let name = &summary.service;
         let archive = symptom(AlertKind::Archive, name);
+        let certificate = |instance: &InstanceName| Symptom {
+            part: instance.to_string(),
+            ..symptom(AlertKind::Certificate, name)
+        };
         if summary.writes != Writes::Ok {
             self.unknown.insert(archive.clone());
         }
-        for one in &summary.instances {
-            let instance = &one.name;
-            let certificate =
-                Symptom { part: instance.to_string(), ..symptom(AlertKind::Certificate, name) };
-            let Some(fact) =
-                facts.of(name, instance).filter(|_| one.state != InstanceState::Silent)
-            else {
-                self.unknown.insert(certificate);
-                continue;
+        let silent = summary.instances.iter().filter(|it| it.state == InstanceState::Silent);
+        self.unknown.extend(silent.map(|it| certificate(&it.name)));
+        for problem in &summary.problems {
+            let key = match (problem.code.alert(), &problem.instance) {
+                (Some(AlertKind::Archive), _) => archive.clone(),
+                (Some(AlertKind::Certificate), Some(instance)) => certificate(instance),
+                _ => continue,
             };
-            for found in &fact.observation.conditions {
-                let (key, what) = match found.kind {
-                    ConditionKind::CertificateExpires => (&certificate, "needs a new certificate"),
-                    ConditionKind::ArchiveGap => (&archive, "finds a gap in the WAL archive"),
-                    ConditionKind::ArchiveFails => (&archive, "cannot archive WAL"),
-                    ConditionKind::BackupDamaged => (&archive, "has a damaged backup"),
-                    ConditionKind::ArchiveUnreadable => {
-                        (&archive, "cannot read a part of the archive")
-                    }
-                    _ => continue,
-                };
-                let fact = format!("{name}: {instance} {what}: {}", found.detail);
-                self.add(key.clone(), Warning, fact, format!("regent doctor {name}"));
+            if self.present.get(&key).is_none_or(|it| it.severity < urgency(problem)) {
+                let fact = format!("{name}: {}", problem.what);
+                self.add(key, urgency(problem), fact, next_of(problem, name.as_str()));
             }
         }
     }
@@ -240,8 +310,12 @@ impl<'a> Survey<'a> {
     fn approvals(&mut self) {
         for request in self.view.state.approval_requests().filter(|it| it.is_open) {
             let ApprovalRequest { service, kind, approval, .. } = &request;
-            let fact =
-                format!("{service}: a {kind} request waits for approval. {}", approval.question);
+            let votes = approval.terms.iter().flat_map(|it| &it.votes);
+            let waits = match Vec::from_iter(votes.map(|it| it.by.to_string())).join(" and ") {
+                none if none.is_empty() => "waits for approval".to_owned(),
+                given => format!("has the approval of {given}, and waits for another approver"),
+            };
+            let fact = format!("{service}: a {kind} request {waits}. {}", approval.question);
             let next = format!("regent approvals show {service}");
             if *kind == "failover" {
                 self.asking.insert(service.to_string());

@@ -6,7 +6,6 @@ use super::symptoms::{Survey, of_request};
 use crate::alert::{AlertKind, MAX_LINES, MAX_NAMED, Message, Symptom};
 use crate::decide::summary::{InstanceState, ServiceSummary, Writes};
 use crate::id::{InstanceName, Locality};
-use crate::role::OutProof;
 use crate::state::alerts::Alert;
 use crate::state::role::row::Operation;
 
@@ -23,7 +22,7 @@ pub(super) fn failover(
     summary: &ServiceSummary,
     (from, to): (&InstanceName, &InstanceName),
     row: &Operation,
-    is_drill: bool,
+    (is_drill, is_unproven): (bool, bool),
 ) -> String {
     let cause = match (is_drill, row.is_automatic()) {
         (true, _) => " in a drill".to_owned(),
@@ -40,11 +39,9 @@ pub(super) fn failover(
         Some(ms) => format!("Up to {} of commits may be lost", span(ms)),
         None => "Commits may be lost, with no known bound".to_owned(),
     };
-    let risk = match row.out {
-        Some(OutProof::Approved) => {
-            format!(". Nothing proves that {from} has stopped: check its host")
-        }
-        _ => String::new(),
+    let risk = match is_unproven {
+        true => format!(". Nothing proves that {from} has stopped: check its host"),
+        false => String::new(),
     };
     let outcome = match from == to {
         true => format!("kept {to} as its primary after a failover attempt"),
@@ -65,7 +62,11 @@ fn counted(kind: AlertKind, count: usize) -> String {
         AlertKind::Lag => ("replication lag", " above the RPO"),
         AlertKind::Archive => ("incomplete WAL archive", ""),
         AlertKind::Certificate => ("expiring certificate", ""),
-        AlertKind::NoQuorum | AlertKind::Test => ("node", ""),
+        AlertKind::Unprotected => ("service", " with unprotected commits"),
+        AlertKind::ClientsRefused => ("service", " with refused clients"),
+        AlertKind::Backup => ("problem", " of backups"),
+        AlertKind::Degraded => ("lasting problem", ""),
+        AlertKind::NoQuorum | AlertKind::Test | AlertKind::NoSpareNode => ("node", ""),
     };
     format!("{count} {noun}{}{rest}", if count == 1 { "" } else { "s" })
 }
@@ -139,8 +140,15 @@ impl Survey<'_> {
             AlertKind::Certificate if part.is_empty() => {
                 format!("{name}: no certificate expires soon")
             }
+            AlertKind::NoSpareNode => "the coordinators can lose a node again".to_owned(),
             _ if summary.is_none() => format!("{name} is no longer declared"),
             AlertKind::Certificate => format!("{name}: no certificate of {part} expires soon"),
+            AlertKind::Unprotected
+            | AlertKind::ClientsRefused
+            | AlertKind::Backup
+            | AlertKind::Degraded => {
+                format!("{name}: the problem {part} is over")
+            }
             AlertKind::RepeatedFailure => {
                 format!("{name} has had fewer than 3 outages in the last hour")
             }

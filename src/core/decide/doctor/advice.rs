@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use super::instances::LEAST_FREE_BYTES;
 use super::{ClusterRisk, Consequence, Domain, Finding, Flaw, HistorySize, Readiness, Shortfall};
-use crate::decide::summary::Problem;
+use crate::decide::summary::{Code, Problem};
 use crate::id::{InstanceName, NodeId};
 
 /// A finding in words.
@@ -17,7 +17,6 @@ pub struct Advice {
 }
 
 const RENEW: &str = "replace its files (`regent pki issue`, or your own CA); no restart is needed";
-const BACK_UP: &str = "run `regent agent backup` on the primary's host, and check its daily timer";
 const MAKE_ROOM: &str =
     "grow the disk, or remove old logs and unused slots; never delete from pg_wal";
 
@@ -44,11 +43,7 @@ impl Finding {
     pub fn advice(&self, service: &str) -> Advice {
         match self {
             Self::Cluster(risk) => cluster(risk),
-            Self::WritesDown(it) => problem("writes are down: ", it, service),
-            Self::WritesUnknown(it) => problem("writes may be down: ", it, service),
-            Self::Unprotected(it) | Self::RpoExceeded(it) | Self::Degraded(it) => {
-                problem("", it, service)
-            }
+            Self::Listed(it) => problem(it, service),
             Self::Paused { by, why } => say(
                 format!("automatic failover is off: {by} has paused the service ({why})"),
                 format!("regent resume {service} --reason ..."),
@@ -147,10 +142,18 @@ fn history(node: NodeId, size: HistorySize) -> Advice {
     )
 }
 
-fn problem(lead: &str, it: &Problem, service: &str) -> Advice {
+fn problem(it: &Problem, service: &str) -> Advice {
+    let lead = match it.code {
+        Code::WritesDown => "writes are down: ",
+        Code::WritesUnknown => "writes may be down: ",
+        _ => "",
+    };
     let what = format!("{lead}{}", it.what);
     match it.next.is_empty() {
-        true => say(what, format!("run `regent explain {service}`, and follow docs/runbooks.md")),
+        true => say(
+            what,
+            format!("run `regent explain {service}`, and follow docs/{}", it.code.runbook()),
+        ),
         false => say(what, &it.next),
     }
 }
@@ -243,7 +246,6 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
             format!("{name} has no kernel deadline, so PostgreSQL would outlive a frozen fencer"),
             "while it is a standby: stop the agent, then PostgreSQL, and start the agent again",
         ),
-        Flaw::DiskFull => say(format!("the disk of {name} is full"), MAKE_ROOM),
         Flaw::DiskLow { free_bytes } => {
             let (free, least) = (free_bytes >> 20, LEAST_FREE_BYTES >> 20);
             say(format!("{name} has {free} MiB of free disk; keep at least {least} MiB"), MAKE_ROOM)
@@ -252,28 +254,6 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
             format!("{name} reports no figure for its free disk"),
             format!("see in `regent explain {service}` whether PostgreSQL runs there"),
         ),
-        Flaw::ArchiveFails(why) => say(
-            format!("archiving fails on {name}: {why}"),
-            "repair the repository or the archive command before WAL fills the primary's disk",
-        ),
-        Flaw::ArchiveGap(why) => {
-            say(why, format!("if no backup follows, read the log of the agent of {name}"))
-        }
-        Flaw::BackupDamaged(why) => say(
-            why,
-            format!(
-                "the instance that took it has the damage on its disk, also if queries still work. \
-                 Check the standbys with `regent verify {service} --deep`, switch over to a sound \
-                 one, reinit the damaged one, and take a backup before the clean ones expire"
-            ),
-        ),
-        Flaw::ArchiveUnreadable(why) => say(
-            format!("{name} cannot read a part of the archive: {why}"),
-            "repair that part, or remove it from the backup program's configuration",
-        ),
-        Flaw::CertificateExpires(what) => {
-            say(format!("the agent of {name} reports: {what}"), RENEW)
-        }
         Flaw::CommitsSlow { now_us, usual_us } => {
             let [now, usual] =
                 [now_us, usual_us].map(|us| format!("{}.{}", us / 1_000, us / 100 % 10));
@@ -298,14 +278,6 @@ fn recovery(it: &Readiness, service: &str) -> Advice {
         Readiness::BackupsUnchecked => say(
             "the primary has not listed a backup repository, so a restore may be impossible",
             "set backup.program in each agent's file; if it is set, try again in a minute",
-        ),
-        Readiness::BackupMissing => say("no backup can restore the present data", BACK_UP),
-        Readiness::BackupOld { age_ms } => {
-            say(format!("the newest backup is {} old", span(*age_ms)), BACK_UP)
-        }
-        Readiness::ArchiveBehind { age_ms } => say(
-            format!("the newest moment that can be restored is {} ago", span(*age_ms)),
-            "check pg_stat_archiver and archive_timeout on the primary, and the repository's speed",
         ),
         Readiness::PastGaps => say(
             "the archive has a gap before its newest backup, so some past times cannot be restored",

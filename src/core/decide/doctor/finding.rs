@@ -2,9 +2,10 @@
 #![allow(missing_docs, reason = "advice.rs has the sentence of each variant")]
 
 use super::{Domain, HistorySize};
-use crate::decide::summary::Problem;
+use crate::decide::summary::{self, Code, Problem};
 use crate::id::{InstanceName, NodeId, Revision};
 use crate::reason::Reason;
+use crate::role::condition::ConditionKind;
 use crate::spec;
 
 /// How urgent a finding is, the least first.
@@ -39,14 +40,20 @@ impl Severity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
     Cluster(ClusterRisk),
-    WritesDown(Problem),
-    WritesUnknown(Problem),
-    Unprotected(Problem),
-    RpoExceeded(Problem),
-    Degraded(Problem),
-    Paused { by: String, why: String },
+    /// A problem of the leader's list.
+    Listed(Problem),
+    /// A pause in the log of one node, for a cluster without a leader.
+    Paused {
+        by: String,
+        why: String,
+    },
     Frozen(Revision, String),
-    SinglePoint { domain: Domain, lost: Vec<InstanceName>, then: Consequence, severity: Severity },
+    SinglePoint {
+        domain: Domain,
+        lost: Vec<InstanceName>,
+        then: Consequence,
+        severity: Severity,
+    },
     PolicyCannotHold(Shortfall),
     PolicyRisky(spec::Problem),
     FailoverUnchecked(Reason),
@@ -97,14 +104,8 @@ pub enum Flaw {
     FencerWeak,
     FencerSlow { took_ms: u64, budget_ms: u64 },
     NoDeadline,
-    DiskFull,
     DiskLow { free_bytes: u64 },
     DiskUnchecked,
-    ArchiveFails(String),
-    ArchiveGap(String),
-    BackupDamaged(String),
-    ArchiveUnreadable(String),
-    CertificateExpires(String),
     CommitsSlow { now_us: u64, usual_us: u64 },
     LagUnusual { now_ms: u64, usual_ms: u64 },
 }
@@ -113,13 +114,36 @@ pub enum Flaw {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
     BackupsUnchecked,
-    BackupMissing,
-    BackupOld { age_ms: u64 },
-    ArchiveBehind { age_ms: u64 },
     PastGaps,
     DrillOld { age_ms: Option<u64>, target_ms: Option<u64> },
     DrillFailed { id: Revision, why: Reason },
     RestoreUntested { within_ms: u64 },
+}
+
+/// The doctor's code for a problem. Release 0.2.0 had one code for the lesser ones, and scripts compare it.
+const fn code_of(code: Code) -> &'static str {
+    use ConditionKind as Kind;
+    match code {
+        Code::WritesDown
+        | Code::WritesUnknown
+        | Code::FenceWaived
+        | Code::CommitsLost
+        | Code::Paused
+        | Code::CommitsUnprotected
+        | Code::RpoExceeded
+        | Code::BackupMissing
+        | Code::BackupOld
+        | Code::ArchiveBehind
+        | Code::Condition(
+            Kind::DiskFull
+            | Kind::ArchiveFails
+            | Kind::ArchiveGap
+            | Kind::BackupDamaged
+            | Kind::ArchiveUnreadable
+            | Kind::CertificateExpires,
+        ) => code.as_str(),
+        _ => "service_degraded",
+    }
 }
 
 impl Finding {
@@ -139,15 +163,15 @@ impl Finding {
                 ClusterRisk::AuthorityExpires(_) => ("authority_expires", Warning),
                 ClusterRisk::ServicesUnchecked { .. } => ("services_unchecked", Unchecked),
             },
-            Self::WritesDown(_) => ("writes_down", Critical),
-            Self::WritesUnknown(problem) => match problem.severity {
-                crate::decide::summary::Severity::Critical => ("writes_unknown", Critical),
-                _ => ("writes_unknown", Warning),
-            },
-            Self::Unprotected(_) => ("commits_unprotected", Critical),
-            Self::RpoExceeded(_) => ("rpo_exceeded", Warning),
-            Self::Degraded(_) => ("service_degraded", Warning),
-            Self::Paused { .. } => ("paused", Critical),
+            Self::Listed(problem) => {
+                let severity = match problem.severity {
+                    summary::Severity::Critical => Critical,
+                    summary::Severity::Ok => Note,
+                    summary::Severity::Warning | summary::Severity::Unknown => Warning,
+                };
+                (code_of(problem.code), severity)
+            }
+            Self::Paused { .. } => ("paused", Warning),
             Self::Frozen(..) => ("frozen", Warning),
             Self::SinglePoint { domain, severity, .. } => match domain {
                 Domain::Instance(_) => ("single_point_instance", *severity),
@@ -165,22 +189,13 @@ impl Finding {
                 Flaw::FencerWeak => ("fencer_weak", Warning),
                 Flaw::FencerSlow { .. } => ("fencer_slow", Warning),
                 Flaw::NoDeadline => ("fencer_no_deadline", Warning),
-                Flaw::DiskFull => ("disk_full", Critical),
                 Flaw::DiskLow { .. } => ("disk_low", Warning),
                 Flaw::DiskUnchecked => ("disk_unchecked", Unchecked),
-                Flaw::ArchiveFails(_) => ("archive_fails", Critical),
-                Flaw::ArchiveGap(_) => ("archive_gap", Critical),
-                Flaw::BackupDamaged(_) => ("backup_damaged", Critical),
-                Flaw::ArchiveUnreadable(_) => ("archive_unreadable", Critical),
-                Flaw::CertificateExpires(_) => ("certificate_expires", Warning),
                 Flaw::CommitsSlow { .. } => ("commit_latency_unusual", Warning),
                 Flaw::LagUnusual { .. } => ("lag_unusual", Warning),
             },
             Self::Recovery(readiness) => match readiness {
                 Readiness::BackupsUnchecked => ("backups_unchecked", Unchecked),
-                Readiness::BackupMissing => ("backup_missing", Critical),
-                Readiness::BackupOld { .. } => ("backup_old", Warning),
-                Readiness::ArchiveBehind { .. } => ("archive_behind", Warning),
                 Readiness::PastGaps => ("archive_past_gap", Note),
                 Readiness::DrillOld { target_ms: Some(_), .. } => ("drill_old", Warning),
                 Readiness::DrillOld { .. } => ("drill_old", Note),

@@ -1,4 +1,4 @@
-//! The findings about the host of each instance: fencer, disk, certificates and the archiver.
+//! The findings about the margins of each host: its fencer and its disk.
 
 use super::Finding;
 use super::finding::Flaw;
@@ -10,16 +10,6 @@ use crate::role::observe::{Guarded, Observation, Run};
 
 /// Twice PostgreSQL's default `max_wal_size`. A new primary keeps WAL until the old one has rejoined.
 pub(super) const LEAST_FREE_BYTES: u64 = 2 << 30;
-
-/// The conditions with a code of their own. The health summary brings all others.
-pub(super) const OWN_FINDING: [ConditionKind; 6] = [
-    ConditionKind::DiskFull,
-    ConditionKind::ArchiveFails,
-    ConditionKind::ArchiveGap,
-    ConditionKind::BackupDamaged,
-    ConditionKind::ArchiveUnreadable,
-    ConditionKind::CertificateExpires,
-];
 
 pub(super) fn examine(view: &View<'_>, summary: &ServiceSummary) -> Vec<Finding> {
     let (role, mut found) = (view.state.roles().get(&summary.service), Vec::new());
@@ -37,17 +27,7 @@ pub(super) fn examine(view: &View<'_>, summary: &ServiceSummary) -> Vec<Finding>
 }
 
 fn flaws(seen: &Observation, is_weak: bool) -> Vec<Flaw> {
-    let held = |kind| seen.condition(kind).map(|it| it.detail.clone());
-    let all = [
-        fencer(seen.guard, is_weak),
-        disk(seen),
-        held(ConditionKind::ArchiveFails).map(Flaw::ArchiveFails),
-        held(ConditionKind::ArchiveGap).map(Flaw::ArchiveGap),
-        held(ConditionKind::BackupDamaged).map(Flaw::BackupDamaged),
-        held(ConditionKind::ArchiveUnreadable).map(Flaw::ArchiveUnreadable),
-        held(ConditionKind::CertificateExpires).map(Flaw::CertificateExpires),
-    ];
-    all.into_iter().flatten().collect()
+    [fencer(seen.guard, is_weak), disk(seen)].into_iter().flatten().collect()
 }
 
 fn fencer(guard: Guarded, is_weak: bool) -> Option<Flaw> {
@@ -63,8 +43,9 @@ fn fencer(guard: Guarded, is_weak: bool) -> Option<Flaw> {
 }
 
 fn disk(seen: &Observation) -> Option<Flaw> {
+    // That is a problem of the leader's list.
     if seen.condition(ConditionKind::DiskFull).is_some() {
-        return Some(Flaw::DiskFull);
+        return None;
     }
     // Agents measure only while the server runs. Older ones know the data's disk alone, and 0 is unknown.
     let data = (seen.disk_free_bytes > 0).then_some(seen.disk_free_bytes);

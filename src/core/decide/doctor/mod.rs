@@ -47,7 +47,7 @@ impl<'d> Doctor<'d> {
                 service::policy(view, spec),
                 instances::examine(view, summary),
                 self.baselines.examine(summary),
-                recovery::backups(view, summary),
+                recovery::backups(summary),
                 recovery::drills(view, spec, summary),
             ];
             found.extend(own.into_iter().flatten().map(|it| (&spec.name, it)));

@@ -1,4 +1,4 @@
-//! Whether a restore would have a recent backup and all WAL after it, and whether drills have shown that.
+//! Whether the archive is known and whole, and whether drills have shown that a recovery works.
 
 use super::Finding;
 use super::finding::Readiness;
@@ -9,10 +9,6 @@ use crate::spec::ServiceSpec;
 use crate::state::drills::Outcome;
 use crate::time::WallMs;
 
-/// The packaged timer takes a backup each day, so this allows for a slow one.
-const BACKUP_OLD_MS: u64 = 2 * DAY_MS;
-/// A primary archives a segment each minute, but its agent lists a large archive seldom.
-const ARCHIVE_BEHIND_MS: u64 = 3_600_000;
 /// For a tier without a target, and for restore drills.
 const DRILL_OLD_MS: u64 = 90 * DAY_MS;
 
@@ -20,22 +16,12 @@ fn age_ms(view: &View<'_>, at: WallMs) -> u64 {
     view.wall.0.saturating_sub(at.0)
 }
 
-pub(super) fn backups(view: &View<'_>, summary: &ServiceSummary) -> Vec<Finding> {
-    let Some(restorable) = &summary.restorable else {
-        return vec![Finding::Recovery(Readiness::BackupsUnchecked)];
+pub(super) fn backups(summary: &ServiceSummary) -> Vec<Finding> {
+    let found = match &summary.restorable {
+        None => Some(Readiness::BackupsUnchecked),
+        Some(restorable) => (restorable.windows.len() > 1).then_some(Readiness::PastGaps),
     };
-    let (Some(backup), Some((_, until))) = (restorable.newest_backup, restorable.windows.last())
-    else {
-        return vec![Finding::Recovery(Readiness::BackupMissing)];
-    };
-    let (backup_ms, archive_ms) = (age_ms(view, backup), age_ms(view, *until));
-    let gap_count = restorable.windows.len() - 1;
-    let all = [
-        (backup_ms > BACKUP_OLD_MS).then_some(Readiness::BackupOld { age_ms: backup_ms }),
-        (archive_ms > ARCHIVE_BEHIND_MS).then_some(Readiness::ArchiveBehind { age_ms: archive_ms }),
-        (gap_count > 0).then_some(Readiness::PastGaps),
-    ];
-    all.into_iter().flatten().map(Finding::Recovery).collect()
+    Vec::from_iter(found.map(Finding::Recovery))
 }
 
 pub(super) fn drills(

@@ -1,12 +1,14 @@
 //! What would happen if: `regent simulate`, and the check before each step of a drill.
 //!
 //! It has no rules of its own for failovers. The leader's decider and `apply` run on a copy of the state, and
-//! played instances obey at once. So a forecast knows nothing of the time that replay or a promotion takes.
+//! played instances obey at once, or after their replay. A forecast knows nothing of the time of a promotion.
 
+mod next;
 mod played;
 
 use std::fmt;
 
+pub use self::next::NextFailover;
 use self::played::Played;
 use super::health::Health;
 use super::roles::{Rehearsal, View};
@@ -95,6 +97,8 @@ pub struct Forecast {
     pub question: Option<Approval>,
     /// How a role change would miss its goal.
     pub miss: Option<Reason>,
+    /// The standby whose replay the role change waits for, and for how many milliseconds.
+    pub replay: Option<(InstanceName, u64)>,
     /// What the leader does and waits for, with the milliseconds since the failure was noticed.
     pub plan: Vec<(u64, String)>,
 }
@@ -109,6 +113,13 @@ impl fmt::Display for Forecast {
             (false, true) => ", but its commits wait for a standby",
             (false, false) => ", but its commits may wait for a standby",
         };
+        let replay = self.replay.as_ref().map(|(instance, ms)| {
+            format!(
+                "{but}; writes wait {}, for the replay of {instance}",
+                super::summary::about(*ms)
+            )
+        });
+        let but = replay.as_deref().unwrap_or(but);
         match self.fate {
             Fate::Stays => write!(f, "{names} stays primary{but}"),
             Fate::Changes if self.loss == Loss::NOTHING => {
@@ -220,7 +231,8 @@ impl<'f> Forecaster<'f> {
         let end_ms = PATIENCE_MS
             + policy.restart_grace_ms
             + 3 * policy.ttl_ms
-            + 2 * policy.placement.hold_limit_ms;
+            + 2 * policy.placement.hold_limit_ms
+            + played.slowest_replay(u64::MAX).map_or(0, |(_, ms)| ms);
         let (mut leader, mut ms) = (Rehearsal::new(self.hook_ms), 0);
         while ms < end_ms {
             let (now, wall) =
@@ -237,6 +249,7 @@ impl<'f> Forecaster<'f> {
             if let Some(row) = newest.filter(|row| row.epoch > Some(role.epoch)) {
                 (forecast.candidate, forecast.loss, forecast.miss) =
                     (row.to.clone(), row.loss, row.miss());
+                forecast.replay = played.slowest_replay(ms);
                 forecast.fate =
                     if row.to.as_ref() == Some(primary) { Fate::Stays } else { Fate::Changes };
                 if forecast.fate == Fate::Changes
@@ -257,6 +270,10 @@ impl<'f> Forecaster<'f> {
                 (forecast.fate, forecast.candidate, forecast.loss) =
                     (Fate::Stays, Some(primary.clone()), Loss::NOTHING);
                 return;
+            }
+            if let Some(until_ms) = played.awaited_replay(&self.copy, ms) {
+                ms = until_ms;
+                continue;
             }
             let facts = played.report(&self.copy, now);
             let view = View {

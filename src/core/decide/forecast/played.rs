@@ -11,6 +11,7 @@ use crate::decide::roles::{is_in_scope, verdict};
 use crate::id::InstanceName;
 use crate::lease::Rules;
 use crate::reason::Reason;
+use crate::role::condition::{bars, is_unfit};
 use crate::role::observe::{Observation, Run, Sight};
 use crate::role::{Armed, Lsn, Order, Position, Proof, Receipt, StopInstant};
 use crate::spec::{CoordinatorLoss, InstanceSpec};
@@ -24,6 +25,8 @@ use crate::timing::TtlAsk;
 const CURRENT_WITHIN_MS: u64 = 1_000;
 /// An agent starts a crashed server again after this long, unless a fence is open by then.
 const RESTARTS_AFTER_MS: u64 = 1_000;
+/// An estimate of a longer replay says no more than this one.
+const LONGEST_REPLAY_MS: u64 = 86_400_000;
 
 /// One service.
 pub(super) struct Played<'p> {
@@ -31,6 +34,8 @@ pub(super) struct Played<'p> {
     events: &'p [Event],
     /// What each agent that lives reports.
     heard: BTreeMap<InstanceName, Observation>,
+    /// The time that each standby with a backlog needs for its replay.
+    replays_ms: BTreeMap<InstanceName, u64>,
     /// The primary runs, though its agent is not heard.
     runs_unheard: bool,
 }
@@ -38,7 +43,16 @@ pub(super) struct Played<'p> {
 impl<'p> Played<'p> {
     pub fn new(health: Health<'p>, events: &'p [Event]) -> Self {
         let Health { view, spec, primary, .. } = health;
-        let mut played = Self { health, events, heard: BTreeMap::new(), runs_unheard: false };
+        let replay = |one: &InstanceSpec| {
+            let ms = view
+                .facts
+                .replay_ms(&spec.name, &one.name)
+                .filter(|ms| *ms >= CURRENT_WITHIN_MS)?;
+            Some((one.name.clone(), ms.min(LONGEST_REPLAY_MS)))
+        };
+        let replays_ms = spec.instances.iter().filter_map(replay).collect();
+        let mut played =
+            Self { health, events, heard: BTreeMap::new(), replays_ms, runs_unheard: false };
         for one in &spec.instances {
             let is_primary = one.name == *primary;
             let dies = events.iter().filter(|event| event.hits(one)).any(|event| match event {
@@ -115,6 +129,30 @@ impl<'p> Played<'p> {
             || self.runs_unheard && name == self.health.primary
     }
 
+    /// The longest replay that ends within this time.
+    pub fn slowest_replay(&self, within_ms: u64) -> Option<(InstanceName, u64)> {
+        let ended =
+            self.replays_ms.iter().filter(|(name, ms)| self.is_up(name) && **ms <= within_ms);
+        ended.max_by_key(|(_, ms)| **ms).map(|(name, ms)| (name.clone(), *ms))
+    }
+
+    /// The end of the next replay, if an open fence lacks the proofs of a quorum without it. The leader asks
+    /// for no approval meanwhile.
+    pub fn awaited_replay(&self, state: &State, ms: u64) -> Option<u64> {
+        let role = state.roles().get(&self.health.spec.name)?;
+        let (fence, set) =
+            (role.fence.as_ref()?, role.set.as_ref().filter(|it| !it.is_degraded())?);
+        let has_end = |name: &&InstanceName| {
+            fence.receipts.get(*name).is_some_and(|it| it.position.is_some())
+        };
+        let is_short =
+            !fence.kind.is_planned() && !set.is_met_by(set.members.iter().filter(has_end));
+        let open = self.replays_ms.iter().filter(|(name, until)| {
+            is_short && **until > ms && set.members.contains(*name) && self.is_up(name)
+        });
+        open.map(|(_, until)| *until).min()
+    }
+
     /// Whether the old primary runs.
     pub fn serves(&self) -> bool {
         self.runs_unheard
@@ -125,13 +163,11 @@ impl<'p> Played<'p> {
     pub fn equals(&self, chosen: Option<&InstanceName>) -> Vec<InstanceName> {
         let Health { view, spec, primary, .. } = self.health;
         let standing = |one: &InstanceSpec| {
-            let at = self
-                .heard
-                .get(&one.name)
-                .filter(|_| spec.may_lead(one) && one.name != *primary)?
-                .position;
+            let seen =
+                self.heard.get(&one.name).filter(|_| spec.may_lead(one) && one.name != *primary)?;
             Some((
-                at,
+                seen.position,
+                (bars(&seen.conditions), is_unfit(&seen.conditions)),
                 view.state.is_closed(&one.locality),
                 is_in_scope(spec, spec.instance(primary), one),
             ))
@@ -221,7 +257,7 @@ impl<'p> Played<'p> {
         let receipts = role.instances.keys().filter_map(|name| {
             Some((
                 Principal::new(Role::Agent, format!("{service}/{name}")),
-                self.receipt(state, role, name)?,
+                self.receipt(state, role, name, ms)?,
             ))
         });
         own.into_iter().map(|command| (Principal::cluster(), command)).chain(receipts).collect()
@@ -232,11 +268,13 @@ impl<'p> Played<'p> {
         state: &State,
         role: &ServiceRole,
         name: &InstanceName,
+        ms: u64,
     ) -> Option<Command> {
+        let replays = self.replays_ms.get(name).is_some_and(|until| ms < *until);
         let (row, seen, open) =
             (role.instances.get(name)?, self.heard.get_mut(name)?, role.fence.as_ref()?);
         let proof = match &row.directive.order {
-            Order::Detach { .. } if seen.position.is_none() => Proof::Detached,
+            Order::Detach { .. } if seen.position.is_none() || replays => Proof::Detached,
             Order::Detach { .. } => Proof::Recruited,
             Order::Fetch { upto, .. } => {
                 seen.position = Some(*upto);
@@ -246,11 +284,8 @@ impl<'p> Played<'p> {
             Order::Resign { .. } => Proof::Resigned,
             _ => return None,
         };
-        if open
-            .receipts
-            .get(name)
-            .is_some_and(|it| it.proof >= proof && it.position >= seen.position)
-        {
+        let position = seen.position.filter(|_| proof != Proof::Detached);
+        if open.receipts.get(name).is_some_and(|it| it.proof >= proof && it.position >= position) {
             return None;
         }
         let (service, generation) =
@@ -259,7 +294,7 @@ impl<'p> Played<'p> {
             instance: name.clone(),
             fence: open.fence,
             proof,
-            position: seen.position,
+            position,
             boot: row.boot,
             nonce: row.nonce,
             generation,

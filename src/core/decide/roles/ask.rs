@@ -80,7 +80,35 @@ impl Look<'_> {
         if since < self.ask_after() {
             return Err(Some(why));
         }
+        if let Some(wait) = self.awaits_replay(fence, candidate, holds) {
+            return Err(Some(wait));
+        }
         Ok(self.question(fence.operation, &case, (candidate, holds), &why, broken))
+    }
+
+    /// A standby names the end of its WAL only after its replay (D15). While that advances, and the candidate
+    /// has all WAL that the standby reports, an approval would be about a loss that does not exist.
+    fn awaits_replay(
+        &self,
+        fence: &Fence,
+        candidate: &InstanceName,
+        holds: Option<Position>,
+    ) -> Option<Reason> {
+        if self.spec.policy.mode != Mode::Quorum || self.proofs_in_reach().is_err() {
+            return None;
+        }
+        let replays = |instance: &InstanceName| {
+            let seen = &self.view.facts.of(self.name, instance)?.observation;
+            self.view.facts.replay_ms(self.name, instance)?;
+            let is_awaited = self.role.counts(instance)
+                && self.is_reachable(instance)
+                && fence.receipts.get(instance).is_some_and(|it| it.position.is_none())
+                && holds?.covers(&seen.position?);
+            // The figure is rounded, because each new line of the leader goes to its log.
+            let mib = (seen.replay_lag_bytes >> 20).max(1).next_multiple_of(16);
+            is_awaited.then(|| reason!(awaits_replay, instance, mib, candidate))
+        };
+        self.role.instances.keys().find_map(replays)
     }
 
     /// Why a question has to be asked anew, whatever its candidate holds.

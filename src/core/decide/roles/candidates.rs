@@ -139,13 +139,11 @@ impl<'l> Look<'l> {
         fact.is_some_and(|fact| condition::bars(&fact.observation.conditions))
     }
 
-    /// Whether its host lacks an extension, or sorts otherwise. An operator may choose it all the same:
-    /// that is how the hosts of a service get a new operating system.
+    /// Whether its host lacks a file, sorts otherwise, or cannot log in to a peer. An operator may choose
+    /// it all the same: that is how the hosts of a service get a new operating system.
     pub(super) fn differs(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.of(self.name, name);
-        fact.is_some_and(|it| {
-            it.observation.condition(condition::ConditionKind::HostDiffers).is_some()
-        })
+        fact.is_some_and(|it| condition::is_unfit(&it.observation.conditions))
     }
 
     /// How far an automatic failover may go from where the holder is.

@@ -25,6 +25,7 @@ mod operations;
 mod outs;
 mod permits;
 mod plans;
+mod problems;
 mod promotions;
 mod regions;
 mod restarts;

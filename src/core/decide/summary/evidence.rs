@@ -49,6 +49,10 @@ impl<'a> Evidence<'a> {
         Some(reason!(health_instance_quarantined, instance, why))
     }
 
+    pub fn ago(&self, ms: u64) -> WallMs {
+        WallMs(self.view.wall.0.saturating_sub(ms))
+    }
+
     pub fn primary_report(&self) -> Option<&'a Observation> {
         self.report(&self.holder()?.name)
     }

@@ -1,9 +1,11 @@
 //! The health summary of a service: does it take writes, what would a failure lose, and what must an
-//! operator do (docs/status.md). `status`, `explain`, the API and the metrics show this one value.
+//! operator do (docs/status.md). Its problems are the one list that screens, alerts and metrics show.
 //!
 //! A summary rests on what agents have measured lately, and never on an old report. No decision reads it.
 
+mod code;
 mod evidence;
+mod failovers;
 mod lag;
 mod moves;
 mod problems;
@@ -13,22 +15,32 @@ mod writes;
 
 use std::collections::BTreeMap;
 
+pub use self::code::{Code, Severity};
 use self::evidence::Evidence;
 pub use self::evidence::RECENT_MS;
+pub(super) use self::failovers::about;
 use self::lag::WalHistory;
 pub use self::moves::end_of_move;
 use self::problems::OpenWork;
 use self::replicas::Replay;
 pub use self::value::{
-    Exposure, InstanceState, InstanceSummary, Lag, Problem, ServiceSummary, Severity, Writes,
+    Exposure, InstanceState, InstanceSummary, Lag, Problem, ServiceSummary, Writes,
 };
 pub use self::writes::COMMIT_WITHIN_MS;
 use super::health::Tenure;
 use super::roles::View;
-use crate::id::ServiceName;
+use crate::id::{InstanceName, ServiceName};
+use crate::reason;
+use crate::reason::Reason;
 use crate::spec::TopologyKind;
 use crate::state::service::Service;
-use crate::time::WallMs;
+use crate::time::{Reading, WallMs};
+
+/// The leader notes this often which problems are there, for the time of their beginning.
+const NOTE_EACH_MS: u64 = 10_000;
+/// A proposal can lose a race once. A refusal that lasts this long is a problem, and ends after this time
+/// without another one.
+const REFUSED_MS: u64 = 2_000;
 
 /// The leader's memory for durations and lags. A new leader begins without it, and shows lower bounds.
 #[derive(Clone, Debug, Default)]
@@ -36,6 +48,7 @@ pub struct Summaries {
     term: Option<u64>,
     tenure: Tenure,
     has_heard_all: bool,
+    noted_at: Option<Reading>,
     services: BTreeMap<ServiceName, Memory>,
 }
 
@@ -46,6 +59,10 @@ struct Memory {
     committed_at: Option<WallMs>,
     wal: WalHistory,
     replay: Replay,
+    /// When this leader first saw each problem.
+    problems: BTreeMap<(Code, Option<InstanceName>), WallMs>,
+    /// Why the log refuses the leader's proposals, and the first and the last time of that.
+    refusal: Option<(Reason, Reading, Reading)>,
 }
 
 /// A time in which a service has been known to take writes, or has not.
@@ -94,6 +111,22 @@ impl Summaries {
             evidence.sample_wal(&mut memory.wal);
             evidence.sample_replay(&mut memory.replay);
         }
+        if self.noted_at.is_none_or(|at| view.now.since(at).as_ms() >= NOTE_EACH_MS) {
+            self.noted_at = Some(view.now);
+            let services = view.state.services().values().map(AsRef::as_ref);
+            for summary in Vec::from_iter(self.of(view, services)) {
+                let Some(memory) = self.services.get_mut(&summary.service) else { continue };
+                let since = |it: Problem| Some(((it.code, it.instance), it.since?));
+                memory.problems = summary.problems.into_iter().filter_map(since).collect();
+            }
+        }
+    }
+
+    /// The log has refused a proposal of the leader about the role of this service.
+    pub fn refused(&mut self, service: &ServiceName, why: Reason, now: Reading) {
+        let refusal = &mut self.services.entry(service.clone()).or_default().refusal;
+        let lasting = refusal.take().filter(|(.., last)| now.since(*last).as_ms() < REFUSED_MS);
+        *refusal = Some((why, lasting.map_or(now, |(_, first, _)| first), now));
     }
 
     /// The summaries of these services, except those without a primary by design.
@@ -131,10 +164,23 @@ impl Summaries {
             region_loss: evidence.region_loss(&instances),
             restorable: evidence.primary_report().and_then(|it| it.restorable.clone()),
             instances,
-            problems: Vec::from_iter(cause),
+            problems: Vec::from_iter(cause.map(|it| Problem { since: Some(period.since), ..it })),
         };
+        if let Some((why, first, last)) = &memory.refusal
+            && last.since(*first).as_ms() >= REFUSED_MS
+            && view.now.since(*last).as_ms() < REFUSED_MS
+        {
+            let (what, next) =
+                (reason!(health_proposal_refused, why), reason!(next_explain, service = name));
+            summary.problems.push(Problem::new(Code::ProposalRefused, what, next));
+        }
         evidence.add_problems(&mut summary, open);
         summary.problems.extend(evidence.stuck_replay(&memory.replay));
+        evidence.allow_for_maintenance(&mut summary.problems);
+        for it in summary.problems.iter_mut().filter(|it| it.since.is_none()) {
+            let noted = memory.problems.get(&(it.code, it.instance.clone()));
+            it.since = Some(noted.copied().unwrap_or(view.wall));
+        }
         summary
     }
 }

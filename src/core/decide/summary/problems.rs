@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::code::{Code, GAP_HEALS_MS, Severity};
 use super::evidence::Evidence;
-use super::value::{InstanceState, Problem, ServiceSummary, Severity, Writes};
+use super::value::{InstanceState, Problem, ServiceSummary, Writes};
+use crate::calendar::Span;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
@@ -13,17 +15,24 @@ use crate::role::observe::Run;
 use crate::spec::Mode;
 use crate::state::State;
 use crate::state::approvals::{ApprovalRequest, Subject};
+use crate::state::audit::AuditRecord;
+use crate::state::windows::WindowKind;
 
-/// Conditions that describe a declared or a passing state.
-const REMARKS: [ConditionKind; 3] =
-    [ConditionKind::ReplayDelayed, ConditionKind::SettingOverridden, ConditionKind::Copying];
 /// A standby that streams and is this far behind, in receiving or in replay, slows a failover.
 const LAGGING_BYTES: u64 = 64 << 20;
+/// The packaged timer takes a backup each day, so this allows for a slow one.
+const BACKUP_OLD_MS: u64 = 36 * 3_600_000;
+/// A primary archives a segment each minute, but its agent lists a large archive seldom.
+const ARCHIVE_BEHIND_MS: u64 = 3_600_000;
+/// An agent that is refused tries again within seconds, so its refusal is among the newest audit records.
+const NEWEST_RECORDS: usize = 200;
 
-/// Open approval requests and drills by service. Finding them takes one pass over all rows.
+/// Open approval requests, drills and refused agents. Finding them takes one pass over all rows.
 pub(super) struct OpenWork<'a> {
     requests: BTreeMap<&'a str, Vec<ApprovalRequest<'a>>>,
     drills: BTreeMap<&'a ServiceName, Revision>,
+    /// The newest refusal of each identity.
+    refusals: BTreeMap<&'a str, &'a AuditRecord>,
 }
 
 impl<'a> OpenWork<'a> {
@@ -34,8 +43,15 @@ impl<'a> OpenWork<'a> {
             let site = request.from.filter(|_| request.subject == Subject::Takeover);
             requests.entry(site.unwrap_or(request.service.as_str())).or_default().push(request);
         }
+        let mut refusals = BTreeMap::new();
+        for record in state.audit().records().rev().take(NEWEST_RECORDS) {
+            if matches!(record.outcome.code(), Some("refused" | "refused_times")) {
+                refusals.entry(record.who.as_str()).or_insert(&**record);
+            }
+        }
         let drills = state.drills().iter().filter(|(_, row)| row.is_active());
-        Self { requests, drills: drills.map(|(id, row)| (&row.plan.service, *id)).collect() }
+        let drills = drills.map(|(id, row)| (&row.plan.service, *id)).collect();
+        Self { requests, drills, refusals }
     }
 }
 
@@ -43,33 +59,114 @@ pub(super) fn condition(instance: &InstanceName, found: &Condition) -> Reason {
     reason!(health_condition, instance, kind = found.kind.as_str(), detail = found.detail)
 }
 
-fn warning(what: Reason, next: Reason) -> Problem {
-    Problem { severity: Severity::Warning, what, next }
-}
-
-fn remark(what: Reason, next: Reason) -> Problem {
-    Problem { severity: Severity::Ok, what, next }
-}
-
 impl Evidence<'_> {
     /// Adds to the cause of an outage, in the order in which an operator needs them.
     pub fn add_problems(&self, summary: &mut ServiceSummary, open: &OpenWork<'_>) {
-        let mut found = self.operations(open);
+        let mut found = self.aftermath();
+        found.extend(self.operations(summary.writes, open));
         found.extend(self.protection(summary));
+        let refused = self.refused_agents(open);
         if self.has_heard_all && summary.primary.is_some() {
-            found.extend(self.standbys(summary));
+            found.extend(self.standbys(summary, &refused));
         }
-        for one in &self.spec.instances {
-            for held in self.report(&one.name).into_iter().flat_map(|seen| &seen.conditions) {
-                let problem = if REMARKS.contains(&held.kind) { remark } else { warning };
-                found.push(problem(condition(&one.name, held), Reason::NONE));
-            }
-        }
+        found.extend(refused);
+        found.extend(self.conditions(summary));
+        found.extend(self.backups(summary));
+        found.extend(self.last_failover());
         found.retain(|it| summary.problems.iter().all(|cause| cause.what != it.what));
         summary.problems.extend(found);
     }
 
-    fn operations(&self, open: &OpenWork<'_>) -> Vec<Problem> {
+    /// In a time of maintenance, a problem that the work explains is at most a warning, and pages no one.
+    pub fn allow_for_maintenance(&self, problems: &mut [Problem]) {
+        let is_planned = self.view.state.windows().values().any(|row| {
+            row.spec.kind == WindowKind::Maintenance
+                && self.holder().is_some_and(|it| row.spec.selector.matches(self.spec, &it.name))
+                && !row.open_within(Span::of(self.view.wall, 1)).is_empty()
+        });
+        for it in problems.iter_mut().filter(|it| is_planned && it.code.yields_to_maintenance()) {
+            (it.is_planned, it.severity) = (true, it.severity.min(Severity::Warning));
+        }
+    }
+
+    fn conditions(&self, summary: &ServiceSummary) -> Vec<Problem> {
+        let mut found = Vec::new();
+        // A host that does not answer is a problem of its own, and not one of each other instance.
+        let all_report = summary.instances.iter().all(|it| it.state != InstanceState::Silent);
+        for one in &self.spec.instances {
+            let is_primary = summary.primary.as_ref() == Some(&one.name);
+            for held in self.report(&one.name).into_iter().flat_map(|seen| &seen.conditions) {
+                let code = Code::Condition(held.kind);
+                let severity = match held.kind {
+                    ConditionKind::PeerUnreachable if !all_report => continue,
+                    ConditionKind::ArchiveGap if held.since_ms >= GAP_HEALS_MS => {
+                        Severity::Critical
+                    }
+                    ConditionKind::ConnectionsFull if !is_primary => Severity::Warning,
+                    _ => code.severity(),
+                };
+                let problem =
+                    Problem::new(code, condition(&one.name, held), self.advice(held.kind));
+                let since = Some(self.ago(held.since_ms));
+                found.push(Problem { severity, since, ..problem.of(&one.name) });
+            }
+        }
+        found
+    }
+
+    /// The detail of most conditions has the way out.
+    fn advice(&self, kind: ConditionKind) -> Reason {
+        match kind {
+            ConditionKind::DiskFull => reason!(next_make_room),
+            ConditionKind::ArchiveFails => reason!(next_repair_archive),
+            ConditionKind::ArchiveUnreadable => reason!(next_repair_repository),
+            ConditionKind::BackupDamaged => reason!(next_replace_damaged, service = self.spec.name),
+            ConditionKind::CertificateExpires => reason!(next_renew_certificate),
+            _ => Reason::NONE,
+        }
+    }
+
+    fn backups(&self, summary: &ServiceSummary) -> Vec<Problem> {
+        let Some(restorable) = &summary.restorable else { return Vec::new() };
+        let back_up = |code, what| Problem::new(code, what, reason!(next_back_up));
+        let (Some(backup), Some((_, until))) =
+            (restorable.newest_backup, restorable.windows.last())
+        else {
+            // The agent takes that backup, and its condition tells of it.
+            let has_gap =
+                self.primary_report().and_then(|it| it.condition(ConditionKind::ArchiveGap));
+            let missing = back_up(Code::BackupMissing, reason!(health_backup_missing));
+            return Vec::from_iter(has_gap.is_none().then_some(missing));
+        };
+        let [backup_ms, archive_ms] =
+            [backup, *until].map(|at| self.view.wall.0.saturating_sub(at.0));
+        let old =
+            back_up(Code::BackupOld, reason!(health_backup_old, hours = backup_ms / 3_600_000));
+        let behind = reason!(health_archive_behind, minutes = archive_ms / 60_000);
+        let behind = Problem::new(Code::ArchiveBehind, behind, reason!(next_check_archiver));
+        let all = [(backup_ms > BACKUP_OLD_MS, old), (archive_ms > ARCHIVE_BEHIND_MS, behind)];
+        all.into_iter().filter_map(|(holds, problem)| holds.then_some(problem)).collect()
+    }
+
+    /// The agents that the nodes have refused since their last report. Their hosts run.
+    fn refused_agents(&self, open: &OpenWork<'_>) -> Vec<Problem> {
+        let service = &self.spec.name;
+        let refused = |instance: &InstanceName| {
+            let record = open.refusals.get(&*format!("agent/{service}/{instance}"))?;
+            let last = self.view.facts.of(service, instance);
+            let heard_at = last.map(|fact| self.ago(fact.age(self.view.now).as_ms()));
+            let is_news = heard_at < Some(record.at) && self.silent_quarantine(instance).is_none();
+            let why = if record.why.is_empty() { &record.outcome } else { &record.why };
+            let what = reason!(health_agent_refused, instance, why);
+            let next = reason!(next_read_agent_log, instance);
+            is_news.then(|| Problem::new(Code::AgentRefused, what, next).of(instance))
+        };
+        let silent =
+            self.spec.instances.iter().map(|it| &it.name).filter(|it| self.report(it).is_none());
+        silent.filter(|_| !open.refusals.is_empty()).filter_map(refused).collect()
+    }
+
+    fn operations(&self, writes: Writes, open: &OpenWork<'_>) -> Vec<Problem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
         let requests = open.requests.get(service.as_str()).map_or(&[][..], Vec::as_slice);
         for request in requests {
@@ -84,16 +181,26 @@ impl Evidence<'_> {
                 }
                 _ => reason!(health_asks, kind, have, need),
             };
-            found.push(warning(what, reason!(next_approvals_show, service = request.service)));
+            let next = reason!(next_approvals_show, service = request.service);
+            let mut problem = Problem::new(Code::ApprovalWaits, what, next);
+            let promotes = matches!(request.subject, Subject::RoleChange(_) | Subject::Takeover);
+            if promotes && writes != Writes::Ok {
+                problem.severity = Severity::Critical;
+            }
+            found.push(Problem { operation: Some(request.id()), ..problem });
         }
         let asks = requests.iter().any(|it| matches!(it.subject, Subject::RoleChange(_)));
         if let Some(row) = self.role_change().filter(|_| !asks) {
             let answer = row.approval.as_ref().and_then(|it| it.answer.as_ref());
-            let next = reason!(next_approvals_show, service);
-            found.push(match answer.filter(|_| row.to.is_none()) {
-                Some(answer) if answer.granted => warning(reason!(health_awaits_proof), next),
-                Some(answer) => warning(reason!(health_denied, by = answer.by), next),
-                None => remark(
+            let waits = |what| {
+                Problem::new(Code::RoleChangeWaits, what, reason!(next_approvals_show, service))
+            };
+            found.push(match (answer.filter(|_| row.to.is_none()), self.awaited_replay()) {
+                (Some(answer), _) if answer.granted => waits(reason!(health_awaits_proof)),
+                (Some(answer), _) => waits(reason!(health_denied, by = answer.by)),
+                (None, Some(problem)) => problem,
+                (None, None) => Problem::new(
+                    Code::RoleChange,
                     reason!(health_role_change, kind = row.kind.name()),
                     reason!(next_wait_or_explain, service),
                 ),
@@ -102,91 +209,111 @@ impl Evidence<'_> {
         let work = self.view.state.upkeep().get(service).and_then(|row| row.open_work());
         if let Some((work, why)) = work.and_then(|it| Some((it, it.waits_for.as_ref()?))) {
             let what = reason!(health_work_waits, kind = work.kind.name(), id = work.id, why);
-            found.push(warning(what, reason!(next_end_wait, service)));
+            found.push(Problem::new(Code::WorkWaits, what, reason!(next_end_wait, service)));
         }
         if let Some(id) = open.drills.get(service) {
-            found.push(remark(reason!(health_drill, id), reason!(next_drill_show, id)));
+            found.push(Problem::new(
+                Code::Drill,
+                reason!(health_drill, id),
+                reason!(next_drill_show, id),
+            ));
         }
         found
     }
 
     fn protection(&self, summary: &ServiceSummary) -> Vec<Problem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
+        let mut add = |code, what, next| found.push(Problem::new(code, what, next));
         if self.service.quarantine.is_some() {
-            found.push(warning(reason!(health_quarantined), reason!(next_services_show, service)));
+            add(
+                Code::ServiceQuarantined,
+                reason!(health_quarantined),
+                reason!(next_services_show, service),
+            );
         }
         let Some(role) = self.role else { return found };
         if let Some(pause) = &role.paused {
             let what = reason!(health_paused, by = pause.by, why = pause.reason);
-            found.push(warning(what, reason!(next_resume, service)));
+            add(Code::Paused, what, reason!(next_resume, service));
         }
         if let Some(freeze) = self.view.state.freeze_of(service, self.view.wall) {
-            found.push(remark(reason!(health_frozen, freeze), Reason::NONE));
+            add(Code::Frozen, reason!(health_frozen, freeze), Reason::NONE);
         }
         if role.set.as_ref().is_some_and(SyncSet::is_degraded) {
-            found.push(warning(reason!(health_unprotected), reason!(next_start_standby)));
+            add(Code::CommitsUnprotected, reason!(health_unprotected), reason!(next_start_standby));
         }
         let tampered = self.primary_report().map_or("", |seen| &seen.tampered);
         if !tampered.is_empty() && self.spec.policy.mode == Mode::Quorum {
-            found.push(warning(reason!(health_tampered, how = tampered), Reason::NONE));
+            add(Code::CommitsUnprotected, reason!(health_tampered, how = tampered), Reason::NONE);
         }
         let rpo_ms = self.spec.policy.placement.rpo_ms;
         for (region, lag) in summary.regions.iter().filter(|_| rpo_ms > 0) {
             if let Some(lag) = lag.filter(|lag| lag.ms > rpo_ms) {
                 let what = reason!(health_region_behind, region, lag_ms = lag.ms, rpo_ms);
-                found.push(warning(what, reason!(next_check_link, region)));
+                add(Code::RpoExceeded, what, reason!(next_check_link, region));
             }
         }
         let closed =
             self.spec.instances.iter().filter(|it| self.view.state.is_closed(&it.locality));
         let instances: Vec<_> = closed.map(|it| &it.name).collect();
         if !instances.is_empty() {
-            found.push(remark(reason!(health_evacuated, instances), Reason::NONE));
+            add(Code::Evacuated, reason!(health_evacuated, instances), Reason::NONE);
         }
         found
     }
 
-    fn standbys(&self, summary: &ServiceSummary) -> Vec<Problem> {
+    fn standbys(&self, summary: &ServiceSummary, refused: &[Problem]) -> Vec<Problem> {
         let (service, mut found) = (&self.spec.name, Vec::new());
         let (mut silent, mut idle, mut lagging) = (Vec::new(), Vec::new(), Vec::new());
         for it in summary.instances.iter().filter(|it| Some(&it.name) != summary.primary.as_ref()) {
+            let instance = &it.name;
             let bytes =
                 it.lag.map_or(0, |lag| lag.bytes).saturating_add(it.replay_bytes.unwrap_or(0));
-            match it.state {
-                InstanceState::Silent => match self.silent_quarantine(&it.name) {
+            match (it.state, self.silent_quarantine(instance)) {
+                (_, Some(what)) => {
                     // Without a primary that runs, its data may be the last copy.
-                    Some(what)
-                        if self.primary_report().is_some_and(|it| it.run == Run::Primary) =>
+                    let next = match self.primary_report().is_some_and(|it| it.run == Run::Primary)
                     {
-                        found.push(warning(
-                            what,
-                            reason!(next_clone_quarantined, service, instance = it.name),
-                        ));
-                    }
-                    Some(what) => found.push(warning(what, reason!(next_explain, service))),
-                    None => silent.push(&it.name),
-                },
-                InstanceState::Streaming if bytes >= LAGGING_BYTES => lagging.push(&it.name),
-                InstanceState::Streaming | InstanceState::Delayed => {}
-                // That follows from the outage.
-                InstanceState::Runs(Run::Standby) if summary.writes != Writes::Ok => {}
-                state => {
-                    idle.push(reason!(health_instance, instance = it.name, state = state.as_str()))
+                        true => reason!(next_clone_quarantined, service, instance),
+                        false => reason!(next_explain, service),
+                    };
+                    found.push(Problem::new(Code::InstanceQuarantined, what, next).of(instance));
                 }
+                _ if refused.iter().any(|it| it.instance.as_ref() == Some(instance)) => {}
+                (InstanceState::Silent, _) if self.acknowledges_unheard(instance) => {
+                    let (what, next) = (
+                        reason!(health_only_agent_silent, instance),
+                        reason!(next_read_agent_log, instance),
+                    );
+                    found.push(Problem::new(Code::AgentSilent, what, next).of(instance));
+                }
+                (InstanceState::Silent, _) if it.is_old_primary => {}
+                (InstanceState::Silent, _) => silent.push(instance),
+                (InstanceState::Streaming, _) if bytes >= LAGGING_BYTES => lagging.push(instance),
+                (InstanceState::Streaming | InstanceState::Delayed, _) => {}
+                // That follows from the outage.
+                (InstanceState::Runs(Run::Standby), _) if summary.writes != Writes::Ok => {}
+                (state, _) => idle
+                    .push((instance, reason!(health_instance, instance, state = state.as_str()))),
             }
         }
-        if !silent.is_empty() {
-            let next = reason!(next_check_hosts, instances = silent);
-            found.push(warning(reason!(health_silent, instances = silent), next));
-        }
-        if !idle.is_empty() {
-            let what = reason!(health_not_replicating, instances = idle);
-            found.push(warning(what, reason!(next_explain, service)));
-        }
-        if !lagging.is_empty() {
-            let what = reason!(health_lagging, instances = lagging, mib = LAGGING_BYTES >> 20);
-            found.push(warning(what, reason!(next_explain, service)));
-        }
+        let (idle, states): (Vec<_>, Vec<_>) = idle.into_iter().unzip();
+        let mut add = |code, all: &[&InstanceName], what, next| match all {
+            [] => {}
+            [one] => found.push(Problem::new(code, what, next).of(one)),
+            _ => found.push(Problem::new(code, what, next)),
+        };
+        let (check, explain) =
+            (reason!(next_check_hosts, instances = silent), reason!(next_explain, service));
+        add(Code::StandbySilent, &silent, reason!(health_silent, instances = silent), check);
+        add(
+            Code::StandbyIdle,
+            &idle,
+            reason!(health_not_replicating, instances = states),
+            explain.clone(),
+        );
+        let what = reason!(health_lagging, instances = lagging, mib = LAGGING_BYTES >> 20);
+        add(Code::StandbyLagging, &lagging, what, explain);
         found
     }
 }

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use super::code::Code;
 use super::evidence::Evidence;
 use super::lag::WalHistory;
-use super::value::{Exposure, InstanceState, InstanceSummary, Lag, Problem, Severity};
+use super::value::{Exposure, InstanceState, InstanceSummary, Lag, Problem};
 use crate::agent::SILENT_MS;
 use crate::decide::health::Health;
 use crate::id::InstanceName;
@@ -17,6 +18,9 @@ use crate::time::Reading;
 
 /// Twice the time for which a query may hold up replay by PostgreSQL's default.
 const REPLAY_STUCK_MS: u64 = 60_000;
+/// Even an idle primary writes several test commits in this time.
+const UNHEARD_MS: u64 = 15_000;
+const ONE_TEST_COMMIT_BYTES: u64 = 128;
 
 /// How far each streaming standby has replayed, and when it last advanced or had nothing to replay.
 pub(super) type Replay = BTreeMap<InstanceName, (u64, Reading)>;
@@ -40,11 +44,13 @@ impl Evidence<'_> {
         let stuck =
             replay.iter().filter(|(_, (_, at))| self.view.now.since(*at).as_ms() > REPLAY_STUCK_MS);
         let instances: Vec<_> = stuck.map(|(name, _)| name).collect();
-        (!instances.is_empty()).then(|| Problem {
-            severity: Severity::Warning,
-            what: reason!(health_replay_stuck, instances),
-            next: reason!(next_check_replay),
-        })
+        let what = reason!(health_replay_stuck, instances);
+        let problem = Problem::new(Code::ReplayStuck, what, reason!(next_check_replay));
+        match instances[..] {
+            [] => None,
+            [one] => Some(problem.of(one)),
+            _ => Some(problem),
+        }
     }
 
     pub fn sample_wal(&self, history: &mut WalHistory) {
@@ -75,6 +81,7 @@ impl Evidence<'_> {
                 name: it.name.clone(),
                 locality: it.locality.clone(),
                 is_sync: set.is_some_and(|set| set.members.contains(&it.name)),
+                is_old_primary: self.may_still_lead(&it.name),
                 state: self.state_of(&it.name),
                 report_age_ms: last.map(|fact| fact.age(self.view.now).as_ms()),
                 lag: self.received(&it.name).and_then(lag_of).map(or_more),
@@ -168,6 +175,20 @@ impl Evidence<'_> {
             Run::Standby if streams => InstanceState::Streaming,
             run => InstanceState::Runs(run),
         }
+    }
+
+    /// Whether a standby still acknowledges WAL, long after the last report of its agent. A dead host sends
+    /// no FIN, so the stream alone says nothing.
+    pub fn acknowledges_unheard(&self, name: &InstanceName) -> bool {
+        let Some((seen, end)) = self.primary_report().and_then(|it| Some((it, it.position?.end)))
+        else {
+            return false;
+        };
+        let last = self.view.facts.of(&self.spec.name, name);
+        let is_long_ago = last.is_none_or(|it| it.age(self.view.now).as_ms() > UNHEARD_MS);
+        let is_current = |flushed: Lsn| end.0.saturating_sub(flushed.0) < ONE_TEST_COMMIT_BYTES;
+        is_long_ago
+            && seen.senders.iter().any(|it| it.to == *name && it.streams && is_current(it.flushed))
     }
 
     /// How much of the primary's WAL a standby has. A position in another history says nothing.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::id::{InstanceName, Locality, ServiceName};
+use super::code::{Code, Severity};
+use crate::id::{InstanceName, Locality, Revision, ServiceName};
 use crate::reason::Reason;
 use crate::role::observe::{Restorable, Run};
 use crate::time::WallMs;
@@ -35,6 +36,12 @@ pub struct ServiceSummary {
 }
 
 impl ServiceSummary {
+    /// Whether an instance of this region copies the database.
+    pub fn is_cloning_in(&self, region: &str) -> bool {
+        let clones = |it: &InstanceSummary| it.state == InstanceState::Runs(Run::Rebuilding);
+        self.instances.iter().any(|it| it.locality.region == region && clones(it))
+    }
+
     /// The severity of the worst problem.
     pub fn severity(&self) -> Severity {
         self.problems.iter().map(|it| it.severity).max().unwrap_or(Severity::Ok)
@@ -54,31 +61,48 @@ pub enum Writes {
 
 worded!(Writes { Ok = "ok", Down = "down", Unknown = "unknown" });
 
-/// How urgent a problem is, the least first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Severity {
-    /// A remark, such as a drill that runs.
-    Ok,
-    /// Redundancy or protection is reduced.
-    Warning,
-    /// Regent cannot tell whether the service takes writes.
-    Unknown,
-    /// The service takes no writes, or shows no sign of life.
-    Critical,
-}
-
-// The words of Nagios.
-worded!(Severity { Ok = "ok", Warning = "warning", Unknown = "unknown", Critical = "critical" });
-
 /// One thing that an operator should know.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
+    /// Its kind.
+    pub code: Code,
     /// How urgent it is.
     pub severity: Severity,
+    /// A time of maintenance explains it, and has lowered its severity.
+    pub is_planned: bool,
+    /// The one instance that it is about.
+    pub instance: Option<InstanceName>,
+    /// The failover or the approval request that it is about.
+    pub operation: Option<Revision>,
+    /// It began then or earlier. Each problem of a summary has it.
+    pub since: Option<WallMs>,
     /// The fact.
     pub what: Reason,
     /// The operator's next step; empty: none, or the fact names it.
     pub next: Reason,
+}
+
+impl Problem {
+    /// A problem with the usual severity of its code.
+    pub fn new(code: Code, what: Reason, next: Reason) -> Self {
+        let (instance, operation, since) = Default::default();
+        Self {
+            code,
+            severity: code.severity(),
+            is_planned: false,
+            instance,
+            operation,
+            since,
+            what,
+            next,
+        }
+    }
+
+    /// The same about one instance.
+    #[must_use]
+    pub fn of(self, instance: &InstanceName) -> Self {
+        Self { instance: Some(instance.clone()), ..self }
+    }
 }
 
 /// How far the WAL that a standby has received is behind the primary's last report.
@@ -114,6 +138,8 @@ pub struct InstanceSummary {
     pub locality: Locality,
     /// Whether it is in the sync set.
     pub is_sync: bool,
+    /// A failover has replaced it, and nothing proves that it has stopped.
+    pub is_old_primary: bool,
     /// What it does.
     pub state: InstanceState,
     /// The age of its agent's last report; `None`: this leader has got none.

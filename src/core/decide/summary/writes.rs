@@ -1,7 +1,8 @@
 //! Whether a service takes writes. Only a test commit that has just returned says yes.
 
+use super::code::{Code, Severity};
 use super::evidence::Evidence;
-use super::value::{Problem, Severity, Writes};
+use super::value::{Problem, Writes};
 use crate::decide::roles::View;
 use crate::decide::roles::verdict::{self, Verdict};
 use crate::id::InstanceName;
@@ -29,11 +30,11 @@ const BLIND: [ConditionKind; 2] = [ConditionKind::LoginRefused, ConditionKind::C
 type Answer = (Writes, Option<Problem>);
 
 fn down(what: Reason, next: Reason) -> Answer {
-    (Writes::Down, Some(Problem { severity: Severity::Critical, what, next }))
+    (Writes::Down, Some(Problem::new(Code::WritesDown, what, next)))
 }
 
 fn unknown(what: Reason, next: Reason) -> Answer {
-    (Writes::Unknown, Some(Problem { severity: Severity::Unknown, what, next }))
+    (Writes::Unknown, Some(Problem::new(Code::WritesUnknown, what, next)))
 }
 
 impl Evidence<'_> {
@@ -91,7 +92,8 @@ impl Evidence<'_> {
             None if !self.has_heard_all => unknown(reason!(health_new_leader), Reason::NONE),
             None if self.spec.instances.iter().all(|it| self.report(&it.name).is_none()) => {
                 let (what, next) = (reason!(health_all_silent), reason!(next_check_all_hosts));
-                (Writes::Unknown, Some(Problem { severity: Severity::Critical, what, next }))
+                let problem = Problem::new(Code::WritesUnknown, what, next);
+                (Writes::Unknown, Some(Problem { severity: Severity::Critical, ..problem }))
             }
             None => {
                 let what = match found.verdict {

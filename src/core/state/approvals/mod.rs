@@ -154,3 +154,13 @@ pub(super) fn run(
         role::vote::cast(draft, name, id, say, reason)
     }
 }
+
+impl ApprovalRequest<'_> {
+    /// The number by which alerts know it. A role change may ask again with other figures, and keeps it.
+    pub fn id(&self) -> Revision {
+        match self.subject {
+            Subject::RoleChange(id) => id,
+            _ => self.approval.id,
+        }
+    }
+}

@@ -60,6 +60,7 @@ pub(super) fn grant(
     holder::followed(draft, name, role.epoch, out_by);
     take_role(draft, name, role, candidate);
     let miss = judge_goal(draft, &service.spec, key.1, &mut row);
+    super::aftermath::open(draft, name, key.1, &row);
     draft.set_operation(&key, Some(row));
     draft.note("role.granted", name.as_str(), reason!(fence, fence), &outcome);
     if let Some(miss) = miss {

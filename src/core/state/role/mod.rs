@@ -18,6 +18,7 @@
 //! - `life` what the rest of the state does to roles: sessions end, services change, a new life of
 //!   the cluster begins.
 
+pub mod aftermath;
 pub(super) mod cutover;
 pub(super) mod fence;
 mod first;

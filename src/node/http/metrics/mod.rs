@@ -10,7 +10,7 @@ mod types;
 pub use table::{MetricRow, Metrics, metric_table};
 pub use types::{
     Answered, Build, Bundle, Counter, FlushHistogram, Gauge, GaugeF, Histogram, Kind, Label,
-    OfReceiver, OfService, Outcomes, Proposed, Refused, RenewalHistogram,
+    OfProblem, OfReceiver, OfService, Outcomes, Proposed, Refused, RenewalHistogram,
 };
 
 pub(crate) use renamed::successor;

@@ -16,7 +16,7 @@ use regent_dns::Outcome as Named;
 
 use super::types::{
     Answered, Build, Bundle, Counter, Declared, FlushHistogram, Gauge, GaugeF, Histogram, Kind,
-    OfReceiver, OfService, Outcomes, Proposed, Refused, RenewalHistogram,
+    OfProblem, OfReceiver, OfService, Outcomes, Proposed, Refused, RenewalHistogram,
 };
 
 /// One line of [`metric_table`].
@@ -161,6 +161,8 @@ metrics! {
         "For how long writes have been down or unknown";
     service_status: Family<OfService, GaugeF> = "service_status", "number",
         "The worst problem of the service: 0 none, 1 warning, 2 critical, 3 unknown";
+    service_problem: Family<OfProblem, GaugeF> = "service_problem", "flag",
+        "A problem of the leader's list is open. `planned`: a time of maintenance explains it";
     service_primary_loss: Family<OfService, GaugeF> = "service_primary_loss", "seconds",
         "Estimate of the acknowledged commits that would go with the primary; no series if unknown";
     service_region_loss: Family<OfService, GaugeF> = "service_region_loss", "seconds",
@@ -368,6 +370,9 @@ mod tests {
         ] {
             family.get_or_create(&OfService { service: "any".to_owned() }).set(0.0);
         }
+        let (service, subject) = ("any".to_owned(), "any".to_owned());
+        let problem = OfProblem { service, code: "any", severity: "any", subject, planned: "any" };
+        metrics.service_problem.get_or_create(&problem).set(0.0);
         for family in [&metrics.drill_age, &metrics.service_approvals, &metrics.service_failovers] {
             family.get_or_create(&OfService { service: "any".to_owned() }).set(0);
         }

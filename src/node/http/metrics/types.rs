@@ -36,6 +36,21 @@ pub struct Kind {
     pub kind: &'static str,
 }
 
+/// The labels of an open problem.
+#[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
+pub struct OfProblem {
+    /// Its service.
+    pub service: String,
+    /// Its code.
+    pub code: &'static str,
+    /// Its severity.
+    pub severity: &'static str,
+    /// The database instance that it is about, if there is just one. Prometheus takes the name `instance`.
+    pub subject: String,
+    /// "true" or "false".
+    pub planned: &'static str,
+}
+
 /// The label of a series for one service.
 #[derive(Clone, Debug, Hash, PartialEq, Eq, EncodeLabelSet)]
 pub struct OfService {

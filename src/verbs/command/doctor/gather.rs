@@ -33,7 +33,7 @@ impl Checkup {
 
     pub fn ignore(&mut self, codes: &[String]) {
         let before = self.findings.len();
-        self.findings.retain(|it| !codes.contains(&it.code));
+        self.findings.retain(|it| !codes.contains(&it.code) && !codes.contains(&it.problem));
         self.ignored_count = before - self.findings.len();
     }
 
@@ -95,8 +95,8 @@ pub async fn checkup(cluster: &Cluster, service: Option<&str>) -> Outcome<Checku
     );
     checkup.findings.extend(risks.into_iter().map(|it| finding_out("", &Finding::Cluster(it))));
     checkup.findings.sort_by_cached_key(|it| {
-        let v1::Finding { severity, code, service, what, .. } = it.clone();
-        (Reverse(Severity::parse(&severity)), code, service, what)
+        let v1::Finding { severity, code, problem, service, what, .. } = it.clone();
+        (Reverse(Severity::parse(&severity)), code, problem, service, what)
     });
     checkup.findings.dedup();
     Ok(checkup)

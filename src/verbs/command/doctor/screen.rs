@@ -14,6 +14,7 @@ pub fn as_json(checkup: &Checkup) -> Value {
     let finding = |it: &v1::Finding| {
         json!({
             "code": it.code,
+            "problem": (!it.problem.is_empty()).then_some(&it.problem),
             "severity": it.severity,
             "service": (!it.service.is_empty()).then_some(&it.service),
             "what": it.what,
@@ -31,7 +32,9 @@ pub fn as_json(checkup: &Checkup) -> Value {
 
 pub fn as_text(checkup: &Checkup, shows_all: bool) -> String {
     let (mut text, mut notes) = (wrapped("", &headline(checkup)), Vec::new());
-    for group in checkup.findings.chunk_by(|a, b| (&a.code, &a.severity) == (&b.code, &b.severity))
+    for group in checkup
+        .findings
+        .chunk_by(|a, b| (&a.code, &a.problem, &a.severity) == (&b.code, &b.problem, &b.severity))
     {
         let label = match Severity::parse(&group[0].severity) {
             Severity::Note if !shows_all => {
@@ -41,7 +44,9 @@ pub fn as_text(checkup: &Checkup, shows_all: bool) -> String {
             Severity::Unchecked => "NOT CHECKED".to_owned(),
             severity => severity.as_str().to_uppercase(),
         };
-        text += &format!("\n{label} [{}]\n", group[0].code);
+        let v1::Finding { code, problem, .. } = &group[0];
+        let detail = if problem.is_empty() || problem == code { "" } else { problem };
+        text += &format!("\n{}\n", format!("{label} [{code}] {detail}").trim_end());
         let shown = if shows_all { group } else { &group[..group.len().min(SHOWN_OF_CODE)] };
         for same_fix in shown.chunk_by(|a, b| a.fix == b.fix) {
             for it in same_fix {
@@ -119,6 +124,7 @@ fn wrapped(lead: &str, sentence: &str) -> String {
 #[cfg(test)]
 mod tests {
     use regent_core::decide::doctor::{Finding, Readiness};
+    use regent_core::decide::summary::{self, Code, Problem};
     use regent_rpc::convert::doctor::finding_out;
 
     use super::*;
@@ -136,8 +142,21 @@ mod tests {
             "Examined 1000 services and 3 nodes: no problem found.\n\n\
              Notes (--all shows them): archive_past_gap\n"
         );
-        let troubled = fleet(&Finding::Recovery(Readiness::BackupMissing));
+        let troubled = fleet(&Finding::Recovery(Readiness::BackupsUnchecked));
         assert_eq!([false, true].map(|all| as_text(&troubled, all).lines().count()), [10, 1_004]);
+    }
+
+    #[test]
+    fn each_problem_code_is_a_finding_with_the_severity_of_the_list() {
+        for code in Code::all().filter(|it| it.severity() != summary::Severity::Ok) {
+            let checkup =
+                fleet(&Finding::Listed(Problem::new(code, "the fact".into(), "the step".into())));
+            let word =
+                if code.severity() == summary::Severity::Critical { "critical" } else { "warning" };
+            let (text, json) = (as_text(&checkup, false), as_json(&checkup));
+            assert!(text.contains(code.as_str()) && text.contains(&word.to_uppercase()), "{text}");
+            assert_eq!([&json["findings"][0]["problem"], &json["severity"]], [code.as_str(), word]);
+        }
     }
 
     #[test]

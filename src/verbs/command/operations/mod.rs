@@ -1,4 +1,5 @@
-//! `regent operations ...`: lists, shows, watches and aborts operations of all kinds.
+//! `regent operations ...`: lists, shows, watches and aborts operations of all kinds, and acknowledges
+//! failovers.
 
 mod watch;
 
@@ -81,6 +82,20 @@ Examples:
         #[arg(long)]
         reason: String,
     },
+    /// End a problem that a failover has left open: its lost commits, or its waived fence
+    Acknowledge {
+        /// The service, or the number of a failover
+        service: String,
+        /// Number of the failover; default: each one of the service
+        #[arg(default_value_t = 0, hide_default_value = true)]
+        operation: u64,
+        /// Confirm that the old primary runs no more. Without this flag, acknowledge the lost commits
+        #[arg(long)]
+        primary_is_gone: bool,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
 }
 
 /// Runs a verb of `operations`.
@@ -104,7 +119,42 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         Verb::Abort { service, operation, reason } => {
             abort(context, cluster, resolve(cluster, service, operation).await?, reason).await
         }
+        Verb::Acknowledge { service, operation, primary_is_gone, reason } => {
+            let (service, operation) = resolve(cluster, service, operation).await?;
+            let request = cluster.request();
+            let request = v1::AcknowledgeFailoverRequest {
+                request,
+                service,
+                operation,
+                reason,
+                primary_is_gone,
+            };
+            acknowledge(context, cluster, &request).await
+        }
     }
+}
+
+async fn acknowledge(
+    context: &Context,
+    cluster: &Cluster,
+    request: &v1::AcknowledgeFailoverRequest,
+) -> Outcome {
+    let answer =
+        cluster.call("acknowledge the failover", method::ACKNOWLEDGE_FAILOVER, request).await?;
+    let text = match (answer.changed, request.primary_is_gone) {
+        (true, true) => "the old primary counts as gone",
+        (true, false) => "the lost commits are acknowledged",
+        (false, true) => "no such waived fence is open; nothing was changed",
+        (false, false) => {
+            "no such loss is open; nothing was changed. A waived fence needs --primary-is-gone"
+        }
+    };
+    let service = &request.service;
+    context.out.value(
+        || json!({ "service": service, "changed": answer.changed, "stamp": json::stamp(&answer.stamp) }),
+        || format!("{service}: {text}"),
+    );
+    Ok(())
 }
 
 /// All pages of the operations of one service, or of all.

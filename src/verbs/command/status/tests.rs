@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use regent_core::decide::summary::{
-    Exposure, InstanceState, InstanceSummary, Lag, Problem, ServiceSummary, Severity, Writes,
+    Code, Exposure, InstanceState, InstanceSummary, Lag, Problem, ServiceSummary, Severity, Writes,
 };
 use regent_core::id::Locality;
 use regent_core::reason;
@@ -30,6 +30,7 @@ fn well(service: &str) -> ServiceSummary {
     let instance = |(name, region, zone): (&str, &str, &str)| InstanceSummary {
         name: name.parse().unwrap(),
         locality: Locality { region: region.into(), zone: zone.into(), host: String::new() },
+        is_old_primary: false,
         is_sync: name == "pg2",
         state: if name == "pg1" {
             InstanceState::Runs(Run::Primary)
@@ -84,7 +85,9 @@ impl Scene {
     }
 
     fn with(mut self, severity: Severity, what: Reason, next: Reason) -> Self {
-        self.orders.problems.push(Problem { severity, what, next });
+        self.orders
+            .problems
+            .push(Problem { severity, ..Problem::new(Code::StandbyIdle, what, next) });
         self
     }
 

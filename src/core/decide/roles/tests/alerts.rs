@@ -7,10 +7,11 @@ use super::drills::{KILL, Site, plan};
 use super::regions::over_regions;
 use crate::alert::{AlertKind, AlertSeverity, Message, Symptom, Transition};
 use crate::authz::{Principal, Role};
-use crate::command::{AlertCommand, Command};
+use crate::command::{AlertCommand, Command, ServiceCommand};
 use crate::decide::alerts::{Alerts, Members, NodeFacts};
 use crate::decide::roles::View;
-use crate::decide::summary::Summaries;
+use crate::decide::summary::{Code, Summaries};
+use crate::decide::voters::Voter;
 use crate::id::NodeId;
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
@@ -18,6 +19,7 @@ use crate::role::condition::{Condition, ConditionKind};
 use crate::spec::{Mode, ServiceSpec, SyncScope};
 use crate::state::State;
 use crate::state::alerts::MAX_NOTIFICATIONS;
+use crate::state::role::aftermath::Closed;
 use crate::state::role::question::Say;
 use crate::time::WallMs;
 
@@ -146,12 +148,13 @@ fn a_new_leader_announces_a_failover_that_is_over_unless_it_was_before_the_first
 }
 
 #[test]
-fn an_unanswered_approval_request_escalates_once_and_its_resolution_names_the_approver() {
+fn an_approval_that_holds_up_writes_is_critical_and_a_loss_stays_open_until_it_is_acknowledged() {
     let mut it = Paged::new(Site::new(in_two_regions(0)));
     it.site.bench.cut(&["a", "b"], true, 0);
-    assert_eq!(it.after(15_000), ["outage opened critical", "approval opened warning"]);
+    assert_eq!(it.after(15_000), ["outage opened critical", "approval opened critical"]);
     it.change_leader();
-    assert_eq!(it.after(60_000), ["approval escalated critical"]);
+    assert_eq!(it.after(60_000), ["approval updated critical"]);
+    assert!(it.has_title("unanswered for"));
     assert_eq!(it.site.bench.vote("bob", Say::YesUnproven), "");
     assert!(it.after(10_000).contains(&"approval resolved critical".to_owned()));
     assert!(it.has_title("bob approved the request"));
@@ -160,8 +163,61 @@ fn an_unanswered_approval_request_escalates_once_and_its_resolution_names_the_ap
             && it.has_title("Nothing proves that a has stopped")
     );
     it.site.bench.cut(&["a", "b"], false, 0);
-    it.after(30_000);
-    assert!(it.site.bench.state.alerts().is_empty() && it.has_title("s takes writes again, on c"));
+    it.after(60_000);
+    assert!(it.has_title("s takes writes again, on c"));
+    let open = Vec::from_iter(
+        it.site.bench.state.alerts().values().map(|it| it.last.message.title.clone()),
+    );
+    assert!(open[0].contains("may be lost") && !open[0].contains("Nothing proves"), "{open:?}");
+    let closed = Closed { fence: false, loss: true };
+    let known = ServiceCommand::Acknowledge { operation: None, closed, reason: "so".into() };
+    it.site.bench.apply(Command::Service(service(), known));
+    assert!(it.after(10_000).contains(&"failover resolved critical".to_owned()));
+}
+
+#[test]
+fn an_outage_that_ends_before_its_failover_does_becomes_a_warning() {
+    let mut it = Paged::plain();
+    it.site.bench.agents.get_mut("c").unwrap().starves = true;
+    it.site.bench.cut(&["a"], true, 0);
+    assert_eq!(it.after(10_000), ["outage opened critical"]);
+    it.site.bench.agents.get_mut("c").unwrap().starves = false;
+    assert_eq!(it.after(20_000), ["outage updated warning"]);
+    assert!(it.has_title("and takes writes"));
+}
+
+#[test]
+fn each_condition_that_is_no_remark_reaches_the_receivers_with_the_severity_of_the_list() {
+    for kind in ConditionKind::ALL {
+        let mut it = Paged::plain();
+        it.condition = Some(kind);
+        let code = Code::Condition(kind);
+        let told =
+            it.after(if code.alert() == Some(AlertKind::Degraded) { 301_000 } else { 31_000 });
+        // Some conditions of a primary stop its writes, or move its role.
+        let is_outage =
+            told.first().is_some_and(|it| it.starts_with("outage") || it.starts_with("failover"));
+        let wanted = code.alert().map(|alert| format!("{alert} opened {}", code.severity()));
+        assert!(is_outage || told == Vec::from_iter(wanted), "{kind}: {told:?}");
+    }
+}
+
+#[test]
+fn the_last_spare_node_is_a_warning_that_escalates() {
+    let mut it = Paged::plain();
+    let voter = |id| Voter {
+        node: NodeId(id),
+        place: Default::default(),
+        leads: id == 1,
+        is_current: id < 3,
+    };
+    it.deciders.1.voters = (1..=3).map(voter).collect();
+    assert_eq!(
+        it.after(90_000),
+        ["no_spare_node opened warning", "no_spare_node escalated critical"]
+    );
+    it.deciders.1.voters[2].is_current = true;
+    assert_eq!(it.after(40_000), ["no_spare_node resolved critical"]);
 }
 
 #[test]
@@ -178,13 +234,7 @@ fn a_new_leader_does_not_resolve_a_lag_that_it_has_not_measured_yet() {
 #[test]
 fn a_condition_alerts_when_it_lasts_and_silence_does_not_resolve_it() {
     use ConditionKind::*;
-    for (condition, kind) in [
-        (ArchiveGap, "archive"),
-        (ArchiveFails, "archive"),
-        (BackupDamaged, "archive"),
-        (ArchiveUnreadable, "archive"),
-        (CertificateExpires, "certificate"),
-    ] {
+    for (condition, kind) in [(ArchiveGap, "archive"), (CertificateExpires, "certificate")] {
         let mut it = Paged::plain();
         it.condition = Some(condition);
         assert_eq!(it.after(9_000), NOTHING);

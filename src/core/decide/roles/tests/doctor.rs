@@ -93,8 +93,11 @@ impl Clinic {
                     continue;
                 }
                 self.bench.says(who, |seen| {
-                    seen.gauges =
-                        Gauges { commit_us: Some(2_000), least_free_bytes: Some(2 << 30) };
+                    seen.gauges = Gauges {
+                        commit_us: Some(2_000),
+                        least_free_bytes: Some(2 << 30),
+                        trial_age_ms: None,
+                    };
                     let windows = vec![(WallMs(0), wall)];
                     seen.restorable = Some(Restorable { windows, newest_backup: Some(wall) });
                     if who == host {
@@ -190,7 +193,7 @@ fn each_flaw_that_an_agent_reports_is_one_finding() {
     }
     for (wanted, kind) in [
         ("critical disk_full", ConditionKind::DiskFull),
-        ("critical archive_gap", ConditionKind::ArchiveGap),
+        ("warning archive_gap", ConditionKind::ArchiveGap),
         ("critical backup_damaged", ConditionKind::BackupDamaged),
         ("critical archive_unreadable", ConditionKind::ArchiveUnreadable),
         ("critical archive_fails", ConditionKind::ArchiveFails),
@@ -279,7 +282,7 @@ fn a_freeze_and_a_pause_are_named_once() {
     it.finds(&["warning frozen"]);
     let pause = RoleCommand::SetPause { paused: true, reason: "so".into() };
     it.bench.apply(Command::Role(service(), pause));
-    it.finds(&["critical paused", "unchecked failover_unchecked", "warning frozen"]);
+    it.finds(&["unchecked failover_unchecked", "warning frozen", "warning paused"]);
 }
 
 #[test]
@@ -323,7 +326,7 @@ fn the_archive_and_the_backup_grow_old() {
     let mut it = Clinic::sound();
     it.later_ms = 3_600_000;
     it.finds(&[]);
-    it.later_ms = 2 * DAY_MS;
+    it.later_ms = 3 * DAY_MS / 2;
     it.finds(&["warning archive_behind"]);
     it.later_ms += 1;
     it.finds(&["warning archive_behind", "warning backup_old"]);

@@ -23,14 +23,14 @@ use crate::state::version::LAST_COPY_LEVEL;
 use crate::state::windows::WindowKind;
 use crate::time::WallMs;
 
-struct Watched {
-    bench: Bench,
-    summaries: Summaries,
+pub struct Watched {
+    pub bench: Bench,
+    pub summaries: Summaries,
     term: u64,
 }
 
 impl Watched {
-    fn new(bench: Bench) -> Self {
+    pub fn new(bench: Bench) -> Self {
         let mut watched = Self { bench, summaries: Summaries::default(), term: 1 };
         let first = watched.after(3_000);
         assert_eq!((first.writes, first.problems), (Writes::Ok, Vec::new()));
@@ -45,7 +45,7 @@ impl Watched {
         self.summaries.of(&view, state.services().values().map(AsRef::as_ref)).next().unwrap()
     }
 
-    fn after(&mut self, ms: u64) -> ServiceSummary {
+    pub fn after(&mut self, ms: u64) -> ServiceSummary {
         for _ in 0..ms / TICK {
             self.bench.tick();
             self.now();

@@ -1,0 +1,46 @@
+//! The rate at which a standby replays its backlog, from its reports.
+
+use crate::role::observe::{Observation, Run};
+use crate::time::Reading;
+
+/// A smaller backlog is WAL on its way, and says nothing about the rate.
+const LEAST_BYTES: u64 = 1 << 20;
+/// A rate needs this much time.
+const LEAST_MS: u64 = 1_000;
+/// The rate is that of the last one or two such periods. One record can take PostgreSQL many seconds.
+const PERIOD_MS: u64 = 30_000;
+
+/// A replayed position, and when it was reported.
+type Mark = (u64, Reading);
+
+/// The progress of one standby since it has had a backlog.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pace {
+    older: Mark,
+    newer: Mark,
+    last: Mark,
+}
+
+impl Pace {
+    /// The progress after this report; `None`: the instance has no backlog.
+    pub fn after(before: Option<&Self>, seen: &Observation, heard: Reading) -> Option<Self> {
+        let is_behind =
+            seen.run == Run::Standby && seen.replay_lag_bytes >= LEAST_BYTES && !seen.is_delayed();
+        let end = seen.position.filter(|_| is_behind)?.end;
+        let last = (end.0.saturating_sub(seen.replay_lag_bytes), heard);
+        Some(match before {
+            None => Self { older: last, newer: last, last },
+            Some(it) if heard.since(it.newer.1).as_ms() >= PERIOD_MS => {
+                Self { older: it.newer, newer: last, last }
+            }
+            Some(it) => Self { last, ..*it },
+        })
+    }
+
+    /// The time for so many bytes; `None`: there is no rate yet, or no progress.
+    pub fn time_ms(&self, bytes: u64) -> Option<u64> {
+        let (done, ms) =
+            (self.last.0.saturating_sub(self.older.0), self.last.1.since(self.older.1).as_ms());
+        bytes.saturating_mul(ms).checked_div(done).filter(|_| ms >= LEAST_MS)
+    }
+}

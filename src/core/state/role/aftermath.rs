@@ -1,0 +1,111 @@
+//! What a failover leaves open: an old primary whose end nothing has proved, and commits that may be lost.
+//! No decision about a role reads these rows. They keep a problem open until the facts or an operator end it.
+
+use minicbor::{Decode, Encode};
+
+use super::row::Operation;
+use crate::id::{InstanceName, Revision, ServiceName};
+use crate::limits::MAX_TEXT_BYTES;
+use crate::reason;
+use crate::reason::Reason;
+use crate::reply::{Rejection, Reply};
+use crate::role::{Loss, OutProof};
+use crate::state::State;
+use crate::state::describe::{check_reason, not_found};
+use crate::state::journal::Draft;
+use crate::state::recovery::record_of;
+use crate::state::version::PROBLEMS_LEVEL;
+use crate::time::WallMs;
+
+/// Beyond this number the oldest loss is forgotten. The audit chain keeps each one.
+const MAX_OPEN: usize = 16;
+
+/// The open part of one failover. At least one of `waived_by` and `loss` is there.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Aftermath {
+    /// The failover.
+    #[n(0)]
+    pub operation: Revision,
+    /// Its old primary.
+    #[n(1)]
+    pub from: InstanceName,
+    /// The time of its grant.
+    #[n(2)]
+    pub at: WallMs,
+    /// The approver who has waived the proof of the old primary's end.
+    #[n(3)]
+    pub waived_by: Option<String>,
+    /// The bound of a loss that no operator has acknowledged.
+    #[n(4)]
+    pub loss: Option<Loss>,
+}
+
+/// The parts of an [`Aftermath`] that end.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, Encode, Decode,
+)]
+pub struct Closed {
+    /// The old primary runs no more.
+    #[n(0)]
+    pub fence: bool,
+    /// The loss is known to an operator, or there was none.
+    #[n(1)]
+    pub loss: bool,
+}
+
+impl State {
+    /// The failovers of a service that have left something open, the oldest first.
+    pub fn aftermath(&self, service: &ServiceName) -> &[Aftermath] {
+        self.records().get(service).and_then(|row| row.aftermath.as_deref()).unwrap_or_default()
+    }
+}
+
+/// After the grant of the operation `id`.
+pub(super) fn open(draft: &mut Draft<'_>, name: &ServiceName, id: Revision, row: &Operation) {
+    let Some(from) = row.from.clone().filter(|_| draft.level() >= PROBLEMS_LEVEL) else { return };
+    let approver = row.approval.as_ref().and_then(|it| it.answer.as_ref()).map(|it| it.by.clone());
+    let waived_by = (row.out == Some(OutProof::Approved)).then(|| approver.unwrap_or_default());
+    let loss = (row.loss.ms != Some(0)).then_some(row.loss);
+    if waived_by.is_none() && loss.is_none() {
+        return;
+    }
+    let mut record = record_of(draft, name);
+    let all = record.aftermath.get_or_insert_default();
+    if all.len() >= MAX_OPEN {
+        all.remove(all.iter().position(|it| it.waived_by.is_none()).unwrap_or(0));
+    }
+    all.push(Aftermath { operation: id, from, at: draft.at, waived_by, loss });
+    draft.set_record(name, Some(record));
+}
+
+/// Ends these parts of one failover, or of all if `operation` is `None`.
+pub(in crate::state) fn close(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    (operation, closed): (Option<Revision>, Closed),
+    why: &Reason,
+) -> Result<Reply, Rejection> {
+    check_reason("reason", why, MAX_TEXT_BYTES)?;
+    draft.rows().services().get(name).ok_or_else(|| not_found("service", name))?;
+    let (mut record, mut notes) = (record_of(draft, name), Vec::new());
+    let mut all = record.aftermath.take().unwrap_or_default();
+    for it in all.iter_mut().filter(|it| operation.is_none_or(|id| id == it.operation)) {
+        let (resource, from) = (format!("{name}/{}", it.operation), &it.from);
+        if it.waived_by.take_if(|_| closed.fence).is_some() {
+            notes.push(("fence.confirmed", resource.clone(), reason!(old_primary_is_gone, from)));
+        }
+        if it.loss.take_if(|_| closed.loss).is_some() {
+            notes.push(("loss.acknowledged", resource, reason!(loss_acknowledged, from)));
+        }
+    }
+    if notes.is_empty() {
+        return Ok(Reply::Unchanged { revision: draft.revision });
+    }
+    for (what, resource, outcome) in notes {
+        draft.note(what, &resource, why, outcome);
+    }
+    all.retain(|it| it.waived_by.is_some() || it.loss.is_some());
+    record.aftermath = Some(all).filter(|all| !all.is_empty());
+    draft.set_record(name, Some(record));
+    Ok(Reply::Done { revision: draft.revision })
+}
