@@ -84,7 +84,8 @@ impl Agent {
 
     fn observe(&mut self, mut seen: Observation, with_renewal: bool) {
         seen.sights = self.sights.now();
-        seen.gauges = self.gauges;
+        let trial_age_ms = self.tried_at.map(|at| regent_fencer::clock::now().since(at).as_ms());
+        seen.gauges = regent_core::role::observe::Gauges { trial_age_ms, ..self.gauges };
         seen.lacks_site_slot = self.tools.member.lacks_slot();
         seen.discarded = self.tools.engine.discarded(REPORT_LOSS_FOR);
         seen.check.clone_from(&self.check);

@@ -126,6 +126,10 @@ impl Agent {
             Report::Prepared(operation) => Sense::Checkpointed(operation),
             Report::Sessions(lowered) => Sense::Sessions(lowered),
             Report::Condition(kind, detail) => Sense::Condition(kind, detail),
+            Report::Tried => {
+                self.tried_at = Some(regent_fencer::clock::now());
+                return Ok(Event::Tick);
+            }
             Report::SettingsTooLow(is_low) => Sense::SettingsTooLow(is_low),
             Report::AccessChanged => Sense::AccessChanged,
             Report::Pending(pending) => Sense::RestartPending {

@@ -66,6 +66,7 @@ mod steps;
 mod stopping;
 mod streams;
 mod tasks;
+mod trials;
 mod upkeep;
 mod verify;
 mod volume;

@@ -13,6 +13,8 @@ use regent_engine as engine;
 
 /// What the tasks beside the loop report.
 pub enum Report {
+    /// The logins to the other instances have been tried.
+    Tried,
     /// The database's facts, or why there are none, and when they were asked for.
     Seen(Reading, Result<Box<engine::Observation>, String>),
     /// A fresh connection.

@@ -39,6 +39,8 @@ pub(crate) struct Agent {
     pub guard: Guard,
     pub sights: Sights,
     pub gauges: regent_core::role::observe::Gauges,
+    /// When the logins to the other instances were tried last.
+    pub tried_at: Option<Reading>,
     pub status: Status,
     pub tasks: Tasks,
     pub link: Link,

@@ -22,12 +22,13 @@ const SOON: Duration = Duration::from_millis(300);
 const LOOKS_AFTER_CHANGE: u32 = 3;
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// Keeps the declared settings in force while the agent runs.
+/// Keeps the declared settings in force while the agent runs. `is_written` turns true after the first try.
 pub async fn keep(
     engine: Arc<dyn Settings>,
     guard: Guard,
     host: HostRules,
     mut wanted: watch::Receiver<Option<DeclaredSettings>>,
+    is_written: watch::Sender<bool>,
     reports: mpsc::UnboundedSender<Report>,
 ) {
     let (mut rules, mut again, mut secrets) = (None, 0_u32, Secrets::default());
@@ -42,6 +43,7 @@ pub async fn keep(
                 Some(settings) => declare(engine.as_ref(), &guard, settings).await,
                 None => Some("the earlier settings stay in force".to_owned()),
             };
+            is_written.send_replace(true);
             let is_taken = of_server.is_none();
             let of_host =
                 prepared.refused.iter().map(|(name, why)| format!("postgresql.{name}: {why}"));

@@ -169,11 +169,13 @@ async fn assemble(
     );
     tasks.spawn(erased(sessions));
     let host_rules = crate::host_rules::HostRules::of(&config.postgres);
+    let (is_written, has_settings) = watch::channel(false);
     tasks.spawn(erased(service_settings::keep(
         engine.clone(),
         guard.clone(),
         host_rules.clone(),
         declared,
+        is_written,
         reports.clone(),
     )));
     tasks.spawn(erased(settings::watch(engine.clone(), beat.clone(), is_paused, reports.clone())));
@@ -198,6 +200,16 @@ async fn assemble(
         postgres.clone(),
         guard.clone(),
         beat.clone(),
+    )));
+    let (peers, to_try) = watch::channel(None);
+    let of_tls = config.postgres.tls.iter().flat_map(|it| [&it.cert, &it.key, &it.ca]);
+    let files = of_tls.chain([&config.postgres.passfile]).cloned().collect();
+    tasks.spawn(erased(crate::trials::run(
+        engine.clone(),
+        files,
+        beat.clone(),
+        to_try,
+        reports.clone(),
     )));
     let (health, checked) = watch::channel(None);
     tasks.spawn(erased(crate::health::watch(
@@ -286,6 +298,7 @@ async fn assemble(
             me: config.instance.clone(),
             input: StepInput::default(),
             host_rules,
+            has_settings,
             declared: Vec::new(),
             discard: false,
             clone_sources: Vec::new(),
@@ -303,6 +316,7 @@ async fn assemble(
         notes,
         sights: Sights::default(),
         gauges: Default::default(),
+        tried_at: None,
         status,
         tasks: Tasks {
             beat,
@@ -312,6 +326,7 @@ async fn assemble(
             slots,
             settings,
             health,
+            peers,
             cut,
             cutovers,
             verifications,

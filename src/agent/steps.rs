@@ -43,6 +43,8 @@ const COMMIT: Duration = Duration::from_secs(5);
 const AT_ONCE: Duration = Duration::from_millis(200);
 /// Bound on replaying what was received.
 const REPLAY: Duration = Duration::from_secs(60);
+/// The first start of a server waits this long for the declared settings.
+const SETTINGS_WITHIN: Duration = Duration::from_secs(3);
 /// How long an orderly shutdown may take before all is ended.
 const SHUTDOWN: Duration = Duration::from_secs(15);
 /// Bound on the checkpoint of a primary that is withdrawn: its right may come back meanwhile.
@@ -63,6 +65,8 @@ pub struct Tools {
     pub input: StepInput,
     /// The host's rules for declared settings.
     pub host_rules: crate::host_rules::HostRules,
+    /// This start of the agent has written the declared settings, or has tried to.
+    pub has_settings: tokio::sync::watch::Receiver<bool>,
     /// Where the instances are.
     pub declared: Vec<InstanceSpec>,
     /// An operator allowed the removal of the outdated copy before a new one is made.
@@ -124,6 +128,12 @@ impl Tools {
     /// # Errors
     /// [`StepError`].
     pub async fn run(&self, step: &Step, arm: Option<Arm>) -> Result<Done, StepError> {
+        // The declaration may have changed while the host was away, and a start counts as its restart. A
+        // primary gets its names before its start, and the deadline of that start must not wait.
+        if matches!(step, Step::StartStandby(_) | Step::SetNames(_)) && !self.guard.is_running() {
+            let mut has_settings = self.has_settings.clone();
+            let _ = tokio::time::timeout(SETTINGS_WITHIN, has_settings.wait_for(|it| *it)).await;
+        }
         let _turn = self.turn.lock().await;
         if !matches!(step, Step::Kill) {
             // What an aborted step still writes comes first (S2): an end must not wait for a disk.

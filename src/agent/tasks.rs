@@ -26,6 +26,7 @@ pub(crate) struct Tasks {
     pub settings: watch::Sender<Option<DeclaredSettings>>,
     /// The inputs of the application's checks.
     pub health: watch::Sender<Option<health::Wanted>>,
+    pub peers: watch::Sender<crate::trials::Peers>,
     /// A drill keeps the link down until then.
     pub cut: watch::Sender<Instant>,
     pub cutovers: Cutovers,

@@ -110,6 +110,10 @@ impl Agent {
             open_at: local.open.then(|| tools.source(&tools.me).ok()).flatten(),
         });
         update(&self.tasks.health, health);
+        let others = tools.declared.iter().filter(|one| one.name != tools.me);
+        let peers =
+            others.filter_map(|one| Some((one.name.clone(), tools.source(&one.name).ok()?)));
+        update(&self.tasks.peers, answers.then(|| peers.collect()));
         update(&self.tasks.cutovers.situation, self.situation());
     }
 

@@ -107,3 +107,12 @@ pub struct Health {
     /// Databases whose new sessions are read-only by default.
     pub read_only: Vec<String>,
 }
+
+/// Why a trial login to another instance has failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerFault {
+    /// The other host has not answered.
+    pub is_silent: bool,
+    /// The error.
+    pub why: String,
+}

@@ -35,7 +35,7 @@ pub use capability::{
     Rebuilds, Served, Settings, SiteError, SiteSession, Sites, Slots, StageError, Stager, Verified,
     Verifier,
 };
-pub use checks::{Demand, Health, Pending, Replay, Review, list as demands_text};
+pub use checks::{Demand, Health, PeerFault, Pending, Replay, Review, list as demands_text};
 /// The name of [`ServerProcess`] in earlier releases.
 pub use engine::ServerProcess as Postmaster;
 pub use engine::{Child, Engine, ServerProcess, Turn};

@@ -7,6 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use regent_core::spec::Check;
 
+use crate::checks::PeerFault;
 use crate::checks::{Health, Replay};
 use crate::error::{DiskError, SqlError};
 use crate::facts::{Cause, Login, Lowered};
@@ -104,6 +105,10 @@ pub trait Probes: Send + Sync {
     /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it
     /// fails.
     async fn fails(&self, check: &Check, own: &Source) -> Option<String>;
+
+    /// Logs in to another instance as this one does before it follows that instance. Returns why that fails,
+    /// unless the other server is only down.
+    async fn try_peer(&self, peer: &Source) -> Option<PeerFault>;
 
     /// Sessions of clients whose commits wait for less than the names ask for, as far as that can be
     /// seen. `postmaster` is the first process as this host numbers it.

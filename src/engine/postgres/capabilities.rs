@@ -10,6 +10,7 @@ use regent_core::spec::Check;
 use tokio::time::Instant;
 
 use crate::capability::{ArchiveSurvey, Archiver, Ping, Probes, Rebuilds, Served, Settings, Slots};
+use crate::checks::PeerFault;
 use crate::checks::{Health, Pending, Replay, Review};
 use crate::engine::{ServerProcess, Turn};
 use crate::error::{ChangeError, DiskError, RebuildError, SqlError};
@@ -35,6 +36,7 @@ impl Probes for Postgres {
     async fn health_inputs(&self) -> Result<String, SqlError>;
     async fn health(&self) -> Result<Health, SqlError>;
     async fn fails(&self, check: &Check, own: &Source) -> Option<String>;
+    async fn try_peer(&self, peer: &Source) -> Option<PeerFault>;
     async fn lowered(&self, postmaster: Option<i32>, within: Duration)
     -> Result<Lowered, SqlError>;
 }

@@ -110,6 +110,26 @@ async fn a_switchover_waits_neither_for_a_hanging_archiver_nor_for_a_frozen_rece
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_heir() {
+    let rig = Rig::up("trial", Mode::Quorum).await;
+    let primary = rig.redundant().await;
+    let [unfit, fit] = [1, 2].map(|more| (primary + more) % 3);
+    let says = async |words: &str| {
+        let status = || String::from_utf8(rig.cluster.verb(&["status", SERVICE]).stdout).unwrap();
+        until(words, async || status().contains(words)).await;
+    };
+    says("takes over and loses nothing. Checked").await;
+
+    let passfile = rig.instances()[unfit].passfile();
+    let passwords = std::fs::read_to_string(&passfile).unwrap();
+    std::fs::write(&passfile, passwords.replace(":regent_rewind:", ":regent_rewind:old")).unwrap();
+    says(&format!("{} reports peer_refuses", rig.name(unfit))).await;
+    says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
+    std::fs::write(&passfile, passwords).unwrap();
+    says("takes over and loses nothing. Checked").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_host_that_shuts_down_hands_its_role_over_and_leaves_no_process() {
     let mut rig = Rig::up("shutdown", Mode::Quorum).await;
     let old = rig.redundant().await;

@@ -3,13 +3,15 @@
 //! The standbys have the primary's data, and other hosts. A locale, a library or an extension that only one
 //! host lacks shows at the application's first login, and not in the agent's own database.
 
+use std::io::ErrorKind::{HostUnreachable, InvalidData, NetworkUnreachable, TimedOut};
 use std::time::Duration;
 
 use regent_core::spec::Check;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::{Config, SimpleQueryMessage};
 
-use crate::checks::Health;
+use crate::Answer;
+use crate::checks::{Health, PeerFault};
 use crate::error::SqlError;
 use crate::orders::Source;
 use crate::postgres::auth::passfile;
@@ -51,6 +53,15 @@ const DIFFERENCES: &str = "WITH used AS MATERIALIZED (SELECT oid, collname, coll
   UNION ALL SELECT format('its collation %s has version %s, and this host has %s', collname, collversion,
       pg_collation_actual_version(oid)) FROM used
     WHERE collversion <> pg_collation_actual_version(oid)";
+
+/// The libraries of the functions in C. PostgreSQL loads one only at the first call.
+const LIBRARIES: &str =
+    "SELECT DISTINCT probin AS name FROM pg_proc WHERE probin IS NOT NULL AND oid >= 16384";
+/// A dictionary reads its files only at its first use. Those of `initdb` come with the server.
+const DICTIONARIES: &str = "SELECT count(ts_lexize(oid::regdictionary, 'a')) FROM pg_ts_dict
+    WHERE oid >= 16384 AND dicttemplate NOT IN (SELECT oid FROM pg_ts_template WHERE tmplname = 'thesaurus')";
+/// The time for a trial login to another instance.
+const PEER_WITHIN: Duration = Duration::from_secs(5);
 
 /// The server's words, if the error is the host's.
 fn fault_of_host(error: &SqlError) -> Option<String> {
@@ -131,8 +142,10 @@ impl Postgres {
             format!("SELECT {what} AS what FROM pg_database WHERE datname = {name}")
         };
         let mut config = link::config(&self.options, AGENT, For::Facts).map_err(judged)?;
+        let mut lacking = Vec::new();
         let mut rows = match Link::connect(config.dbname(name), by).await.map_err(judged) {
             Ok(link) => {
+                lacking = self.lacking_files(&link, by).await;
                 link.rows("compare the collations", DIFFERENCES, by).await.map_err(judged)?
             }
             Err(Some(why)) => return Err(Some(why)),
@@ -159,7 +172,61 @@ impl Postgres {
                 own.rows("compare the collation", &of_database(&what), by).await.map_err(judged)?,
             );
         }
-        Ok(rows.iter().filter_map(|row| get::<Option<String>>(row, "what").ok()?).collect())
+        let differing = rows.iter().filter_map(|row| get::<Option<String>>(row, "what").ok()?);
+        Ok(differing.chain(lacking).collect())
+    }
+
+    /// The files that the database names, and this host lacks.
+    async fn lacking_files(&self, link: &Link, by: Instant) -> Vec<String> {
+        let rows = link.rows("list the libraries", LIBRARIES, by).await.unwrap_or_default();
+        let names = rows.iter().filter_map(|row| get::<String>(row, "name").ok());
+        let mut found = Vec::new();
+        let dir = libraries::directory(self.programs());
+        for name in names {
+            // Another name is searched along `dynamic_library_path`, which the agent's role cannot read.
+            let path = match (name.strip_prefix("$libdir/"), &dir) {
+                (Some(rest), Some(dir)) => dir.join(rest).into_os_string(),
+                _ if name.starts_with('/') => name.clone().into(),
+                _ => continue,
+            };
+            let with_suffix = [path.as_os_str(), ".so".as_ref()].join("".as_ref());
+            let is_absent = async |path| matches!(tokio::fs::try_exists(path).await, Ok(false));
+            if is_absent(path).await && is_absent(with_suffix).await {
+                found.push(format!("this host lacks the library {name}"));
+            }
+        }
+        let tried = link.rows("try the dictionaries", DICTIONARIES, by).await;
+        found.extend(tried.err().as_ref().and_then(fault_of_host));
+        found
+    }
+
+    /// Logs in to another instance as this one does before it follows that instance. A server that is
+    /// down, starts or is full says nothing about that way.
+    pub async fn try_peer(&self, peer: &Source) -> Option<PeerFault> {
+        let by = Instant::now() + PEER_WITHIN;
+        let error = Link::reach(&self.options, peer, PEER_WITHIN, by).await.err()?;
+        let cause = match &error {
+            SqlError::Connect(source) => std::error::Error::source(source),
+            _ => None,
+        };
+        let kind =
+            cause.and_then(|it| it.downcast_ref::<std::io::Error>()).map(std::io::Error::kind);
+        let is_silent = match (&error, kind) {
+            (SqlError::TimedOut(_), _) => true,
+            (_, Some(TimedOut | HostUnreachable | NetworkUnreachable)) => true,
+            // The TLS library reports a certificate that it refuses so.
+            (_, Some(InvalidData)) => false,
+            _ if error.answer() == Some(Answer::Refused) => false,
+            _ => return None,
+        };
+        let why = match error.words() {
+            words if words.contains("UnknownIssuer") => {
+                "postgres.tls.ca lacks the authority of its certificate: copy the new bundle"
+                    .to_owned()
+            }
+            words => words,
+        };
+        Some(PeerFault { is_silent, why })
     }
 
     /// Runs the service's check as a client that connects to `own`, the declared address. Returns why it

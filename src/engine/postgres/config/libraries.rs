@@ -40,6 +40,13 @@ pub(crate) fn without_own(in_force: &str) -> Option<&str> {
     Some(of_site.strip_suffix(',').unwrap_or(of_site))
 }
 
+/// The directory `$libdir`, in the layouts of the usual packages and of a build from source.
+pub(crate) fn directory(programs: &Programs) -> Option<std::path::PathBuf> {
+    let root = programs.bin.canonicalize().ok()?.parent()?.to_owned();
+    let places = ["lib", "lib/postgresql", "lib64/pgsql", "lib/pgsql"].map(|it| root.join(it));
+    places.into_iter().find(|dir| dir.join("plpgsql.so").is_file())
+}
+
 /// Why the server cannot load `list`, the value of the setting `key`. `asked` are the site's settings.
 pub(crate) async fn fault(
     (options, programs): (&Options, &Programs),
