@@ -30,7 +30,9 @@ groups:
           )
 
       - alert: RegentWritesDown
-        expr: cluster_service:regent_writable:max == 0
+        expr: |
+          cluster_service:regent_writable:max == 0
+          unless on (cluster, service) max_over_time(regent_service_problem_flag{code=~"writes_.*", planned="true"}[30s]) == 1
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -46,15 +48,28 @@ groups:
 
       - alert: RegentClientsRefused
         expr: |
-          max by (cluster, service, condition) (
-            regent_instance_condition_flag{condition=~"connections_full|database_read_only"} == 1
-            and on (cluster, instance) regent_instance_open_flag == 1
-          )
+          max by (cluster, service, condition) (label_replace(
+            max_over_time(regent_service_problem_flag{code=~"connections_full|database_read_only", severity="critical"}[30s]),
+            "condition", "$1", "code", "(.*)"
+          )) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "New sessions of {{ $labels.service }} may be unable to write: {{ $labels.condition }}"
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentclientsrefused
+
+      # The codes that are left out have rules of their own.
+      - alert: RegentProblemCritical
+        expr: |
+          max by (cluster, service, code) (max_over_time(regent_service_problem_flag{
+            severity="critical",
+            code!~"writes_.*|connections_full|database_read_only|commits_unprotected|service_quarantined"
+          }[30s])) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.service }} has the critical problem {{ $labels.code }}"
+          runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentproblemcritical
 
       - alert: RegentNoQuorum
         expr: group by (cluster) (up{job="regent-nodes"}) unless on (cluster) instance:regent_leader:flag
@@ -122,17 +137,13 @@ groups:
 
       - alert: RegentCommitsUnprotected
         expr: |
-          max by (cluster) (
-            regent_role_services{kind="unprotected"}
-            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
-            or max_over_time(regent_role_services{kind="unprotected"}[30s])
-            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
-          ) > 0
+          max by (cluster, service) (
+            max_over_time(regent_service_problem_flag{code="commits_unprotected", severity="critical"}[30s])
+          ) == 1
         for: 1m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
-          summary: "Commits of a service in quorum mode wait for no standby"
+          summary: "Commits of {{ $labels.service }} wait for no standby"
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentcommitsunprotected
 
       - alert: RegentRegionBehind
@@ -172,7 +183,7 @@ groups:
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentpairimpaired
 
       - alert: RegentBackupOld
-        expr: min by (cluster, service) (last_over_time(regent_instance_backup_age_seconds[5m])) > 36 * 3600
+        expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"backup_old|backup_missing"}[30s])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -209,7 +220,7 @@ groups:
     interval: 15s
     rules:
       - alert: RegentInstanceImpaired
-        expr: regent_instance_condition_flag{condition!~"replay_delayed|setting_overridden|copying"} == 1
+        expr: regent_instance_condition_flag{condition!~"replay_delayed|setting_overridden|copying|peer_unreachable"} == 1
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -21,6 +21,16 @@ YEAR = 365 * 86400
 OF_LEADER = {
     'regent_service_writable_flag{service="orders"}': 1,
     'regent_service_status_number{service="orders"}': 0,
+    **{
+        f'regent_service_problem_flag{{service="orders",code="{code}",severity="{severity}",planned="{planned}"}}': 0
+        for code, severity, planned in [
+            ("writes_down", "warning", "true"),
+            ("database_read_only", "critical", "false"),
+            ("commits_unprotected", "critical", "false"),
+            ("fence_waived", "critical", "false"),
+            ("backup_old", "warning", "false"),
+        ]
+    },
     'regent_service_approval_requests{service="orders"}': 0,
     'regent_service_recent_failovers{service="orders"}': 1,
     'regent_service_rpo_seconds{service="orders"}': 5,
@@ -39,7 +49,6 @@ OF_NODE = {
     "regent_raft_quorum_ack_age_seconds{}": 0,
     'regent_role_services{kind="with_primary"}': 1,
     'regent_role_services{kind="fenced"}': 0,
-    'regent_role_services{kind="unprotected"}': 0,
     'regent_drill_services{kind="due"}': 0,
     'regent_drill_services{kind="stranded"}': 0,
     'regent_pair_sites{kind="streaming"}': 2,
@@ -56,11 +65,8 @@ OF_NODE = {
 OF_AGENT = {
     "up{}": 1,
     'regent_agent_role_info{service="orders"}': 1,
-    'regent_instance_open_flag{service="orders"}': 1,
     'regent_instance_condition_flag{service="orders",condition="replay_delayed"}': 1,
     'regent_instance_condition_flag{service="orders",condition="disk_full"}': 0,
-    'regent_instance_condition_flag{service="orders",condition="database_read_only"}': 0,
-    'regent_instance_backup_age_seconds{service="orders"}': 25 * 3600,
     'regent_instance_fence_slowest_seconds{service="orders"}': 0.1,
     'regent_instance_fence_budget_seconds{service="orders"}': 0.4,
 }

@@ -32,12 +32,13 @@ CASES = [
     Case("PrimaryNotHealthy", {"AgentDead": 1}, {"kind": "AgentDead"}, 60),
     Case("ServiceDegraded", {"status_number": 1}, ORDERS, 300),
     Case("FailoversRepeated", {"recent_failovers": 2}, ORDERS),
-    Case("CommitsUnprotected", {"unprotected": 1}, {}, 60),
+    Case("CommitsUnprotected", {"unprotected": 1}, ORDERS, 60),
+    Case("ProblemCritical", {"fence_waived": 1}, ORDERS | {"code": "fence_waived"}, 60),
     Case("RegionBehind", {"region_lag": 6}, ORDERS, 60),
     Case("RegionBehind", {"region_lag": None}, ORDERS, 60),
     Case("ServiceQuarantined", {"services_quarantined": 1}),
     Case("PairImpaired", {"stalled": 1}, {"kind": "stalled"}, 60),
-    Case("BackupOld", {"backup_age": 37 * 3600}, ORDERS, 900),
+    Case("BackupOld", {"backup_old": 1}, ORDERS, 900),
     Case("DrillDue", {'"due"': 1}, {}, 300),
     Case("DrillStranded", {"stranded": 1}),
     Case("InstanceImpaired", {"disk_full": 1}, AGENT | ORDERS | {"condition": "disk_full"}, 120),
@@ -101,7 +102,7 @@ class Rules(unittest.TestCase):
         self.assert_silent({})
 
     def test_short_states_20_seconds_apart_do_not_add_up(self) -> None:
-        fault: Fault = {kind: [0, 0, 1, 0] for kind in ("fenced", "unprotected", "AgentDead", "stalled", "weak", "due")}
+        fault: Fault = {kind: [0, 0, 1, 0] for kind in ("fenced", "AgentDead", "stalled", "weak", "due")}
         self.assert_silent(fault)
 
     def test_the_old_state_of_an_isolated_leader_raises_no_alert(self) -> None:

@@ -3,6 +3,7 @@
 use regent_core::role::condition::ConditionKind;
 use regent_core::spec::Mode;
 use regent_rpc::convert::words::{InstanceState::Quarantined, Writes};
+use regent_rpc::pb::v1;
 use serde_json::Value;
 
 use super::facts::{Instance, Nodes};
@@ -76,8 +77,9 @@ impl Report {
                 self.protected(nodes),
                 self.armed(),
                 approval(nodes, &self.open),
+                healthy(&nodes.health),
             ],
-            None => ["Ready", "Protected", "Armed", "ApprovalNeeded"]
+            None => ["Ready", "Protected", "Armed", "ApprovalNeeded", "Healthy"]
                 .map(|kind| Condition::new(kind, None, "NoAnswer", silence)),
         });
         all.extend(spec.backup.as_ref().map(|_| self.backed_up()));
@@ -177,6 +179,27 @@ impl Report {
     }
 }
 
+/// The worst problem of the leader's list. Its code is the reason, in the spelling of Kubernetes.
+fn healthy(health: &v1::ServiceHealth) -> Condition {
+    let worst =
+        health.problems.iter().find(|it| it.severity == health.severity && it.severity != "ok");
+    let Some(worst) = worst else {
+        return Condition::new(
+            "Healthy",
+            health.severity == "ok",
+            "NoProblem",
+            "no problem is open",
+        );
+    };
+    let capital =
+        |word: &str| word.split_at_checked(1).map(|(first, rest)| first.to_uppercase() + rest);
+    let reason: String = worst.code.split('_').filter_map(capital).collect();
+    let texts = [&worst.what, &worst.next].into_iter().flatten().map(|it| it.text.as_str());
+    let message = format!("{}: {}", worst.severity, Vec::from_iter(texts).join("; "));
+    // A leader of an older release names no code.
+    Condition::new("Healthy", false, if reason.is_empty() { "Problem" } else { &reason }, message)
+}
+
 /// An outage that lasts is no progress, whatever the plan waits for.
 pub fn outage(resource: &Value, now: jiff::Timestamp) -> Option<Next> {
     let ready = items(resource, "/status/conditions").iter().find(|it| it["type"] == "Ready")?;
@@ -200,5 +223,38 @@ fn approval(nodes: &Nodes, left: &[Next]) -> Condition {
             Some(Next::Stall(reason, why)) => Condition::new("ApprovalNeeded", true, reason, why),
             _ => Condition::new("ApprovalNeeded", false, "AsExpected", ""),
         },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_core::decide::summary::{Code, Severity};
+
+    use super::*;
+
+    #[test]
+    fn each_problem_code_is_the_reason_of_the_condition_unless_it_is_a_remark() {
+        for code in Code::all() {
+            let (severity, word) = (code.severity().to_string(), code.as_str());
+            let problem = v1::service_health::Problem {
+                severity: severity.clone(),
+                code: word.into(),
+                ..Default::default()
+            };
+            let shown = healthy(&v1::ServiceHealth {
+                severity,
+                problems: vec![problem],
+                ..Default::default()
+            });
+            let wanted = if code.severity() == Severity::Ok {
+                "noproblem".to_owned()
+            } else {
+                word.replace('_', "")
+            };
+            assert_eq!(
+                (shown.status == "True", shown.reason.to_lowercase()),
+                (code.severity() == Severity::Ok, wanted)
+            );
+        }
     }
 }
