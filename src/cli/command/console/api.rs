@@ -19,7 +19,7 @@ use super::fleet::{self, Fleet, Page};
 use super::nodes::Nodes;
 use super::{actions, approvals, assets, screens};
 use crate::command::demo::Playground;
-use crate::command::recovery;
+use crate::command::{notify, recovery};
 use crate::error::{CliError, Context as _, Kind, Outcome};
 
 /// How long viewers share an answer that shows a failover.
@@ -100,6 +100,15 @@ impl Console {
                 let (fleet, recovery) = tokio::join!(self.fleet(), self.recovery());
                 Ok(fleet?.page(page, &recovery.unwrap_or_default()))
             }
+            "problems" => {
+                let (fleet, notify) = tokio::join!(self.fleet(), self.shared("notify", "", 0));
+                let mut value = fleet?.problems(page)?;
+                match notify {
+                    Ok(notify) => value["notify"] = notify,
+                    Err(why) => value["unread"] = fleet::failure(&why),
+                }
+                Ok(value)
+            }
             "recoveries" => Ok(screens::recoveries(&self.recovery().await?, page)),
             "operations" => Ok(screens::history(&self.operations().await?, page)),
             "approvals" => self.fleet().await?.requests(page),
@@ -119,10 +128,14 @@ impl Console {
             "report" => screens::report(source, service, id).boxed(),
             "recovery" => screens::recovery(source, service).boxed(),
             "routes" => screens::routes(source, service).boxed(),
+            "notify" => {
+                async move { Ok(notify::as_json(&notify::fetch(source.leader()?).await?)) }.boxed()
+            }
             "audit" => screens::audit(source, id).boxed(),
             _ => std::future::ready(Err(CliError::usage("there is no such screen"))).boxed(),
         });
-        let life = if matches!(name, "report" | "recovery" | "audit") { CALM } else { LIVE };
+        let life =
+            if matches!(name, "report" | "recovery" | "audit" | "notify") { CALM } else { LIVE };
         let answer = self.screens.get(&format!("{name} {id} {service}"), life, read).await?;
         Ok(Value::clone(&answer))
     }

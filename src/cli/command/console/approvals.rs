@@ -1,8 +1,9 @@
 //! Approval requests, each with the answers that can succeed now, their effects and their risks.
 
-use regent_rpc::convert::words::{OperationKind, Phase};
+use regent_rpc::convert::words::{InstanceState, OperationKind, Phase};
 use regent_rpc::method;
 use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::service_health::Instance;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -78,6 +79,8 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
         "health": seen.health.as_ref().map(fleet::summary),
         "notes": notes,
         "needs": question::needs_of(asked, &terms),
+        "old_host": host_of(&seen, &row.from),
+        "protection": protection(&seen, &row.from, &asked.candidate),
         "old_primary": (promotes(row) && !is_frozen(asked)).then(|| question::goes_on(&terms)),
         "offers": offers(row, asked, question::expects_proof(&seen, &row.from, &terms)),
         "unanswered": match () {
@@ -87,6 +90,31 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
             () => "Without an answer, Regent keeps waiting.",
         },
     }))
+}
+
+/// Where an approver finds the machine of this instance.
+fn host_of(seen: &v1::ExplainResponse, instance: &str) -> Option<String> {
+    let address = &seen.instances.iter().find(|it| it.instance == instance)?.address;
+    let place =
+        seen.health.as_ref()?.instances.iter().find(|it| it.name == instance)?.locality.clone()?;
+    let host = if place.host.is_empty() { String::new() } else { format!("host {}, ", place.host) };
+    Some(format!("{host}{address}, in {}/{}", place.region, place.zone))
+}
+
+/// The standbys that the new primary would have.
+fn protection(seen: &v1::ExplainResponse, old: &str, new: &str) -> Option<String> {
+    let all = &seen.health.as_ref()?.instances;
+    let is_left = |it: &&Instance| {
+        ![old, new].contains(&&*it.name) && it.state() != Some(InstanceState::Silent)
+    };
+    let place =
+        |it: &Instance| format!("{} ({})", it.name, it.locality.clone().unwrap_or_default().region);
+    Some(match Vec::from_iter(all.iter().filter(is_left).map(place)).join(", ") {
+        none if none.is_empty() => format!(
+            "None: {new} would have no standby. Its commits wait for one, or are unprotected."
+        ),
+        standbys => format!("{new} would have these standbys: {standbys}"),
+    })
 }
 
 fn offer(say: Say, effect: &str, risk: &str) -> Offer {

@@ -15,7 +15,8 @@ const OWN: &[File] = files!("web/":
     "icon.svg", "frame.css", "parts.css", "screens.css",
     "app.js", "api.js", "preact.js", "format.js", "parts.js", "icons.js", "dialog.js",
     "fleet.js", "service.js", "topology.js", "switchover.js", "operations.js", "report.js",
-    "approvals.js", "recovery.js", "routes.js", "audit.js", "coordinators.js", "lab.js"
+    "approvals.js", "recovery.js", "routes.js", "audit.js", "coordinators.js", "lab.js",
+    "problems.js"
 );
 const VENDORED: &[File] = files!("../../../../vendor/web/":
     "preact/preact.umd.js", "preact/hooks.umd.js", "preact/LICENSE", "htm/htm.umd.js", "htm/LICENSE",

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use regent_rpc::convert::words::{Severity, Writes};
 use regent_rpc::pb::v1;
+use regent_rpc::pb::v1::service_health::Problem;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -79,9 +80,42 @@ impl Fleet {
             "down": down,
             "unknown": self.services.len() - ok - down,
             "warnings": with(Writes::Ok).filter(|it| it.severity() != Some(Severity::Ok)).count(),
+            "problems": self.open_problems().len(),
+            "at_risk": self.at_risk().map(summary),
             "approvals": self.requests.as_ref().ok().map(Vec::len),
             "worst": self.services.iter().find(|it| it.writes() != Some(Writes::Ok)).map(summary),
         })
+    }
+
+    /// A service that takes writes, and has a critical problem.
+    fn at_risk(&self) -> Option<&v1::ServiceHealth> {
+        let is_critical = |it: &&v1::ServiceHealth| it.severity() == Some(Severity::Critical);
+        self.services.iter().filter(is_critical).find(|it| it.writes() == Some(Writes::Ok))
+    }
+
+    /// The problems of all services without the remarks, the most urgent first.
+    fn open_problems(&self) -> Vec<(&str, &Problem)> {
+        let all = self
+            .services
+            .iter()
+            .flat_map(|one| one.problems.iter().map(|it| (one.service.as_str(), it)));
+        let mut all = Vec::from_iter(all.filter(|(_, it)| it.severity != Severity::Ok.as_str()));
+        all.sort_by_key(|(_, it)| health::rank(&it.severity));
+        all
+    }
+
+    pub fn problems(&self, page: &Page) -> Outcome<Value> {
+        if let Some(why) = &self.unknown {
+            return Err(why.clone());
+        }
+        let words = |(service, it): &(&str, &Problem)| {
+            format!("{service} {} {} {}", it.code, it.severity, it.instance)
+        };
+        Ok(page.of(&self.open_problems(), words, |(service, it)| {
+            let mut row = health::problem_as_json(it);
+            row["service"] = json!(service);
+            row
+        }))
     }
 
     /// `recovery` is sorted by service.

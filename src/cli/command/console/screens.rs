@@ -53,8 +53,10 @@ pub async fn service(source: Source, name: &str) -> Outcome<Value> {
     let request = v1::GetServiceRequest { name: name.to_owned(), read: ANY_AGE.to_wire() };
     let declared = cluster.call("read the service", method::GET_SERVICE, &request);
     let explained = async { explanation::ask(source.leader()?, name).await };
-    let (declared, explained, recent) =
-        tokio::join!(declared, explained, operations(cluster, name, false));
+    let foreseen =
+        async { gather::health(source.leader().ok()?, name).await.ok()?.pop()?.next_failover };
+    let (declared, explained, next_failover, recent) =
+        tokio::join!(declared, explained, foreseen, operations(cluster, name, false));
     let spec = declared?.service.and_then(|it| it.spec).unwrap_or_default();
     let seen = match explained {
         Ok(seen) => seen,
@@ -65,7 +67,7 @@ pub async fn service(source: Source, name: &str) -> Outcome<Value> {
     };
     let mut value = explain::as_json(&seen);
     let health = seen.health.unwrap_or_else(|| fleet::unjudged(&spec, seen.role.as_ref()));
-    value["health"] = fleet::summary(&health);
+    value["health"] = fleet::summary(&v1::ServiceHealth { next_failover, ..health });
     value["description"] = json!(spec.description);
     value["operations"] = recent?.iter().take(RECENT_OPERATIONS).map(role::operation).collect();
     Ok(value)

@@ -12,6 +12,7 @@ import { LabPanel } from "./lab.js";
 import { OneOperation, Operations } from "./operations.js";
 import { badge, empty, heading, notice, prose } from "./parts.js";
 import { html, render, useLayoutEffect, useState } from "./preact.js";
+import { Problems } from "./problems.js";
 import { OneRecovery, Recoveries } from "./recovery.js";
 import { Report } from "./report.js";
 import { AllRoutes, OneRoutes } from "./routes.js";
@@ -21,6 +22,7 @@ import { OneService } from "./service.js";
  * @type {Map<string, ((props: Screen) => unknown)[]>} */
 const SECTIONS = new Map([
   ["fleet", [Fleet, OneService]],
+  ["problems", [Problems]],
   ["approvals", [Approvals]],
   ["operations", [Operations, OneOperation, Report]],
   ["recovery", [Recoveries, OneRecovery]],
@@ -53,9 +55,13 @@ function alarm({ data, isStale, error, at }) {
     return { tone: "critical", title: `Writes are unknown: ${what}`, detail, to: [link("coordinators"), "See coordinators"] };
   }
   if (!data?.totals) return;
-  const { worst, down, unknown, approvals } = data.totals;
+  const { worst, at_risk, down, unknown, approvals } = data.totals;
   const waits = approvals ? `${counted(approvals, "request")} waiting for approval` : "";
   const review = [link("approvals"), "Review"];
+  if (!worst && at_risk) {
+    const fact = at_risk.problems.find((it) => it.severity === "critical")?.what?.text ?? "";
+    return { tone: "critical", title: `${at_risk.service} has a critical problem`, detail: capital(fact), to: [link("problems"), "See problems"] };
+  }
   if (!worst) return waits ? { tone: "warning", title: waits, to: review } : undefined;
   const one = down ? `${worst.service} is down` : `Writes of ${worst.service} are unknown`;
   const many = [down && `${counted(down, "service")} down`, unknown && `${counted(unknown, "service")} with unknown writes`];
@@ -75,7 +81,10 @@ const focusMain = () => document.querySelector("main")?.focus({ preventScroll: t
 /** @param {string} section @param {Poll<Overview>} poll */
 function sidebar(section, { data, isStale }) {
   /** @type {Record<string, number | null | undefined>} */
-  const counts = { fleet: data?.totals?.down, approvals: data?.totals?.approvals, coordinators: data?.coordinators?.warnings.length };
+  const counts = {
+    fleet: data?.totals?.down, problems: data?.totals?.problems, approvals: data?.totals?.approvals,
+    coordinators: data?.coordinators?.warnings.length,
+  };
   const isLive = data && !isStale && !data.unknown;
   return html`<header class="sidebar">
     <button class="skip" onClick=${focusMain}>Skip to content</button>

@@ -15,7 +15,7 @@ const verb = (it) => (it.say === "deny" ? "Deny" : it.pledge ? "Approve without 
 const subject = (it) => `${capital(it.kind)} of ${it.service}${it.from ? `: ${it.from} → ${it.approval?.candidate || it.wanted}` : ""}`;
 
 /** @param {Request} request */
-function happened({ operation, health, notes, old_primary, needs }) {
+function happened({ operation, health, notes, old_host, protection, old_primary, needs }) {
   const asked = operation.approval;
   const [cause, ...evidence] = (operation.why?.text || operation.reason).split("; ");
   return facts({
@@ -24,7 +24,9 @@ function happened({ operation, health, notes, old_primary, needs }) {
     Cause: twoLines(cause, evidence.join("; ")),
     "Begun by": operation.by,
     [health ? "In the way" : "Findings"]: notes.length && html`<ul>${notes.map((it) => html`<li>${it}</li>`)}</ul>`,
+    [`Old primary ${operation.from}`]: old_host,
     [`If ${operation.from} still runs`]: old_primary,
+    "Protection afterwards": protection,
     Overrides: asked.overrides.join(", "),
     Needs: needs.split("; ")[0],
     "Approved by": asked.votes.length && asked.votes.map((it) => twoLines(it.by, it.reason)),
@@ -33,14 +35,21 @@ function happened({ operation, health, notes, old_primary, needs }) {
   });
 }
 
-/** @param {{service: string, id: number, choose?: (choice: Choice) => void}} props */
-function OneRequest({ service, id, choose }) {
+/** @param {{service: string, id: number, identity: string, choose?: (choice: Choice) => void}} props */
+function OneRequest({ service, id, identity, choose }) {
   /** @type {Poll<Request>} */
   const poll = usePoll("approval", { service, id }, LIVE_MS);
   return loaded(poll, (request) => {
     const { operation, health, offers, unanswered } = request;
     const asked = operation.approval;
-    const answers = offers.map((offer) => html`<div class="offer" key=${offer.say}>
+    // A certificate of another role with the same name is the same person.
+    const person = (/** @type {string} */ name) => name.slice(name.indexOf("/"));
+    const hasApproved = !asked.answer && asked.votes.some((it) => person(it.by) === person(identity));
+    const missing = asked.rules.needed - asked.votes.length;
+    const own = hasApproved && html`<div class="offer" role="status">
+      ${notice("note", `You have approved; ${missing === 1 ? "one more is" : `${missing} more are`} needed`, "Another approver must answer too.")}
+    </div>`;
+    const answers = offers.filter((it) => !hasApproved || it.say === "deny").map((offer) => html`<div class="offer" key=${offer.say}>
       <strong>${offer.effect}</strong>
       <p><b>Risk.</b> ${offer.risk}</p>
       <button class=${offer.pledge ? "danger" : offer.say === "deny" ? "" : "main"} disabled=${!choose}
@@ -54,7 +63,7 @@ function OneRequest({ service, id, choose }) {
         ["Likely loss", span(asked.likely_ms), `if ${operation.from} stopped when last heard`],
         ["Approvals", `${asked.votes.length} of ${asked.rules.needed}`, `for request ${id}`],
       ]),
-      html`<div class="halves">${card("What happened", happened(request))}${card("Your answer", [answers, footer])}</div>`,
+      html`<div class="halves">${card("What happened", happened(request))}${card("Your answer", [own, answers, footer])}</div>`,
     ];
   });
 }
@@ -90,7 +99,8 @@ export function Approvals({ service, id, overview }) {
   const [choice, setChoice] = useState(/** @type {Choice | null} */ (null));
   const [done, setDone] = useState("");
   /** @param {string} name @param {number} [number] */
-  const one = (name, number) => html`<${OneRequest} key=${number} service=${name} id=${number} choose=${overview.may_answer && setChoice} />`;
+  const one = (name, number) => html`<${OneRequest} key=${number} service=${name} id=${number} identity=${overview.identity}
+    choose=${overview.may_answer && setChoice} />`;
   /** @param {Page<Operation>} page */
   const all = (page) => (page.total === 1 ? one(page.rows[0].service, page.rows[0].approval?.id) : paged(page, requests));
   return [

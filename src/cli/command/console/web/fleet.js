@@ -63,7 +63,7 @@ export function Fleet({ overview: { totals, unknown } }) {
         ["Taking writes", judged(totals.ok), "confirmed by test commits", totals.ok && "ok"],
         ["Down", judged(totals.down), "no write is confirmed", totals.down && "critical"],
         ["Unknown", number(totals.unknown), "no evidence either way", totals.unknown && "unknown"],
-        ["With warnings", judged(totals.warnings), "still taking writes", totals.warnings && "warning"],
+        ["With problems", judged(totals.warnings), "still taking writes", totals.warnings && "warning"],
       ]),
       html`<div class="fleet">${paged(page, services)}</div>`,
       pairs(page.pairs),

@@ -60,7 +60,7 @@ export function bound(it) {
 /** @param {Health} it */
 export function backup({ restorable, at_ms }) {
   if (!restorable) return "unknown";
-  return restorable.newest_backup_ms == null ? "none" : `${span(at_ms - restorable.newest_backup_ms)} ago`;
+  return restorable.newest_backup_ms == null ? "missing" : `${span(at_ms - restorable.newest_backup_ms)} ago`;
 }
 
 /** The address of a screen. @param {...(string | number)} parts */

@@ -6,6 +6,7 @@ const RING = "M10 3a7 7 0 1 0 0 14a7 7 0 0 0 0-14";
 /** @type {Record<string, string>} */
 const PATHS = {
   fleet: "M4 5c0-3 12-3 12 0s-12 3-12 0v10c0 3 12 3 12 0V5M4 10c0 3 12 3 12 0",
+  problems: "M5 17V3M5 4h10l-2.5 3.5L15 11H5",
   approvals: "M10 2.5l6 2.5v5c0 4-3 6-6 7.5c-3-1.5-6-3.5-6-7.5V5zM7.5 10l2 2l3-4",
   operations: "M3 7h13l-3-3M17 13H4l3 3",
   recovery: "M3.5 8A7 7 0 1 1 4 13M3 4v4h4M10.5 7v3.5l2 1.5",

@@ -12,8 +12,8 @@ export const badge = (tone, text) => html`<span class="badge ${tone}">${icon(ton
 export const twoLines = (main, detail) => html`<div>${main}${detail && html`<small>${detail}</small>`}</div>`;
 /** @param {string} href @param {unknown} text */
 export const anchor = (href, text) => html`<a href=${href}>${text}</a>`;
-/** Sets the commands in a sentence apart. @param {string} text */
-export const prose = (text) => text.split("`").map((it, at) => (at % 2 || it.startsWith("regent ") ? html`<code>${it}</code>` : it));
+/** Sets the commands in a sentence apart. A single backtick, as in a person's reason, stays text. @param {string} text */
+export const prose = (text) => text.split(/`([^`]*)`/).map((it, at) => (at % 2 || it.startsWith("regent ") ? html`<code>${it}</code>` : it));
 /** @param {string} title @param {string} [text] */
 export const empty = (title, text = "") => html`<div class="empty"><strong>${title}</strong><p>${prose(text)}</p></div>`;
 
@@ -44,7 +44,7 @@ export const failure = ({ what, causes, hint }) =>
 
 /** @param {Health} it */
 export function writes(it) {
-  if (it.writes === "ok") return it.severity === "ok" ? badge("ok", "Takes writes") : badge("warning", "Takes writes, warning");
+  if (it.writes === "ok") return badge(it.severity, it.severity === "ok" ? "Takes writes" : `Takes writes, ${it.severity}`);
   return it.writes === "down" ? badge("critical", `Down ${lasts(it)}`) : badge("unknown", `Unknown ${lasts(it)}`);
 }
 

@@ -62,7 +62,7 @@ const outages = (all) =>
   table([...all.outages].reverse(), (it) => it.began_at_ms, {
     Began: ({ operation, began_at_ms, cause }) =>
       twoLines(operation ? anchor(link("operations", all.service, operation), instant(began_at_ms)) : instant(began_at_ms), cause),
-    "Detected in": (it) => span(it.detect_ms),
+    "Detected in": (it) => span(it.detect_ms || null),
     "Without writes": (it) => against(it.recover_ms, all.targets?.rto_ms),
     "Loss at most": (it) => against(it.lost_ms, all.targets?.rpo_ms),
     Targets: (it) => twoLines(verdict(all, it.missed.length), it.missed.join("; ")),

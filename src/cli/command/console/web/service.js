@@ -24,15 +24,21 @@ function body(seen) {
   const { health, role, operation, report } = seen;
   const set = role?.set?.k ? role.set : undefined;
   const lines = report.map((it) => html`<li>${twoLines(prose(it.text), instant(it.at_ms))}</li>`);
+  /** @type {Record<string, string>} */
+  const tones = { nothing: "ok", unknown: "unknown", "no-standby": "warning" };
+  const next = health.next_failover;
+  const waitsForPeople = health.problems.some((it) => it.code === "approval_waits");
   return [
     figures([
-      ["Loss if the primary dies", exposure(health.primary_loss)],
+      ["Loss if the primary dies", exposure(health.primary_loss), null, tones[health.primary_loss?.kind ?? "unknown"]],
       ["Loss if its region dies", exposure(health.region_loss)],
       ["Sync set", set ? `${set.k} of ${set.members.join(", ")}` : "none"],
-      ["Last backup", backup(health)],
+      ["Last backup", backup(health), null, health.problems.find((it) => it.code?.startsWith("backup_"))?.severity],
     ]),
     card("Replication", html`<${Topology} seen=${seen} />`, LEGEND),
-    operation && !operation.over && notice("busy", `${capital(operation.kind)} ${operation.id} is under way`, stageText(operation, operation.phase),
+    next && notice(next.takes_writes && !next.replay_ms ? "note" : "warning", "The next failover", next.text),
+    operation && !operation.over && notice(waitsForPeople ? "warning" : "busy",
+      `${capital(operation.kind)} ${operation.id} ${waitsForPeople ? "waits for approval" : "is under way"}`, stageText(operation, operation.phase),
       html`<a class="button" href=${link("operations", operation.service, operation.id)}>Follow</a>`),
     health.problems.length > 0 && card("Problems and notes", problems(health)),
     card("Recent operations", operationTable(seen.operations)),

@@ -17,8 +17,9 @@ export const LEGEND = html`<small class="legend"><i class="sync" />sync set<i />
 function instance({ health, instances, role }, it) {
   const [isPrimary, isSilent] = [it.name === health.primary, it.state === "unknown"];
   const view = instances.find((one) => one.instance === it.name);
-  const tone = (isPrimary ? health.writes === "ok" : it.replicates) ? "ok" : (TONES[it.state] ?? "warning");
-  const part = isPrimary ? (isSilent || it.state === "down" ? "last primary" : "primary") : it.sync ? "sync standby" : "standby";
+  const tone = it.old_primary ? "critical" : (isPrimary ? health.writes === "ok" : it.replicates) ? "ok" : (TONES[it.state] ?? "warning");
+  const other = it.old_primary ? "old primary" : it.sync ? "sync standby" : "standby";
+  const part = isPrimary ? (isSilent || it.state === "down" ? "last primary" : "primary") : other;
   const known = isPrimary
     ? [`epoch ${role?.epoch?.text ?? "unknown"}`, `timeline ${view?.fact?.position?.timeline ?? "unknown"}`]
     : [`lag ${lag(it.lag)}`, it.lag?.lower_bound === false && bytes(it.lag.bytes), it.replay_bytes && `${bytes(it.replay_bytes)} to replay`];
@@ -28,7 +29,7 @@ function instance({ health, instances, role }, it) {
     data-name=${it.name} title=${view?.address}>
     <span class="glyph">${icon(isPrimary ? "primary" : "fleet")}</span>
     <div><strong>${it.name}</strong> <span>${part}</span></div>
-    ${badge(tone, it.state)}
+    ${badge(tone, it.old_primary && isSilent ? "may still write" : it.state)}
     <small>${detail}</small>
   </div>`;
 }

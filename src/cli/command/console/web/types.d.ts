@@ -15,12 +15,21 @@ export type Exposure = Maybe<{ kind: string; lag: Lag }>;
 
 export type Instance = {
   name: string; locality: Locality; sync: boolean; state: string; replicates: boolean;
-  report_age_ms: Maybe<number>; lag: Lag; replay_bytes: Maybe<number>;
+  report_age_ms: Maybe<number>; lag: Lag; replay_bytes: Maybe<number>; old_primary: boolean;
+};
+export type Problem = {
+  code: Maybe<string>; severity: string; planned: boolean; instance: Maybe<string>; operation: Maybe<number>;
+  since_ms: Maybe<number>; what: Maybe<Reason>; next: Maybe<Reason>;
+};
+export type Alerts = {
+  alerts: { id: string; kind: string; severity: string; opened_at_ms: number; title: string }[];
+  receivers: { name: string; pending: number; oldest_at_ms: Maybe<number>; dropped: number; problem: string }[];
 };
 export type Health = {
   service: string; at_ms: number; writes: string; since_ms: number; since_exact: boolean; severity: string;
   primary: string; instances: Instance[]; primary_loss: Exposure; region_loss: Exposure;
-  problems: { severity: string; what: Maybe<Reason>; next: Maybe<Reason> }[];
+  problems: Problem[];
+  next_failover: Maybe<{ text: string; outcome: string; takes_writes: boolean; replay_ms: number }>;
   restorable: Maybe<{ newest_backup_ms: Maybe<number>; windows: [number, number][] }>;
   drill?: { age_ms: Maybe<number>; due: boolean };
 };
@@ -40,7 +49,7 @@ export type Overview = {
   identity: string; may_run: boolean; may_answer: boolean; lab: boolean; unknown: Maybe<Failure>;
   totals: Maybe<{
     services: number; ok: number; down: number; unknown: number; warnings: number;
-    approvals: Maybe<number>; worst: Maybe<Health>;
+    problems: number; approvals: Maybe<number>; worst: Maybe<Health>; at_risk: Maybe<Health>;
   }>;
   coordinators: Maybe<{ cluster: string; members: Member[]; outlook: string; warnings: string[] }>;
 };
@@ -70,7 +79,7 @@ export type Service = {
 export type Offer = { say: string; effect: string; risk: string; pledge: Maybe<string> };
 export type Request = {
   operation: Operation & { approval: Approval }; health: Maybe<Health>; notes: string[]; needs: string;
-  old_primary: Maybe<string>; offers: Offer[]; unanswered: string;
+  old_host: Maybe<string>; protection: Maybe<string>; old_primary: Maybe<string>; offers: Offer[]; unanswered: string;
 };
 export type Preview = {
   plan: { from: string; to: string; missed: string; takes_writes: boolean; epoch: number[] }; note: string;
