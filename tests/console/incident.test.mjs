@@ -149,6 +149,7 @@ test("the loss of a region leads from the alarm over the approval to the report"
   await inspect(page, "service-down");
   await follow(page, "Review");
   await sees(page, "split brain");
+  await sees(page, "Protection afterwards");
   await inspect(page, "approvals");
 
   const vote = { service: "orders", approval: (await newest()).approval.id - 1, say: "approve-unproven", reason: "old" };
@@ -164,13 +165,26 @@ test("the loss of a region leads from the alarm over the approval to the report"
 
   await sees(page, "approvers have waived this proof");
   await sees(page, `${MARKUP}\ufffd`);
-  await page.locator(".alarm .notice").waitFor({ state: "detached" });
+  await sees(page.locator(".alarm"), "orders has a critical problem");
   await inspect(page, "operation");
   await follow(page, "Report");
   await sees(page.frameLocator("iframe"), MARKUP);
   await inspect(page, "report");
   const [saved] = await Promise.all([page.waitForEvent("download"), press(page, "Save Markdown")]);
   assert.match(readFileSync(await saved.path(), "utf8"), /^# .*orders/);
+});
+
+test("a waived fence stays on each screen until an operator confirms that the old primary is gone", async () => {
+  const { id, from } = await newest();
+  await go(page, "fleet/orders", "may still write");
+  await sees(page.locator(`[data-name=${from}]`), "old primary");
+  await inspect(page, "service-waived");
+  await follow(page, "See problems");
+  await sees(page, "fence_waived");
+  await sees(page, "No receiver is declared");
+  await inspect(page, "problems");
+  await regent([...LAB, "operations", "acknowledge", "orders", `${id}`, "--primary-is-gone", "--reason", "it is off"]);
+  await page.getByText("fence_waived").waitFor({ state: "detached" });
 });
 
 test("the histories have the incident, and its reason stays text", async () => {

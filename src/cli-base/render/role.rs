@@ -12,6 +12,11 @@ use super::table::Table;
 use super::text;
 use crate::duration;
 
+/// Who began an operation.
+pub fn starter(row: &v1::Operation) -> &str {
+    if row.by == "node/cluster" { "Regent (automatic)" } else { &row.by }
+}
+
 /// A position in the WAL as PostgreSQL prints it.
 fn lsn(end: u64) -> String {
     format!("{:X}/{:X}", end >> 32, end & 0xffff_ffff)
@@ -309,7 +314,7 @@ pub fn operation_text(row: &v1::Operation) -> String {
     } else if let Some(end) = &row.end {
         head.pair("end", &end.text);
     }
-    head.pair("by", if row.by == "node/cluster" { "Regent (automatic)" } else { &row.by });
+    head.pair("by", starter(row));
     head.pair("reason", &row.reason);
     if is_role_change(row) {
         role_change_pairs(&mut head, row);

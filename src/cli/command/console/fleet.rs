@@ -187,3 +187,32 @@ pub fn summary(it: &v1::ServiceHealth) -> Value {
 pub fn failure(error: &CliError) -> Value {
     error.to_json()["error"].take()
 }
+
+#[cfg(test)]
+mod tests {
+    use regent_core::decide::summary::{self, Code};
+
+    use super::*;
+
+    #[test]
+    fn each_problem_code_is_on_the_screen_of_problems_and_a_critical_one_in_the_banner() {
+        for code in Code::all() {
+            let (word, severity) = (code.as_str().to_owned(), code.severity().as_str().to_owned());
+            let problems =
+                vec![Problem { code: word, severity: severity.clone(), ..Default::default() }];
+            let service =
+                v1::ServiceHealth { writes: "ok".into(), severity, problems, ..Default::default() };
+            let fleet = Fleet {
+                services: vec![service],
+                unknown: None,
+                requests: Ok(Vec::new()),
+                pairs: Vec::new(),
+            };
+            let page = fleet.problems(&Page::default()).expect("a leader has judged");
+            let is_remark = code.severity() == summary::Severity::Ok;
+            assert_eq!(page["rows"][0]["code"], json!((!is_remark).then_some(code.as_str())));
+            let is_critical = code.severity() == summary::Severity::Critical;
+            assert_eq!(fleet.totals()["at_risk"].is_object(), is_critical, "{code:?}");
+        }
+    }
+}

@@ -167,7 +167,7 @@ pub fn audit(sources: &Sources) -> Section {
 pub fn record(sources: &Sources) -> Section {
     let row = &sources.operation;
     let facts = Block::facts([
-        ("Started by", row.by.clone()),
+        ("Started by", crate::render::role::starter(row).to_owned()),
         ("Reason", row.reason.clone()),
         ("Verdict", row.verdict.clone()),
         ("Goal", row.goal.clone().unwrap_or_default().text),

@@ -85,6 +85,8 @@ function sidebar(section, { data, isStale }) {
     fleet: data?.totals?.down, problems: data?.totals?.problems, approvals: data?.totals?.approvals,
     coordinators: data?.coordinators?.warnings.length,
   };
+  const hasCritical = data?.totals?.at_risk || data?.totals?.down;
+  const isUrgent = (/** @type {string} */ name) => name === "fleet" || (name === "problems" && hasCritical);
   const isLive = data && !isStale && !data.unknown;
   return html`<header class="sidebar">
     <button class="skip" onClick=${focusMain}>Skip to content</button>
@@ -92,7 +94,7 @@ function sidebar(section, { data, isStale }) {
     <nav aria-label="Screens">
       ${[...SECTIONS.keys()].map(
         (name) => html`<a href=${link(name)} aria-current=${name === section && "page"}>
-          ${icon(name)}${capital(name)}${!!counts[name] && html`<b class=${name === "fleet" ? "critical" : "warning"}>${counts[name]}</b>`}
+          ${icon(name)}${capital(name)}${!!counts[name] && html`<b class=${isUrgent(name) ? "critical" : "warning"}>${counts[name]}</b>`}
         </a>`,
       )}
     </nav>

@@ -3,7 +3,7 @@
 /** @import { Offer, Operation, Page, Poll, Request, Screen } from "./types.js" */
 import { LIVE_MS, call, usePoll } from "./api.js";
 import { ActionDialog } from "./dialog.js";
-import { bound, capital, instant, link, span } from "./format.js";
+import { bound, capital, instant, link, span, starter } from "./format.js";
 import { anchor, card, empty, facts, figures, heading, loaded, notice, table, twoLines, useList, writes } from "./parts.js";
 import { html, useState } from "./preact.js";
 
@@ -22,7 +22,7 @@ function happened({ operation, health, notes, old_host, protection, old_primary,
     Request: !health && asked.question,
     Now: health?.problems[0]?.what?.text,
     Cause: twoLines(cause, evidence.join("; ")),
-    "Begun by": operation.by,
+    "Begun by": starter(operation.by),
     [health ? "In the way" : "Findings"]: notes.length && html`<ul>${notes.map((it) => html`<li>${it}</li>`)}</ul>`,
     [`Old primary ${operation.from}`]: old_host,
     [`If ${operation.from} still runs`]: old_primary,

@@ -63,6 +63,9 @@ export function backup({ restorable, at_ms }) {
   return restorable.newest_backup_ms == null ? "missing" : `${span(at_ms - restorable.newest_backup_ms)} ago`;
 }
 
+/** Who began an operation. @param {string} by */
+export const starter = (by) => (by === "node/cluster" ? "Regent (automatic)" : by);
+
 /** The address of a screen. @param {...(string | number)} parts */
 export const link = (...parts) => `#/${parts.map(encodeURIComponent).join("/")}`;
 

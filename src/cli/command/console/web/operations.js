@@ -2,7 +2,7 @@
 
 /** @import { Operation, Reason, Screen } from "./types.js" */
 import { CALM_MS, LIVE_MS, usePoll } from "./api.js";
-import { atMost, bound, capital, counted, instant, link, span } from "./format.js";
+import { atMost, bound, capital, counted, instant, link, span, starter } from "./format.js";
 import { icon } from "./icons.js";
 import { anchor, badge, card, empty, facts, figures, heading, loaded, notice, table, twoLines, useList } from "./parts.js";
 import { html } from "./preact.js";
@@ -50,7 +50,7 @@ export const operationTable = (rows) =>
     Stage: state,
     Primary: move,
     "Without writes": (it) => (it.outage_ms == null ? "–" : atMost(it.outage_ms)),
-    Began: (it) => twoLines(instant(it.history[0]?.at_ms), `by ${it.by}`),
+    Began: (it) => twoLines(instant(it.history[0]?.at_ms), `by ${starter(it.by)}`),
   }, empty("No operations yet", "Failovers, switchovers, drills and restores appear here."));
 
 /** The fleet shows the first few. */
@@ -97,7 +97,7 @@ function body(it) {
   const discarded = it.measured_losses.map(({ instance, count, partial, kept_in }) =>
     twoLines(`${partial ? "at least " : ""}${counted(count, "transaction")} on ${instance}`, count > 0 && `WAL kept in ${kept_in}`));
   const record = facts({
-    "Begun by": it.by,
+    "Begun by": starter(it.by),
     Reason: it.why?.text || it.reason,
     Goal: it.goal?.text,
     Result: it.end?.text,

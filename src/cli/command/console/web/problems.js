@@ -16,7 +16,7 @@ const problems = (rows) =>
     Service: (it) => twoLines(anchor(link("fleet", it.service), it.service), it.instance),
     Problem: (it) => twoLines(prose(it.what?.text ?? ""), it.next && ["Next: ", prose(it.next.text)]),
     Code: (it) => it.code && twoLines(html`<code>${it.code}</code>`, `since ${instant(it.since_ms ?? 0)}`),
-  }, empty("No problem is open", "`regent doctor` also looks at margins and single points of failure."));
+  }, empty("No problem is open", "`regent doctor` also looks for single points of failure."));
 
 /** @param {Alerts} it */
 const alerts = ({ alerts, receivers }) => [

@@ -31,7 +31,7 @@ function body(seen) {
   return [
     figures([
       ["Loss if the primary dies", exposure(health.primary_loss), null, tones[health.primary_loss?.kind ?? "unknown"]],
-      ["Loss if its region dies", exposure(health.region_loss)],
+      ["Loss if its region dies", exposure(health.region_loss), null, health.region_loss?.kind === "nothing" && "ok"],
       ["Sync set", set ? `${set.k} of ${set.members.join(", ")}` : "none"],
       ["Last backup", backup(health), null, health.problems.find((it) => it.code?.startsWith("backup_"))?.severity],
     ]),
