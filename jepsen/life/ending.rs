@@ -18,6 +18,9 @@ const BY_ITSELF: Duration = Duration::from_secs(5);
 const REPLICATES: Duration = Duration::from_secs(30);
 /// The advice that an operator can follow without a decision.
 const ADVICE: [&str; 4] = ["regent restart ", "regent reload ", "regent reinit ", "regent resume "];
+/// These problems follow from a small disk, a busy machine, a drill under a condition, or many faults in an
+/// hour.
+const STAY: [&str; 4] = ["disk_low", "fencer_slow", "drill_failed", "failures_repeated"];
 /// Moments that are tried, where the manual lets a restore ask for `--timeline`.
 const MOMENTS: u64 = 4;
 
@@ -64,7 +67,12 @@ impl World<'_> {
 
     fn heal(&mut self) -> Done {
         let began = Instant::now();
-        let is_well = |world: &Self| world.is_settled() && world.health()["severity"] == "ok";
+        let is_well = |world: &Self| {
+            let is_harmless = |it: &serde_json::Value| {
+                it["severity"] == "ok" || STAY.iter().any(|code| it["code"] == *code)
+            };
+            world.is_settled() && each(&world.health()["problems"]).all(is_harmless)
+        };
         while !self.within(BY_ITSELF, is_well)? {
             if began.elapsed() > HEALS {
                 return Err(Stop::Wrong(

@@ -30,7 +30,12 @@ pub async fn watch(
 ) {
     let mut served: Option<Served> = None;
     while !reports.is_closed() {
-        page.lock().bundle = Some(tls.bundle_sha256());
+        let bundle = tls.bundle_sha256();
+        if page.lock().bundle.replace(bundle.clone()).as_ref() != Some(&bundle) {
+            let _ = reports.send(Report::Bundle(
+                bundle.get(..16).and_then(|it| u64::from_str_radix(it, 16).ok()),
+            ));
+        }
         if !guard.is_running() {
             served = None;
         } else if let Ok(now) = engine.served(served.as_ref(), &guard).await {

@@ -103,6 +103,10 @@ impl HostRules {
         if declared.access.take_if(|_| self.forbidden.iter().any(|it| it == ACCESS)).is_some() {
             refused.push((ACCESS.to_owned(), FORBIDDEN.to_owned()));
         }
+        if !declared.ident.is_empty() && self.forbidden.iter().any(|it| it == ACCESS) {
+            declared.ident.clear();
+            refused.push(("ident".to_owned(), FORBIDDEN.to_owned()));
+        }
         let forbidden_count = refused.len();
         let values = declared.parameters.iter_mut();
         let values = values
@@ -133,7 +137,7 @@ mod tests {
     fn declared(parameters: &[(&str, &str)], rule: &str) -> DeclaredSettings {
         let parameters =
             parameters.iter().map(|(key, it)| (key.to_string(), it.to_string())).collect();
-        DeclaredSettings { parameters, access: Some(vec![rule.to_owned()]) }
+        DeclaredSettings { parameters, access: Some(vec![rule.to_owned()]), ident: Vec::new() }
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub fn measure(gauges: &mut Gauges, report: &Report) {
         Report::Canary(begun, _, has_returned) => {
             gauges.commit_us = has_returned.then(|| regent_fencer::clock::now().since(begun).0);
         }
+        Report::Bundle(hash) => gauges.bundle = hash,
         Report::Felt(Feeling::Idle) => gauges.commit_us = None,
         Report::Felt(Feeling::Written(bytes)) => {
             gauges.least_free_bytes = (bytes != u64::MAX).then_some(bytes);

@@ -15,6 +15,8 @@ use regent_engine as engine;
 pub enum Report {
     /// The logins to the other instances have been tried.
     Tried,
+    /// The beginning of the SHA-256 of the loaded bundle of authorities.
+    Bundle(Option<u64>),
     /// The database's facts, or why there are none, and when they were asked for.
     Seen(Reading, Result<Box<engine::Observation>, String>),
     /// A fresh connection.

@@ -137,9 +137,9 @@ pub async fn answer(
     sender: AgentSender,
     check: SettingsCheck,
 ) {
-    let SettingsCheck { number, parameters, access } = check;
+    let SettingsCheck { number, parameters, access, ident } = check;
     let Prepared { settings, refused, secrets } =
-        prepare(&host, DeclaredSettings { parameters, access }).await;
+        prepare(&host, DeclaredSettings { parameters, access, ident }).await;
     let judged = match settings.filter(|_| refused.is_empty()) {
         Some(settings) => engine.judge_settings(&settings).await,
         None => Ok(refused),

@@ -70,8 +70,11 @@ impl Agent {
         let may_lead = told.declared(me).is_none_or(|one| one.electable());
         tools.engine.keep_delay(!told.counts(me) && !may_lead);
         let settings = told.settings.clone().unwrap_or_default();
-        let declared =
-            DeclaredSettings { parameters: settings.parameters, access: settings.access };
+        let declared = DeclaredSettings {
+            parameters: settings.parameters,
+            access: settings.access,
+            ident: settings.ident,
+        };
         update(&self.tasks.settings, Some(declared));
         update(
             &self.tasks.verifications.job,

@@ -193,6 +193,9 @@ pub struct DeclaredSettings {
     pub parameters: Parameters,
     /// Lines of `pg_hba.conf` for clients; `None`: those of the agent's file.
     pub access: Option<Vec<String>>,
+    /// Lines of `pg_ident.conf`. That file keeps them, and no file of the agent.
+    #[serde(skip)]
+    pub ident: Vec<String>,
 }
 
 /// The text of `synchronous_standby_names`.

@@ -159,6 +159,23 @@ async fn the_authority_is_rotated_under_load_without_a_failed_call_or_a_lost_lea
         u64::try_from(text.matches("certificates were reloaded").count()).unwrap()
     };
     let pki = cluster.lab.pki_dir();
+    let check =
+        |dir: &Path| cluster.json(&["pki", "rotate", "check", "--dir", dir.to_str().unwrap()]);
+    // The bundle of this copy reaches no node.
+    let copy = cluster.scratch.path().join("authority");
+    assert!(
+        std::process::Command::new("cp").arg("-r").args([&pki, &copy]).status().unwrap().success()
+    );
+    let rotate = |step| cluster.verb(&["pki", "rotate", step, "--dir", copy.to_str().unwrap()]);
+    assert!(rotate("begin").status.success());
+    for (step, code) in [("check", 1), ("switch", 0)] {
+        let out = rotate(step);
+        let said = String::from_utf8_lossy(&out.stderr);
+        assert!(
+            out.status.code() == Some(code) && said.contains("node 1, node 2, node 3"),
+            "{said}"
+        );
+    }
     for (steps, step) in (1..).zip(["begin", "switch", "finish"]) {
         let out = std::process::Command::new(REGENT)
             .args(["pki", "rotate", step, "--dir", pki.to_str().unwrap()])
@@ -173,6 +190,7 @@ async fn the_authority_is_rotated_under_load_without_a_failed_call_or_a_lost_lea
                 && read_again(&log) >= steps
         })
         .await;
+        assert_eq!(check(&pki)["loaded"].as_array().unwrap().len(), 3, "{step}");
         writers.progress(80).await;
         assert!(lease.is_held(), "{step}: {:?}", session.over());
     }

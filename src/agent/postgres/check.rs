@@ -26,8 +26,10 @@ pub async fn check(config: &AgentConfig) -> Result<Review, DiskError> {
     }
     // A misspelt entry would forbid nothing.
     for name in HostRules::of(&config.postgres).named_parameters() {
-        let tried =
-            DeclaredSettings { parameters: [(name.clone(), String::new())].into(), access: None };
+        let tried = DeclaredSettings {
+            parameters: [(name.clone(), String::new())].into(),
+            ..DeclaredSettings::default()
+        };
         let refused = postgres.judge_settings(&tried).await?;
         if refused.iter().any(|(_, why)| why.contains("unrecognized configuration parameter")) {
             review.faults.push(format!(

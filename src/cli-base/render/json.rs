@@ -203,6 +203,7 @@ fn settings(settings: &v1::PostgresSettings) -> Value {
     json!({
         "parameters": parameters(&settings.parameters),
         "access": settings.access.as_ref().map(|rules| &rules.lines),
+        "ident": Some(&settings.ident).filter(|all| !all.is_empty()),
         "instances": instances.collect::<Vec<_>>(),
     })
 }

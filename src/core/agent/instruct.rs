@@ -129,6 +129,7 @@ pub fn instruction(
     let mut settings = upkeep.map(|row| &row.settings).map(|settings| InstructedSettings {
         parameters: settings.parameters_of(instance),
         access: settings.access.clone(),
+        ident: settings.ident.clone().unwrap_or_default(),
         clone_sources: settings.clone_sources().filter(|one| *one != instance).cloned().collect(),
     });
     let cutover = rows.cutover.as_deref();

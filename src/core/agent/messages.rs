@@ -112,6 +112,8 @@ pub struct InstructedSettings {
     pub parameters: Parameters,
     /// Lines of `pg_hba.conf` for clients; `None`: those of the agent's file.
     pub access: Option<Vec<String>>,
+    /// Lines of `pg_ident.conf`.
+    pub ident: Vec<String>,
     /// The instances from which a new copy is made, if one of them streams.
     pub clone_sources: Vec<InstanceName>,
 }

@@ -10,8 +10,8 @@ use crate::spec::{ServiceSpec, Settings};
 use crate::state::recovery::{MeasuredLoss, Outage};
 use crate::state::role::aftermath::Closed;
 use crate::state::version::{
-    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, MEASURES_LEVEL, PROBLEMS_LEVEL, REGIONS_LEVEL, RIGHTS_LEVEL,
-    UPKEEP_LEVEL,
+    DRILLS_LEVEL, FIRST_FEATURE_LEVEL, MAPS_LEVEL, MEASURES_LEVEL, PROBLEMS_LEVEL, REGIONS_LEVEL,
+    RIGHTS_LEVEL, UPKEEP_LEVEL,
 };
 
 /// The declaration of a service, which names the service itself.
@@ -57,6 +57,12 @@ impl SpecCommand {
 
     pub(super) fn level(&self) -> u32 {
         match self {
+            Self::Put { spec, settings: Some(settings), .. }
+            | Self::Allow { spec, settings, .. }
+                if settings.ident.is_some() =>
+            {
+                spec.policy.level().max(MAPS_LEVEL)
+            }
             Self::Put { spec, settings: None, .. } => spec.policy.level(),
             Self::Put { spec, settings: Some(_), .. } => spec.policy.level().max(UPKEEP_LEVEL),
             Self::AllowPolicy { .. } => REGIONS_LEVEL,

@@ -112,6 +112,8 @@ pub struct Gauges {
     pub least_free_bytes: Option<u64>,
     /// The time since the agent has tried its files and its logins to the other instances.
     pub trial_age_ms: Option<u64>,
+    /// The first eight bytes of the SHA-256 of the agent's bundle of authorities.
+    pub bundle: Option<u64>,
 }
 
 /// The transactions that a rewind discards. The WAL does not say whether their commits were acknowledged.

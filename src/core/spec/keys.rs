@@ -219,6 +219,9 @@ impl Declared<'_> {
                 ));
             }
         }
+        for (at, map) in self.settings.ident.iter().flatten().enumerate() {
+            all.push((format!("postgresql.ident[{at}]"), entry(Setting::Rule, map)));
+        }
         for (at, rule) in self.settings.access.iter().flatten().enumerate() {
             all.push((format!("postgresql.access[{at}]"), entry(Setting::Rule, rule)));
         }

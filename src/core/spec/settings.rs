@@ -13,7 +13,7 @@ use super::{Problem, ServiceSpec};
 use crate::id::InstanceName;
 use crate::reason;
 use crate::reason::Reason;
-use crate::state::version::{DETECTION_LEVEL, FEATURE_LEVEL, SLOT_BOUND_LEVEL};
+use crate::state::version::{DETECTION_LEVEL, FEATURE_LEVEL, MAPS_LEVEL, SLOT_BOUND_LEVEL};
 
 /// The most parameters or rules of one list.
 const MAX_LINES: usize = 500;
@@ -73,6 +73,10 @@ pub struct Settings {
     /// What differs for single instances.
     #[n(2)]
     pub instances: BTreeMap<InstanceName, InstanceSettings>,
+    /// Lines of `pg_ident.conf`, beside those of each host; `None` below feature level 19.
+    #[n(3)]
+    #[serde(skip)]
+    pub ident: Option<Vec<String>>,
 }
 
 /// What differs for one instance.
@@ -133,6 +137,23 @@ impl Settings {
             let field = format!("postgresql.access[{at}]");
             add(field, reason!(rule_not_one_line), reason!(fix_one_rule_a_line));
         }
+        let maps = self.ident.as_deref().unwrap_or_default();
+        if !maps.is_empty() && level < MAPS_LEVEL {
+            let (problem, fix) = (
+                reason!(maps_need_level, level = MAPS_LEVEL),
+                reason!(fix_finish_upgrade_of_nodes),
+            );
+            add("postgresql.ident".to_owned(), problem, fix);
+        } else if maps.len() > MAX_LINES {
+            add("postgresql.ident".to_owned(), reason!(too_many_rules), reason!(fix_at_most_500));
+        }
+        for (at, _) in maps.iter().enumerate().filter(|(_, line)| !is_map(line)) {
+            add(
+                format!("postgresql.ident[{at}]"),
+                reason!(map_is_regents),
+                reason!(fix_name_another_map),
+            );
+        }
         for (name, own) in &self.instances {
             let Some(at) = spec.instances.iter().position(|one| one.name == *name) else {
                 let field = format!("postgresql.instances.{name}");
@@ -150,6 +171,15 @@ impl Settings {
         }
         problems
     }
+}
+
+/// The map `regent` lets a superuser in for a repair. The agent owns exactly the lines that are declared.
+fn is_map(line: &str) -> bool {
+    let name = line.split_whitespace().next().unwrap_or_default().replace('"', "");
+    is_line(line)
+        && !line.trim_end().ends_with('\\')
+        && name != "regent"
+        && !name.starts_with("include")
 }
 
 fn is_line(text: &str) -> bool {
@@ -221,6 +251,7 @@ mod tests {
                     parameters,
                     instances: [("b".parse().unwrap(), own)].into(),
                     access: None,
+                    ident: None,
                 }
             };
             let fields = |stored: Option<&Settings>| -> Vec<_> {
@@ -269,6 +300,7 @@ mod tests {
         let settings = Settings {
             parameters: of(&[("port", "1"), ("Work_mem", "1"), ("jit", "o\nn"), ("jit_x", "on")]),
             access: Some(vec!["host a\nb".to_owned()]),
+            ident: None,
             instances: [("c".parse().unwrap(), InstanceSettings::default())].into(),
         };
         let problems = settings.validate(&spec);

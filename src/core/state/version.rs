@@ -129,6 +129,9 @@ pub const ALERTS_LEVEL: u32 = 18;
 /// From this level on, the log keeps waived fences and lost commits open, and alerts follow all problems.
 pub const PROBLEMS_LEVEL: u32 = 19;
 
+/// The level from which a declaration may have maps of user names.
+pub const MAPS_LEVEL: u32 = 19;
+
 /// Agents may rest, because each node can call them. No entry changes.
 pub const REST_LEVEL: u32 = 18;
 

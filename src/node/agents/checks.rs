@@ -71,7 +71,9 @@ impl SettingsChecks {
         };
         let asked = agents.into_iter().map(async |(instance, questions)| {
             let parameters = settings.parameters_of(&instance);
-            let check = SettingsCheck { number: 0, parameters, access: settings.access.clone() };
+            let (access, ident) =
+                (settings.access.clone(), settings.ident.clone().unwrap_or_default());
+            let check = SettingsCheck { number: 0, parameters, access, ident };
             let (answer, answered) = oneshot::channel();
             questions.try_send(Question::Settings(check, answer)).ok()?;
             let checked = tokio::time::timeout(WITHIN, answered).await.ok()?.ok()?;

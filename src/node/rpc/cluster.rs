@@ -91,6 +91,7 @@ impl ClusterHandler {
             warnings: sentences(&warnings),
             warning_reasons: warnings.iter().filter_map(reason_out).collect(),
             warns_of_expiry: true,
+            bundle_sha256: self.0.tls.bundle_sha256(),
             audit_history: Some(v1::AuditHistory {
                 bytes: size.bytes,
                 free_bytes: size.free_bytes,

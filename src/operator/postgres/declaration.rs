@@ -43,6 +43,7 @@ pub fn wanted(name: &ServiceName, spec: &Spec) -> Result<Declaration, String> {
     let settings = Settings {
         parameters: parameters.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect(),
         access: given.access.map(|lines| [lines, vec![LOCAL_ACCESS.to_owned()]].concat()),
+        ident: given.ident.filter(|all| !all.is_empty()),
         ..Settings::default()
     };
     let made_up = |at| instance(&format!("{name}-{at}"), format!("host:{at}"), Locality::default());

@@ -158,6 +158,8 @@ pub struct Postgresql {
     pub parameters: Option<BTreeMap<String, String>>,
     /// Lines of pg_hba.conf for clients. By default each role logs in with its password.
     pub access: Option<Vec<String>>,
+    /// Lines of pg_ident.conf: maps of user names, such as for certificates.
+    pub ident: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]

@@ -88,6 +88,7 @@ pub fn observation_out(seen: &Observation) -> v1::Observation {
         commit_us: seen.gauges.commit_us,
         least_free_bytes: seen.gauges.least_free_bytes,
         trial_age_ms: seen.gauges.trial_age_ms,
+        bundle: seen.gauges.bundle,
     }
 }
 
@@ -228,6 +229,7 @@ pub fn observation_in(seen: v1::Observation) -> Result<Observation, Invalid> {
         gauges: Gauges {
             commit_us: seen.commit_us,
             least_free_bytes: seen.least_free_bytes,
+            bundle: seen.bundle,
             trial_age_ms: seen.trial_age_ms,
         },
     })

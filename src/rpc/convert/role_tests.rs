@@ -199,6 +199,7 @@ fn observation() -> impl Strategy<Value = Observation> {
         gauges: Gauges {
             commit_us: Some(texts.3[2]),
             least_free_bytes: Some(texts.3[3]),
+            bundle: Some(texts.3[0]),
             trial_age_ms: Some(texts.3[1]),
         },
         discarded: (texts.3[0] % 3 == 1).then(|| regent_core::role::observe::Discarded {
@@ -307,6 +308,7 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
             settings: flags[1].then(|| InstructedSettings {
                 parameters: [("work_mem".to_owned(), "4MB".to_owned())].into(),
                 access: flags[2].then(|| vec!["host all all all scram-sha-256".to_owned()]),
+                ident: vec!["apps shop.example.org shop".to_owned()],
                 clone_sources: vec!["pg2".parse().unwrap()],
             }),
             site: None,
@@ -336,7 +338,12 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
     });
     let check = (any::<u64>(), texts()).prop_map(|(number, words)| {
         let parameters = words.iter().map(|word| (word.clone(), "1".to_owned())).collect();
-        FromCoordinator::Check(SettingsCheck { number, parameters, access: Some(words) })
+        FromCoordinator::Check(SettingsCheck {
+            number,
+            parameters,
+            ident: words.clone(),
+            access: Some(words),
+        })
     });
     prop_oneof![answer, told, check]
 }

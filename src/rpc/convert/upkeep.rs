@@ -22,6 +22,8 @@ pub struct SettingsCheck {
     pub parameters: Parameters,
     /// Lines of `pg_hba.conf` for clients, if they are declared.
     pub access: Option<Vec<String>>,
+    /// Lines of `pg_ident.conf`.
+    pub ident: Vec<String>,
 }
 
 /// The answer.
@@ -62,6 +64,7 @@ pub fn settings_out(settings: &Settings) -> v1::PostgresSettings {
     v1::PostgresSettings {
         parameters: parameters_out(&settings.parameters),
         access: access_out(&settings.access),
+        ident: settings.ident.clone().unwrap_or_default(),
         instances: settings.instances.iter().map(one).collect(),
     }
 }
@@ -81,6 +84,7 @@ pub fn settings_in(settings: v1::PostgresSettings) -> Result<Settings, Invalid> 
     Ok(Settings {
         parameters: parameters_in(settings.parameters),
         access: settings.access.map(|rules| rules.lines),
+        ident: Some(settings.ident).filter(|all| !all.is_empty()),
         instances,
     })
 }
@@ -158,6 +162,7 @@ pub(super) fn instructed_out(settings: &InstructedSettings) -> v1::InstructedSet
     v1::InstructedSettings {
         parameters: parameters_out(&settings.parameters),
         access: access_out(&settings.access),
+        ident: settings.ident.clone(),
         clone_sources: settings.clone_sources.iter().map(ToString::to_string).collect(),
     }
 }
@@ -169,6 +174,7 @@ pub(super) fn instructed_in(
     Ok(InstructedSettings {
         parameters: parameters_in(settings.parameters),
         access: settings.access.map(|rules| rules.lines),
+        ident: settings.ident,
         clone_sources: sources
             .map(|name| instance_name("clone_sources", name))
             .collect::<Result<_, _>>()?,
@@ -180,6 +186,7 @@ pub(super) fn check_out(check: &SettingsCheck) -> v1::SettingsCheck {
         number: check.number,
         parameters: parameters_out(&check.parameters),
         access: access_out(&check.access),
+        ident: check.ident.clone(),
     }
 }
 
@@ -188,6 +195,7 @@ pub(super) fn check_in(check: v1::SettingsCheck) -> SettingsCheck {
         number: check.number,
         parameters: parameters_in(check.parameters),
         access: check.access.map(|rules| rules.lines),
+        ident: check.ident,
     }
 }
 

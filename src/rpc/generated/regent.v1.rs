@@ -1188,6 +1188,9 @@ pub struct PostgresSettings {
     pub access: ::core::option::Option<AccessRules>,
     #[prost(message, repeated, tag = "3")]
     pub instances: ::prost::alloc::vec::Vec<InstanceSettings>,
+    /// Lines of pg_ident.conf, beside those of each host. They need feature level 19.
+    #[prost(string, repeated, tag = "4")]
+    pub ident: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Parameter {
@@ -2462,6 +2465,9 @@ pub struct Observation {
     /// The time since the agent has tried its logins to the other instances. Absent: it has not.
     #[prost(uint64, optional, tag = "35")]
     pub trial_age_ms: ::core::option::Option<u64>,
+    /// The first eight bytes of the SHA-256 of the agent's bundle of authorities.
+    #[prost(fixed64, optional, tag = "36")]
+    pub bundle: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Observation`.
 pub mod observation {
@@ -2645,6 +2651,9 @@ pub struct SettingsCheck {
     pub parameters: ::prost::alloc::vec::Vec<Parameter>,
     #[prost(message, optional, tag = "3")]
     pub access: ::core::option::Option<AccessRules>,
+    /// Lines of pg_ident.conf.
+    #[prost(string, repeated, tag = "4")]
+    pub ident: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SettingsChecked {
@@ -2832,6 +2841,9 @@ pub struct InstructedSettings {
     /// The instances from which a new copy is made, if one of them streams.
     #[prost(string, repeated, tag = "3")]
     pub clone_sources: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Lines of pg_ident.conf.
+    #[prost(string, repeated, tag = "4")]
+    pub ident: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Directive {
@@ -4636,6 +4648,9 @@ pub struct NodeStatus {
     /// although there are warnings: the node runs an older release.
     #[prost(message, repeated, tag = "17")]
     pub warning_reasons: ::prost::alloc::vec::Vec<Reason>,
+    /// Of the loaded bundle of authorities, in hex. Empty: the node runs an older release.
+    #[prost(string, tag = "18")]
+    pub bundle_sha256: ::prost::alloc::string::String,
 }
 /// A node's store of audit records.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6593,6 +6608,9 @@ pub mod service_health {
         /// True: a failover has replaced it, and nothing proves that it has stopped.
         #[prost(bool, tag = "11")]
         pub old_primary: bool,
+        /// The beginning of the SHA-256 of its agent's bundle of authorities, in hex. Empty: unknown.
+        #[prost(string, tag = "12")]
+        pub bundle: ::prost::alloc::string::String,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Region {

@@ -139,7 +139,7 @@ impl Material {
             principal,
             trust,
             ca_not_after,
-            ca_sha256: super::hex(&Sha256::digest(&ca_pem)),
+            ca_sha256: sha256_of_bundle(&ca_pem),
             denied_text,
             digest,
         })
@@ -283,6 +283,11 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 /// The certificates of a PEM file.
 pub(super) fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     certificates(path, &read(path)?)
+}
+
+/// The name under which nodes and agents report the bundle of authorities that they have loaded.
+pub fn sha256_of_bundle(pem: &[u8]) -> String {
+    super::hex(&Sha256::digest(pem))
 }
 
 /// Editors put a byte order mark in front, and `cat` joins files that end without a line break. The parser

@@ -41,7 +41,7 @@ pub use deny::DenyList;
 pub use expiry::{expiry_of_der, expiry_of_file};
 pub(crate) use identity::hex;
 pub use identity::{IdentityError, PeerIdentity};
-pub use material::plain_pem;
+pub use material::{plain_pem, sha256_of_bundle};
 pub use places::{NoPlace, Shares};
 pub use verify::ExpectPeer;
 

@@ -4,6 +4,7 @@ pub mod access;
 mod apply;
 pub mod approvals;
 pub mod audit;
+mod bundles;
 mod causes;
 pub mod database;
 mod declaration;

@@ -1,9 +1,9 @@
 //! `regent pki ...`: a small certificate authority in a directory, for clusters without another
 //! one.
 //!
-//! Works without a cluster. The authority's key stays where it was made; nodes get certificates.
+//! Only `rotate check` needs a cluster. The authority's key stays where it was made; nodes get certificates.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use regent_core::authz::Role;
@@ -12,11 +12,16 @@ use serde_json::{Value, json};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{GeneralName, ParsedExtension, X509Certificate};
 
+use super::bundles::Loaded;
 use crate::context::Context;
 use crate::duration;
 use crate::error::{CliError, Context as _, Outcome};
 use crate::render::table::Table;
 use crate::render::text;
+
+const BUNDLE: &str = "bundle.crt";
+const COPY_FIRST: &str =
+    "copy bundle.crt to their hosts; a process reads its files again within seconds";
 
 /// The verbs.
 #[derive(Debug, clap::Subcommand)]
@@ -78,7 +83,7 @@ Examples:
   switch   sign with the new one, reissue all pairs   then give every process its new pair
   finish   trust the new one only                     then give bundle.crt to every process
 
-Processes read their files again within seconds; `regent status --nodes` shows expiries.
+Processes read their files again within seconds; `check` names those that lack bundle.crt.
 A step that was interrupted can be run again.
 ")]
     Rotate {
@@ -105,6 +110,8 @@ pub enum Step {
     Switch,
     /// Trust the new one only.
     Finish,
+    /// Change nothing, and name the nodes and agents that have not loaded the bundle.
+    Check,
 }
 
 fn parse_role(text: &str) -> Result<Role, String> {
@@ -138,7 +145,11 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
                 Step::Begin => pki::Step::Begin,
                 Step::Switch => pki::Step::Switch,
                 Step::Finish => pki::Step::Finish,
+                Step::Check => return check(context, &dir).await,
             };
+            if !matches!(step, pki::Step::Begin) {
+                warn_of_missed_step(context, &dir).await;
+            }
             let done = pki::rotate(&dir, step)
                 .map_err(|error| refused("cannot rotate the authority", error))?;
             context.out.value(
@@ -156,6 +167,35 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
         }
         Verb::Show { file } => show(context, file),
     }
+}
+
+async fn check(context: &Context, dir: &Path) -> Outcome {
+    let all = Loaded::ask(context, &dir.join(BUNDLE)).await?;
+    context.out.value(
+        || json!({"loaded": all.loaded, "lacking": all.lacking, "unknown": all.unknown}),
+        || format!("{} nodes and agents have loaded {BUNDLE}", all.loaded.len()),
+    );
+    match all.risk() {
+        None => Ok(()),
+        Some(risk) => {
+            Err(CliError::refused("the next step is not safe yet").because(risk).hint(COPY_FIRST))
+        }
+    }
+}
+
+/// The authority's host may have no way to the nodes, so this never refuses a step.
+async fn warn_of_missed_step(context: &Context, dir: &Path) {
+    let note = match Loaded::ask(context, &dir.join(BUNDLE)).await.map(|all| all.risk()) {
+        Ok(None) => return,
+        Ok(Some(risk)) => format!(
+            "warning: {risk}. Hand out no file of this step before they have the former {BUNDLE}"
+        ),
+        Err(error) => format!(
+            "note: cannot see who has loaded {BUNDLE} ({}); `regent pki rotate check` shows that",
+            error.what
+        ),
+    };
+    context.out.note(&note);
 }
 
 pub fn refused(what: &str, error: pki::PkiError) -> CliError {

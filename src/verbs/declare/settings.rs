@@ -5,7 +5,7 @@ use toml::de::DeValue;
 
 use super::reader::{Part, Reader};
 
-const POSTGRESQL: [&str; 2] = ["parameters", "access"];
+const POSTGRESQL: [&str; 3] = ["parameters", "access", "ident"];
 
 /// `[postgresql]`.
 pub(super) fn settings<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Settings {
@@ -14,6 +14,9 @@ pub(super) fn settings<'t>(reader: &mut Reader<'t>, top: &Part<'_, 't>) -> Setti
     Settings {
         parameters: parameters(reader, &part),
         access: access(reader, &part),
+        ident: reader
+            .texts(&part, "ident", "a line of pg_ident.conf in quotes")
+            .filter(|all| !all.is_empty()),
         ..Settings::default()
     }
 }

@@ -80,10 +80,14 @@ pub fn service(Declaration { spec, settings }: &Declaration) -> String {
     for (name, weight) in &spec.policy.read_weights.0 {
         file.line(&format!("read_weights.{}", key(name.as_str())), weight);
     }
-    if let Some(rules) = &settings.access {
+    if settings.access.is_some() || settings.ident.is_some() {
         file.table("postgresql");
-        let lines: String = rules.iter().map(|rule| format!("  {},\n", quoted(rule))).collect();
-        file.line("access", format!("[\n{lines}]"));
+    }
+    for (name, all) in [("access", &settings.access), ("ident", &settings.ident)] {
+        if let Some(all) = all {
+            let lines: String = all.iter().map(|line| format!("  {},\n", quoted(line))).collect();
+            file.line(name, format!("[\n{lines}]"));
+        }
     }
     file.parameters("postgresql.parameters", &settings.parameters);
     for one in &spec.instances {

@@ -127,6 +127,15 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
     says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
     std::fs::write(&passfile, passwords).unwrap();
     says("takes over and loses nothing. Checked").await;
+
+    let list = |at: usize| rig.instances()[at].data_dir().join("admins");
+    (0..3).for_each(|at| std::fs::write(list(at), "alice\n").unwrap());
+    let rules = r#"[postgresql]
+        access = ["host all @admins all reject", "host all all all md5"]"#;
+    super::upkeep::well(&super::upkeep::apply(&rig, rules, &[]).await);
+    std::fs::remove_file(list(unfit)).unwrap();
+    says("admins, which an access rule names").await;
+    says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

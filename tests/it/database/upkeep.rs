@@ -365,3 +365,31 @@ async fn a_secret_comes_from_each_hosts_file_and_a_host_refuses_the_settings_tha
     told.extend((0..3).map(|at| rig.log(at)));
     assert!(!told.contains("SECRET"), "{told}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn declared_maps_reach_each_instance_outlast_a_clone_and_go_with_the_declaration() {
+    let rig = Rig::up("ident", Mode::Quorum).await;
+    let standby = (rig.redundant().await + 1) % 3;
+    let maps = |at: usize| rig.instances()[at].data_dir().join("pg_ident.conf");
+    let text = |at| fs::read_to_string(maps(at)).unwrap_or_default();
+    let count = |line: &str| (0..3).filter(|at| text(*at).contains(line)).count();
+    fs::write(maps(standby), text(standby) + "own root postgres\n").unwrap();
+
+    let out = apply(&rig, "[postgresql]\nident = [\"apps shop\"]", &[]).await;
+    assert!(!out.status.success() && said(&out).contains("missing entry"), "{}", said(&out));
+    well(&apply(&rig, "[postgresql]\nident = [\"apps shop.example.org shop\"]", &[]).await);
+    until("the maps", async || count("apps shop.example.org shop") == 3).await;
+    assert_eq!(count("own root postgres"), 1);
+
+    well(&rig.cluster.verb(&[
+        "reinit",
+        SERVICE,
+        rig.name(standby).as_str(),
+        "--yes",
+        "--reason",
+        "test",
+    ]));
+    until("the maps of the clone", async || text(standby).matches("apps shop").count() == 1).await;
+    well(&apply(&rig, "", &[]).await);
+    until("the end of the maps", async || count("apps shop") == 0).await;
+}

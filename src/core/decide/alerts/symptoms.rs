@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Members;
-use super::wording::{self, span};
+use super::wording;
 use crate::alert::AlertSeverity::{self, Critical, Info, Warning};
 use crate::alert::{AlertKind, Symptom};
 use crate::decide::doctor::{Advice, ClusterRisk, Finding, examine_voters};
@@ -14,17 +14,11 @@ use crate::decide::summary::{
 };
 use crate::decide::voters::Voter;
 use crate::id::{InstanceName, Revision};
+use crate::reason::Field as _;
 use crate::role::OutProof;
 use crate::spec::ServiceSpec;
 use crate::state::approvals::ApprovalRequest;
-use crate::state::drills::{Outcome, Stage};
 use crate::state::version::PROBLEMS_LEVEL;
-
-/// This many outages within [`REPEATED_WITHIN_MS`] are a repeated failure.
-const REPEATED_COUNT: usize = 3;
-const REPEATED_WITHIN_MS: u64 = 3_600_000;
-/// A shorter outage without a failover is a hiccup of a busy disk.
-const COUNTED_FROM_MS: u64 = 2_000;
 
 /// How a symptom shows at this look.
 pub(super) struct Sign {
@@ -94,12 +88,10 @@ impl<'a> Survey<'a> {
                 survey.others(&summary, active);
             }
             survey.failovers(&summary, since, active);
-            survey.repeated_failure(spec);
-            survey.conditions(&summary);
+            survey.lasting(&summary);
             survey.weigh_approvals(&summary);
             survey.summaries.insert(spec.name.to_string(), summary);
         }
-        survey.drills(since, active);
         survey.nodes(members);
         survey
     }
@@ -114,6 +106,18 @@ impl<'a> Survey<'a> {
 
     fn add(&mut self, symptom: Symptom, severity: AlertSeverity, fact: String, next: String) {
         self.present.insert(symptom, Sign { severity, fact, next });
+    }
+
+    /// Of several problems with one symptom, the most urgent one counts.
+    fn list(&mut self, key: Symptom, service: &str, problem: &Problem) {
+        if self.present.get(&key).is_none_or(|it| it.severity < urgency(problem)) {
+            self.add(
+                key,
+                urgency(problem),
+                format!("{service}: {}", problem.what),
+                next_of(problem, service),
+            );
+        }
     }
 
     fn writes(
@@ -159,14 +163,7 @@ impl<'a> Survey<'a> {
         for problem in &summary.problems {
             let Some(kind) = problem.code.alert().filter(|it| kinds.contains(it)) else { continue };
             let key = Symptom { part: problem.code.as_str().to_owned(), ..symptom(kind, &name) };
-            if self.present.get(&key).is_none_or(|it| it.severity < urgency(problem)) {
-                self.add(
-                    key,
-                    urgency(problem),
-                    format!("{name}: {}", problem.what),
-                    next_of(problem, name),
-                );
-            }
+            self.list(key, name, problem);
         }
     }
 
@@ -238,51 +235,30 @@ impl<'a> Survey<'a> {
         }
     }
 
-    fn repeated_failure(&mut self, spec: &ServiceSpec) {
-        let (name, now) = (&spec.name, self.view.wall);
-        let Some(record) = self.view.state.records().get(name) else { return };
-        let count = (record.outages.iter().rev())
-            .take_while(|it| now.0.saturating_sub(it.span.until.0) < REPEATED_WITHIN_MS)
-            .filter(|it| {
-                it.planned_ms == 0 && !["switchover", "drill"].contains(&it.cause.as_str())
-            })
-            .filter(|it| it.operation.is_some() || it.span.length_ms() >= COUNTED_FROM_MS)
-            .count();
-        if count >= REPEATED_COUNT {
-            let fact = format!("{name} has had {count} outages within an hour");
-            let next = format!("regent slo report {name}");
-            self.add(symptom(AlertKind::RepeatedFailure, name), Critical, fact, next);
-        }
-    }
-
+    /// The list says whether a region lags. A lag that is not measured yet resolves no alert.
     fn lag(&mut self, spec: &ServiceSpec, summary: &ServiceSummary) {
-        let (name, rpo_ms) = (&spec.name, spec.policy.placement.rpo_ms);
-        for (region, lag) in summary.regions.iter().filter(|_| rpo_ms > 0) {
+        let name = &summary.service;
+        for (region, lag) in summary.regions.iter().filter(|_| spec.policy.placement.rpo_ms > 0) {
             let key = Symptom { part: region.clone(), ..symptom(AlertKind::Lag, name) };
-            let how = match lag {
-                _ if summary.writes != Writes::Ok => None,
-                None if summary.is_cloning_in(region) => None,
-                None => Some("does not report its lag".to_owned()),
-                Some(lag) if lag.ms > rpo_ms => Some(format!("lags by {}", span(lag.ms))),
-                Some(lag) if lag.is_lower_bound => None,
-                Some(_) => continue,
+            let is_measured =
+                summary.writes == Writes::Ok && lag.is_some_and(|it| !it.is_lower_bound);
+            if !is_measured {
+                self.unknown.insert(key.clone());
+            }
+            let is_its = |it: &&Problem| {
+                it.code.alert() == Some(key.kind)
+                    && it.what.field("region") == Some(&region.value())
             };
-            self.unknown.insert(key.clone());
-            if let Some(how) = how {
-                let fact =
-                    format!("{name}: region {region} {how}, and the RPO is {}", span(rpo_ms));
-                let listed = summary.problems.iter().find(|it| it.code == Code::RpoExceeded);
-                self.add(
-                    key,
-                    listed.map_or(Warning, urgency),
-                    fact,
-                    format!("regent status {name}"),
-                );
+            if let Some(problem) =
+                summary.problems.iter().find(is_its).filter(|_| summary.writes == Writes::Ok)
+            {
+                self.list(key, name.as_str(), problem);
             }
         }
     }
 
-    fn conditions(&mut self, summary: &ServiceSummary) {
+    /// The problems that an outage does not hide.
+    fn lasting(&mut self, summary: &ServiceSummary) {
         let name = &summary.service;
         let archive = symptom(AlertKind::Archive, name);
         let certificate = |instance: &InstanceName| Symptom {
@@ -298,12 +274,12 @@ impl<'a> Survey<'a> {
             let key = match (problem.code.alert(), &problem.instance) {
                 (Some(AlertKind::Archive), _) => archive.clone(),
                 (Some(AlertKind::Certificate), Some(instance)) => certificate(instance),
+                (Some(kind @ (AlertKind::RepeatedFailure | AlertKind::DrillFailed)), _) => {
+                    symptom(kind, name)
+                }
                 _ => continue,
             };
-            if self.present.get(&key).is_none_or(|it| it.severity < urgency(problem)) {
-                let fact = format!("{name}: {}", problem.what);
-                self.add(key, urgency(problem), fact, next_of(problem, name.as_str()));
-            }
+            self.list(key, name.as_str(), problem);
         }
     }
 
@@ -321,36 +297,6 @@ impl<'a> Survey<'a> {
                 self.asking.insert(service.to_string());
             }
             self.add(of_request(&request), Warning, fact, next);
-        }
-    }
-
-    /// A failed drill is a symptom until a later drill of its service passes.
-    fn drills(&mut self, since: Revision, active: &BTreeSet<&Symptom>) {
-        let state = self.view.state;
-        for (id, row) in state.drills().iter().filter(|(_, it)| it.stage == Stage::Over) {
-            let (name, plan) = (&row.plan.service, &row.plan.name);
-            let key = symptom(AlertKind::DrillFailed, name);
-            let why = match (&row.stranded, &row.outcome) {
-                (_, Some((_, why))) if why.code().is_some_and(|it| it.starts_with("aborted_")) => {
-                    continue;
-                }
-                (_, None | Some((Outcome::NotStarted, _))) => continue,
-                (None, Some((Outcome::Passed, _))) => {
-                    self.present.remove(&key);
-                    continue;
-                }
-                (Some(why), _) | (None, Some((_, why))) => why,
-            };
-            if state.services().contains_key(name) && (row.changed > since || active.contains(&key))
-            {
-                let (severity, again) = if self.present.contains_key(&key) {
-                    (Critical, " again")
-                } else {
-                    (Warning, "")
-                };
-                let fact = format!("{name}: a drill has failed{again} ({plan}): {why}");
-                self.add(key, severity, fact, format!("regent drill show {id}"));
-            }
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::fmt::Display;
 
-use super::instances::LEAST_FREE_BYTES;
 use super::{ClusterRisk, Consequence, Domain, Finding, Flaw, HistorySize, Readiness, Shortfall};
 use crate::decide::summary::{Code, Problem};
 use crate::id::{InstanceName, NodeId};
@@ -17,8 +16,6 @@ pub struct Advice {
 }
 
 const RENEW: &str = "replace its files (`regent pki issue`, or your own CA); no restart is needed";
-const MAKE_ROOM: &str =
-    "grow the disk, or remove old logs and unused slots; never delete from pg_wal";
 
 fn say(what: impl Display, fix: impl Display) -> Advice {
     Advice { what: what.to_string(), fix: fix.to_string() }
@@ -232,24 +229,6 @@ fn instance(name: &InstanceName, flaw: &Flaw, service: &str) -> Advice {
             ),
             "start its agent, or repair its network to the nodes",
         ),
-        Flaw::FencerWeak => say(
-            format!(
-                "the fencer of {name} is weak: an expired lease is no proof that PostgreSQL stopped"
-            ),
-            "give the agent CAP_SYS_ADMIN; fencer.log in its state_dir/fencer names the cause",
-        ),
-        Flaw::FencerSlow { took_ms, budget_ms } => say(
-            format!("a fence of {name} took {took_ms} ms; its budget is {budget_ms} ms"),
-            format!("set fence_budget_ms to {} in the agent's file", took_ms.saturating_mul(2)),
-        ),
-        Flaw::NoDeadline => say(
-            format!("{name} has no kernel deadline, so PostgreSQL would outlive a frozen fencer"),
-            "while it is a standby: stop the agent, then PostgreSQL, and start the agent again",
-        ),
-        Flaw::DiskLow { free_bytes } => {
-            let (free, least) = (free_bytes >> 20, LEAST_FREE_BYTES >> 20);
-            say(format!("{name} has {free} MiB of free disk; keep at least {least} MiB"), MAKE_ROOM)
-        }
         Flaw::DiskUnchecked => say(
             format!("{name} reports no figure for its free disk"),
             format!("see in `regent explain {service}` whether PostgreSQL runs there"),
@@ -285,18 +264,10 @@ fn recovery(it: &Readiness, service: &str) -> Advice {
                 "find out what removed WAL; `regent status {service}` shows the restorable times"
             ),
         ),
-        Readiness::DrillOld { age_ms, target_ms } => {
+        Readiness::DrillOld { age_ms } => {
             let last = age_ms.map_or("yet".to_owned(), |ms| format!("for {}", span(ms)));
-            let target = target_ms.map(|ms| format!("; the tier asks for one every {}", span(ms)));
-            say(
-                format!("no failover drill has passed {last}{}", target.unwrap_or_default()),
-                "write a plan with `regent drill template`, and run it with `regent drill run`",
-            )
+            say(format!("no failover drill has passed {last}"), crate::reason!(next_run_drill))
         }
-        Readiness::DrillFailed { id, why } => say(
-            format!("drill {id} did not pass: {why}"),
-            format!("read `regent drill show {id}`, remove the cause, and run the drill again"),
-        ),
         Readiness::RestoreUntested { within_ms } => say(
             format!("no restore drill is on record for the last {}", span(*within_ms)),
             "run a drill with the step \"restore\" (docs/backups.md)",

@@ -101,10 +101,6 @@ pub enum Shortfall {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Flaw {
     Silent,
-    FencerWeak,
-    FencerSlow { took_ms: u64, budget_ms: u64 },
-    NoDeadline,
-    DiskLow { free_bytes: u64 },
     DiskUnchecked,
     CommitsSlow { now_us: u64, usual_us: u64 },
     LagUnusual { now_ms: u64, usual_ms: u64 },
@@ -115,8 +111,7 @@ pub enum Flaw {
 pub enum Readiness {
     BackupsUnchecked,
     PastGaps,
-    DrillOld { age_ms: Option<u64>, target_ms: Option<u64> },
-    DrillFailed { id: Revision, why: Reason },
+    DrillOld { age_ms: Option<u64> },
     RestoreUntested { within_ms: u64 },
 }
 
@@ -131,6 +126,12 @@ const fn code_of(code: Code) -> &'static str {
         | Code::Paused
         | Code::CommitsUnprotected
         | Code::RpoExceeded
+        | Code::FencerWeak
+        | Code::FencerSlow
+        | Code::FencerNoDeadline
+        | Code::DiskLow
+        | Code::DrillFailed
+        | Code::DrillDue
         | Code::BackupMissing
         | Code::BackupOld
         | Code::ArchiveBehind
@@ -186,10 +187,6 @@ impl Finding {
             Self::BaselineUnchecked(_) => ("baseline_unchecked", Unchecked),
             Self::Instance(_, flaw) => match flaw {
                 Flaw::Silent => ("instance_unchecked", Unchecked),
-                Flaw::FencerWeak => ("fencer_weak", Warning),
-                Flaw::FencerSlow { .. } => ("fencer_slow", Warning),
-                Flaw::NoDeadline => ("fencer_no_deadline", Warning),
-                Flaw::DiskLow { .. } => ("disk_low", Warning),
                 Flaw::DiskUnchecked => ("disk_unchecked", Unchecked),
                 Flaw::CommitsSlow { .. } => ("commit_latency_unusual", Warning),
                 Flaw::LagUnusual { .. } => ("lag_unusual", Warning),
@@ -197,9 +194,7 @@ impl Finding {
             Self::Recovery(readiness) => match readiness {
                 Readiness::BackupsUnchecked => ("backups_unchecked", Unchecked),
                 Readiness::PastGaps => ("archive_past_gap", Note),
-                Readiness::DrillOld { target_ms: Some(_), .. } => ("drill_old", Warning),
                 Readiness::DrillOld { .. } => ("drill_old", Note),
-                Readiness::DrillFailed { .. } => ("drill_failed", Warning),
                 Readiness::RestoreUntested { .. } => ("restore_untested", Note),
             },
         }

@@ -4,9 +4,9 @@ use super::Finding;
 use super::finding::Readiness;
 use crate::calendar::{DAY_MS, Span};
 use crate::decide::roles::View;
-use crate::decide::summary::ServiceSummary;
+use crate::decide::summary::{ServiceSummary, last_drills};
 use crate::spec::ServiceSpec;
-use crate::state::drills::Outcome;
+use crate::state::drills::{Drill, Outcome};
 use crate::time::WallMs;
 
 /// For a tier without a target, and for restore drills.
@@ -31,30 +31,19 @@ pub(super) fn drills(
 ) -> Vec<Finding> {
     let mut found = Vec::new();
     let record = view.state.recovery_of(spec, Span { from: view.wall, until: view.wall });
-    let target_ms = record.targets.max_drill_age_ms;
-    let is_old = record.drill_age_ms.is_none_or(|ms| ms > DRILL_OLD_MS);
-    if record.is_drill_due || target_ms.is_none() && is_old {
-        found.push(Readiness::DrillOld { age_ms: record.drill_age_ms, target_ms });
+    // The list of problems has a tier's target that is missed, and a drill that has failed.
+    if record.targets.max_drill_age_ms.is_none()
+        && record.drill_age_ms.is_none_or(|ms| ms > DRILL_OLD_MS)
+    {
+        found.push(Readiness::DrillOld { age_ms: record.drill_age_ms });
     }
-    for is_restore in [false, true] {
-        // A drill that was interrupted, or never began, says nothing about the service.
-        let newest = view.state.drills().iter().rev().find_map(|(id, row)| {
-            let (outcome, why) = row.outcome.as_ref()?;
-            let counts = row.plan.service == spec.name
-                && row.plan.is_restore() == is_restore
-                && !matches!(outcome, Outcome::Interrupted | Outcome::NotStarted);
-            counts.then_some((*id, *outcome, why, row.at))
-        });
-        match newest {
-            Some((id, outcome, why, _)) if outcome != Outcome::Passed => {
-                found.push(Readiness::DrillFailed { id, why: why.clone() });
-            }
-            Some((.., at)) if age_ms(view, at) <= DRILL_OLD_MS => {}
-            _ if is_restore && summary.restorable.is_some() => {
-                found.push(Readiness::RestoreUntested { within_ms: DRILL_OLD_MS });
-            }
-            _ => {}
-        }
+    let is_stale = |row: &Drill| {
+        age_ms(view, row.at) > DRILL_OLD_MS
+            && row.outcome.as_ref().is_some_and(|(it, _)| *it == Outcome::Passed)
+    };
+    let restore = last_drills(view.state).remove(&(&spec.name, true));
+    if summary.restorable.is_some() && restore.is_none_or(|it| is_stale(it.row)) {
+        found.push(Readiness::RestoreUntested { within_ms: DRILL_OLD_MS });
     }
     found.into_iter().map(Finding::Recovery).collect()
 }

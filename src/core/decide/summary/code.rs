@@ -60,6 +60,7 @@ codes! {
     FenceWaived "fence_waived" Critical Some(Alert::Failover);
     CommitsLost "commits_lost" Critical Some(Alert::Failover);
     FailedOver "failed_over" Ok None;
+    FailuresRepeated "failures_repeated" Critical Some(Alert::RepeatedFailure);
     ApprovalWaits "approval_waits" Warning Some(Alert::Approval);
     RoleChange "role_change" Ok None;
     RoleChangeWaits "role_change_waits" Warning Some(Alert::Degraded);
@@ -72,6 +73,7 @@ codes! {
     Evacuated "evacuated" Ok None;
     CommitsUnprotected "commits_unprotected" Critical Some(Alert::Unprotected);
     RpoExceeded "rpo_exceeded" Warning Some(Alert::Lag);
+    RpoUnknown "rpo_unknown" Warning Some(Alert::Lag);
     StandbySilent "standby_silent" Warning Some(Alert::Degraded);
     AgentSilent "agent_silent" Warning Some(Alert::Degraded);
     AgentRefused "agent_refused" Warning Some(Alert::Degraded);
@@ -79,6 +81,12 @@ codes! {
     StandbyIdle "standby_idle" Warning Some(Alert::Degraded);
     StandbyLagging "standby_lagging" Warning Some(Alert::Degraded);
     ReplayStuck "replay_stuck" Warning Some(Alert::Degraded);
+    FencerWeak "fencer_weak" Warning Some(Alert::Degraded);
+    FencerSlow "fencer_slow" Warning Some(Alert::Degraded);
+    FencerNoDeadline "fencer_no_deadline" Warning Some(Alert::Degraded);
+    DiskLow "disk_low" Warning Some(Alert::Degraded);
+    DrillFailed "drill_failed" Warning Some(Alert::DrillFailed);
+    DrillDue "drill_old" Warning Some(Alert::Degraded);
     BackupMissing "backup_missing" Critical Some(Alert::Backup);
     BackupOld "backup_old" Warning Some(Alert::Backup);
     ArchiveBehind "archive_behind" Warning Some(Alert::Backup);
@@ -131,7 +139,20 @@ impl Code {
     /// Whether planned work on the service's hosts explains it. No maintenance excuses a second primary, lost
     /// commits, or a fault of the backups.
     pub const fn yields_to_maintenance(self) -> bool {
-        use AlertKind::{Approval, Archive, Backup, Certificate, Failover};
-        !matches!(self.alert(), None | Some(Approval | Archive | Backup | Certificate | Failover))
+        use AlertKind::{
+            Approval, Archive, Backup, Certificate, DrillFailed, Failover, RepeatedFailure,
+        };
+        !matches!(
+            self.alert(),
+            None | Some(
+                Approval
+                    | Archive
+                    | Backup
+                    | Certificate
+                    | DrillFailed
+                    | Failover
+                    | RepeatedFailure
+            )
+        )
     }
 }

@@ -7,6 +7,7 @@ mod code;
 mod evidence;
 mod failovers;
 mod lag;
+mod margins;
 mod moves;
 mod problems;
 mod replicas;
@@ -20,6 +21,8 @@ use self::evidence::Evidence;
 pub use self::evidence::RECENT_MS;
 pub(super) use self::failovers::about;
 use self::lag::WalHistory;
+pub use self::margins::weak_fencer;
+pub(super) use self::margins::{free_bytes, last_drills};
 pub use self::moves::end_of_move;
 use self::problems::OpenWork;
 use self::replicas::Replay;
@@ -61,8 +64,8 @@ struct Memory {
     replay: Replay,
     /// When this leader first saw each problem.
     problems: BTreeMap<(Code, Option<InstanceName>), WallMs>,
-    /// Why the log refuses the leader's proposals, and the first and the last time of that.
-    refusal: Option<(Reason, Reading, Reading)>,
+    /// A problem that no report shows, and the first and the last time that the leader met it.
+    met: Option<(Problem, Reading, Reading)>,
 }
 
 /// A time in which a service has been known to take writes, or has not.
@@ -124,9 +127,15 @@ impl Summaries {
 
     /// The log has refused a proposal of the leader about the role of this service.
     pub fn refused(&mut self, service: &ServiceName, why: Reason, now: Reading) {
-        let refusal = &mut self.services.entry(service.clone()).or_default().refusal;
-        let lasting = refusal.take().filter(|(.., last)| now.since(*last).as_ms() < REFUSED_MS);
-        *refusal = Some((why, lasting.map_or(now, |(_, first, _)| first), now));
+        let (what, next) = (reason!(health_proposal_refused, why), reason!(next_explain, service));
+        self.meet(service, Problem::new(Code::ProposalRefused, what, next), now);
+    }
+
+    /// The list has this problem while the leader meets it again and again.
+    pub(super) fn meet(&mut self, service: &ServiceName, problem: Problem, now: Reading) {
+        let met = &mut self.services.entry(service.clone()).or_default().met;
+        let lasting = met.take().filter(|(.., last)| now.since(*last).as_ms() < REFUSED_MS);
+        *met = Some((problem, lasting.map_or(now, |(_, first, _)| first), now));
     }
 
     /// The summaries of these services, except those without a primary by design.
@@ -166,13 +175,11 @@ impl Summaries {
             instances,
             problems: Vec::from_iter(cause.map(|it| Problem { since: Some(period.since), ..it })),
         };
-        if let Some((why, first, last)) = &memory.refusal
+        if let Some((problem, first, last)) = &memory.met
             && last.since(*first).as_ms() >= REFUSED_MS
             && view.now.since(*last).as_ms() < REFUSED_MS
         {
-            let (what, next) =
-                (reason!(health_proposal_refused, why), reason!(next_explain, service = name));
-            summary.problems.push(Problem::new(Code::ProposalRefused, what, next));
+            summary.problems.push(problem.clone());
         }
         evidence.add_problems(&mut summary, open);
         summary.problems.extend(evidence.stuck_replay(&memory.replay));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::code::{Code, GAP_HEALS_MS, Severity};
 use super::evidence::Evidence;
+use super::margins::{LastDrills, last_drills};
 use super::value::{InstanceState, Problem, ServiceSummary, Writes};
 use crate::calendar::Span;
 use crate::id::{InstanceName, Revision, ServiceName};
@@ -27,10 +28,17 @@ const ARCHIVE_BEHIND_MS: u64 = 3_600_000;
 /// An agent that is refused tries again within seconds, so its refusal is among the newest audit records.
 const NEWEST_RECORDS: usize = 200;
 
+/// This many outages within [`REPEATED_WITHIN_MS`] are a repeated failure.
+const REPEATED_COUNT: usize = 3;
+const REPEATED_WITHIN_MS: u64 = 3_600_000;
+/// A shorter outage without a failover is a hiccup of a busy disk.
+const COUNTED_FROM_MS: u64 = 2_000;
+
 /// Open approval requests, drills and refused agents. Finding them takes one pass over all rows.
 pub(super) struct OpenWork<'a> {
     requests: BTreeMap<&'a str, Vec<ApprovalRequest<'a>>>,
     drills: BTreeMap<&'a ServiceName, Revision>,
+    last_drills: LastDrills<'a>,
     /// The newest refusal of each identity.
     refusals: BTreeMap<&'a str, &'a AuditRecord>,
 }
@@ -51,7 +59,7 @@ impl<'a> OpenWork<'a> {
         }
         let drills = state.drills().iter().filter(|(_, row)| row.is_active());
         let drills = drills.map(|(id, row)| (&row.plan.service, *id)).collect();
-        Self { requests, drills, refusals }
+        Self { requests, drills, last_drills: last_drills(state), refusals }
     }
 }
 
@@ -72,6 +80,8 @@ impl Evidence<'_> {
         found.extend(refused);
         found.extend(self.conditions(summary));
         found.extend(self.backups(summary));
+        found.extend(self.margins(&open.last_drills));
+        found.extend(self.repeated_failures());
         found.extend(self.last_failover());
         found.retain(|it| summary.problems.iter().all(|cause| cause.what != it.what));
         summary.problems.extend(found);
@@ -112,6 +122,22 @@ impl Evidence<'_> {
             }
         }
         found
+    }
+
+    fn repeated_failures(&self) -> Option<Problem> {
+        let (service, now) = (&self.spec.name, self.view.wall);
+        let count = (self.view.state.records().get(service)?.outages.iter().rev())
+            .take_while(|it| now.0.saturating_sub(it.span.until.0) < REPEATED_WITHIN_MS)
+            .filter(|it| {
+                it.planned_ms == 0 && !["switchover", "drill"].contains(&it.cause.as_str())
+            })
+            .filter(|it| it.operation.is_some() || it.span.length_ms() >= COUNTED_FROM_MS)
+            .count();
+        (count >= REPEATED_COUNT).then(|| {
+            let (what, next) =
+                (reason!(health_failures_repeated, count), reason!(next_slo_report, service));
+            Problem::new(Code::FailuresRepeated, what, next)
+        })
     }
 
     /// The detail of most conditions has the way out.
@@ -251,6 +277,9 @@ impl Evidence<'_> {
             if let Some(lag) = lag.filter(|lag| lag.ms > rpo_ms) {
                 let what = reason!(health_region_behind, region, lag_ms = lag.ms, rpo_ms);
                 add(Code::RpoExceeded, what, reason!(next_check_link, region));
+            } else if lag.is_none() && self.has_heard_all && summary.lacks_lag_of(region) {
+                let what = reason!(health_region_unknown, region, rpo_ms);
+                add(Code::RpoUnknown, what, reason!(next_check_link, region));
             }
         }
         let closed =

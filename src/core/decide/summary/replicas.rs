@@ -82,6 +82,7 @@ impl Evidence<'_> {
                 locality: it.locality.clone(),
                 is_sync: set.is_some_and(|set| set.members.contains(&it.name)),
                 is_old_primary: self.may_still_lead(&it.name),
+                bundle: self.report(&it.name).and_then(|seen| seen.gauges.bundle),
                 state: self.state_of(&it.name),
                 report_age_ms: last.map(|fact| fact.age(self.view.now).as_ms()),
                 lag: self.received(&it.name).and_then(lag_of).map(or_more),
@@ -153,8 +154,10 @@ impl Evidence<'_> {
         let waits = self.spec.policy.mode == Mode::Quorum
             && role.set.is_some()
             && last.is_none_or(|it| it.observation.tampered.is_empty());
-        if waits && role.set.iter().chain(&role.uncovered_sets).all(is_safe) {
-            return Exposure::Nothing;
+        if waits && role.set.iter().all(is_safe) {
+            // A lag says nothing of the commits of a former set.
+            let is_covered = role.uncovered_sets.iter().all(is_safe);
+            return if is_covered { Exposure::Nothing } else { Exposure::Unknown };
         }
         left.iter().filter_map(|it| it.lag).min().map_or(Exposure::Unknown, Exposure::About)
     }

@@ -36,10 +36,11 @@ pub struct ServiceSummary {
 }
 
 impl ServiceSummary {
-    /// Whether an instance of this region copies the database.
-    pub fn is_cloning_in(&self, region: &str) -> bool {
+    /// Whether no standby of this region reports a lag, and neither an outage nor a clone explains that.
+    pub(super) fn lacks_lag_of(&self, region: &str) -> bool {
         let clones = |it: &InstanceSummary| it.state == InstanceState::Runs(Run::Rebuilding);
-        self.instances.iter().any(|it| it.locality.region == region && clones(it))
+        self.writes == Writes::Ok
+            && !self.instances.iter().any(|it| it.locality.region == region && clones(it))
     }
 
     /// The severity of the worst problem.
@@ -140,6 +141,8 @@ pub struct InstanceSummary {
     pub is_sync: bool,
     /// A failover has replaced it, and nothing proves that it has stopped.
     pub is_old_primary: bool,
+    /// The beginning of the SHA-256 of its agent's bundle of authorities.
+    pub bundle: Option<u64>,
     /// What it does.
     pub state: InstanceState,
     /// The age of its agent's last report; `None`: this leader has got none.

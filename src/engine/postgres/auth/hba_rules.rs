@@ -26,7 +26,8 @@ const FILE: &str = "access.valid";
 const HEADER: &str = "# The access rules that PostgreSQL took last. Written by Regent.";
 
 impl Rules {
-    fn configured(options: &Options) -> Self {
+    /// Those of the declaration or of the agent's file, also if the server refuses them.
+    pub(crate) fn configured(options: &Options) -> Self {
         let declared = options.declared.now().access;
         let clients = declared.unwrap_or_else(|| options.client_hba.clone());
         Self { peers: options.peers.clone(), clients }
@@ -150,7 +151,7 @@ pub(crate) async fn judge(options: &Options, programs: &Programs) -> Result<Verd
     }
     let text = pg_hba::text_of(options, &verdict.rules);
     let Judgement { refused, idle, maps, tls } =
-        trial_start::judge(options, programs, &text).await?;
+        trial_start::judge(options, programs, &text, None).await?;
     let place = |faults: Vec<(usize, String)>| {
         let of = |(line, why)| place(&text, &verdict.rules, line, why);
         faults.into_iter().map(of).collect::<Vec<_>>()

@@ -2,6 +2,7 @@
 
 pub(super) mod admit;
 pub(super) mod hba_rules;
+pub(crate) mod maps;
 mod old_roles;
 pub(super) mod passfile;
 pub(super) mod pg_hba;

@@ -97,7 +97,7 @@ pub(crate) fn anchored(rule: Rule, dir: &Path) -> Rule {
 }
 
 /// The method of a rule with its options, which follow the address and perhaps a mask.
-fn method(rule: &Rule) -> &[String] {
+pub(crate) fn method(rule: &Rule) -> &[String] {
     let is_local = rule.first().is_some_and(|kind| kind == "local");
     let has_mask = rule.get(4).is_some_and(|it| it.parse::<std::net::IpAddr>().is_ok());
     rule.get(if is_local { 3 } else { 4 + usize::from(has_mask) }..).unwrap_or_default()

@@ -6,7 +6,7 @@
 use std::io::ErrorKind::{HostUnreachable, InvalidData, NetworkUnreachable, TimedOut};
 use std::time::Duration;
 
-use regent_core::spec::Check;
+use regent_core::spec::{Check, Parameters};
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::{Config, SimpleQueryMessage};
 
@@ -15,10 +15,11 @@ use crate::checks::{Health, PeerFault};
 use crate::error::SqlError;
 use crate::orders::Source;
 use crate::postgres::auth::passfile;
-use crate::postgres::config::{alter_system, libraries};
+use crate::postgres::config::{alter_system, libraries, named_files, trial_start};
 use crate::postgres::connection::link::{self, For, Link, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::names::AGENT;
+use crate::postgres::options::Rules;
 
 /// The bound on one database.
 const WITHIN: Duration = Duration::from_secs(10);
@@ -84,7 +85,17 @@ impl Postgres {
         let row = self.monitor(by).await?.row_again("list the databases", INPUTS, by).await?;
         let asked = self.disk(|options, _| alter_system::asked(options)).await?;
         let lists = libraries::AT_LOGIN.map(|key| asked.get(key));
-        Ok(format!("{} {lists:?}", get::<&str>(&row, "inputs")?))
+        let lacking = self.lacking_named_files(asked.clone()).await?;
+        Ok(format!("{} {lists:?} {lacking:?}", get::<&str>(&row, "inputs")?))
+    }
+
+    /// The files that a setting or an access rule names, and this host lacks.
+    async fn lacking_named_files(&self, asked: Parameters) -> Result<Vec<String>, SqlError> {
+        let found = self.disk(move |options, _| {
+            let (settings, rules) = ((&asked, options.tls.is_some()), Rules::configured(options));
+            Ok(named_files::lacking(&options.data_dir, settings, &rules.clients))
+        });
+        Ok(found.await?)
     }
 
     /// Logs in to each database that takes connections, and tries the libraries that a login would load.
@@ -118,7 +129,14 @@ impl Postgres {
                 }
             }
         }
-        let asked = self.disk(|options, _| alter_system::asked(options)).await?;
+        let mut asked = self.disk(|options, _| alter_system::asked(options)).await?;
+        // The keytab has a default that differs from package to package.
+        if named_files::need_keytab(&Rules::configured(&self.options).clients) {
+            let (dir, key) = (&self.options.data_dir, named_files::KEYTAB);
+            let keytab = trial_start::setting(self.programs(), dir, None, key).await?;
+            asked.extend(keytab.map(|it| (key.to_owned(), it)));
+        }
+        health.differs.extend(self.lacking_named_files(asked.clone()).await?);
         let of_files =
             libraries::AT_LOGIN.into_iter().filter_map(|key| Some(("", key, &**asked.get(key)?)));
         let mut lists: Vec<(&str, &str, &str)> = of_files.collect();

@@ -17,7 +17,7 @@ use crate::checks::Pending;
 use crate::engine::ServerProcess;
 use crate::error::{ChangeError, DiskError, SqlError};
 use crate::orders::DeclaredSettings;
-use crate::postgres::auth::hba_rules;
+use crate::postgres::auth::{hba_rules, maps};
 use crate::postgres::connection::link::{Link, get};
 use crate::postgres::instance::Postgres;
 use crate::postgres::options::{Declared, Options};
@@ -26,7 +26,7 @@ use crate::postgres::programs::Programs;
 
 const VERSION: &str = "server_version";
 
-/// What PostgreSQL refuses: the name of a parameter or `access[N]`, and why.
+/// What PostgreSQL refuses: the name of a parameter, `access[N]` or `ident`, and why.
 ///
 /// # Errors
 /// When its programs cannot be asked.
@@ -54,7 +54,29 @@ pub(crate) async fn judge(
         let verdict = hba_rules::judge(&changed, programs).await?;
         problems.extend(verdict.clients_refused().map(|(at, why)| (format!("access[{at}]"), why)));
     }
+    if !wanted.ident.is_empty() {
+        let (rules, maps) = ("local all all reject\n", Some(maps::text(&wanted.ident)));
+        let refused = trial_start::judge(options, programs, rules, maps).await?.maps;
+        problems.extend(refused.into_iter().map(|why| ("ident".to_owned(), why)));
+    }
     Ok(problems)
+}
+
+/// Writes the maps at each look, because a clone, a rewind and a cutover bring another `pg_ident.conf`.
+async fn keep_maps(
+    pg: &Postgres,
+    postmaster: Option<&dyn ServerProcess>,
+) -> Result<(), ChangeError> {
+    let write = |options: &Options, programs: &Programs| {
+        maps::write(options, &options.declared.now().ident, programs.owner)
+    };
+    // The directory of a server that does not run may be of another system.
+    if let Some(postmaster) = postmaster
+        && pg.change(write).await?
+    {
+        postmaster.reload().await.map_err(ChangeError::Signal)?;
+    }
+    Ok(())
 }
 
 /// Puts settings in force, as far as that needs no restart. Returns what PostgreSQL refuses; the present ones
@@ -69,6 +91,7 @@ pub(crate) async fn apply(
         overridden::settle(pg, postmaster).await?;
     }
     if was == wanted {
+        keep_maps(pg, postmaster).await?;
         return Ok(Vec::new());
     }
     let problems = judge(&pg.options, pg.programs(), &wanted).await?;
@@ -96,6 +119,7 @@ pub(crate) async fn apply(
     if let Some(postmaster) = postmaster.filter(|_| has_server) {
         postmaster.reload().await.map_err(ChangeError::Signal)?;
     }
+    keep_maps(pg, postmaster).await?;
     Ok(Vec::new())
 }
 

@@ -69,7 +69,11 @@ mod tests {
         let parameters = parameters.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
         let rules = vec!["host all all all scram-sha-256".to_owned()];
         for access in [None, Some(Vec::new()), Some(rules)] {
-            let settings = DeclaredSettings { parameters: Parameters::clone(&parameters), access };
+            let settings = DeclaredSettings {
+                parameters: Parameters::clone(&parameters),
+                access,
+                ident: Vec::new(),
+            };
             assert_eq!(DeclaredSettings::parse(&settings.text()), Some(settings));
         }
         assert_eq!(DeclaredSettings::parse("another release\n"), None);

@@ -9,6 +9,7 @@ pub(super) mod host_files;
 pub(crate) mod late_settings;
 pub(super) mod libraries;
 pub(super) mod managed;
+pub(super) mod named_files;
 pub(super) mod overridden;
 pub(super) mod quoting;
 pub(super) mod reload;

@@ -197,7 +197,8 @@ fn place(options: &Options, scratch: &Path, rules: &str) -> (PathBuf, Option<Scr
     (scratch.join("rules"), None)
 }
 
-/// Has the server read these rules, the maps of the data directory, and certificate and key.
+/// Has the server read these rules, `own_maps` or else the maps of the data directory, and certificate and
+/// key.
 ///
 /// # Errors
 /// When it could not be asked, or said nothing of them.
@@ -205,6 +206,7 @@ pub(crate) async fn judge(
     options: &Options,
     programs: &Programs,
     rules: &str,
+    own_maps: Option<String>,
 ) -> Result<Judgement, DiskError> {
     let (data_dir, known) = (options.data_dir.clone(), programs.clone());
     let (scratch, is_laid) = beside(move || lay(&data_dir, &known)).await?;
@@ -219,11 +221,11 @@ pub(crate) async fn judge(
         let (path, removed) = place(&o, &dir, &text);
         put(&path, text.as_bytes(), owner)?;
         let maps = o.data_dir.join("pg_ident.conf");
-        if maps.is_file() {
+        if maps.is_file() && own_maps.is_none() {
             return Ok((path, maps, removed));
         }
         let maps = dir.join("maps");
-        put(&maps, b"", owner)?;
+        put(&maps, own_maps.unwrap_or_default().as_bytes(), owner)?;
         Ok((path, maps, removed))
     })
     .await?;

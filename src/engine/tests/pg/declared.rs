@@ -9,6 +9,7 @@ use crate::rig::{LONG, Rig};
 
 fn declare(parameters: &[(&str, &str)], access: Option<&[&str]>) -> DeclaredSettings {
     DeclaredSettings {
+        ident: Vec::new(),
         parameters: parameters
             .iter()
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))

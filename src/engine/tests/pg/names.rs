@@ -208,7 +208,7 @@ async fn logical_subscribers_wait_for_a_set_whenever_commits_do() {
         for value in [Some(""), None] {
             let pair = value.map(|it| ("synchronized_standby_slots".to_owned(), it.to_owned()));
             let declared =
-                DeclaredSettings { parameters: pair.into_iter().collect(), access: None };
+                DeclaredSettings { parameters: pair.into_iter().collect(), ..Default::default() };
             assert_eq!(primary.pg.declare(declared, Some(&handle)).await.unwrap(), []);
             waits_for(&primary, "regent_b").await;
         }

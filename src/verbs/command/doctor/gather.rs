@@ -2,7 +2,8 @@
 
 use std::cmp::Reverse;
 
-use regent_core::decide::doctor::{ClusterRisk, Finding, Flaw, Severity};
+use regent_core::decide::doctor::{ClusterRisk, Finding, Severity};
+use regent_core::decide::summary::weak_fencer;
 use regent_rpc::convert::doctor::finding_out;
 use regent_rpc::method;
 use regent_rpc::pb::v1;
@@ -59,7 +60,7 @@ impl Checkup {
             let paused = role.paused.map(|it| Finding::Paused { by: it.by, why: it.reason });
             let weak = role.instances.iter().filter(|it| !it.armed);
             let weak = weak.filter_map(|it| it.instance.parse().ok());
-            let found = weak.map(|name| Finding::Instance(name, Flaw::FencerWeak)).chain(paused);
+            let found = weak.map(|name| Finding::Listed(weak_fencer(&name))).chain(paused);
             self.findings.extend(found.map(|it| finding_out(&role.service, &it)));
         }
     }

@@ -31,6 +31,7 @@ fn well(service: &str) -> ServiceSummary {
         name: name.parse().unwrap(),
         locality: Locality { region: region.into(), zone: zone.into(), host: String::new() },
         is_old_primary: false,
+        bundle: None,
         is_sync: name == "pg2",
         state: if name == "pg1" {
             InstanceState::Runs(Run::Primary)
@@ -270,4 +271,20 @@ fn a_lost_coordinator_is_a_warning_of_the_cluster_and_not_of_a_service() {
         screen::verdict(&scene.status(Some("orders"))),
         ("ok", "orders takes writes.".into())
     );
+}
+
+#[test]
+fn each_problem_code_is_on_the_screen_and_in_the_json_and_decides_the_check() {
+    for code in Code::all() {
+        let mut scene = Scene::new();
+        scene.orders.problems.push(Problem::new(code, "the fact".into(), "the step".into()));
+        let (status, severity) = (scene.status(Some("orders")), code.severity().as_str());
+        assert_eq!(screen::verdict(&status).0, severity, "{code:?}");
+        let text = screen::as_text(&status);
+        assert!(text.contains("the fact") && text.contains("the step"), "{code:?}: {text}");
+        let json = crate::render::health::as_json(&status.health.unwrap()[0]);
+        let listed = ["code", "severity", "runbook"].map(|key| json["problems"][0][key].clone());
+        assert_eq!(listed[..2], [code.as_str(), severity]);
+        assert!(listed[2].as_str().unwrap().ends_with(code.runbook()), "{listed:?}");
+    }
 }

@@ -10,7 +10,7 @@ use crate::authz::{Principal, Role};
 use crate::command::{AlertCommand, Command, ServiceCommand};
 use crate::decide::alerts::{Alerts, Members, NodeFacts};
 use crate::decide::roles::View;
-use crate::decide::summary::{Code, Summaries};
+use crate::decide::summary::{Code, Problem, Summaries};
 use crate::decide::voters::Voter;
 use crate::id::NodeId;
 use crate::lease::skew::SkewVerdict;
@@ -32,6 +32,8 @@ struct Paged {
     members: Members,
     /// A condition that instance `a` reports.
     condition: Option<ConditionKind>,
+    /// A problem that the leader meets.
+    problem: Option<Problem>,
 }
 
 fn node(receivers: &[&str], expiring: &[&str]) -> Option<NodeFacts> {
@@ -51,6 +53,7 @@ impl Paged {
             deciders: (Summaries::default(), Alerts::new(20_000)),
             members,
             condition: None,
+            problem: None,
         };
         assert_eq!(it.after(8_000), NOTHING);
         it
@@ -78,6 +81,9 @@ impl Paged {
             let (term, skew) = (Some(self.site.term), SkewVerdict::Agrees);
             let view = View { state, facts, term, skew, now: at(*now), wall: WallMs(*now) };
             self.deciders.0.sample(&view);
+            if let Some(problem) = self.problem.clone() {
+                self.deciders.0.meet(&service(), problem, view.now);
+            }
             // A proposal whose answer is lost comes again.
             for command in self.deciders.1.decide(&view, &self.deciders.0, &self.members).commands {
                 self.site.bench.apply_as(&Principal::cluster(), command.clone());
@@ -199,6 +205,25 @@ fn each_condition_that_is_no_remark_reaches_the_receivers_with_the_severity_of_t
             told.first().is_some_and(|it| it.starts_with("outage") || it.starts_with("failover"));
         let wanted = code.alert().map(|alert| format!("{alert} opened {}", code.severity()));
         assert!(is_outage || told == Vec::from_iter(wanted), "{kind}: {told:?}");
+    }
+}
+
+#[test]
+fn each_problem_code_reaches_the_receivers_with_its_alert_and_its_severity() {
+    use AlertKind::{Approval, Failover, Outage, WritesUnknown};
+    // These alerts also read the log's rows. The tests above make each of them happen.
+    let has_own_test =
+        |code: &Code| matches!(code.alert(), Some(Outage | WritesUnknown | Failover | Approval));
+    for code in Code::all().filter(|it| !has_own_test(it) && !matches!(it, Code::Condition(_))) {
+        let spec = in_two_regions(30_000);
+        let region = &spec.instances[2].locality.region;
+        let what = crate::reason!(health_region_unknown, region, rpo_ms = 30_000_u64);
+        let mut it = Paged::new(Site::new(spec.clone()));
+        it.problem = Some(Problem::new(code, what, "the step".into()));
+        let told =
+            it.after(if code.alert() == Some(AlertKind::Degraded) { 305_000 } else { 35_000 });
+        let wanted = code.alert().map(|alert| format!("{alert} opened {}", code.severity()));
+        assert_eq!(told.first(), wanted.as_ref(), "{code:?}");
     }
 }
 

@@ -96,7 +96,7 @@ impl Clinic {
                     seen.gauges = Gauges {
                         commit_us: Some(2_000),
                         least_free_bytes: Some(2 << 30),
-                        trial_age_ms: None,
+                        ..Gauges::default()
                     };
                     let windows = vec![(WallMs(0), wall)];
                     seen.restorable = Some(Restorable { windows, newest_backup: Some(wall) });

@@ -1,0 +1,129 @@
+//! The problems that harm no client now, and would harm the next failover: fencers, disks and drills.
+
+use std::collections::BTreeMap;
+
+use super::code::{Code, Severity};
+use super::evidence::Evidence;
+use super::value::Problem;
+use crate::calendar::Span;
+use crate::id::{InstanceName, Revision, ServiceName};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::Armed;
+use crate::role::condition::ConditionKind;
+use crate::role::observe::{Observation, Run};
+use crate::state::State;
+use crate::state::drills::{Drill, Outcome, Stage};
+
+/// Twice PostgreSQL's default `max_wal_size`. A new primary keeps WAL until the old one has rejoined.
+const LEAST_FREE_BYTES: u64 = 2 << 30;
+
+/// The newest drill with a result, for each service: of its failover drills, and of its restore drills.
+pub(in crate::decide) type LastDrills<'a> = BTreeMap<(&'a ServiceName, bool), LastDrill<'a>>;
+
+#[derive(Clone, Copy)]
+pub(in crate::decide) struct LastDrill<'a> {
+    id: Revision,
+    pub row: &'a Drill,
+    /// Why it has failed, or has left the primary away from home.
+    pub failure: Option<&'a Reason>,
+    /// The drill before it had failed too.
+    follows_failure: bool,
+}
+
+/// A drill that an operator has aborted, or that never began, says nothing about its service.
+pub(in crate::decide) fn last_drills(state: &State) -> LastDrills<'_> {
+    let mut last = LastDrills::new();
+    for (id, row) in state.drills().iter().filter(|(_, it)| it.stage == Stage::Over) {
+        let failure = match &row.outcome {
+            None | Some((Outcome::NotStarted, _)) => continue,
+            Some((_, why)) if why.code().is_some_and(|it| it.starts_with("aborted_")) => continue,
+            Some((Outcome::Passed, _)) => row.stranded.as_ref(),
+            Some((_, why)) => row.stranded.as_ref().or(Some(why)),
+        };
+        let key = (&row.plan.service, row.plan.is_restore());
+        let follows_failure = last.get(&key).is_some_and(|it| it.failure.is_some());
+        last.insert(key, LastDrill { id: *id, row, failure, follows_failure });
+    }
+    last
+}
+
+impl LastDrill<'_> {
+    fn problem(&self) -> Option<Problem> {
+        let (id, plan, why) = (self.id, &self.row.plan.name, self.failure?);
+        let (severity, what) = match self.follows_failure {
+            true => (Severity::Critical, reason!(health_drill_failed_again, id, plan, why)),
+            false => (Code::DrillFailed.severity(), reason!(health_drill_failed, id, plan, why)),
+        };
+        let problem = Problem::new(Code::DrillFailed, what, reason!(next_repeat_drill, id));
+        Some(Problem { severity, operation: Some(id), ..problem })
+    }
+}
+
+/// The room on the fuller disk; `None`: unknown. Agents measure only while the server runs. Older ones know
+/// the data's disk alone.
+pub(in crate::decide) fn free_bytes(seen: &Observation) -> Option<u64> {
+    let data = (seen.disk_free_bytes > 0).then_some(seen.disk_free_bytes);
+    let least = seen.gauges.least_free_bytes.into_iter().chain(data).min();
+    least.filter(|_| matches!(seen.run, Run::Primary | Run::Standby))
+}
+
+/// The problem of an instance whose fencer is not armed.
+pub fn weak_fencer(instance: &InstanceName) -> Problem {
+    Problem::new(Code::FencerWeak, reason!(health_fencer_weak, instance), reason!(next_arm_fencer))
+        .of(instance)
+}
+
+impl Evidence<'_> {
+    pub fn margins(&self, drills: &LastDrills<'_>) -> Vec<Problem> {
+        let (service, mut found) = (&self.spec.name, Vec::new());
+        for instance in self.spec.instances.iter().map(|it| &it.name) {
+            let Some(seen) = self.report(instance) else { continue };
+            found.extend(self.fencer(instance, seen));
+            let is_low = |free: &u64| {
+                *free < LEAST_FREE_BYTES && seen.condition(ConditionKind::DiskFull).is_none()
+            };
+            if let Some(free) = free_bytes(seen).filter(is_low) {
+                let what = reason!(
+                    health_disk_low,
+                    instance,
+                    free = free >> 20,
+                    least = LEAST_FREE_BYTES >> 20
+                );
+                found.push(Problem::new(Code::DiskLow, what, reason!(next_make_room)).of(instance));
+            }
+        }
+        let last = [false, true].map(|is_restore| drills.get(&(service, is_restore)));
+        found.extend(last.into_iter().flatten().filter_map(LastDrill::problem));
+        let tier = self.view.state.tiers().get(&self.spec.policy.placement.tier);
+        let now = Span { from: self.view.wall, until: self.view.wall };
+        if let Some(most_ms) = tier.and_then(|it| it.max_drill_age_ms)
+            && self.view.state.recovery_of(self.spec, now).is_drill_due
+        {
+            let what = reason!(health_drill_due, hours = most_ms.div_ceil(3_600_000));
+            found.push(Problem::new(Code::DrillDue, what, reason!(next_run_drill)));
+        }
+        found
+    }
+
+    fn fencer(&self, instance: &InstanceName, seen: &Observation) -> Option<Problem> {
+        let is_weak = self.role?.instances.get(instance)?.fencer == Armed::Weak;
+        let (took_ms, budget_ms) = (seen.guard.slowest_fence_ms, seen.guard.fence_budget_ms);
+        // A fence above its budget makes a fencer weak too, and that has another fix.
+        let (code, what, next) = if is_weak && took_ms <= budget_ms {
+            return Some(weak_fencer(instance));
+        } else if took_ms.saturating_mul(2) > budget_ms {
+            let next = reason!(next_raise_budget, ms = took_ms.saturating_mul(2));
+            (Code::FencerSlow, reason!(health_fencer_slow, instance, took_ms, budget_ms), next)
+        } else if seen.guard.kernel_deadline == Some(false) && seen.guard.watchdog_ms == 0 {
+            (
+                Code::FencerNoDeadline,
+                reason!(health_no_deadline, instance),
+                reason!(next_replace_fencer),
+            )
+        } else {
+            return None;
+        };
+        Some(Problem::new(code, what, next).of(instance))
+    }
+}

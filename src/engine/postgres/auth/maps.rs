@@ -1,0 +1,30 @@
+//! The declared maps of user names. They stand in `pg_ident.conf` behind the host's own lines, each with a
+//! mark.
+
+use crate::error::DiskError;
+use crate::postgres::options::Options;
+use crate::postgres::pgdata::durable::{self, Owner};
+
+const MARK: &str = " # declared in Regent";
+
+/// The lines as the file has them.
+pub(crate) fn text(maps: &[String]) -> String {
+    maps.iter().map(|line| format!("{line}{MARK}\n")).collect()
+}
+
+/// Writes the declared lines in the place of the former ones. Returns whether the file has changed.
+pub(crate) fn write(options: &Options, maps: &[String], owner: Owner) -> Result<bool, DiskError> {
+    let path = options.data_dir.join("pg_ident.conf");
+    // A directory without Regent's file is not adopted, or is being replaced.
+    if !options.data_dir.join(crate::postgres::names::FILE).is_file() {
+        return Ok(false);
+    }
+    let was = durable::read(&path)?.unwrap_or_default();
+    let (declared, own): (Vec<_>, Vec<_>) = was.lines().partition(|line| line.ends_with(MARK));
+    if declared.iter().map(|line| &line[..line.len() - MARK.len()]).eq(maps) {
+        return Ok(false);
+    }
+    let own: String = own.iter().map(|line| format!("{line}\n")).collect();
+    durable::write(&path, &(own + &text(maps)), owner)?;
+    Ok(true)
+}

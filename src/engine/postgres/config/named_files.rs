@@ -1,0 +1,86 @@
+//! The files of the host that a setting or an access rule names. A running server reads some of them only at
+//! a start or at a login, so a standby can lack one for months.
+
+use std::fs::File;
+use std::path::Path;
+
+use regent_core::spec::Parameters;
+
+use crate::postgres::auth::rule_files::{self, Rule};
+
+/// PostgreSQL reads these settings only with `ssl = on`.
+const OF_TLS: [&str; 4] = ["ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
+pub(crate) const KEYTAB: &str = "krb_server_keyfile";
+
+/// Each supported version continues a line after a backslash.
+fn parse(lines: &[String]) -> Vec<Rule> {
+    rule_files::rules(&lines.join("\n"), u32::MAX)
+}
+
+fn has_method(rules: &[Rule], is_it: fn(&str) -> bool) -> bool {
+    rules.iter().flat_map(rule_files::method).any(|it| is_it(it))
+}
+
+/// Whether a login by these rules needs the keytab.
+pub(crate) fn need_keytab(lines: &[String]) -> bool {
+    let rules = parse(lines);
+    has_method(&rules, |it| it == "gss") || rules.iter().any(|rule| rule[0] == "hostgssenc")
+}
+
+/// One sentence for each file that the server could not read. `asked` are the site's settings, and `lines`
+/// the access rules of clients.
+pub(crate) fn lacking(
+    data_dir: &Path,
+    (asked, has_tls): (&Parameters, bool),
+    lines: &[String],
+) -> Vec<String> {
+    let rules = parse(lines);
+    let value = |key: &str| asked.get(key).map(String::as_str).filter(|it| !it.is_empty());
+    let has_tls =
+        has_tls || value("ssl").is_some_and(|it| ["on", "true", "yes", "1"].contains(&it));
+    let of_tls = OF_TLS.into_iter().filter(|_| has_tls).filter_map(|key| Some((key, value(key)?)));
+    let keytab = value(KEYTAB).filter(|_| need_keytab(lines));
+    let keytab = keytab.map(|it| (KEYTAB, it.strip_prefix("FILE:").unwrap_or(it)));
+    let names = rules.iter().flat_map(|rule| rule.iter().take(3)).flat_map(|it| it.split(','));
+    let lists = names.filter_map(|it| Some(("an access rule", it.strip_prefix('@')?)));
+    let mut found = Vec::new();
+    for (whose, name) in of_tls.chain(keytab).chain(lists) {
+        let path = data_dir.join(name.trim_matches('"'));
+        if let Err(error) = File::open(&path) {
+            let (path, why) = (path.display(), error.kind());
+            found.push(format!("this host cannot read {path}, which {whose} names: {why}"));
+        }
+    }
+    let checks_clients =
+        has_method(&rules, |it| it == "cert" || it.starts_with("clientcert=verify"));
+    if has_tls && checks_clients && value("ssl_ca_file").is_none() {
+        found.push(
+            "an access rule checks certificates, and this host has no ssl_ca_file".to_owned(),
+        );
+    }
+    found.dedup();
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_counts_only_while_a_setting_or_a_rule_makes_the_server_read_it() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
+        let found = |settings: &[(&str, &str)], has_tls, rule: &str| {
+            let asked = settings.iter().map(|(key, it)| ((*key).to_owned(), (*it).to_owned()));
+            lacking(dir, (&asked.collect(), has_tls), &[rule.to_owned()]).join("; ")
+        };
+        let crl = [("ssl_ca_file", "lib.rs"), ("ssl_crl_file", "root.crl")];
+        assert!(found(&crl, true, "").contains("root.crl, which ssl_crl_file names"));
+        assert_eq!(found(&crl, false, ""), "");
+        let keytab = [(KEYTAB, "FILE:/absent/pg.keytab")];
+        assert!(found(&keytab, false, "host all all all gss").contains(" /absent/pg.keytab,"));
+        assert_eq!(found(&keytab, false, "host gss all all md5 # gss @x"), "");
+        assert!(found(&[], false, "host all @lib.rs,@admins all md5").ends_with("not found"));
+        assert!(found(&[], true, "hostssl all all all cert").ends_with("no ssl_ca_file"));
+        assert_eq!(found(&crl[..1], true, "hostssl all @lib.rs all cert"), "");
+    }
+}

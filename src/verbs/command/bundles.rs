@@ -1,0 +1,65 @@
+//! Which nodes and agents have loaded a bundle of authorities, for `regent pki rotate`.
+
+use std::path::Path;
+
+use regent_rpc::tls::sha256_of_bundle;
+
+use super::status::gather::Status;
+use crate::connect::Cluster;
+use crate::context::Context;
+use crate::error::{CliError, Outcome};
+
+/// The processes of a cluster, by name.
+#[derive(Default)]
+pub struct Loaded {
+    pub loaded: Vec<String>,
+    /// They have another bundle.
+    pub lacking: Vec<String>,
+    /// They do not answer, or run an older release.
+    pub unknown: Vec<String>,
+}
+
+impl Loaded {
+    /// Asks the nodes, and through their leader the agents.
+    pub async fn ask(context: &Context, bundle: &Path) -> Outcome<Self> {
+        let bytes = std::fs::read(bundle).map_err(|error| {
+            CliError::refused(format!("cannot read {}", bundle.display()))
+                .because(error.to_string())
+        })?;
+        let (wanted, mut all) = (sha256_of_bundle(&bytes), Self::default());
+        let status = Status::gather(&Cluster::open(&context.globals)?, None, true).await?;
+        let mut add = |name: String, has: &str| match has {
+            "" => all.unknown.push(name),
+            _ if wanted.starts_with(has) => all.loaded.push(name),
+            _ => all.lacking.push(name),
+        };
+        for member in &status.best.members {
+            let answer = status
+                .views
+                .iter()
+                .find(|it| it.is_of(member.id))
+                .and_then(|it| it.answer.as_ref().ok());
+            let own = answer.and_then(|it| it.node.as_ref());
+            add(format!("node {}", member.id), own.map_or("", |it| &it.bundle_sha256));
+        }
+        for service in status.health? {
+            for one in &service.instances {
+                add(format!("agent {}/{}", service.service, one.name), &one.bundle);
+            }
+        }
+        Ok(all)
+    }
+
+    /// Why the next step of a rotation could cut a process off.
+    pub fn risk(&self) -> Option<String> {
+        let parts = [
+            ("have not loaded bundle.crt", &self.lacking),
+            ("do not say which bundle they have", &self.unknown),
+        ];
+        let parts = parts.iter().filter(|(_, names)| !names.is_empty());
+        let parts = Vec::from_iter(
+            parts.map(|(what, names)| format!("these {what}: {}", names.join(", "))),
+        );
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+}
