@@ -147,18 +147,18 @@ groups:
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentcommitsunprotected
 
       - alert: RegentRegionBehind
-        expr: |
-          max by (cluster, service) (max_over_time(regent_service_rpo_seconds[30s]))
-          unless on (cluster, service) regent_service_region_lag_seconds <= regent_service_rpo_seconds
+        expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code=~"rpo_exceeded|rpo_unknown"}[30s])) == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The lag of another region of {{ $labels.service }} is above the RPO, or unknown"
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentregionbehind
 
+      # A service without a primary by design has no list of problems.
       - alert: RegentServiceQuarantined
         expr: |
-          max by (cluster) (
+          max by (cluster, service) (max_over_time(regent_service_problem_flag{code="service_quarantined"}[30s])) == 1
+          or on (cluster) max by (cluster) (
             max_over_time(regent_topology_services_quarantined[30s])
             and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
           ) > 0
@@ -191,18 +191,11 @@ groups:
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentbackupold
 
       - alert: RegentDrillDue
-        expr: |
-          max by (cluster) (
-            regent_drill_services{kind="due"}
-            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
-            or max_over_time(regent_drill_services{kind="due"}[30s])
-            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
-          ) > 0
+        expr: max by (cluster, service) (max_over_time(regent_service_problem_flag{code="drill_old"}[30s])) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "No drill of a service has passed within the time of its tier"
+          summary: "No drill of {{ $labels.service }} has passed within the time of its tier"
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentdrilldue
 
       - alert: RegentDrillStranded
@@ -229,17 +222,14 @@ groups:
 
       - alert: RegentInstanceUnreliable
         expr: |
-          max by (cluster, kind) (
-            regent_agent_instances{kind=~"weak|silent|quarantined"}
-            and on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
-            or max_over_time(regent_agent_instances{kind=~"weak|silent|quarantined"}[30s])
-            and on (cluster, instance) max_over_time(instance:regent_leader:flag[30s])
-            unless on (cluster, instance) (regent_raft_is_leader_flag == 1 and regent_raft_quorum_ack_age_seconds < 2)
-          ) > 0
+          max by (cluster, service, kind) (label_replace(
+            max_over_time(regent_service_problem_flag{code=~"fencer_weak|standby_silent|agent_silent|instance_quarantined"}[30s]),
+            "kind", "$1", "code", ".*_(.*)"
+          )) == 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "An instance is {{ $labels.kind }}"
+          summary: "An instance of {{ $labels.service }} is {{ $labels.kind }}"
           runbook_url: file:///usr/share/doc/regent/docs/alerts.md#regentinstanceunreliable
 
       - alert: RegentFenceSlow

@@ -29,27 +29,27 @@ OF_LEADER = {
             ("commits_unprotected", "critical", "false"),
             ("fence_waived", "critical", "false"),
             ("backup_old", "warning", "false"),
+            ("rpo_exceeded", "warning", "false"),
+            ("rpo_unknown", "warning", "false"),
+            ("drill_old", "warning", "false"),
+            ("fencer_weak", "warning", "false"),
+            ("service_quarantined", "critical", "false"),
         ]
     },
     'regent_service_approval_requests{service="orders"}': 0,
     'regent_service_recent_failovers{service="orders"}': 1,
-    'regent_service_rpo_seconds{service="orders"}': 5,
-    'regent_service_region_lag_seconds{service="orders"}': 5,
     'regent_notifications_oldest_pending_seconds{receiver="pager"}': 20,
     'regent_notifications_dropped{receiver="pager"}': 7,
 }
 ZERO_ON_FOLLOWERS = {
     'regent_role_verdicts{kind="Healthy"}': 1,
     'regent_role_verdicts{kind="AgentDead"}': 0,
-    'regent_agent_instances{kind="armed"}': 1,
-    'regent_agent_instances{kind="weak"}': 0,
 }
 OF_NODE = {
     "up{}": 1,
     "regent_raft_quorum_ack_age_seconds{}": 0,
     'regent_role_services{kind="with_primary"}': 1,
     'regent_role_services{kind="fenced"}': 0,
-    'regent_drill_services{kind="due"}': 0,
     'regent_drill_services{kind="stranded"}': 0,
     'regent_pair_sites{kind="streaming"}': 2,
     'regent_pair_sites{kind="stalled"}': 0,

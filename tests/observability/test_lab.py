@@ -17,6 +17,7 @@ from shipped import DASHBOARDS, PANELS, RULES, selectors
 from stage import Lab, Prometheus, kill, regent, until
 
 WRITES_DOWN = "RegentWritesDown"
+UNRELIABLE = "RegentInstanceUnreliable"
 VARIABLES = {"$cluster": "prod", "$service": "orders", "$__rate_interval": "1m", "$__interval": "10s"}
 DRILL = 'name = "and-back"\nservice = "orders"\nsteps = [{ do = "switchover" }]\n'
 
@@ -74,12 +75,12 @@ class Scraped(unittest.TestCase):
     def test_commits_that_wait_fire_one_alert_through_a_change_of_the_leader(self) -> None:
         self.kill_standbys()
         (pending,) = until("a pending alert", lambda: self.prometheus.alerts(WRITES_DOWN))
-        (behind,) = until("an unknown lag", lambda: self.prometheus.alerts("RegentRegionBehind"))
+        (silent,) = until("silent standbys", lambda: self.prometheus.alerts(UNRELIABLE))
         old = self.lab.leader()
         kill(old)
         self.prometheus.wait_for(f'instance:regent_leader:flag{{instance!="{old["http"]}"}}')
         self.assertEqual(self.assert_outage_fires(), pending["activeAt"])
-        self.assertEqual([it["activeAt"] for it in self.prometheus.alerts("RegentRegionBehind")], [behind["activeAt"]])
+        self.assertEqual([it["activeAt"] for it in self.prometheus.alerts(UNRELIABLE)], [silent["activeAt"]])
 
     def test_a_failover_that_waits_for_approval_fires_and_is_counted(self) -> None:
         before = self.prometheus.wait_for("regent_service_recent_failovers")[0]["value"][1]
@@ -121,6 +122,10 @@ class Scraped(unittest.TestCase):
         self.prometheus.wait_for("regent_service_region_lag_seconds < (regent_service_rpo_seconds == 30)")
 
         for selector in selectors(" ".join(rule["expr"] for rule in RULES)):
+            # A problem has a series only while it is open. test_rules.py checks those codes.
+            if selector.startswith("regent_service_problem_flag"):
+                self.assertTrue(self.prometheus.ever("regent_service_problem_flag"))
+                continue
             self.prometheus.wait_for(selector)
             # A misspelt value in a list or a negation would still let the selector match.
             for label, values in re.findall(r'(\w+)(?:=~|!~|!=)"([^"]+)"', selector):
@@ -136,7 +141,7 @@ class Scraped(unittest.TestCase):
                 ask = self.prometheus.now if target.get("instant") else self.prometheus.ever
                 found = until(target["expr"], partial(ask, interpolated(target["expr"])))
                 legend = set(re.findall(r"\{\{(\w+)\}\}", target.get("legendFormat", "")))
-                self.assertLessEqual(legend, set(found[0]["metric"]), panel["title"])
+                self.assertLessEqual(legend, {label for it in found for label in it["metric"]}, panel["title"])
                 if panel["type"] == "stat":
                     self.assertEqual(len(found), 1, panel["title"])
 

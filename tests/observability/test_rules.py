@@ -34,15 +34,16 @@ CASES = [
     Case("FailoversRepeated", {"recent_failovers": 2}, ORDERS),
     Case("CommitsUnprotected", {"unprotected": 1}, ORDERS, 60),
     Case("ProblemCritical", {"fence_waived": 1}, ORDERS | {"code": "fence_waived"}, 60),
-    Case("RegionBehind", {"region_lag": 6}, ORDERS, 60),
-    Case("RegionBehind", {"region_lag": None}, ORDERS, 60),
+    Case("RegionBehind", {"rpo_exceeded": 1}, ORDERS, 60),
+    Case("RegionBehind", {"rpo_unknown": 1}, ORDERS, 60),
     Case("ServiceQuarantined", {"services_quarantined": 1}),
+    Case("ServiceQuarantined", {"_quarantined{": 1, '"service_quarantined': 1}, ORDERS),
     Case("PairImpaired", {"stalled": 1}, {"kind": "stalled"}, 60),
     Case("BackupOld", {"backup_old": 1}, ORDERS, 900),
-    Case("DrillDue", {'"due"': 1}, {}, 300),
+    Case("DrillDue", {"drill_old": 1}, ORDERS, 300),
     Case("DrillStranded", {"stranded": 1}),
     Case("InstanceImpaired", {"disk_full": 1}, AGENT | ORDERS | {"condition": "disk_full"}, 120),
-    Case("InstanceUnreliable", {"weak": 1}, {"kind": "weak"}, 120),
+    Case("InstanceUnreliable", {"weak": 1}, ORDERS | {"kind": "weak"}, 120),
     Case("FenceSlow", {"fence_slowest": 0.5}, AGENT | ORDERS),
     Case("StorageProblem", {'storage_problem_flag{instance="n1"': 1}, NODE, 15),
     Case("StateMismatch", {'mismatch_flag{instance="n1"': 1}, NODE, 0, 905),
@@ -102,7 +103,7 @@ class Rules(unittest.TestCase):
         self.assert_silent({})
 
     def test_short_states_20_seconds_apart_do_not_add_up(self) -> None:
-        fault: Fault = {kind: [0, 0, 1, 0] for kind in ("fenced", "AgentDead", "stalled", "weak", "due")}
+        fault: Fault = {kind: [0, 0, 1, 0] for kind in ("fenced", "AgentDead", "stalled")}
         self.assert_silent(fault)
 
     def test_the_old_state_of_an_isolated_leader_raises_no_alert(self) -> None:
@@ -144,6 +145,18 @@ class Files(unittest.TestCase):
         for expression in QUERIES + [rule["expr"] for rule in RULES]:
             names = {selector.split("{")[0].removesuffix("_bucket") for selector in selectors(expression)}
             self.assertTrue(names and names <= known, expression)
+
+    def test_the_rules_name_only_known_problems_and_a_critical_rule_reads_each_critical_one(self) -> None:
+        manual = (ROOT / "docs/problems.md").read_text()
+        rows = re.findall(r"^\| ((?:`\w+`(?:, )?)+) \| (\w+) \|", manual, re.MULTILINE)
+        severities = {code: severity for codes, severity in rows for code in re.findall(r"\w+", codes)}
+        for pattern in re.findall(r'code(?:=~?|!~)"([^"]+)"', " ".join(rule["expr"] for rule in RULES)):
+            for part in pattern.split("|"):
+                self.assertTrue(any(re.fullmatch(part, code) for code in severities), part)
+        (left_out,) = re.findall(r'code!~"([^"]+)"', ALERTS["RegentProblemCritical"]["expr"])
+        pages = " ".join(rule["expr"] for rule in ALERTS.values() if rule["labels"]["severity"] == "critical")
+        for part in left_out.split("|"):
+            self.assertGreater(pages.count(part), 1, part)
 
     def test_each_panel_follows_the_chosen_data_source_and_cluster(self) -> None:
         self.assertEqual({panel["datasource"]["uid"] for panel in PANELS}, {"${datasource}"})
