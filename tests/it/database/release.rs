@@ -10,6 +10,7 @@ use regent_lab::process::Fault;
 use super::adopt::Plain;
 use super::load::Load;
 use super::rig::{Rig, TTL};
+use super::upkeep::{apply, until_all_await_restart, well};
 use crate::cluster::{REGENT, until};
 
 /// `regent agent release` of one instance: what it said, and whether it did it.
@@ -40,6 +41,14 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
         cutovers: Default::default(),
     };
     let ground = Ground::survey(&wanted).unwrap();
+    rig.redundant().await;
+    // A standby does not start with fewer connections than its primary had.
+    well(
+        &apply(&rig, "[postgresql.parameters]\nmax_connections = 120\nwork_mem = \"7MB\"", &[])
+            .await,
+    );
+    until_all_await_restart(&rig, 120).await;
+    well(&rig.cluster.verb(&["restart", SERVICE, "--reason", "test"]));
     let primary = rig.redundant().await;
     let load = Load::start(&rig).await;
 
@@ -81,6 +90,9 @@ async fn a_released_service_goes_on_as_ordinary_servers_with_one_primary_and_eve
     }
     load.progress(100).await;
     let session = rig.access.writable_host(primary, Duration::from_secs(5)).await.unwrap();
+    let in_force =
+        session.client().query_one("SELECT current_setting('work_mem')", &[]).await.unwrap();
+    assert_eq!(in_force.get::<_, &str>(0), "7MB");
     until("both standbys", async || {
         let sql = "SELECT count(*) FROM pg_stat_replication";
         let row = session.client().query_one(sql, &[]).await.unwrap();

@@ -2,10 +2,12 @@
 //! access rules, and any operator can start it.
 //!
 //! Call this only when no server runs there, and no instance of the service can be granted the
-//! primary's role any more. What clients and standbys need stays: addresses, access, the upstream
-//! and its password file.
+//! primary's role any more. What clients and standbys need stays: the declared settings, addresses,
+//! access, the upstream and its password file.
 
 use std::path::Path;
+
+use tokio::time::Instant;
 
 use super::{durable, pg_control};
 use crate::error::{DiskError, RebuildError};
@@ -59,10 +61,15 @@ pub(crate) fn release(options: &Options, programs: &Programs) -> Result<(), Rebu
         listen.push("127.0.0.1".to_owned());
     }
     let socket = options.socket_dir.as_deref().unwrap_or(Path::new("/var/run/postgresql"));
-    let mut lines = vec![
+    let mut asked = options.declared.now().parameters;
+    asked.extend(options.settings.clone());
+    // The managed file lacks a setting that the agent overrides.
+    asked.retain(|key, value| value.is_empty() || !managed.get(key).is_empty());
+    let mut lines = Vec::from_iter(asked.iter().map(|(key, value)| managed::setting(key, value)));
+    lines.extend([
         managed::setting("listen_addresses", &listen.join(",")),
         managed::setting("unix_socket_directories", &socket.display().to_string()),
-    ];
+    ]);
     for key in KEPT {
         let value = match (key, managed.get(key)) {
             // No agent keeps the addresses up to date any more.
@@ -85,6 +92,20 @@ pub(crate) fn release(options: &Options, programs: &Programs) -> Result<(), Rebu
     let whole = format!("{}\n{BEGIN}\n{}", theirs.join("\n").trim_end(), lines.concat());
     durable::write(&path, &whole, programs.owner)?;
     Ok(forget(dir)?)
+}
+
+/// No agent raises the settings of a released standby at its start, so its file gets what its WAL demands.
+pub(crate) async fn raise_minimums(
+    options: &Options,
+    programs: &Programs,
+) -> Result<(), DiskError> {
+    let low = standby_minimums::review(options, programs, None, Instant::now())
+        .await?
+        .unwrap_or_default();
+    let path = options.data_dir.join("postgresql.conf");
+    let mut text = durable::read(&path)?.unwrap_or_default();
+    text.extend(low.iter().map(|it| managed::setting(it.setting, &it.needs.to_string())));
+    durable::write_if_other(&path, &text, programs.owner).map(drop)
 }
 
 fn forget(dir: &Path) -> Result<(), DiskError> {

@@ -101,7 +101,8 @@ impl Postgres {
     /// When a server runs, or a file cannot be written.
     pub async fn release(&self) -> Result<(), RebuildError> {
         let _turn = self.turn().await;
-        release::release(&self.options, self.programs())
+        release::release(&self.options, self.programs())?;
+        Ok(release::raise_minimums(&self.options, self.programs()).await?)
     }
 
     /// What is wrong with the configuration, on a host that may have no data yet.
