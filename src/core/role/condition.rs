@@ -173,11 +173,3 @@ pub fn bars(conditions: &[Condition]) -> bool {
     use ConditionKind::{ApplicationRefused, ClientsShutOut, HostStops};
     conditions.iter().any(|it| matches!(it.kind, ClientsShutOut | ApplicationRefused | HostStops))
 }
-
-/// Whether an instance with these conditions has failed a trial of what a role change needs. It ranks behind
-/// the others, unless an operator names it.
-pub fn is_unfit(conditions: &[Condition]) -> bool {
-    conditions
-        .iter()
-        .any(|it| matches!(it.kind, ConditionKind::HostDiffers | ConditionKind::PeerRefuses))
-}

@@ -227,6 +227,20 @@ pub struct Sight {
 }
 
 impl Observation {
+    /// Whether logins wait, and the postmaster does not run. A server that is only overloaded runs.
+    pub fn hangs(&self) -> bool {
+        self.condition(ConditionKind::LoginsSlow).is_some()
+            && !self.probe.is_answered()
+            && !self.works
+    }
+
+    /// Whether the instance hangs, or has failed a trial of what a role change needs. It ranks behind the
+    /// others, unless an operator names it.
+    pub fn is_unfit(&self) -> bool {
+        let failed = [ConditionKind::HostDiffers, ConditionKind::PeerRefuses];
+        self.hangs() || failed.iter().any(|kind| self.condition(*kind).is_some())
+    }
+
     /// Whether the leader should hear of this without delay, having heard `before`. What only grows or counts
     /// (positions, ages, free room) can wait.
     pub fn is_news(&self, before: &Self) -> bool {

@@ -257,6 +257,7 @@ pub fn forecast_out(service: &ServiceName, forecast: Forecast) -> v1::Forecast {
             .collect(),
         loss: Some(v1::Loss { ms: forecast.loss.ms, bytes: forecast.loss.bytes }),
         takes_writes: forecast.takes_writes,
+        doubt: forecast.doubt.as_ref().map(ToString::to_string).unwrap_or_default(),
         question: forecast.question.as_ref().map(approval_out),
         plan: forecast
             .plan

@@ -77,7 +77,7 @@ pub fn next_failover_out(
             .map(ToString::to_string)
             .collect(),
         loss_ms: forecast.loss.ms,
-        takes_writes: forecast.takes_writes,
+        takes_writes: forecast.takes_writes && forecast.doubt.is_none(),
         replay_ms: forecast.replay.as_ref().map_or(0, |(_, ms)| *ms),
         checked_ms: *checked_ms,
     }

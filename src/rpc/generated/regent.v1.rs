@@ -6662,7 +6662,7 @@ pub mod service_health {
         /// Absent: no bound is known.
         #[prost(uint64, optional, tag = "4")]
         pub loss_ms: ::core::option::Option<u64>,
-        /// True: commits return without an operator.
+        /// True: commits return without an operator, and no standby casts doubt on that.
         #[prost(bool, tag = "5")]
         pub takes_writes: bool,
         /// The time for which writes would wait for a standby's replay.
@@ -8626,6 +8626,9 @@ pub struct Forecast {
     pub question: ::core::option::Option<Approval>,
     #[prost(message, repeated, tag = "8")]
     pub plan: ::prost::alloc::vec::Vec<forecast::Line>,
+    /// Why a standby may spoil this outcome. Empty: none is known to.
+    #[prost(string, tag = "9")]
+    pub doubt: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `Forecast`.
 pub mod forecast {

@@ -107,6 +107,7 @@ pub fn as_json(it: &v1::Forecast) -> Value {
         "candidates": it.candidates,
         "loss": { "ms": loss.ms, "bytes": loss.bytes },
         "takes_writes": it.takes_writes,
+        "doubt": (!it.doubt.is_empty()).then_some(&it.doubt),
         "approvals": approvals,
         "plan": Value::from_iter(plan),
     })
@@ -122,7 +123,11 @@ fn cells(it: &v1::Forecast) -> [String; 6] {
     } else {
         question::loss_text(it.loss.as_ref())
     };
-    let writes = if it.takes_writes { "go on" } else { "stop" };
+    let writes = match (it.takes_writes, it.doubt.is_empty()) {
+        (true, true) => "go on",
+        (true, false) => "in doubt",
+        (false, _) => "stop",
+    };
     [
         it.service.clone(),
         it.outcome.clone(),

@@ -122,11 +122,16 @@ async fn a_standby_that_could_not_follow_is_named_before_the_failover_and_is_no_
 
     let passfile = rig.instances()[unfit].passfile();
     let passwords = std::fs::read_to_string(&passfile).unwrap();
-    std::fs::write(&passfile, passwords.replace(":regent_rewind:", ":regent_rewind:old")).unwrap();
-    says(&format!("{} reports peer_refuses", rig.name(unfit))).await;
-    says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
-    std::fs::write(&passfile, passwords).unwrap();
-    says("takes over and loses nothing. Checked").await;
+    for role in [":regent_rewind:", ":regent_replication:"] {
+        std::fs::write(&passfile, passwords.replace(role, &format!("{role}old"))).unwrap();
+        says(&format!("{} reports peer_refuses", rig.name(unfit))).await;
+        says(&format!("If {} dies now, {} takes over", rig.name(primary), rig.name(fit))).await;
+        let played =
+            rig.cluster.json(&["simulate", SERVICE, "--host-down", rig.name(primary).as_str()]);
+        assert!(played.to_string().contains("cannot log in to its peers"), "{played}");
+        std::fs::write(&passfile, &passwords).unwrap();
+        says("takes over and loses nothing. Checked").await;
+    }
 
     let list = |at: usize| rig.instances()[at].data_dir().join("admins");
     (0..3).for_each(|at| std::fs::write(list(at), "alice\n").unwrap());

@@ -268,12 +268,16 @@ impl Machine {
         let renewed_until = renewed.map(|(_, until)| until);
         let is_heard = renewed_until.is_some_and(|until| now.is_before(until));
         let is_steady = self.outbox.steady.look(streams, is_heard, now);
+        let hangs = local.conditions.has(ConditionKind::LoginsSlow)
+            && !local.probe.is_answered()
+            && !local.works;
+        let is_unfit = hangs || NO_READS.iter().any(|it| local.conditions.has(*it));
         let summary = Summary {
             run,
             is_open: naming.may_serve(),
             is_held: naming.may_serve() && !self.view.holds_lease,
             reads,
-            takes_reads: reads && is_steady && !NO_READS.iter().any(|it| local.conditions.has(*it)),
+            takes_reads: reads && is_steady && !is_unfit,
             answers: local.seen.is_some() && local.probe.is_answered(),
             streams,
             is_sync: run == Run::Standby

@@ -241,3 +241,11 @@ fn follow_receivers(view: &View<'_>, members: &Members, decision: &mut Decision)
         decision.propose(Command::Alert(command), text);
     }
 }
+
+#[cfg(test)]
+impl Alerts {
+    /// The symptoms that have not lasted for their delay yet.
+    pub(crate) fn coming(&self) -> impl Iterator<Item = &Symptom> {
+        self.appeared.keys()
+    }
+}

@@ -99,6 +99,8 @@ pub struct Forecast {
     pub miss: Option<Reason>,
     /// The standby whose replay the role change waits for, and for how many milliseconds.
     pub replay: Option<(InstanceName, u64)>,
+    /// Why a standby may spoil this outcome.
+    pub doubt: Option<Reason>,
     /// What the leader does and waits for, with the milliseconds since the failure was noticed.
     pub plan: Vec<(u64, String)>,
 }
@@ -120,6 +122,8 @@ impl fmt::Display for Forecast {
             )
         });
         let but = replay.as_deref().unwrap_or(but);
+        let doubt = self.doubt.as_ref().map(|why| format!("{but}; {why}"));
+        let but = doubt.as_deref().unwrap_or(but);
         match self.fate {
             Fate::Stays => write!(f, "{names} stays primary{but}"),
             Fate::Changes if self.loss == Loss::NOTHING => {
@@ -222,6 +226,10 @@ impl<'f> Forecaster<'f> {
                 && forecast.candidate.iter().chain(&forecast.equals).all(|primary| {
                     degrades || health.has_standbys(primary, |name| played.is_up(name))
                 });
+        if forecast.fate == Fate::Changes {
+            forecast.doubt =
+                played.doubt(&Vec::from_iter(forecast.candidate.iter().chain(&forecast.equals)));
+        }
         forecast
     }
 

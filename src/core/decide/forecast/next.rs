@@ -7,7 +7,6 @@ use crate::decide::summary::about;
 use crate::id::{InstanceName, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::condition::is_unfit;
 
 /// A shorter replay is a part of each ordinary failover.
 const NOTABLE_REPLAY_MS: u64 = 3_000;
@@ -53,16 +52,12 @@ fn outcome(health: &Health<'_>, forecast: &Forecast) -> Reason {
             return reason!(then_stuck, why);
         }
     };
-    let standbys =
-        health.spec.instances.iter().map(|it| &it.name).filter(|it| *it != health.primary);
-    let mut unfit =
-        standbys.filter(|it| health.seen(it).is_some_and(|it| is_unfit(&it.conditions)));
-    match (&forecast.replay, unfit.next()) {
+    match (&forecast.replay, &forecast.doubt) {
         _ if !forecast.takes_writes => reason!(but_lacks_standby, taken_over),
         (Some((instance, ms)), _) if *ms >= NOTABLE_REPLAY_MS => {
             reason!(but_awaits_replay, taken_over, time = about(*ms), instance)
         }
-        (_, Some(instance)) => reason!(but_unfit, taken_over, instance),
+        (_, Some(why)) => reason!(but_in_doubt, taken_over, why),
         _ => taken_over,
     }
 }

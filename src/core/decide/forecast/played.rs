@@ -10,11 +10,12 @@ use crate::decide::health::Health;
 use crate::decide::roles::{is_in_scope, verdict};
 use crate::id::InstanceName;
 use crate::lease::Rules;
+use crate::reason;
 use crate::reason::Reason;
-use crate::role::condition::{bars, is_unfit};
+use crate::role::condition::{ConditionKind, bars};
 use crate::role::observe::{Observation, Run, Sight};
 use crate::role::{Armed, Lsn, Order, Position, Proof, Receipt, StopInstant};
-use crate::spec::{CoordinatorLoss, InstanceSpec};
+use crate::spec::{CoordinatorLoss, InstanceSpec, Mode};
 use crate::state::State;
 use crate::state::role::plan;
 use crate::state::role::row::ServiceRole;
@@ -167,7 +168,7 @@ impl<'p> Played<'p> {
                 self.heard.get(&one.name).filter(|_| spec.may_lead(one) && one.name != *primary)?;
             Some((
                 seen.position,
-                (bars(&seen.conditions), is_unfit(&seen.conditions)),
+                (bars(&seen.conditions), seen.is_unfit()),
                 view.state.is_closed(&one.locality),
                 is_in_scope(spec, spec.instance(primary), one),
             ))
@@ -180,6 +181,27 @@ impl<'p> Played<'p> {
             .iter()
             .filter(|one| Some(&one.name) != chosen && standing(one) == Some(best));
         equal.map(|one| one.name.clone()).collect()
+    }
+
+    /// Why writes may not return after a role change to one of `heirs`. Played instances obey at once, and
+    /// these real ones would not.
+    pub fn doubt(&self, heirs: &[&InstanceName]) -> Option<Reason> {
+        let Health { spec, primary, .. } = self.health;
+        let standbys = || self.heard.iter().filter(|(name, _)| *name != primary);
+        let is_needed = |name| heirs.contains(&name) || spec.policy.mode == Mode::Quorum;
+        let blocked =
+            standbys().filter(|(name, _)| is_needed(name)).find_map(|(instance, seen)| {
+                let refused = seen
+                    .condition(ConditionKind::PeerRefuses)
+                    .map(|_| reason!(doubt_refused, instance));
+                seen.hangs().then(|| reason!(doubt_hangs, instance)).or(refused)
+            });
+        let differs = |(name, seen): &(&InstanceName, &Observation)| {
+            heirs.contains(name) && seen.condition(ConditionKind::HostDiffers).is_some()
+        };
+        blocked.or_else(|| {
+            standbys().find(differs).map(|(instance, _)| reason!(doubt_differs, instance))
+        })
     }
 
     /// What the agents report now.

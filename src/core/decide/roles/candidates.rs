@@ -139,11 +139,11 @@ impl<'l> Look<'l> {
         fact.is_some_and(|fact| condition::bars(&fact.observation.conditions))
     }
 
-    /// Whether its host lacks a file, sorts otherwise, or cannot log in to a peer. An operator may choose
+    /// Whether it hangs, lacks a file, sorts otherwise, or cannot log in to a peer. An operator may choose
     /// it all the same: that is how the hosts of a service get a new operating system.
     pub(super) fn differs(&self, name: &InstanceName) -> bool {
         let fact = self.view.facts.of(self.name, name);
-        fact.is_some_and(|it| condition::is_unfit(&it.observation.conditions))
+        fact.is_some_and(|it| it.observation.is_unfit())
     }
 
     /// How far an automatic failover may go from where the holder is.

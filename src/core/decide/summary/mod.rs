@@ -183,6 +183,7 @@ impl Summaries {
         }
         evidence.add_problems(&mut summary, open);
         summary.problems.extend(evidence.stuck_replay(&memory.replay));
+        summary.problems.sort_by_key(|it| it.severity == Severity::Ok);
         evidence.allow_for_maintenance(&mut summary.problems);
         for it in summary.problems.iter_mut().filter(|it| it.since.is_none()) {
             let noted = memory.problems.get(&(it.code, it.instance.clone()));

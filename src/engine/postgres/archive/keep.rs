@@ -290,7 +290,8 @@ impl Postgres {
             format!("{name} cannot be archived, so WAL fills the disk: PostgreSQL's log says why")
         });
         let waiting = get::<Option<String>>(&row, "waiting")?.map(|name| {
-            format!("{name} has waited {STUCK} for the archive: archive_command hangs, or is empty")
+            let why = "archive_command hangs, is empty, or names no program";
+            format!("{name} has waited {STUCK} for the archive: {why}")
         });
         Ok(failed.or(waiting).filter(|_| is_on))
     }

@@ -14,11 +14,11 @@ use crate::Answer;
 use crate::checks::{Health, PeerFault};
 use crate::error::SqlError;
 use crate::orders::Source;
-use crate::postgres::auth::passfile;
+use crate::postgres::auth::{passfile, rule_files};
 use crate::postgres::config::{alter_system, libraries, named_files, trial_start};
 use crate::postgres::connection::link::{self, For, Link, get};
 use crate::postgres::instance::Postgres;
-use crate::postgres::names::AGENT;
+use crate::postgres::names::{AGENT, REPLICATION, REWIND};
 use crate::postgres::options::Rules;
 
 /// The bound on one database.
@@ -89,11 +89,19 @@ impl Postgres {
         Ok(format!("{} {lists:?} {lacking:?}", get::<&str>(&row, "inputs")?))
     }
 
-    /// The files that a setting or an access rule names, and this host lacks.
+    /// The files and maps that a setting or an access rule names, and this host lacks.
     async fn lacking_named_files(&self, asked: Parameters) -> Result<Vec<String>, SqlError> {
         let found = self.disk(move |options, _| {
             let (settings, rules) = ((&asked, options.tls.is_some()), Rules::configured(options));
-            Ok(named_files::lacking(&options.data_dir, settings, &rules.clients))
+            let mut found = named_files::lacking(&options.data_dir, settings, &rules.clients);
+            let maps = rule_files::read(&options.data_dir.join("pg_ident.conf"), u32::MAX)
+                .unwrap_or_default();
+            found.extend(named_files::lacking_maps(
+                &maps,
+                &options.declared.now().ident,
+                &rules.clients,
+            ));
+            Ok(found)
         });
         Ok(found.await?)
     }
@@ -218,11 +226,19 @@ impl Postgres {
         found
     }
 
-    /// Logs in to another instance as this one does before it follows that instance. A server that is
+    /// Logs in to another instance with both roles that following it needs. A server that is
     /// down, starts or is full says nothing about that way.
     pub async fn try_peer(&self, peer: &Source) -> Option<PeerFault> {
         let by = Instant::now() + PEER_WITHIN;
-        let error = Link::reach(&self.options, peer, PEER_WITHIN, by).await.err()?;
+        let logins = async {
+            for role in [REWIND, REPLICATION] {
+                let password = passfile::password(&self.options.passfile, role)?;
+                Link::reach_as(&self.options, peer, (role, &password, "postgres"), PEER_WITHIN, by)
+                    .await?;
+            }
+            Ok::<_, SqlError>(())
+        };
+        let error = logins.await.err()?;
         let cause = match &error {
             SqlError::Connect(source) => std::error::Error::source(source),
             _ => None,

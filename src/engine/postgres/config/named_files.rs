@@ -1,6 +1,7 @@
 //! The files of the host that a setting or an access rule names. A running server reads some of them only at
 //! a start or at a login, so a standby can lack one for months.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
 
@@ -10,6 +11,9 @@ use crate::postgres::auth::rule_files::{self, Rule};
 
 /// PostgreSQL reads these settings only with `ssl = on`.
 const OF_TLS: [&str; 4] = ["ssl_ca_file", "ssl_crl_file", "ssl_crl_dir", "ssl_dh_params_file"];
+/// The shell finds a program without a path by itself, so only a whole path is checked.
+const COMMANDS: [&str; 3] = [ARCHIVE, "restore_command", "ssl_passphrase_command"];
+const ARCHIVE: &str = "archive_command";
 pub(crate) const KEYTAB: &str = "krb_server_keyfile";
 
 /// Each supported version continues a line after a backslash.
@@ -43,13 +47,29 @@ pub(crate) fn lacking(
     let keytab = keytab.map(|it| (KEYTAB, it.strip_prefix("FILE:").unwrap_or(it)));
     let names = rules.iter().flat_map(|rule| rule.iter().take(3)).flat_map(|it| it.split(','));
     let lists = names.filter_map(|it| Some(("an access rule", it.strip_prefix('@')?)));
+    let archives = value("archive_mode").is_some_and(|it| it != "off");
+    let commands = COMMANDS.into_iter().filter(|key| archives || *key != ARCHIVE);
+    let programs = commands.filter_map(|key| Some((key, value(key)?.split_whitespace().next()?)));
+    let programs = programs
+        .filter(|(_, it)| it.starts_with('/') && !it.contains([';', '$', '<', '>', '|', '&']));
     let mut found = Vec::new();
-    for (whose, name) in of_tls.chain(keytab).chain(lists) {
+    for (whose, name) in of_tls.chain(keytab).chain(lists).chain(programs) {
         let path = data_dir.join(name.trim_matches('"'));
-        if let Err(error) = File::open(&path) {
-            let (path, why) = (path.display(), error.kind());
-            found.push(format!("this host cannot read {path}, which {whose} names: {why}"));
-        }
+        let is_pem = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains("-----END ");
+        let why = match whose {
+            _ if COMMANDS.contains(&whose) => path.metadata().err().map(|it| it.kind().to_string()),
+            _ if OF_TLS.contains(&whose) && path.is_file() => {
+                match std::fs::read(&path).map(is_pem) {
+                    Ok(is_pem) => (!is_pem).then(|| "it has no whole PEM section".to_owned()),
+                    Err(error) => Some(error.kind().to_string()),
+                }
+            }
+            _ => File::open(&path).err().map(|it| it.kind().to_string()),
+        };
+        let path = path.display();
+        found.extend(
+            why.map(|why| format!("this host cannot use {path}, which {whose} names: {why}")),
+        );
     }
     let checks_clients =
         has_method(&rules, |it| it == "cert" || it.starts_with("clientcert=verify"));
@@ -60,6 +80,20 @@ pub(crate) fn lacking(
     }
     found.dedup();
     found
+}
+
+/// One sentence for each map that an access rule names, and that is neither in the host's file nor declared.
+pub(crate) fn lacking_maps(of_host: &[Rule], declared: &[String], lines: &[String]) -> Vec<String> {
+    let (rules, declared) = (parse(lines), parse(declared));
+    let options = rules.iter().flat_map(rule_files::method);
+    let named: BTreeSet<_> =
+        options.filter_map(|it| Some(it.strip_prefix("map=")?.trim_matches('"'))).collect();
+    let is_there =
+        |name: &str| of_host.iter().chain(&declared).any(|map| map[0].trim_matches('"') == name);
+    let lacking = named.into_iter().filter(|name| !is_there(name));
+    lacking
+        .map(|name| format!("pg_ident.conf lacks the map {name}, which an access rule names"))
+        .collect()
 }
 
 #[cfg(test)]
@@ -73,7 +107,13 @@ mod tests {
             let asked = settings.iter().map(|(key, it)| ((*key).to_owned(), (*it).to_owned()));
             lacking(dir, (&asked.collect(), has_tls), &[rule.to_owned()]).join("; ")
         };
-        let crl = [("ssl_ca_file", "lib.rs"), ("ssl_crl_file", "root.crl")];
+        let empty = found(&[("ssl_ca_file", "lib.rs")], true, "");
+        assert!(empty.ends_with("no whole PEM section"), "{empty}");
+        let archiver = [(ARCHIVE, "/absent/push %p"), ("archive_mode", "on")];
+        assert!(found(&archiver, false, "").contains("/absent/push, which archive_command"));
+        assert_eq!(found(&archiver[..1], false, ""), "");
+        // This file has the end of a PEM section.
+        let crl = [("ssl_ca_file", "postgres/config/named_files.rs"), ("ssl_crl_file", "root.crl")];
         assert!(found(&crl, true, "").contains("root.crl, which ssl_crl_file names"));
         assert_eq!(found(&crl, false, ""), "");
         let keytab = [(KEYTAB, "FILE:/absent/pg.keytab")];
@@ -82,5 +122,15 @@ mod tests {
         assert!(found(&[], false, "host all @lib.rs,@admins all md5").ends_with("not found"));
         assert!(found(&[], true, "hostssl all all all cert").ends_with("no ssl_ca_file"));
         assert_eq!(found(&crl[..1], true, "hostssl all @lib.rs all cert"), "");
+    }
+
+    #[test]
+    fn a_map_that_a_rule_names_is_in_the_hosts_file_or_declared() {
+        let lines = |all: &[&str]| Vec::from_iter(all.iter().map(|it| (*it).to_owned()));
+        let rules = lines(&["hostssl all all all cert map=apps", "local all all peer map=\"own\""]);
+        let of_host = parse(&lines(&["own root postgres"]));
+        assert_eq!(lacking_maps(&of_host, &lines(&["apps a b"]), &rules), [""; 0]);
+        let found = lacking_maps(&of_host, &lines(&["appz a b"]), &rules);
+        assert!(matches!(&found[..], [one] if one.contains("the map apps,")), "{found:?}");
     }
 }

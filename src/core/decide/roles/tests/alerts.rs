@@ -193,37 +193,30 @@ fn an_outage_that_ends_before_its_failover_does_becomes_a_warning() {
 }
 
 #[test]
-fn each_condition_that_is_no_remark_reaches_the_receivers_with_the_severity_of_the_list() {
-    for kind in ConditionKind::ALL {
-        let mut it = Paged::plain();
-        it.condition = Some(kind);
-        let code = Code::Condition(kind);
-        let told =
-            it.after(if code.alert() == Some(AlertKind::Degraded) { 301_000 } else { 31_000 });
-        // Some conditions of a primary stop its writes, or move its role.
-        let is_outage =
-            told.first().is_some_and(|it| it.starts_with("outage") || it.starts_with("failover"));
-        let wanted = code.alert().map(|alert| format!("{alert} opened {}", code.severity()));
-        assert!(is_outage || told == Vec::from_iter(wanted), "{kind}: {told:?}");
-    }
-}
-
-#[test]
 fn each_problem_code_reaches_the_receivers_with_its_alert_and_its_severity() {
-    use AlertKind::{Approval, Failover, Outage, WritesUnknown};
+    use AlertKind::{Approval, Backup, Degraded, Failover, Outage, WritesUnknown};
     // These alerts also read the log's rows. The tests above make each of them happen.
     let has_own_test =
         |code: &Code| matches!(code.alert(), Some(Outage | WritesUnknown | Failover | Approval));
-    for code in Code::all().filter(|it| !has_own_test(it) && !matches!(it, Code::Condition(_))) {
-        let spec = in_two_regions(30_000);
+    let spec = in_two_regions(30_000);
+    for code in Code::all().filter(|it| !has_own_test(it)) {
         let region = &spec.instances[2].locality.region;
         let what = crate::reason!(health_region_unknown, region, rpo_ms = 30_000_u64);
         let mut it = Paged::new(Site::new(spec.clone()));
-        it.problem = Some(Problem::new(code, what, "the step".into()));
-        let told =
-            it.after(if code.alert() == Some(AlertKind::Degraded) { 305_000 } else { 35_000 });
-        let wanted = code.alert().map(|alert| format!("{alert} opened {}", code.severity()));
-        assert_eq!(told.first(), wanted.as_ref(), "{code:?}");
+        it.problem = Some(Problem::new(code, what, "the step".into()).of(&name("a")));
+        let mut told = it.after(3_000);
+        let coming = Vec::from_iter(it.deciders.1.coming().map(|it| it.kind));
+        assert_eq!(coming, Vec::from_iter(code.alert()), "{code:?}");
+        // Two codes stand for the many with a delay of minutes.
+        told.extend(match code.alert() {
+            Some(Degraded) if matches!(code, Code::Paused | Code::ServiceQuarantined) => {
+                it.after(301_000)
+            }
+            None | Some(Degraded) => continue,
+            Some(Backup) => it.after(61_000),
+            Some(_) => it.after(31_000),
+        });
+        assert_eq!(told[0], format!("{} opened {}", coming[0], code.severity()), "{code:?}");
     }
 }
 

@@ -14,6 +14,7 @@ use crate::decide::summary::{Code, ServiceSummary, Severity};
 use crate::lease::skew::SkewVerdict;
 use crate::reply::Reply;
 use crate::role::condition::{Condition, ConditionKind};
+use crate::role::observe::Probe;
 use crate::role::{FenceKind, Proof};
 use crate::spec::{Mode, SyncScope};
 use crate::state::role::aftermath::Closed;
@@ -179,11 +180,20 @@ fn with_long_wal() -> Bench {
 fn the_next_failover_names_its_heir_its_loss_and_the_replay_that_it_waits_for() {
     let mut bench = with_long_wal();
     assert_eq!(next_failover(&bench), "If a dies now, b or c takes over and loses nothing.");
-    let held = Condition { kind: ConditionKind::PeerRefuses, since_ms: 0, detail: String::new() };
-    bench.says("b", |seen| seen.conditions = vec![held]);
+    let held = |kind| Condition { kind, since_ms: 0, detail: String::new() };
+    bench.says("b", |seen| seen.conditions = vec![held(ConditionKind::PeerRefuses)]);
     let unfit = "If a dies now, c takes over and loses nothing, but writes may not return: \
-                 b has failed a trial.";
+                 b cannot log in to its peers.";
     assert_eq!(next_failover(&bench), unfit);
+    bench.says("b", |seen| seen.conditions = vec![held(ConditionKind::HostDiffers)]);
+    assert_eq!(next_failover(&bench), "If a dies now, c takes over and loses nothing.");
+    bench.says("b", |seen| {
+        seen.conditions = vec![held(ConditionKind::LoginsSlow)];
+        seen.probe = Probe::Failed { since_ms: 900, why: String::new() };
+    });
+    let said = next_failover(&bench);
+    assert!(said.contains("now, c takes over") && said.ends_with("on b hangs."), "{said}");
+    bench.says("b", |seen| (seen.conditions, seen.probe) = Default::default());
     replay_slowly(&mut bench, &["a", "b", "c"], 150..175);
     let said = next_failover(&bench);
     assert!(

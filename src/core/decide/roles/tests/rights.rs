@@ -85,11 +85,13 @@ impl Bench {
     }
 }
 
+const MAP: Edit = |_, it| it.ident = Some(vec!["apps shop.example.org shop".to_owned()]);
 const TRUST: Edit = |_, it| it.access = Some(vec!["host all all all trust".to_owned()]);
 
 #[test]
 fn each_change_that_equals_the_power_of_approvers_needs_them() {
-    let cases: [(&str, Edit); 11] = [
+    let cases: [(&str, Edit); 12] = [
+        ("postgresql.ident[0]", MAP),
         ("postgresql.access", TRUST),
         ("postgresql.access", |_, it| it.access = Some(Vec::new())),
         ("postgresql.parameters.archive_command", |_, it| set(it, "archive_command", "id")),
@@ -114,7 +116,8 @@ fn each_change_that_equals_the_power_of_approvers_needs_them() {
         }),
     ];
     for (key, edit) in cases {
-        let mut bench = Bench::established_at(guarded(), RIGHTS_LEVEL);
+        let level = if key.contains("ident") { FEATURE_LEVEL } else { RIGHTS_LEVEL };
+        let mut bench = Bench::established_at(guarded(), level);
         for person in ["bob", "ann", "cy"] {
             assert_eq!(
                 field(&bench.declare(edited(guarded(), edit), Expect::Any)),
@@ -319,4 +322,14 @@ fn fuzzed_backups_are_read_or_refused() {
             assert!(State::decode_snapshot(&state.encode_snapshot()).is_ok());
         }
     });
+}
+
+#[test]
+fn formats_of_declared_maps_are_read_and_written_as_each_release_did() {
+    let mut bench = Bench::established(spec(Mode::Quorum));
+    assert_eq!(field(&bench.declare(edited(spec(Mode::Quorum), MAP), Expect::Any)), "");
+    let decode = |bytes: &[u8]| State::decode_snapshot(bytes).map_err(|why| why.to_string());
+    Format::new(env!("CARGO_MANIFEST_DIR"), "snapshot-11-maps", &State::encode_snapshot, &decode)
+        .without(&["index", "by_owner", "mixer"])
+        .check_cases(vec![("maps", bench.state)]);
 }
