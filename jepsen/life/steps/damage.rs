@@ -28,7 +28,7 @@ pub fn overwrite(path: &Path, offset: u64) -> Result {
 
 fn reinit(world: &mut World, name: &str) -> Done {
     // Without a spare standby, commits wait for the clone.
-    let force = if world.shape.has_spare() { "" } else { "--force" };
+    let force = if world.shape.can_spare_a_standby() { "" } else { "--force" };
     world.regent(&format!("reinit {} {name} --yes {force} --reason life", world.service))?;
     streams(world, name)
 }

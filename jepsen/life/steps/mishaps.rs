@@ -161,6 +161,9 @@ pub fn locked_schema(world: &mut World, _: u64) -> Done {
 
 /// `pg_receivewal` takes the name of a standby. The agent ends its stream.
 pub fn foreign_stream(world: &mut World, pick: u64) -> Done {
+    if world.shape.lease {
+        return Err(Stop::Skipped("in lease mode no commit waits for a name"));
+    }
     let (name, primary) = (world.standby(pick)?, world.instance(&world.primary()?)?);
     let dir = primary.dir.join("received");
     std::fs::create_dir(&dir)?;
@@ -226,6 +229,12 @@ pub fn wraparound(world: &mut World, _: u64) -> Done {
 
 /// An index has a collation of an older version than the hosts have, as after an upgrade of all hosts.
 pub fn old_collation(world: &mut World, _: u64) -> Done {
+    if world
+        .sql(&world.primary()?, "SELECT 1 FROM pg_collation WHERE collprovider = 'i'")?
+        .is_empty()
+    {
+        return Err(Stop::Skipped("this PostgreSQL has no ICU"));
+    }
     let old = "CREATE COLLATION old (provider = icu, locale = 'de', version = '1');
         CREATE TABLE words (word text COLLATE old PRIMARY KEY)";
     let repair = ["REINDEX TABLE words", "ALTER COLLATION old REFRESH VERSION"];

@@ -84,7 +84,7 @@ pub fn reinit(world: &mut World, pick: u64) -> Done {
     let file = world.instance(&name)?.data_dir().join("PG_VERSION");
     let inode = || file.metadata().ok().map(|it| it.ino());
     let before = inode();
-    if !world.shape.has_spare() {
+    if !world.shape.can_spare_a_standby() {
         world.current.may_refuse = &["--force"];
     }
     world.regent(&format!("reinit {} {name} --yes --reason life", world.service))?;

@@ -108,6 +108,12 @@ impl Shape {
         self.instances > if self.lease || self.degrade { 1 } else { 2 }
     }
 
+    /// Whether no commit waits for a standby that is cloned. With `degrade` they wait until the set is
+    /// emptied.
+    pub fn can_spare_a_standby(&self) -> bool {
+        self.instances > if self.lease { 1 } else { 2 }
+    }
+
     /// Its traits, in words.
     pub fn traits(&self) -> Vec<&'static str> {
         let origin =
