@@ -115,7 +115,9 @@ class Scraped(unittest.TestCase):
             self.assert_outage_fires()
             self.recover()
         regent("agent", "backup", "--config", self.lab.folder / self.lab.primary()["id"] / "agent.toml")
-        self.prometheus.wait_for("regent_instance_backup_age_seconds < 600 and on () regent_service_status_number == 0")
+        # The outages of the other tests stay a problem for an hour.
+        problems = 'regent_service_problem_flag{severity!="ok", code!="failures_repeated"}'
+        self.prometheus.wait_for(f"regent_instance_backup_age_seconds < 600 unless on () {problems}")
         plan = self.lab.folder / "drill.toml"
         plan.write_text(DRILL)
         self.lab.run("drill", "run", plan, "--wait", "--dsn", self.lab.login())

@@ -1,6 +1,6 @@
 // The open problems of all services, the open alerts, and the receivers of notifications.
 
-/** @import { Alerts, Page, Problem, Screen } from "./types.js" */
+/** @import { Alerts, Page, Problem } from "./types.js" */
 import { LIVE_MS } from "./api.js";
 import { capital, instant, link, number } from "./format.js";
 import { anchor, badge, card, empty, failure, heading, loaded, prose, table, twoLines, useList } from "./parts.js";
@@ -32,8 +32,7 @@ const alerts = ({ alerts, receivers }) => [
   }, empty("No receiver is declared", "Regent pages no one. Add `[[notify.receivers]]` to the file of each node."))),
 ];
 
-/** @param {Screen} _ */
-export function Problems(_) {
+export function Problems() {
   const { poll, search, paged } = useList("problems", LIVE_MS, "Filter by service, code");
   return [
     heading("Problems", "The leader's list, the most urgent first", search),
