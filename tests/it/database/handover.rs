@@ -65,9 +65,13 @@ async fn a_dry_run_changes_nothing_and_the_exit_code_of_wait_says_whether_the_go
         )
     };
     for verb in ["switchover", "failover"] {
-        let (code, said) = run(verb, next, "--dry-run");
-        assert_eq!(said["forecast"]["candidates"][0], rig.name(next).as_str(), "{said}");
-        assert_eq!((code, run(verb, old, "--dry-run").0), (Some(0), Some(1)));
+        // A forecast rests on the primary's last report, which can lack a stream that has just begun.
+        until("a dry run that promotes the standby", async || {
+            let (code, said) = run(verb, next, "--dry-run");
+            code == Some(0) && said["forecast"]["candidates"][0] == rig.name(next).as_str()
+        })
+        .await;
+        assert_eq!(run(verb, old, "--dry-run").0, Some(1));
     }
     assert_eq!(rig.operations().await, []);
 
