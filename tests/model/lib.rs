@@ -11,7 +11,8 @@
 //! matters. [`partitions`] is the design of active-active services (docs/adr/0025-partitions.md), and
 //! [`cutover`] is section R. [`timelines`] has the forks of PostgreSQL's WAL, D15 to D17, and
 //! [`streams`] the names of its streams, D18. [`rest`] is section Q, [`permits`] section V,
-//! [`container`] is F1, F6 and F7 in a pod, and [`last_copy`] is B3b.
+//! [`container`] is F1, F6 and F7 in a pod, and [`last_copy`] is B3b. [`witnesses`] is the hold of lease
+//! mode, K7 and K8, and [`rpo`] the hard RPO, H7 and H8.
 
 pub mod certificate;
 pub mod container;
@@ -23,7 +24,9 @@ pub mod partitions;
 pub mod permits;
 pub mod rest;
 pub mod role_change;
+pub mod rpo;
 pub mod streams;
 #[cfg(test)]
 mod tests;
 pub mod timelines;
+pub mod witnesses;

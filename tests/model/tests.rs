@@ -17,8 +17,10 @@ use crate::partitions::{self, Partitions};
 use crate::permits::{self, Permits};
 use crate::rest::{self, Outage, Rest};
 use crate::role_change::{self, Bounds, RoleChange, S1, S2};
+use crate::rpo::{self, Rpo};
 use crate::streams::{self, Streams};
 use crate::timelines::{self, Timelines};
+use crate::witnesses::{self, Witnesses};
 
 /// Checks every reachable state: no invariant breaks, and whatever must be possible is. Returns how
 /// many states there are, so that a model that lost most of its behaviour does not pass.
@@ -92,6 +94,24 @@ fn a_primary_has_ended_when_its_hold_lapses() {
 fn each_rule_of_the_hold_is_needed() {
     for rule in hold::Rule::ALL {
         breaks(Hold { off: Some(rule) }, &rule, hold::OUT);
+    }
+}
+
+#[test]
+fn the_end_of_a_hold_in_lease_mode_is_proved_and_each_rule_of_witnesses_is_needed() {
+    let model = Witnesses::default();
+    assert!(holds(model, &model) > 10_000);
+    for (rule, property) in witnesses::Rule::ALL {
+        breaks(Witnesses { off: Some(rule) }, &rule, property);
+    }
+}
+
+#[test]
+fn a_hard_rpo_bounds_the_loss_and_each_of_its_rules_is_needed() {
+    let model = Rpo::default();
+    assert!(holds(model, &model) > 10_000);
+    for rule in rpo::Rule::ALL {
+        breaks(Rpo { off: Some(rule) }, &rule, rpo::BOUND);
     }
 }
 
