@@ -66,6 +66,7 @@ impl Agent {
             Effect::Look => self.tasks.look.notify_one(),
             Effect::LookAtNeighbours => self.sights.hurry(),
             Effect::Certify(set) => _ = self.tasks.canary.send_replace(set),
+            Effect::Nudge(is_wanted) => _ = self.tasks.nudge.send_replace(is_wanted),
             Effect::Checkpoint(operation) => _ = self.tasks.prepare.send_replace(operation),
             Effect::Tempo { tempo, commits_seldom } => self.tasks.beat.set(tempo, commits_seldom),
         }

@@ -123,6 +123,7 @@ impl Agent {
                 Sense::LoginFailed { why, works, tried: micros(tried) }
             }
             Report::Canary(sent, set, has_returned) => Sense::Committed { sent, set, has_returned },
+            Report::Nudged(sent) => Sense::Nudged(sent),
             Report::Prepared(operation) => Sense::Checkpointed(operation),
             Report::Sessions(lowered) => Sense::Sessions(lowered),
             Report::Condition(kind, detail) => Sense::Condition(kind, detail),

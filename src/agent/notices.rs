@@ -41,6 +41,13 @@ pub(crate) fn log(notice: Notice) {
         Notice::Drilled(Fault::Kill) => {
             tracing::warn!(fault = "kill", "a drill orders a fault; killing the postmaster");
         }
+        Notice::Drilled(Fault::CutReplication { seconds }) => {
+            tracing::warn!(
+                fault = "cut_replication",
+                seconds,
+                "a drill orders a fault; disconnecting from the primary"
+            );
+        }
         Notice::Drilled(Fault::Cut { seconds }) => {
             tracing::warn!(
                 fault = "cut",

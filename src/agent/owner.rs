@@ -7,6 +7,7 @@ use regent_engine::DiskError;
 use regent_files::Atomic;
 
 use crate::config::AgentConfig;
+use crate::pod_fencer::FencerMode;
 
 /// In `state_dir`: a line with `service/instance`, and one with the data directory.
 const FILE: &str = "owner";
@@ -43,4 +44,14 @@ pub(crate) fn record(config: &AgentConfig) {
     if let Err(error) = Atomic::PRIVATE.replace(&path, text.as_bytes()) {
         tracing::warn!(%error, "cannot record the owner of state_dir");
     }
+}
+
+/// Names this host and the `state_dir` on it (K8). A copy of the directory has another name elsewhere. All
+/// containers of an image may have one machine id, so a container gets no name.
+pub(crate) fn host(config: &AgentConfig) -> Option<u64> {
+    let id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
+    let id = Some(id.trim()).filter(|id| id.len() == 32).map(str::to_owned);
+    let id = id.or_else(|| std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok())?;
+    let name = format!("{id} {}", config.state_dir.canonicalize().ok()?.display());
+    (config.fencer != FencerMode::Container).then(|| xxhash_rust::xxh3::xxh3_64(name.as_bytes()))
 }

@@ -143,6 +143,24 @@ pub async fn certify(
     }
 }
 
+/// Makes commits that wait for no standby, while they are wanted. Their flushes are certificates (K7).
+pub async fn nudge(
+    engine: Arc<dyn Database>,
+    mut wanted: watch::Receiver<bool>,
+    reports: mpsc::UnboundedSender<Report>,
+) {
+    const EVERY: Duration = Duration::from_millis(150);
+    const WITHIN: Duration = Duration::from_secs(2);
+    while wanted.wait_for(|it| *it).await.is_ok() {
+        let begun = regent_fencer::clock::now();
+        // Other probes tell of a server that cannot commit.
+        if engine.nudge(WITHIN).await.is_ok() && reports.send(Report::Nudged(begun)).is_err() {
+            return;
+        }
+        tokio::time::sleep(EVERY).await;
+    }
+}
+
 /// Reports again and again what a commit waits for that began at `since`. Ends when the agent stops
 /// listening to `reports`.
 async fn explain(

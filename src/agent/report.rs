@@ -23,6 +23,8 @@ pub enum Report {
     Probed(Result<Duration, NoLogin>),
     /// An own commit: when it was begun, under which set, whether it returned.
     Canary(Reading, Option<Revision>, bool),
+    /// A commit that waits for no standby has returned. It began then.
+    Nudged(Reading),
     /// What a stop would have to write is written, for this switchover.
     Prepared(Revision),
     /// Sessions of clients whose commits wait for less than they should.

@@ -226,6 +226,8 @@ async fn assemble(
         doubts,
         reports.clone(),
     )));
+    let nudge = watch::Sender::new(false);
+    tasks.spawn(erased(probes::nudge(engine.clone(), nudge.subscribe(), reports.clone())));
     tasks.spawn(erased(probes::touch(
         engine.clone(),
         guard.clone(),
@@ -288,7 +290,8 @@ async fn assemble(
     notes.hurry();
     let postgres = &config.postgres;
     let report_every = local::micros(beat.every());
-    let setup = Setup { nonce, fence_budget_ms: config.fence_budget_ms, report_every };
+    let host = crate::owner::host(&config);
+    let setup = Setup { nonce, fence_budget_ms: config.fence_budget_ms, report_every, host };
     let facts =
         Facts { now: regent_fencer::clock::now(), fencer: guard.facts(), ..Facts::default() };
     let agent = Agent {
@@ -322,6 +325,7 @@ async fn assemble(
             beat,
             look,
             canary,
+            nudge,
             prepare,
             slots,
             settings,

@@ -41,6 +41,9 @@ const COMMIT: Duration = Duration::from_secs(5);
 /// candidate is granted the role by it, and in lease mode it proves no primary's end. The time is
 /// longer than a startup process needs to see that the last record is incomplete.
 const AT_ONCE: Duration = Duration::from_millis(200);
+/// Bound on the block for a hard RPO. After half of it the engine terminates the walsenders that do not read
+/// their settings, and that must come well before the fencer's deadline.
+const BLOCK: Duration = Duration::from_millis(1_200);
 /// Bound on replaying what was received.
 const REPLAY: Duration = Duration::from_secs(60);
 /// The first start of a server waits this long for the declared settings.
@@ -167,6 +170,7 @@ impl Tools {
             Step::Clone(upstream) => self.clone_from(upstream).await,
             Step::EnsureSlots => self.ensure_slots().await,
             Step::SetNames(set) => self.set_names(set).await,
+            Step::Block => self.block().await,
             Step::StartPrimary => self.start_primary(arm).await,
             Step::Promote(timeline) => self.promote(*timeline, arm).await,
             Step::WriteEpoch(epoch) => self.write_epoch(*epoch).await,
@@ -415,6 +419,12 @@ impl Tools {
         let text = names.setting();
         self.engine.set_sync_names(&names, &self.guard, COMMIT).await.map_err(failed(doing))?;
         Ok(Done::HasNames(set.revision, text))
+    }
+
+    async fn block(&self) -> Result<Done, StepError> {
+        let blocked = self.engine.set_sync_names(&SyncNames::Blocked, &self.guard, BLOCK).await;
+        blocked.map_err(failed("making commits wait"))?;
+        Ok(Done::Blocked(SyncNames::Blocked.setting()))
     }
 
     async fn ensure_slots(&self) -> Result<Done, StepError> {

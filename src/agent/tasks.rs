@@ -18,6 +18,8 @@ pub(crate) struct Tasks {
     pub look: Arc<Notify>,
     /// Asks for own commits under this set.
     pub canary: watch::Sender<Option<Revision>>,
+    /// Asks for own commits that wait for no standby.
+    pub nudge: watch::Sender<bool>,
     /// Asks for a checkpoint, for this switchover.
     pub prepare: watch::Sender<Option<Revision>>,
     /// The slots that a role change will need.

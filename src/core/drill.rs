@@ -12,10 +12,16 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reason::fields_as_reason;
 use crate::spec::{InstanceSpec, Mode, ServiceSpec};
+use crate::state::moves::Area;
+use crate::state::version::{CUTOVERS_LEVEL, DRILLS_LEVEL, RECOVERY_LEVEL};
 use crate::time::WallMs;
 
 /// The longest cut. No order reaches an agent that is cut off, so a cut cannot be ended early.
 pub const MAX_CUT_SECONDS: u32 = 120;
+/// How long approvers have in a drill that names no time. The service takes no writes meanwhile.
+pub const USUAL_ANSWER_SECONDS: u32 = 120;
+/// The most time that a drill may give them.
+const MAX_ANSWER_SECONDS: u32 = 600;
 /// The longest time of all stays together: the probe remembers each of its rows.
 const MAX_STAY_MS: u64 = 6 * 3_600_000;
 
@@ -78,6 +84,42 @@ pub enum Fault {
         #[n(0)]
         seconds: u32,
     },
+    /// A standby stops streaming. An abort or a role change ends that early.
+    #[n(2)]
+    #[serde(skip)]
+    CutReplication {
+        /// For how long.
+        #[n(0)]
+        seconds: u32,
+    },
+}
+
+/// The part of the primary's place that a drill loses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Extent {
+    /// Its zone.
+    #[n(0)]
+    Zone,
+    /// Its region.
+    #[n(1)]
+    Region,
+}
+
+impl Extent {
+    /// The area of this primary.
+    ///
+    /// # Errors
+    /// The declaration does not name it.
+    pub fn around(self, spec: &ServiceSpec, primary: &InstanceName) -> Result<Area, Reason> {
+        let at = spec.instance(primary).map(|one| one.locality.clone()).unwrap_or_default();
+        match self {
+            Self::Zone if !at.zone.is_empty() => Ok(Area { region: at.region, zone: at.zone }),
+            Self::Region if !at.region.is_empty() => {
+                Ok(Area { region: at.region, ..Area::default() })
+            }
+            _ => Err(reason!(area_unnamed, primary)),
+        }
+    }
 }
 
 /// One step.
@@ -120,15 +162,31 @@ pub enum Step {
         #[n(0)]
         recipe: String,
     },
+    /// A switchover out of the primary's area. The instances there stay down through the stays that follow.
+    #[n(5)]
+    #[serde(skip)]
+    Lose {
+        /// The area.
+        #[n(0)]
+        extent: Extent,
+        /// The time that approvers have, if a failover there would need them.
+        #[n(1)]
+        answer_seconds: u32,
+        /// It may go to an instance whose commits would wait for no standby.
+        #[n(2)]
+        unprotected: bool,
+    },
 }
 
 impl Step {
     /// How long it takes at least.
     pub fn least_ms(&self) -> u64 {
         match self {
-            Self::Stay { seconds } | Self::Strike { fault: Fault::Cut { seconds }, .. } => {
-                u64::from(*seconds) * 1_000
-            }
+            Self::Stay { seconds }
+            | Self::Strike {
+                fault: Fault::Cut { seconds } | Fault::CutReplication { seconds },
+                ..
+            } => u64::from(*seconds) * 1_000,
             _ => 0,
         }
     }
@@ -146,12 +204,20 @@ impl Step {
             Self::Stay { seconds } => reason!(step_stay, seconds),
             Self::Home => reason!(step_home),
             Self::Restore { recipe } => reason!(step_restore, recipe),
+            Self::Lose { extent: Extent::Zone, .. } => reason!(step_lose_zone),
+            Self::Lose { extent: Extent::Region, .. } => reason!(step_lose_region),
             Self::Strike { fault, instance } => {
-                let instance =
-                    instance.as_ref().map_or(reason!(the_primary), |it| it.as_str().into());
+                let usual = match fault {
+                    Fault::CutReplication { .. } => reason!(a_standby),
+                    _ => reason!(the_primary),
+                };
+                let instance = instance.as_ref().map_or(usual, |it| it.as_str().into());
                 match fault {
                     Fault::Kill => reason!(step_kill, instance),
                     Fault::Cut { seconds } => reason!(step_cut, instance, seconds),
+                    Fault::CutReplication { seconds } => {
+                        reason!(step_cut_replication, instance, seconds)
+                    }
                 }
             }
         }
@@ -286,6 +352,18 @@ impl Plan {
         self.steps.iter().any(|step| matches!(step, Step::Restore { .. }))
     }
 
+    /// The feature level that its steps need.
+    pub fn level(&self) -> u32 {
+        let level = |step: &Step| match step {
+            Step::Lose { .. } | Step::Strike { fault: Fault::CutReplication { .. }, .. } => {
+                RECOVERY_LEVEL
+            }
+            Step::Restore { .. } => CUTOVERS_LEVEL,
+            _ => DRILLS_LEVEL,
+        };
+        self.steps.iter().map(level).fold(DRILLS_LEVEL, u32::max)
+    }
+
     /// How long it takes at least.
     pub fn least_ms(&self) -> u64 {
         self.steps.iter().map(Step::least_ms).sum()
@@ -327,10 +405,23 @@ impl Plan {
                 reason!(fix_zero_to_100),
             );
         }
+        let waits_long = |step: &Step| match step {
+            Step::Lose { answer_seconds, .. } => !(1..=MAX_ANSWER_SECONDS).contains(answer_seconds),
+            _ => false,
+        };
+        if let Some(at) = self.steps.iter().position(waits_long) {
+            let fix = reason!(fix_one_to, most = MAX_ANSWER_SECONDS);
+            return wrong(
+                &format!("steps[{at}].answer_seconds"),
+                reason!(answer_time_too_long),
+                fix,
+            );
+        }
         let is_long = |step: &Step| match step {
-            Step::Strike { fault: Fault::Cut { seconds }, .. } => {
-                !(1..=MAX_CUT_SECONDS).contains(seconds)
-            }
+            Step::Strike {
+                fault: Fault::Cut { seconds } | Fault::CutReplication { seconds },
+                ..
+            } => !(1..=MAX_CUT_SECONDS).contains(seconds),
             _ => false,
         };
         match self.steps.iter().position(is_long) {
@@ -378,16 +469,38 @@ impl Step {
         primary: &InstanceName,
         home: &InstanceName,
     ) -> Result<InstanceName, Reason> {
+        let protected = |to: InstanceName, unprotected: bool| {
+            if spec.policy.mode == Mode::Quorum && spec.peers(&to).next().is_none() && !unprotected
+            {
+                return Err(reason!(destination_unprotected, instance = to));
+            }
+            Ok(to)
+        };
         match self {
             Self::Switchover { to, unprotected } => {
-                let to = to.choose(spec, primary, |_| true)?;
-                if spec.policy.mode == Mode::Quorum
-                    && spec.peers(&to).next().is_none()
-                    && !unprotected
-                {
-                    return Err(reason!(destination_unprotected, instance = to));
-                }
-                Ok(to)
+                protected(to.choose(spec, primary, |_| true)?, *unprotected)
+            }
+            Self::Lose { extent, unprotected, .. } => {
+                let area = extent.around(spec, primary)?;
+                let left = spec
+                    .instances
+                    .iter()
+                    .filter(|it| spec.may_lead(it) && !area.holds(&it.locality));
+                let best = left.max_by_key(|one| {
+                    let rank = Reverse(spec.policy.placement.rank(&one.locality.region));
+                    (spec.is_near(primary, &one.name), rank, one.priority, Reverse(&one.name))
+                });
+                protected(
+                    best.ok_or_else(|| reason!(no_standby_outside, area))?.name.clone(),
+                    *unprotected,
+                )
+            }
+            Self::Strike { fault: Fault::CutReplication { .. }, instance } => {
+                let is_meant = |name: &InstanceName| instance.as_ref().is_none_or(|it| it == name);
+                let names = spec.instances.iter().map(|one| &one.name);
+                let standbys = names.filter(|name| *name != primary && is_meant(name));
+                let farthest = standbys.max_by_key(|name| (!spec.is_near(primary, name), *name));
+                farthest.cloned().ok_or(reason!(no_such_standby))
             }
             Self::Home => Ok(home.clone()),
             Self::Stay { .. } | Self::Restore { .. } | Self::Strike { instance: None, .. } => {

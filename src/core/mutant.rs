@@ -168,6 +168,24 @@ pub enum Mutant {
     FailureStopsMove,
     /// D16: a running standby follows another instance without comparing their histories.
     FollowCompares,
+    /// K7: a certificate in lease mode needs the flush of each witness.
+    EachWitness,
+    /// K7, H7: witnesses bind as long as a renewal that named them can be the last one in the log.
+    WitnessesBind,
+    /// K8: under a hold, a lapse alone proves nothing.
+    HoldNeedsWitness,
+    /// K8: the leader waits for a ttl after the last flush of a witness.
+    WitnessAwaited,
+    /// K8, H8: a promise bounds the loss only of a candidate that has all WAL of a witness.
+    LossOfWitness,
+    /// H7: while commits return, no deadline passes the confirmed instant plus the RPO.
+    DeadlineWithinRpo,
+    /// H7: a block lasts until the other region has caught up.
+    BlockLasts,
+    /// H9: an automatic failover for which the policy asks needs a yes.
+    PolicyAsks,
+    /// V4: the loss of an area in a drill grants only a candidate with each commit.
+    DrillLosesNothing,
     /// R2: an agent obeys an older order of a cutover. The simulator leaves it out with `--omit`.
     OrdersRise,
     /// S10: the log acknowledges an entry before its fdatasync.
@@ -188,7 +206,7 @@ pub enum Mutant {
 
 impl Mutant {
     /// The rules that the simulator and the tests of the core leave out, with their names on a command line.
-    pub const ALL: [(Self, &'static str); 75] = [
+    pub const ALL: [(Self, &'static str); 84] = [
         (Self::OutCounts, "out-counts"),
         (Self::CompleteOverSets, "complete-over-sets"),
         (Self::FreeReceipt, "free-receipt"),
@@ -264,6 +282,15 @@ impl Mutant {
         (Self::CanaryAlone, "canary-alone"),
         (Self::FailureStopsMove, "failure-stops-move"),
         (Self::FollowCompares, "follow-compares"),
+        (Self::EachWitness, "each-witness"),
+        (Self::WitnessesBind, "witnesses-bind"),
+        (Self::HoldNeedsWitness, "hold-needs-witness"),
+        (Self::WitnessAwaited, "witness-awaited"),
+        (Self::LossOfWitness, "loss-of-witness"),
+        (Self::DeadlineWithinRpo, "deadline-within-rpo"),
+        (Self::BlockLasts, "block-lasts"),
+        (Self::PolicyAsks, "policy-asks"),
+        (Self::DrillLosesNothing, "drill-loses-nothing"),
     ];
 
     /// The rules that only the fault suite leaves out (`jepsen/`).
@@ -283,7 +310,13 @@ impl Mutant {
 
     /// The rules that tests of the core notice (`decide/roles/tests/mutants.rs`). The simulator hunts the
     /// others.
-    pub const OF_THE_CORE: [Self; 32] = [
+    pub const OF_THE_CORE: [Self; 38] = [
+        Self::DrillLosesNothing,
+        Self::WitnessesBind,
+        Self::LossOfWitness,
+        Self::DeadlineWithinRpo,
+        Self::BlockLasts,
+        Self::PolicyAsks,
         Self::LossRevokes,
         Self::FreezeYesSpent,
         Self::PromiseBinds,

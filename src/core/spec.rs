@@ -5,6 +5,7 @@
 //! `spec/validate.rs` and `spec/survival.rs`, the words of each choice in `spec/words.rs`.
 
 mod approvals;
+mod ask;
 mod bypass;
 mod detection;
 mod keys;
@@ -25,6 +26,7 @@ mod weights;
 mod words;
 
 pub use approvals::Approvals;
+pub use ask::AskBefore;
 pub use bypass::{BYPASSES, Bypass, Countermeasure};
 pub use detection::{Check, Detection};
 pub use keys::{Declared, KeyChange, is_privileged};
@@ -179,6 +181,9 @@ pub struct Policy {
     /// When the cluster verifies the service by itself.
     #[n(19)]
     pub verify: Option<VerifyPolicy>,
+    /// The automatic failovers that wait for approval; `None`: never.
+    #[n(20)]
+    pub ask_before_failover: Option<AskBefore>,
 }
 
 /// How long an operation waits for the routers that follow the service's routes. Before a planned
@@ -224,6 +229,7 @@ impl Policy {
             detection: Detection::default(),
             check: None,
             verify: None,
+            ask_before_failover: None,
         };
         match mode {
             Mode::Quorum => common,

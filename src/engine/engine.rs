@@ -98,6 +98,12 @@ pub trait Engine: Send + Sync {
     /// Anything but an acknowledged commit.
     async fn canary(&self, within: Duration) -> Result<Duration, CommitError>;
 
+    /// One commit that waits for the local disk, and for no standby.
+    ///
+    /// # Errors
+    /// The commit has not returned.
+    async fn nudge(&self, within: Duration) -> Result<(), ChangeError>;
+
     /// Writes the epoch into the WAL, by a synchronous commit under the names that are on disk: the server
     /// is made to read them, unless it is known to have.
     ///

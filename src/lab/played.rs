@@ -271,6 +271,7 @@ impl Life<'_> {
                     policy: told.policy,
                     set: Some(set.revision),
                     hold_limit_ms: 0,
+                    promises: None,
                 }));
                 if std::mem::replace(&mut self.mark, told.mark) != told.mark {
                     hold.granted(told.mark);

@@ -68,6 +68,14 @@ pub struct RenewalRoute {
     pub merger: Merger,
 }
 
+/// An empty list takes no bytes.
+fn encoded(list: &[impl serde::Serialize]) -> Vec<u8> {
+    match list.is_empty() {
+        true => Vec::new(),
+        false => postcard::to_stdvec(list).expect("reports are numbers and names"),
+    }
+}
+
 impl RenewalSink for RenewalRoute {
     fn renew_batch(
         &self,
@@ -86,13 +94,14 @@ impl RenewalSink for RenewalRoute {
         }
         let client = self.peers.peer(leader.node, &leader.address);
         let count = renewals.len();
+        let promises = encoded(&FullRenewal::promises(&renewals));
         let (renewals, reports) = FullRenewal::split(&renewals);
         let bytes = postcard::to_stdvec(&renewals).expect("renewals are plain numbers");
-        let reports = match reports.is_empty() {
-            true => Vec::new(),
-            false => postcard::to_stdvec(&reports).expect("reports are plain numbers"),
+        let request = RenewRequest {
+            renewals: bytes.into(),
+            reports: encoded(&reports).into(),
+            promises: promises.into(),
         };
-        let request = RenewRequest { renewals: bytes.into(), reports: reports.into() };
         let request = self.peers.request(request, deadline);
         async move {
             let mut client = client.map_err(|bad| RenewError::NotProposed(bad.to_string()))?;

@@ -9,7 +9,8 @@ use super::table::Table;
 use super::text;
 use crate::page::{Block, Event, Figure, Origin, Page, Section, Tone, count, date, length};
 
-fn steps(plan: &v1::DrillPlan) -> Vec<String> {
+/// The steps of a plan, in words.
+pub fn steps(plan: &v1::DrillPlan) -> Vec<String> {
     plan.steps
         .iter()
         .map(|step| step_in(step).map_or_else(|_| step.action.clone(), |it| it.to_string()))
@@ -82,6 +83,7 @@ pub fn as_json(drill: &v1::Drill) -> Value {
             "acked_rows": measured.acked,
             "failed_writes": measured.failed,
             "lost_rows": measured.lost_rows,
+            "approval_ms": drill.approval_ms,
         },
         "guards": guards,
         "steps": drill.taken.iter().map(taken).collect::<Vec<_>>(),
@@ -130,6 +132,11 @@ pub fn page(drill: &v1::Drill) -> String {
 
 /// For people, and for their files.
 pub fn report(drill: &v1::Drill, origin: Origin) -> Page {
+    report_beside(drill, &[], origin)
+}
+
+/// The same, compared with the earlier runs of its name among `all`.
+pub fn report_beside(drill: &v1::Drill, all: &[v1::Drill], origin: Origin) -> Page {
     let plan = drill.plan.clone().unwrap_or_default();
     let is_restore = plan.steps.iter().any(|step| step.action() == DrillAction::Restore);
     let mut page = Page {
@@ -154,8 +161,63 @@ pub fn report(drill: &v1::Drill, origin: Origin) -> Page {
         page.sections.push(Section::new("Steps", [Block::Timeline(events)]));
         page.sections.extend((!is_restore).then(|| probe(drill)));
     }
+    let earlier = earlier(drill, all);
+    page.data["earlier"] = earlier.iter().map(|it| run_json(it)).collect();
+    if !earlier.is_empty() {
+        page.summary.extend(trend(drill, &earlier));
+        page.sections.push(comparison(drill, &earlier));
+    }
     page.sections.push(details(drill, &plan));
     page
+}
+
+/// The newest earlier runs of the same name that have taken a step, the newest first.
+fn earlier<'d>(drill: &v1::Drill, all: &'d [v1::Drill]) -> Vec<&'d v1::Drill> {
+    const MOST: usize = 10;
+    let name =
+        |it: &v1::Drill| it.plan.as_ref().map(|plan| (plan.name.clone(), plan.service.clone()));
+    let has_run = |it: &v1::Drill| outcome(it).is_some_and(|it| it != DrillOutcome::NotStarted);
+    let same =
+        all.iter().rev().filter(|it| it.id < drill.id && name(it) == name(drill) && has_run(it));
+    same.take(MOST).collect()
+}
+
+fn run_json(drill: &v1::Drill) -> Value {
+    let (rto_ms, rpo_ms) = figures(drill);
+    json!({
+        "id": drill.id,
+        "asked_at_ms": drill.time.unwrap_or_default().from_ms,
+        "outcome": drill.outcome,
+        "rto_ms": rto_ms,
+        "rpo_ms": rpo_ms,
+        "approval_ms": drill.approval_ms,
+    })
+}
+
+fn is_whole(drill: &v1::Drill) -> bool {
+    matches!(outcome(drill), Some(DrillOutcome::Passed | DrillOutcome::MissedTarget))
+}
+
+/// Only runs with all their steps compare.
+fn trend(drill: &v1::Drill, earlier: &[&v1::Drill]) -> Option<String> {
+    let last = earlier.iter().find(|it| is_whole(it) && is_whole(drill))?;
+    let ((now, _), (before, _)) = (figures(drill), figures(last));
+    let how = if now? > before? { "longer" } else { "shorter" };
+    Some(format!("The RTO was {} {how} than in drill {}.", length(now?.abs_diff(before?)), last.id))
+}
+
+fn comparison(drill: &v1::Drill, earlier: &[&v1::Drill]) -> Section {
+    let rows = [drill].into_iter().chain(earlier.iter().copied()).map(|it| {
+        let (rto, rpo) = figures(it);
+        let [rto, rpo, approvers] =
+            [rto, rpo, it.approval_ms].map(|ms| ms.map_or("-".to_owned(), length));
+        let asked = date(it.time.unwrap_or_default().from_ms);
+        [it.id.to_string(), asked, state(it).to_owned(), rto, rpo, approvers]
+    });
+    Section::new(
+        "Earlier runs",
+        [Block::table(["Drill", "Asked", "Outcome", "RTO", "RPO", "Approvers"], rows)],
+    )
 }
 
 fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<String> {
@@ -171,6 +233,7 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
     let mut all = vec![format!("The drill of {} {outcome}{colon}{}.", plan.service, drill.reason)];
     if let Some(ms) = figures(drill).0.filter(|_| !is_restore) {
         all.push(format!("The longest time without a write was {}.", length(ms)));
+        all.extend(drill.approval_ms.map(|ms| format!("Approvers took {}.", length(ms))));
         all.push(match drill.measured.as_ref().and_then(|it| it.lost_rows) {
             None => "Lost rows have not been counted.".to_owned(),
             Some(0) => "No acknowledged row was lost.".to_owned(),
@@ -185,8 +248,7 @@ fn summary(drill: &v1::Drill, plan: &v1::DrillPlan, is_restore: bool) -> Vec<Str
 
 fn headline(drill: &v1::Drill, targets: v1::RecoveryTargets, is_restore: bool) -> Vec<Figure> {
     let (seen, (rto, rpo)) = (drill.measured.clone().unwrap_or_default(), figures(drill));
-    let is_whole =
-        matches!(outcome(drill), Some(DrillOutcome::Passed | DrillOutcome::MissedTarget));
+    let is_whole = is_whole(drill);
     let figure = |label, meaning, value: Option<u64>, target: Option<u64>| {
         // A part of a drill can miss a target, and cannot meet it.
         let is_met = value.zip(target).map(|(ms, most)| ms <= most).filter(|met| is_whole || !met);
@@ -244,7 +306,9 @@ fn probe(drill: &v1::Drill) -> Section {
         [name.to_owned(), meaning.to_owned(), unit(limit), unit(worst)]
     });
     let guards = Block::table(["Guard", "Meaning", "Aborts above", "Worst"], rows);
-    Section::new("Probe and guards", [Block::Text(attempts), guards])
+    let waits =
+        drill.approval_ms.map(|_| " The probe's guards leave out the time that approvers took.");
+    Section::new("Probe and guards", [Block::Text(attempts + waits.unwrap_or_default()), guards])
 }
 
 fn details(drill: &v1::Drill, plan: &v1::DrillPlan) -> Section {

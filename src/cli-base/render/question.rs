@@ -51,21 +51,33 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
     } else {
         row.verdict
     };
-    let cause = format!("{cause}: {}", row.reason);
+    let cause = if cause.is_empty() { row.reason } else { format!("{cause}: {}", row.reason) };
     let (cause, evidence) = cause.split_once("; ").unwrap_or((&cause, ""));
     head.pair("cause", cause);
     if !evidence.is_empty() {
         head.pair("evidence", evidence);
     }
-    if terms.overrides.iter().any(|rule| rule == "freeze") {
+    if let Some([yes, no, none]) = plain_answers(asked) {
         head.pair("lost at most", loss_text(asked.loss.as_ref()));
+        if let Some(ms) = terms.likely_ms.filter(|_| asked.loss.is_none_or(|it| it.ms != Some(0))) {
+            head.pair("lost likely", format!("about {ms} ms"));
+        }
+        if let Some(proof) = proof(asked) {
+            head.pair("proofs", proof);
+        }
         head.pair("held back", missing.join("; "));
         head.pair("needs", needs(&terms));
-        return format!(
-            "{head}\n{}\n{}",
-            candidates(seen, Some(&row.from), candidate),
-            answers_in_a_freeze(service, asked)
-        );
+        let mut answers = Table::pairs().fitted();
+        let say = |verb: &str| format!("regent {verb} {service} {} --reason ...", asked.id);
+        if let Some(said) = &asked.answer {
+            let what = if said.granted { "granted" } else { "denied" };
+            answers.pair("answered", format!("{what} by {}: {}", said.by, said.reason));
+        } else {
+            answers.pair(&say("approve"), yes);
+            answers.pair(&say("deny"), no);
+            answers.pair("no answer", none);
+        }
+        return format!("{head}\n{}\n{answers}", candidates(seen, Some(&row.from), candidate));
     }
     if !is_last_copy {
         head.pair("old primary", old_primary(seen, &row.from, &terms));
@@ -74,8 +86,13 @@ fn request(service: &str, seen: &v1::ExplainResponse, asked: &v1::Approval) -> S
         head.pair(if at == 0 { "missing proof" } else { " " }, what);
     }
     head.pair("lost at most", loss_text(asked.loss.as_ref()));
+    if let Some(proof) = proof(asked) {
+        head.pair("proof of that", proof);
+    }
     if !likely.is_empty() {
         head.pair("lost likely", likely);
+    } else if let Some(ms) = terms.likely_ms.filter(|_| code == "ask_bounded_promotion") {
+        head.pair("lost likely", format!("about {ms} ms, if the old primary has stopped"));
     }
     if asked.terms.is_some() {
         head.pair("a yes overrides", terms.overrides.join(", "));
@@ -204,6 +221,7 @@ fn candidates(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str) -> Ta
             _ if end(one) > held && old.is_none() => "has more WAL, which a rewind discards",
             _ if end(one) > held => "has more WAL, which the chosen one fetches first",
             _ if one.priority == 0 => "priority 0",
+            _ if end(one).is_none() => "names no WAL position",
             _ if end(one) < held => "has less WAL",
             _ => "has the same WAL, and comes later by region, priority or name",
         };
@@ -213,17 +231,45 @@ fn candidates(seen: &v1::ExplainResponse, old: Option<&str>, chosen: &str) -> Ta
     table
 }
 
-fn answers_in_a_freeze(service: &str, asked: &v1::Approval) -> Table {
-    let mut table = Table::pairs().fitted();
-    let say = |verb: &str| format!("regent {verb} {service} {} --reason ...", asked.id);
-    if let Some(said) = &asked.answer {
-        table.pair("answered", format!("denied by {}: {}", said.by, said.reason));
-        return table;
+/// The effects of a yes, a no and no answer, for a request that waives no proof. `None`: it may waive one.
+pub fn plain_answers(asked: &v1::Approval) -> Option<[&'static str; 3]> {
+    let question = asked.question_reason.clone().map(reason_in).unwrap_or_default();
+    let is_of_drill = match question.field("why") {
+        Some(reason::Value::Reason(why)) => why.code() == Some("drill_asks"),
+        _ => false,
+    };
+    let is_frozen = asked.terms.iter().flat_map(|it| &it.overrides).any(|rule| rule == "freeze");
+    Some(match question.code() {
+        Some("ask_proven") if is_of_drill => [
+            "the drill promotes the candidate, and loses no commit",
+            "the drill stops, and the old primary starts again",
+            "the drill does the same when its time for an answer is over",
+        ],
+        Some("ask_proven") => [
+            "the candidate is promoted at once",
+            "the service waits for its old primary",
+            "the service waits for its old primary",
+        ],
+        Some("ask_before_failover") => [
+            "the failover runs, within loss_bound",
+            "the service waits for its old primary",
+            "the request stays open until the primary is back",
+        ],
+        _ if is_frozen => [
+            "the failover runs as without the freeze, within loss_bound",
+            "the service waits for its old primary, after the freeze too",
+            "the failover runs when the freeze ends",
+        ],
+        _ => return None,
+    })
+}
+
+/// The proofs that a request names.
+pub fn proof(asked: &v1::Approval) -> Option<String> {
+    match asked.question_reason.clone().map(reason_in)?.field("proof") {
+        Some(reason::Value::Reason(it)) => Some(it.to_string()),
+        _ => None,
     }
-    table.pair(&say("approve"), "the failover runs as without the freeze, within loss_bound");
-    table.pair(&say("deny"), "the service waits for its old primary, after the freeze too");
-    table.pair("no answer", "the failover runs when the freeze ends");
-    table
 }
 
 /// Whether a proof that the old primary has stopped can come without an operator: from its agent, a time
@@ -334,6 +380,7 @@ pub fn as_json(asked: &v1::Approval) -> Value {
         "question": asked.question,
         "question_reason": asked.question_reason.as_ref().map(super::json::reason),
         "answer": answer,
+        "proof": proof(asked),
         "likely_ms": terms.likely_ms,
         "ends_after_ms": terms.ends_after_ms,
         "goes_on_alone": terms.goes_on_alone,

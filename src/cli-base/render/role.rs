@@ -382,7 +382,7 @@ fn or_dash(name: &str) -> &str {
 
 /// What a primary said last, for programs.
 pub fn said(said: &v1::LastRenewal) -> Value {
-    let report = said.report.unwrap_or_default();
+    let report = said.report.clone().unwrap_or_default();
     let mark = report.watermark.as_ref();
     json!({
         "instance": said.instance,
@@ -395,6 +395,8 @@ pub fn said(said: &v1::LastRenewal) -> Value {
         "pause": report.pause,
         "policy": report.policy,
         "set": report.set,
+        "hold": report.hold.map(|it| json!({ "witnesses": it.witnesses })),
+        "rpo": report.rpo.map(|it| json!({ "ms": it.ms, "witnesses": it.witnesses })),
         "former_policies": said.former_policies,
     })
 }
@@ -402,7 +404,7 @@ pub fn said(said: &v1::LastRenewal) -> Value {
 /// What a primary said last, for people.
 pub fn said_text(said: &v1::LastRenewal) -> String {
     const NO_PROOF: &str = "an expired lease does not prove that the primary has stopped";
-    let report = said.report.unwrap_or_default();
+    let report = said.report.clone().unwrap_or_default();
     let mark = report.watermark.as_ref();
     let mut head = Table::pairs().fitted();
     head.pair("last renewal", format!("number {}, from {}", said.number, said.instance));
@@ -414,6 +416,21 @@ pub fn said_text(said: &v1::LastRenewal) -> String {
         let before_us = report.sent_us.saturating_sub(mark.map_or(0, |mark| mark.sampled_us));
         let before = duration::human(before_us / 1_000);
         head.pair("WAL flushed", format!("to {}, {before} before that renewal", lsn(at.end)));
+    }
+    if let Some(hold) = &report.hold {
+        head.pair(
+            "hold",
+            match hold.witnesses.join(", ") {
+                none if none.is_empty() => {
+                    "without an end: no other instance may be primary".to_owned()
+                }
+                names => format!("while each witness flushes: {names}"),
+            },
+        );
+    }
+    if let Some(rpo) = &report.rpo {
+        let (most, names) = (duration::human(rpo.ms), rpo.witnesses.join(", "));
+        head.pair("hard RPO", format!("at most {most} of commits are missing on {names}"));
     }
     if report.pause > 0 {
         head.pair("paused", format!("since revision {}: {NO_PROOF}", report.pause));

@@ -75,7 +75,9 @@ impl Local {
         match step {
             _ if step.ends() => (self.stopping, self.open) = (true, false),
             _ if step.rebuilds() => self.rebuilding = true,
-            Step::Open | Step::Greet => self.shut = false,
+            Step::Open | Step::Greet => (self.shut, self.was_open) = (false, true),
+            Step::Block => self.names = None,
+            Step::SetNames(_) => self.blocked = false,
             // It may be interrupted at any point.
             Step::Follow(_) => self.doubt_upstream(),
             _ => {}
@@ -129,6 +131,7 @@ impl Local {
         (self.running, self.stopping, self.open) = (false, false, false);
         (self.found_open, self.ajar, self.greets) = (false, false, false);
         (self.crashed, self.shut) = (false, true);
+        (self.was_open, self.blocked) = (false, false);
         (self.seen, self.failing, self.canary) = (None, None, None);
         (self.names, self.in_force, self.replayed) = (None, None, None);
         (self.probe, self.streamless, self.asked) = (Probe::Unknown, None, Asked::default());
@@ -156,7 +159,7 @@ impl Local {
     /// E2: a server runs that an earlier start of the agent began. Clients may be in.
     pub fn adopted(&mut self) {
         self.started(0);
-        self.shut = false;
+        (self.shut, self.was_open) = (false, true);
     }
 
     /// It was started as a standby of this instance, or without an upstream.
@@ -254,7 +257,7 @@ impl Local {
     /// Recovery is over, and this timeline has begun.
     pub fn promoted(&mut self, timeline: u32) {
         self.data = Data::Present(OnDisk::Primary);
-        self.replayed = None;
+        (self.replayed, self.was_open) = (None, !self.shut);
         if let Some((seen, _)) = &mut self.seen {
             seen.in_recovery = false;
             seen.position.timeline = timeline;

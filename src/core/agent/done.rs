@@ -72,6 +72,8 @@ pub enum Done {
     WillHaveNames(Revision),
     /// The names of this set are loaded, and read as this text.
     HasNames(Revision, String),
+    /// No commit returns. The names read as this text.
+    Blocked(String),
     /// Recovery is over, and this timeline has begun.
     Promoted(u32),
     /// The first transaction of this epoch has returned.
@@ -120,6 +122,7 @@ impl Local {
             Done::HasSlots => self.has_slots = true,
             Done::WillHaveNames(set) => self.will_have_names(set),
             Done::HasNames(set, text) => self.has_names(set, text),
+            Done::Blocked(text) => (self.blocked, self.names_text) = (true, text),
             Done::Promoted(timeline) => self.promoted(timeline),
             Done::Wrote(epoch) => self.wrote(epoch),
             Done::Gated(epoch) => self.gated = epoch,

@@ -99,12 +99,17 @@ impl Hold {
         Some(until)
     }
 
+    /// The latest deadline that the fencer has or is about to get. `None`: it may have none.
+    pub fn deadline(&self, fencer: Option<(RenewalNumber, Reading)>) -> Option<Reading> {
+        let (_, confirmed) = fencer.filter(|(number, _)| *number > self.disarmed_after)?;
+        Some(confirmed.later(self.armed))
+    }
+
     /// The limit that renewals name from now on, in milliseconds. `fencer` is the deadline that the fencer
     /// has confirmed, with its number.
     pub fn names(&mut self, fencer: Option<(RenewalNumber, Reading)>, now: Reading) -> u64 {
-        let (Limit::Ms(ms), Some((number, deadline))) = (self.told, fencer) else { return 0 };
-        let ends_in_time = deadline.later(self.armed).is_before(now.plus(Rules::LAW.short(ms)));
-        if number <= self.disarmed_after || !ends_in_time {
+        let (Limit::Ms(ms), Some(deadline)) = (self.told, self.deadline(fencer)) else { return 0 };
+        if !deadline.is_before(now.plus(Rules::LAW.short(ms))) {
             return 0;
         }
         self.promised = self.promised.min(self.told);
@@ -145,6 +150,7 @@ pub(crate) mod tests {
             policy,
             set: None,
             hold_limit_ms,
+            promises: None,
         }
     }
 

@@ -151,6 +151,8 @@ pub fn instruction(
         }),
         stream_names: names.unwrap_or_default(),
         repeat_start: annex.as_ref().is_some_and(|annex| !annex.is_current(instance)),
+        is_rpo_lifted: annex.as_ref().is_some_and(|annex| annex.rpo_lifted.is_some()),
+        is_kept_down: annex.as_ref().is_some_and(|it| it.keeps_down(&service.spec, role, instance)),
         at: rows.at,
         directive: row.directive.clone(),
         epoch: role.epoch,

@@ -33,7 +33,8 @@ pub struct Facts<'a> {
     pub is_announced: bool,
     /// A new primary needs this instance for its first commit, or a step must not be broken off.
     pub is_needed: bool,
-    /// The lease holds, and its last renewal in the log names a pause. Its lapse would prove nothing (E5).
+    /// The lease holds, and its last renewal in the log names a pause or a hold. Its lapse would prove
+    /// nothing (E5, K8).
     pub is_unbounded_in_log: bool,
     /// Since the shutdown began.
     pub waited: Micros,

@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 
 use super::conditions::Conditions;
 use super::lowered::{Lowered, Override};
+pub use super::seen::{Found, Seen, SeenReceiver};
 use super::starved::Asked;
-use super::{Data, Halt, Naming, Notebook, OnDisk, World};
+use super::{Data, Halt, Lag, Naming, Notebook, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
-use crate::role::observe::{Canary, Guarded, Observation, Probe, Receiver, Run, Sender};
+use crate::role::observe::{Canary, Guarded, Observation, Probe, Receiver, Run};
 use crate::role::{DataIdentity, HolderInstant, Lsn, Position, Proof, Watermark, WorkKind};
 use crate::time::{Micros, Reading};
 
@@ -29,58 +30,6 @@ const STREAMLESS_AFTER: Micros = Micros::from_ms(1_000);
 const COMPARE_AGAIN: Micros = Micros::from_ms(30_000);
 /// A look at the names is at most this old when it is heard of.
 const STRANGE_AFTER: Micros = Micros::from_ms(500);
-
-/// What lies in a data directory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
-    /// Nothing.
-    Empty,
-    /// A database that can be started.
-    Cluster {
-        /// Its identity.
-        system: u64,
-        /// Which copy of it this is.
-        generation: u64,
-        /// It would come up in recovery.
-        is_standby: bool,
-    },
-    /// What cannot be started, and why.
-    Broken(String),
-}
-
-/// What a look at a running server shows.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
-    /// It is a standby.
-    pub in_recovery: bool,
-    /// Flushed end, with the epoch that the WAL carries as far as it is replayed.
-    pub position: Position,
-    /// Received and not replayed.
-    pub replay_lag_bytes: u64,
-    /// A standby's stream.
-    pub receiver: Option<SeenReceiver>,
-    /// Streams to others.
-    pub senders: Vec<Sender>,
-    /// The names that commits wait for, as a new session has them.
-    pub sync_names: String,
-    /// What lowers `synchronous_commit` for a role or a database.
-    pub overrides: Vec<Override>,
-    /// Room on the disk of the data directory.
-    pub disk_free_bytes: u64,
-}
-
-/// A walreceiver.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeenReceiver {
-    /// Where it streams from, as `host:port`.
-    pub address: String,
-    /// It says that it streams.
-    pub streams: bool,
-    /// Since the last message of the sender.
-    pub silent_ms: u64,
-    /// Where the sender's WAL ended at that message; 0: it has not said.
-    pub head: Lsn,
-}
 
 /// What the agent was told, beyond the notebook.
 #[derive(Clone, Debug, Default)]
@@ -115,6 +64,10 @@ pub struct LogView {
     pub is_site: bool,
     /// What a cutover demands.
     pub halt: Halt,
+    /// How the other region stands to the hard RPO.
+    pub lag: Lag,
+    /// A drill cuts the replication of this standby.
+    pub is_cut: bool,
 }
 
 /// Everything local.
@@ -181,6 +134,10 @@ pub struct Local {
     pub ajar: bool,
     /// No client is in, or can get in: it was started so, or shut since.
     pub shut: bool,
+    /// This primary has let clients in since its start. A session may have outlasted each later shutting out.
+    pub was_open: bool,
+    /// No commit returns: the names match no standby, in each process of the server (H7).
+    pub blocked: bool,
     /// Highest epoch this run has written.
     pub written: Epoch,
     /// Since when a standby that has an upstream does not stream.
@@ -253,6 +210,8 @@ impl Local {
             shut_since: None,
             ajar: false,
             shut: true,
+            was_open: false,
+            blocked: false,
             written: Epoch::NONE,
             streamless: None,
             asked: Asked::default(),
@@ -342,7 +301,8 @@ impl Local {
     /// Names that were changed by hand are in force no more, and are to be set again; whether that was
     /// found just now. Not at the first sight of them: a look may be older than the last change of ours.
     pub fn judge_names(&mut self, now: Reading) -> bool {
-        if self.in_force.is_none() || self.run() != Run::Primary || self.has_its_names() {
+        let has_names = self.in_force.is_some() || self.blocked;
+        if !has_names || self.run() != Run::Primary || self.has_its_names() {
             self.strange_names = None;
             return false;
         }
@@ -350,6 +310,7 @@ impl Local {
         let are_strange = now.since(since) >= STRANGE_AFTER;
         if are_strange {
             (self.names, self.in_force, self.strange_names) = (None, None, None);
+            self.blocked = false;
         }
         are_strange
     }
@@ -543,6 +504,10 @@ impl Local {
             shut_down: self.shut_down,
             proven: self.proven,
             halt: told.halt,
+            was_open: self.was_open,
+            blocked: self.blocked,
+            lag: told.lag,
+            is_cut: told.is_cut,
         }
     }
 

@@ -5,6 +5,7 @@
 //! of the agent's own, and a false alarm about promised rows is worse than one that comes a little later.
 
 use super::local::{Local, LogView};
+pub use super::seen::Override;
 use crate::role::observe::Run;
 use crate::time::{Micros, Reading};
 
@@ -12,17 +13,6 @@ use crate::time::{Micros, Reading};
 const STRANGE_TOLD_AFTER: Micros = Micros::from_ms(250);
 /// Sessions that are named; of the others only how many.
 const NAMED: usize = 3;
-
-/// A role or a database for which `synchronous_commit` is lower than `on` (S2 needs `on`).
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Override {
-    /// The role, empty for all.
-    pub role: String,
-    /// The database, empty for all.
-    pub database: String,
-    /// The value that it sets.
-    pub value: String,
-}
 
 /// Sessions of clients whose commits wait for less than the names ask for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -103,6 +103,10 @@ pub struct Instruction {
     pub differs: Option<String>,
     /// Q1: the time between two reports while the agent rests; 0: it must not rest.
     pub rest_ms: u64,
+    /// A failover to another region has lifted the hard RPO, until a renewal promises it again (H7).
+    pub is_rpo_lifted: bool,
+    /// A drill keeps this instance down (V4).
+    pub is_kept_down: bool,
 }
 
 /// What an agent is told of the settings.
@@ -138,9 +142,14 @@ impl Instruction {
     }
 
     /// The standbys that `me` may clone. A clone of a standby may lack commits that `me` alone has
-    /// acknowledged, so a member of the sync set clones the primary.
+    /// acknowledged, so a member of the sync set clones the primary. So does an instance that may be a
+    /// witness.
     pub fn clone_sources(&self, me: &InstanceName) -> &[InstanceName] {
-        let settings = self.settings.as_ref().filter(|_| self.covered && !self.counts(me));
+        let policy = &self.spec.policy;
+        let may_witness = (policy.holds_by_witnesses() || policy.placement.hard_rpo_ms().is_some())
+            && self.declared(me).is_some_and(|one| self.spec.may_lead(one));
+        let settings =
+            self.settings.as_ref().filter(|_| self.covered && !self.counts(me) && !may_witness);
         settings.map_or(&[], |settings| &settings.clone_sources)
     }
 

@@ -15,6 +15,7 @@
 //! - `starved`: when a standby without a stream is stopped and compared.
 //! - [`pause`]: how the fencer loses its deadline under a pause, and gets it back (E5).
 //! - [`reports`]: what renewals say of it, and which of that is known to be in the log (C4).
+//! - `flushes`: until when each standby has the commits of this primary (K7, H7).
 //! - [`calm`]: how seldom it speaks while nothing happens.
 //! - [`slots`]: which replication slots it is to have. [`retention`]: how much WAL they may keep.
 //! - [`rest`]: when a primary whose disk stalls lets its lease grow old (C1).
@@ -25,6 +26,7 @@ pub mod calm;
 pub mod conditions;
 pub mod deeds;
 mod done;
+mod flushes;
 pub mod hold;
 pub mod instruct;
 pub mod leave;
@@ -41,6 +43,7 @@ pub mod rest;
 pub mod retention;
 pub mod right;
 pub mod room;
+mod seen;
 pub mod slots;
 mod starved;
 pub mod steady;
@@ -62,4 +65,4 @@ pub use reports::Reports;
 pub use rest::pace;
 pub use right::{Naming, Right, may_stay_shut};
 pub use step::{Step, next};
-pub use world::{Data, Halt, OnDisk, World};
+pub use world::{Data, Halt, Lag, OnDisk, World};

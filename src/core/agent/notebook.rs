@@ -36,6 +36,9 @@ pub struct Notebook {
     /// The names under which the instances stream (D18).
     #[serde(default)]
     pub stream_names: StreamNames,
+    /// The epoch in which this instance holds without witnesses under an armed fencer, and its host (K8).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_on: Option<(Epoch, u64)>,
 }
 
 /// A promise, kept over restarts until a higher directive ends it.

@@ -27,11 +27,11 @@ impl Reports {
 
     /// Renewal `number` is about to leave: what it is to say.
     pub fn sent(&mut self, number: RenewalNumber, now: Reading) -> Option<HolderReport> {
-        let report = HolderReport { sent: HolderInstant(now.boottime_us), ..self.carries? };
+        let report = HolderReport { sent: HolderInstant(now.boottime_us), ..self.carries.clone()? };
         if self.sent.len() == MAX_SENT {
             self.sent.pop_front();
         }
-        self.sent.push_back((number, report));
+        self.sent.push_back((number, report.clone()));
         Some(report)
     }
 
@@ -55,7 +55,19 @@ impl Reports {
 
     /// What the newest renewal said that is known to be in the log.
     pub fn last_committed(&self) -> Option<HolderReport> {
-        self.committed
+        self.committed.clone()
+    }
+
+    /// That report, without a copy.
+    pub(super) fn in_log(&self) -> Option<&HolderReport> {
+        self.committed.as_ref()
+    }
+
+    /// Whether each renewal that can still be the last one in the log has the promises of the next one.
+    pub fn is_settled(&self) -> bool {
+        let (Some(committed), Some(next)) = (&self.committed, &self.carries) else { return false };
+        let mut open = self.sent.iter().map(|(_, report)| report).chain([committed]);
+        self.sent.len() < MAX_SENT && open.all(|report| report.promises == next.promises)
     }
 }
 
@@ -76,6 +88,7 @@ mod tests {
             policy: Revision(1),
             set: None,
             hold_limit_ms: 0,
+            promises: None,
         }
     }
 

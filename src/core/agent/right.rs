@@ -1,5 +1,5 @@
-//! Until when an instance may serve writes: by its lease (C1), or in quorum mode by a certificate
-//! (K), the return of an own synchronous commit; and for how long it may be named the primary (S8).
+//! Until when an instance may serve writes: by its lease (C1), or by a certificate
+//! (K), an own commit that standbys have flushed; and for how long it may be named the primary (S8).
 //!
 //! It must never let a certificate be renewed after the knowledge of a fence or a refusal: the notebook's
 //! latch says so, and what was certified before ends in its time.
@@ -35,6 +35,8 @@ pub struct Right {
     pub lease: Option<Reading>,
     /// The newest certificate: when its first byte was sent, and the set it returned under.
     pub certificate: Option<(Reading, Revision)>,
+    /// In lease mode: the end of the newest certificate of the witnesses (K7).
+    pub witnessed: Option<Reading>,
 }
 
 /// Whether a primary that is shut to clients may run without a deadline (K): only where a session
@@ -119,11 +121,8 @@ impl Right {
                 let lasts = Rules::LAW.short(policy.ttl_ms);
                 sent.plus(lasts.saturating_sub(Micros::from_ms(fence_budget_ms)))
             });
-        let alive = |until: Reading| now.is_before(until).then_some(until);
-        match (self.lease.and_then(alive), certificate.and_then(alive)) {
-            (Some(lease), Some(certificate)) => Some(lease.later(certificate)),
-            (lease, certificate) => lease.or(certificate),
-        }
+        let ends = [self.lease, certificate, self.witnessed].into_iter().flatten();
+        ends.filter(|until| now.is_before(*until)).reduce(Reading::later)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The next step of an instance (protocol.md D, E): one function, one `match` per order.
 
 use super::notebook::{Notebook, Pledge};
-use super::world::{Data, Halt, OnDisk, World};
+use super::world::{Data, Halt, Lag, OnDisk, World};
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::observe::Run;
@@ -56,6 +56,8 @@ pub enum Step {
     EnsureSlots,
     /// Put the names of a set on disk and load them.
     SetNames(SyncSet),
+    /// Make each commit wait, until names are set again (H7).
+    Block,
     /// Start as a primary, closed to clients (E4).
     StartPrimary,
     /// End recovery, and begin this timeline or a later one.
@@ -188,18 +190,17 @@ fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
         // The restart may be the cure.
         return if world.restarts && world.holds_lease { Step::RestartPrimary } else { Step::Rest };
     }
+    let is_exposed = world.was_open && world.written >= epoch;
+    let must_block = world.lag == Lag::Over || world.lag == Lag::Near && world.names.is_none();
+    if is_exposed && !world.blocked && must_block {
+        return Step::Block;
+    }
     // A standby that finds no slot does not stream, and then nothing is acknowledged.
     if !world.has_slots {
         return Step::EnsureSlots;
     }
-    if lacks_names(world, set) {
-        return Step::SetNames(set.clone());
-    }
-    if world.written < epoch {
-        return Step::WriteEpoch(epoch);
-    }
-    if world.in_force != Some(set.revision) {
-        return Step::ConfirmSet(set.revision);
+    if let Some(step) = confirm(world, epoch, set, is_exposed) {
+        return step;
     }
     // P3: the disk may say that this site owns what the other one owns by now.
     if !world.open && world.gated.is_some_and(|gated| gated < epoch) {
@@ -208,7 +209,7 @@ fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
     // The epoch is written and a commit has returned under the set: clients need not wait for the log
     // to hear of it.
     if !world.open && world.may_serve && !world.strange {
-        return Step::Open;
+        return if world.lag == Lag::Within || world.blocked { Step::Open } else { Step::Block };
     }
     if world.open && world.lowered {
         return Step::ShutOut;
@@ -216,10 +217,27 @@ fn serve(world: &World, epoch: Epoch, set: &SyncSet) -> Step {
     if world.promoted < epoch || world.unrouted {
         return Step::ReportPromoted(epoch);
     }
-    if world.covered != Some(set.revision) && !set.is_degraded() {
+    let is_in_force = world.in_force == Some(set.revision);
+    if is_in_force && world.covered != Some(set.revision) && !set.is_degraded() {
         return Step::ReportCovered(set.revision);
     }
     if world.restarts && world.holds_lease { Step::RestartPrimary } else { Step::Rest }
+}
+
+/// The next step until the epoch is written, and a commit has returned under the set. New names end a block.
+fn confirm(world: &World, epoch: Epoch, set: &SyncSet, is_exposed: bool) -> Option<Step> {
+    if world.blocked && world.lag != Lag::Within && !leaves_out(Mutant::BlockLasts) {
+        (world.written < epoch).then_some(Step::Stuck("commits wait for the other region"))
+    } else if lacks_names(world, set) && is_exposed && world.halt == Halt::Unknown {
+        // An earlier start of the agent may have left a block, and no node has named the policy yet.
+        Some(Step::Rest)
+    } else if lacks_names(world, set) {
+        Some(Step::SetNames(set.clone()))
+    } else if world.written < epoch {
+        Some(Step::WriteEpoch(epoch))
+    } else {
+        (world.in_force != Some(set.revision)).then_some(Step::ConfirmSet(set.revision))
+    }
 }
 
 fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
@@ -253,6 +271,12 @@ fn follow(world: &World, epoch: Epoch, upstream: &InstanceName) -> Step {
             }
             if !world.answers {
                 return Step::Rest;
+            }
+            if world.is_cut {
+                return match world.upstream() {
+                    Some(None) => Step::Stuck("a drill has cut the replication"),
+                    _ => Step::Detach,
+                };
             }
             let set = world.upstream().is_some_and(|on_disk| on_disk.as_ref() == Some(upstream));
             // The comparison needs an upstream that answers, and clients do not wait for that.

@@ -36,6 +36,10 @@ fn set() -> SyncSet {
 pub(crate) fn standby() -> World {
     World {
         halt: super::Halt::No,
+        was_open: false,
+        blocked: false,
+        lag: super::Lag::Within,
+        is_cut: false,
         me: name("a"),
         accepted: true,
         may_serve: false,
@@ -161,6 +165,7 @@ pub(crate) fn does(step: &Step, notebook: &mut Notebook, world: &mut World) {
         Step::EnsureSlots => world.has_slots = true,
         Step::SetGates(epoch) => world.gated = Some(*epoch),
         Step::SetNames(set) => world.names = Some(set.revision),
+        Step::Block => (world.names, world.blocked) = (None, true),
         Step::StartPrimary | Step::Promote(_) => {
             (world.run, world.answers) = (Run::Primary, true);
             world.data = Data::Present(OnDisk::Primary);

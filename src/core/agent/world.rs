@@ -89,6 +89,26 @@ pub struct World {
     pub proven: bool,
     /// What a cutover demands. It goes before the directive.
     pub halt: Halt,
+    /// Primary: it has let clients in since its start.
+    pub was_open: bool,
+    /// No commit returns (H7).
+    pub blocked: bool,
+    /// How the other region stands to the hard RPO.
+    pub lag: Lag,
+    /// A drill cuts the replication of this standby.
+    pub is_cut: bool,
+}
+
+/// How the standbys of other regions stand to a hard RPO (H7).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Lag {
+    /// Commits may return until the fencer's deadline, or there is no hard RPO.
+    #[default]
+    Within,
+    /// A block need not begin, and must not end.
+    Near,
+    /// Only the time for the block is left.
+    Over,
 }
 
 /// How far a cutover has stopped an instance (R2).

@@ -27,13 +27,17 @@ pub use self::entry::{ENTRY_VERSION, Entry, Request, Scope};
 pub use self::operations::{DrillCommand, MoveCommand, WindowCommand, WorkCommand};
 pub use self::role::RoleCommand;
 pub use self::service::{ServiceCommand, SpecCommand};
-pub use self::session::{FullRenewal, Lapsed, PlacedReports, Renewal, SessionCommand, UnusedGrant};
+pub use self::session::{
+    FullRenewal, Lapsed, PlacedPromises, PlacedReports, Renewal, SessionCommand, UnusedGrant,
+};
 pub use self::verify::VerifyCommand;
 use crate::id::{ElectionName, Revision, ServiceName};
 use crate::role::Armed;
 use crate::state::cutover::CutoverChange;
 use crate::state::pair::PairChange;
-use crate::state::version::{PAIRS_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL};
+use crate::state::version::{
+    PAIRS_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL, VERIFY_LEVEL,
+};
 
 /// A condition on the row a command changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -108,6 +112,8 @@ impl Command {
         if feature_level < REPORTS_LEVEL {
             reports.clear();
         }
+        // Without its promises, a report would say that the primary ends with its lease (K7).
+        reports.retain(|(_, report)| report.promises.is_none() || feature_level >= RECOVERY_LEVEL);
         for (_, report) in &mut reports {
             // A weak fencer keeps no hold limit (K5).
             if feature_level < REGIONS_LEVEL || report.armed == Armed::Weak {

@@ -13,9 +13,9 @@ use crate::state::drills;
 use crate::state::moves::{Steer, Wish};
 use crate::state::permits::Purpose;
 use crate::state::version::{
-    CUTOVERS_LEVEL, DRILLS_LEVEL, PERMITS_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL,
+    DRILLS_LEVEL, PERMITS_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL, UPKEEP_LEVEL,
 };
-use crate::state::windows::WindowSpec;
+use crate::state::windows::{WindowKind, WindowSpec};
 
 /// A restart, reload or reinit of the instances of one service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -192,6 +192,7 @@ pub enum WindowCommand {
 impl WindowCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
+            Self::Add { spec } if matches!(spec.kind, WindowKind::Drill(_)) => RECOVERY_LEVEL,
             Self::Add { .. } | Self::End { .. } | Self::Run { .. } => DRILLS_LEVEL,
         }
     }
@@ -253,8 +254,7 @@ pub enum DrillCommand {
 impl DrillCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
-            Self::Begin { plan, .. } if plan.is_restore() => CUTOVERS_LEVEL,
-            Self::Begin { .. } => DRILLS_LEVEL,
+            Self::Begin { plan, .. } => plan.level(),
             Self::Advance { .. } | Self::Measure { .. } | Self::Abort { .. } => DRILLS_LEVEL,
         }
     }

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use super::Lapsed;
 use crate::id::{Epoch, InstanceName, Revision};
 use crate::reason::Reason;
-use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Receipt, StopInstant};
-use crate::state::role::question::{Question, Say};
+use crate::role::{AgentStart, FenceKind, Loss, Lsn, Phase, Position, Receipt, StopInstant};
+use crate::state::role::question::{Override, Question, Say};
 use crate::state::version::{
-    ANNEX_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, PREPARE_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL,
-    ROLES_LEVEL, UPKEEP_LEVEL,
+    ANNEX_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, PREPARE_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL,
+    REPORTS_LEVEL, ROLES_LEVEL, UPKEEP_LEVEL,
 };
 
 /// The role of one service (protocol.md B, D, G, H).
@@ -134,7 +134,8 @@ pub enum RoleCommand {
         #[n(2)]
         from: InstanceName,
     },
-    /// The leader waited for the hold limit after this renewal (K6).
+    /// The leader waited for the hold limit after this renewal (K6), or for a ttl after the last flush of a
+    /// witness (K8).
     #[n(12)]
     LapseHold {
         #[n(0)]
@@ -278,6 +279,24 @@ pub enum RoleCommand {
         #[n(1)]
         reason: Reason,
     },
+    /// The leader would fail over, and requests approval because the policy says so (H9). The WAL of the
+    /// candidate reaches to `holds`, and the failover will rest on `proofs`.
+    #[n(27)]
+    #[serde(skip)]
+    AskFirst {
+        #[n(0)]
+        to: InstanceName,
+        #[n(1)]
+        holds: Option<Position>,
+        #[n(2)]
+        proofs: Reason,
+        #[n(3)]
+        verdict: String,
+        #[n(4)]
+        seen: Epoch,
+        #[n(5)]
+        reason: Reason,
+    },
 }
 
 impl RoleCommand {
@@ -302,6 +321,10 @@ impl RoleCommand {
             | Self::AnswerApproval { .. }
             | Self::SetPause { .. } => ROLES_LEVEL,
             Self::PlanSwitchover { .. } => PREPARE_LEVEL,
+            Self::AskPeople { question, .. } if question.overrides.contains(&Override::Policy) => {
+                RECOVERY_LEVEL
+            }
+            Self::AskFirst { .. } => RECOVERY_LEVEL,
             Self::PlanFailover { .. }
             | Self::LapseHold { .. }
             | Self::BeginHook { .. }
@@ -322,7 +345,7 @@ impl RoleCommand {
             Self::PlanSwitchover { .. } | Self::PlanFailover { .. } | Self::PlanToRegion { .. } => {
                 "role.plan"
             }
-            Self::HoldBack { .. } => "failover.hold_back",
+            Self::HoldBack { .. } | Self::AskFirst { .. } => "failover.hold_back",
             Self::CloseRoutes { .. } => "role.drain",
             Self::OpenFence { .. } => "role.fence",
             Self::CutStandbys { .. } => "role.cut",

@@ -4,8 +4,8 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ElectionName, Epoch, Nonce, RenewalNumber, Revision, SessionId};
-use crate::role::HolderReport;
-use crate::state::version::{FIRST_FEATURE_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
+use crate::role::{HolderReport, Promises};
+use crate::state::version::{FIRST_FEATURE_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL, REPORTS_LEVEL};
 
 /// Sessions, and through them the leases that they hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
@@ -60,6 +60,9 @@ impl SessionCommand {
     pub(super) fn level(&self) -> u32 {
         match self {
             Self::Renew { reports, .. } if reports.is_empty() => FIRST_FEATURE_LEVEL,
+            Self::Renew { reports, .. } if reports.iter().any(|(_, it)| it.promises.is_some()) => {
+                RECOVERY_LEVEL
+            }
             Self::Renew { reports, .. } if reports.iter().any(|(_, it)| it.hold_limit_ms > 0) => {
                 REGIONS_LEVEL
             }
@@ -115,10 +118,30 @@ pub struct FullRenewal {
 /// Reports beside renewals, each with the place of its renewal; places rise.
 pub type PlacedReports = Vec<(u32, HolderReport)>;
 
+/// The promises of such reports, which their positional form lacks.
+pub type PlacedPromises = Vec<(u32, Promises)>;
+
 impl FullRenewal {
+    /// The promises of a batch.
+    pub fn promises(batch: &[Self]) -> PlacedPromises {
+        let of = |(full, place): (&Self, u32)| {
+            Some((place, full.report.as_ref()?.promises.as_deref()?.clone()))
+        };
+        batch.iter().zip(0u32..).filter_map(of).collect()
+    }
+
+    /// Puts them back.
+    pub fn add_promises(batch: &mut [Self], promises: PlacedPromises) {
+        for (place, promises) in promises {
+            if let Some(report) = batch.get_mut(place as usize).and_then(|it| it.report.as_mut()) {
+                report.promises = promises.boxed();
+            }
+        }
+    }
+
     /// The two lists that a batch travels as.
     pub fn split(batch: &[Self]) -> (Vec<Renewal>, PlacedReports) {
-        let report = |(full, place): (&Self, u32)| Some((place, *full.report.as_deref()?));
+        let report = |(full, place): (&Self, u32)| Some((place, full.report.as_deref()?.clone()));
         let reports = batch.iter().zip(0u32..).filter_map(report).collect();
         (batch.iter().map(|full| full.renewal).collect(), reports)
     }

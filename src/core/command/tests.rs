@@ -30,6 +30,7 @@ fn report() -> HolderReport {
         policy: Revision(9),
         set: None,
         hold_limit_ms: 0,
+        promises: None,
     }
 }
 

@@ -11,14 +11,16 @@ use super::health::{Health, Tenure};
 use super::roles::{View, flap_control};
 use crate::calendar::Span;
 use crate::command::{Command, DrillCommand, RoleCommand};
-use crate::drill::{Fault, Step};
+use crate::drill::{Extent, Fault, Step};
 use crate::id::{InstanceName, Revision};
 use crate::reason;
 use crate::reason::Reason;
 use crate::role::{Loss, Phase};
+use crate::spec::{AskBefore, TooFewSync};
 use crate::state::drills::{Drill, Outcome, Stage, Taken, Turn};
 use crate::state::permits::Answer;
 use crate::state::role::plan;
+use crate::state::version::RECOVERY_LEVEL;
 use crate::time::{Micros, Reading, WallMs};
 
 /// A probe reports twice a second. After this long without a report, nothing guards the drill.
@@ -252,6 +254,13 @@ impl Look<'_> {
         };
         let can_finish = |()| if *step == Step::Home { Ok(()) } else { self.can_finish(health) };
         let turn = self.is_clear(health).and_then(can_finish).map(|()| Some(begin()));
+        // The instances of a lost area start and catch up first.
+        let ended = self.row.taken.last().and_then(|last| last.ended.as_ref());
+        let returns =
+            self.row.follows_loss() && ended.is_some_and(|(it, _)| self.age_ms(it.at) < WITHIN_MS);
+        if turn.is_err() && returns && !matches!(step, Step::Stay { .. }) {
+            return None;
+        }
         self.unless_hindered(turn)
     }
 
@@ -274,6 +283,23 @@ impl Look<'_> {
             {
                 let why = reason!(fault_unconfirmed, instance = at);
                 return failed(why).filter(|_| age_ms > least_ms + CONFIRMED_WITHIN_MS);
+            }
+            Step::Lose { answer_seconds, .. }
+                if operation.is_some_and(|it| it.to.is_none() && it.approval.is_some()) =>
+            {
+                let (row, now) = (operation?, self.view.wall);
+                let waited_ms: u64 = row.approval_spans(now).map(Span::length_ms).sum();
+                return match &row.approval.as_ref()?.answer {
+                    Some(answer) if !answer.granted => {
+                        failed(reason!(drill_denied, by = answer.by))
+                    }
+                    _ if row.phase == Phase::GivenUp || age_ms > WITHIN_MS => {
+                        failed(reason!(switchover_failed, id = taken.begun.revision, instance = at))
+                    }
+                    Some(_) => None,
+                    None => failed(reason!(drill_unanswered, seconds = answer_seconds))
+                        .filter(|_| waited_ms >= u64::from(answer_seconds) * 1_000),
+                };
             }
             _ if operation.is_some_and(|it| {
                 it.phase == Phase::GivenUp || it.to.as_ref().is_some_and(|to| to != at)
@@ -334,6 +360,34 @@ impl Look<'_> {
     }
 }
 
+/// V4: an area may go if the candidate is ready, and its commits return without that area.
+fn may_lose(
+    health: &Health<'_>,
+    extent: Extent,
+    to: &InstanceName,
+    unprotected: bool,
+) -> Result<String, Reason> {
+    let Health { view, spec, primary, .. } = *health;
+    let area = extent.around(spec, primary)?;
+    let is_lost =
+        |name: &InstanceName| spec.instance(name).is_some_and(|it| area.holds(&it.locality));
+    if let Answer::Waits(why) = health.may_stop_now(primary) {
+        return Err(why);
+    }
+    health.can_switch(to)?;
+    let degrades = unprotected && spec.policy.on_too_few_sync == TooFewSync::Degrade;
+    if !degrades && !health.has_standbys(to, |name| !is_lost(name)) {
+        return Err(reason!(lacks_standbys_outside, to, area));
+    }
+    let annex = view.state.annexes().get(&spec.name).cloned().unwrap_or_default();
+    let mut lost = spec.instances.iter().map(|one| &one.name).filter(|name| is_lost(name));
+    if let Some(instance) = lost.find(|name| !annex.knows(name, RECOVERY_LEVEL)) {
+        return Err(reason!(agent_cannot_stay_down, instance));
+    }
+    let asks = if spec.needs_approvers(primary, to) { " after an approval" } else { "" };
+    Ok(format!("{to} becomes primary{asks}, nothing is lost, and {area} stays down"))
+}
+
 /// A step begins only if its forecast needs no person, loses nothing, and leaves a primary that takes writes.
 fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Turn, Reason> {
     let (at, primary) = (instance.clone(), health.primary);
@@ -353,10 +407,16 @@ fn begin(health: &Health<'_>, step: &Step, instance: InstanceName) -> Result<Tur
             .map_or_else(|| it.to_string(), |(_, why)| why.clone()))
     };
     let forecast = match (step, at == *primary) {
-        (Step::Strike { fault: Fault::Kill, .. }, true) => {
-            foresee(&[Event::Crash(at)], &[Fate::Changes])?
+        (Step::Lose { extent, unprotected, .. }, _) => {
+            may_lose(health, *extent, &at, *unprotected)?
         }
-        (Step::Strike { fault: Fault::Kill, .. }, false) => {
+        // Where each failover asks, the agent starts the server again in its place.
+        (Step::Strike { fault: Fault::Kill, .. }, true) => {
+            let asks = health.spec.heirs(primary).all(|to| health.spec.asks_between(primary, to));
+            let restarts = asks && health.spec.policy.asks_before() != AskBefore::Never;
+            foresee(&[Event::Crash(at)], &[if restarts { Fate::Stays } else { Fate::Changes }])?
+        }
+        (Step::Strike { fault: Fault::Kill | Fault::CutReplication { .. }, .. }, false) => {
             foresee(&[Event::Kill(at)], &[Fate::Stays])?
         }
         (Step::Strike { .. }, true) => {

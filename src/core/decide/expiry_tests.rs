@@ -456,6 +456,7 @@ fn role_renews(leader: &mut Leader, now_ms: u64, session: SessionId) {
         policy: Revision(1),
         set: None,
         hold_limit_ms: 0,
+        promises: None,
     };
     let reports = vec![(0, report)];
     let reply = leader

@@ -146,14 +146,21 @@ impl<'v> Health<'v> {
     /// Whether all instances do their parts, and the sync set holds each standby that it should.
     pub fn is_whole(&self) -> Result<(), Reason> {
         self.is_at_rest()?;
-        self.spec.instances.iter().try_for_each(|one| self.works(&one.name))?;
-        let peers = self.peers(self.primary, |_| true);
+        let names = self.spec.instances.iter().map(|one| &one.name);
+        names.filter(|name| !self.is_kept_down(name)).try_for_each(|name| self.works(name))?;
+        let peers = self.peers(self.primary, |name| !self.is_kept_down(name));
         match &self.role.set {
             Some(set) if !peers.is_empty() && (set.members != peers || !self.role.is_covered()) => {
                 Err(reason!(set_changes))
             }
             _ => Ok(()),
         }
+    }
+
+    /// Whether a drill keeps this instance down.
+    pub fn is_kept_down(&self, name: &InstanceName) -> bool {
+        let annex = self.view.state.annexes().get(&self.spec.name);
+        annex.is_some_and(|it| it.keeps_down(self.spec, self.role, name))
     }
 
     /// The standbys that could acknowledge for `primary`.

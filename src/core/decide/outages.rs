@@ -21,8 +21,12 @@ use crate::state::version::{DRILLS_LEVEL, MEASURES_LEVEL};
 use crate::time::WallMs;
 
 /// What keeps a primary that runs from taking writes.
-const BLOCK: [ConditionKind; 3] =
-    [ConditionKind::DiskStalled, ConditionKind::CommitsWait, ConditionKind::WritesRefused];
+const BLOCK: [ConditionKind; 4] = [
+    ConditionKind::DiskStalled,
+    ConditionKind::RpoBlocks,
+    ConditionKind::CommitsWait,
+    ConditionKind::WritesRefused,
+];
 
 /// The leader's memory between looks.
 #[derive(Clone, Debug, Default)]
@@ -138,6 +142,7 @@ impl Watched {
                 operation: None,
                 lost_ms: Some(0),
                 planned_ms: 0,
+                approval_ms: None,
             };
             match &mut over[..] {
                 [] => over.push(plain),
@@ -227,5 +232,6 @@ fn of_operation(id: Revision, row: &Operation) -> Option<Outage> {
         operation: Some(id),
         lost_ms: row.loss.ms,
         planned_ms: 0,
+        approval_ms: None,
     })
 }

@@ -92,6 +92,8 @@ pub enum ConditionKind {
     PeerRefuses,
     /// A trial login to another instance gets no answer.
     PeerUnreachable,
+    /// Commits wait, because no standby in another region keeps up with the hard RPO.
+    RpoBlocks,
     /// A kind that only a later release knows.
     Other,
 }
@@ -136,6 +138,7 @@ worded!(ConditionKind {
     ArchiveUnreadable = "archive_unreadable",
     PeerRefuses = "peer_refuses",
     PeerUnreachable = "peer_unreachable",
+    RpoBlocks = "rpo_blocks",
     Other = "other",
 });
 

@@ -8,6 +8,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::position::Position;
+use super::promises::Promises;
 use super::start::Armed;
 use crate::id::Revision;
 use crate::state::legacy::report::StoredReport;
@@ -71,7 +72,7 @@ pub struct Watermark {
 }
 
 /// What a renewal says of its holder.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
 #[serde(from = "StoredReport", into = "StoredReport")]
 pub struct HolderReport {
     /// Whether what it guards can outlive its fencer. A disarmed fencer is as weak as none.
@@ -100,6 +101,9 @@ pub struct HolderReport {
     /// committed (K5). 0: no such promise. It counts only if the holder is armed.
     #[n(7)]
     pub hold_limit_ms: u64,
+    /// The promises that rest on standbys; `None`: there is none.
+    #[n(8)]
+    pub promises: Option<Box<Promises>>,
 }
 
 /// When the last process of a holder had ended: beside a receipt that says that it did.

@@ -15,7 +15,7 @@ use crate::id::{
     Epoch, Incarnation, InstanceName, Locality, PartitionName, Revision, ServiceName, SessionId,
 };
 use crate::mutant::{Mutant, leaves_out};
-use crate::spec::{CoordinatorLoss, InstanceSpec, Mode, ReadWeights, TopologyKind};
+use crate::spec::{CoordinatorLoss, InstanceSpec, ReadWeights, TopologyKind};
 use crate::state::role::plan;
 use crate::state::role::row::{Operation, ServiceRole};
 use crate::state::service::Service;
@@ -242,7 +242,7 @@ fn write(
         return Write::Nobody(Closed::Undeclared);
     };
     let policy = &service.spec.policy;
-    let holds = policy.mode == Mode::Quorum && policy.on_coordinator_loss == CoordinatorLoss::Hold;
+    let holds = policy.on_coordinator_loss == CoordinatorLoss::Hold;
     match believes(lease.session) {
         _ if leaves_out(Mutant::RoutesBelieve) => {}
         Belief::Live => {}

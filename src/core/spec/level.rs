@@ -1,18 +1,25 @@
 //! The feature level that a policy needs.
 
-use super::Policy;
 use super::policy_key::{KeyKind, PolicyKey};
 use super::policy_keys::POLICY_KEYS;
-use crate::state::version::{FIRST_FEATURE_LEVEL, REGIONS_LEVEL};
+use super::{CoordinatorLoss, Mode, Policy};
+use crate::state::version::{FIRST_FEATURE_LEVEL, RECOVERY_LEVEL, REGIONS_LEVEL};
 
 impl Policy {
     /// The feature level at which a cluster does all that this policy says.
     pub fn level_to_obey(&self) -> u32 {
-        if self.placement.hold_limit_ms > 0 {
+        if self.holds_by_witnesses() || self.placement.hard_rpo_ms().is_some() {
+            RECOVERY_LEVEL
+        } else if self.placement.hold_limit_ms > 0 {
             self.level().max(REGIONS_LEVEL)
         } else {
             self.level()
         }
+    }
+
+    /// Whether the primary goes on without the nodes in lease mode (K7).
+    pub fn holds_by_witnesses(&self) -> bool {
+        (self.mode, self.on_coordinator_loss) == (Mode::Lease, CoordinatorLoss::Hold)
     }
 
     /// The feature level that every member must have before this policy may be in the log.

@@ -11,7 +11,12 @@ use crate::id::InstanceName;
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_TTL_MS};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
-use crate::state::version::REGIONS_LEVEL;
+use crate::state::version::{RECOVERY_LEVEL, REGIONS_LEVEL};
+
+/// A hard RPO exceeds the ttl by this much: commits return only while a whole lease fits into it (H7).
+const RPO_BEYOND_TTL_MS: u64 = 2_000;
+/// The block begins about 2 s before the RPO is used up. A shorter RPO would block on each hiccup.
+const LEAST_HARD_RPO_MS: u64 = 5_000;
 
 /// A service over regions. The default is that of releases without these keys: one region, or no difference
 /// between regions.
@@ -62,7 +67,7 @@ pub enum OnRpo {
     #[default]
     #[n(0)]
     Alarm,
-    /// The primary shuts clients out.
+    /// Commits wait (protocol.md H7).
     #[n(1)]
     Block,
 }
@@ -84,6 +89,11 @@ impl Default for Placement {
 impl Placement {
     /// The tier of a service that names none.
     pub const USUAL_TIER: u32 = 1;
+
+    /// The RPO that the primary keeps by a block.
+    pub fn hard_rpo_ms(&self) -> Option<u64> {
+        (self.on_rpo == OnRpo::Block).then_some(self.rpo_ms)
+    }
 
     /// The place of a region among those that may hold the primary; `None`: it may not.
     pub fn rank(&self, region: &str) -> Option<usize> {
@@ -116,6 +126,20 @@ impl ServiceSpec {
     /// Whether an instance may be primary, by its priority and its region.
     pub fn may_lead(&self, one: &InstanceSpec) -> bool {
         one.electable() && self.policy.placement.rank(&one.locality.region).is_some()
+    }
+
+    /// The other instances that may be primary.
+    pub fn heirs<'s>(&'s self, holder: &'s InstanceName) -> impl Iterator<Item = &'s InstanceName> {
+        let may_lead = self.instances.iter().filter(|one| self.may_lead(one));
+        may_lead.map(|one| &one.name).filter(move |name| *name != holder)
+    }
+
+    /// Those of them in other regions. A hard RPO is about these.
+    pub fn remote_heirs<'s>(
+        &'s self,
+        holder: &'s InstanceName,
+    ) -> impl Iterator<Item = &'s InstanceName> {
+        self.heirs(holder).filter(move |name| !self.is_near(holder, name))
     }
 
     /// The other instances for which commits of `holder` may wait.
@@ -236,15 +260,34 @@ impl ServiceSpec {
             let fix = reason!(fix_hold_range, least = ttl_ms, most = MAX_TTL_MS);
             problems.add("policy.hold_limit_ms", problem, fix);
         }
-        if on_rpo == OnRpo::Block {
+        if on_rpo == OnRpo::Block && level < RECOVERY_LEVEL {
             let problem = reason!(rpo_cannot_block);
             problems.add("policy.on_rpo", problem, reason!(fix_alarm));
+        } else if on_rpo == OnRpo::Block {
+            self.check_hard_rpo(problems);
         }
         if tier > LAST_TIER {
             let problem = reason!(no_tier, tier);
             problems.add("policy.tier", problem, reason!(fix_tier_range));
         }
         self.check_regions(problems);
+    }
+
+    fn check_hard_rpo(&self, problems: &mut Problems) {
+        let (rpo_ms, ttl_ms) = (self.policy.placement.rpo_ms, self.policy.ttl_ms);
+        let least = ttl_ms.saturating_add(RPO_BEYOND_TTL_MS).max(LEAST_HARD_RPO_MS);
+        if rpo_ms < least {
+            let problem = reason!(hard_rpo_too_short, rpo_ms, ttl_ms);
+            problems.add("policy.rpo_ms", problem, reason!(fix_at_least, least));
+        }
+        let mut heirs = self.instances.iter().filter(|one| self.may_lead(one));
+        if heirs.any(|one| self.remote_heirs(&one.name).next().is_none()) {
+            problems.add(
+                "policy.on_rpo",
+                reason!(hard_rpo_in_one_region),
+                reason!(fix_remote_heir),
+            );
+        }
     }
 
     fn check_regions(&self, problems: &mut Problems) {
@@ -302,7 +345,8 @@ impl ServiceSpec {
             ),
             SyncScope::Regions => {}
             SyncScope::Region => {
-                if self.policy.placement.hold_limit_ms == 0 {
+                let Placement { hold_limit_ms, on_rpo, .. } = self.policy.placement;
+                if hold_limit_ms == 0 && on_rpo == OnRpo::Alarm {
                     warnings.add(
                         "policy.hold_limit_ms",
                         reason!(loss_without_bound),

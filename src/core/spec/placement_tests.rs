@@ -97,7 +97,7 @@ fn the_hold_limit_the_tier_and_on_rpo_have_their_ranges() {
     let early = usual(|_| {}).validate_at(&Timing::LAN, PLACEMENT_LEVEL);
     names(&early, [field, "knows no limit yet", "use 0"]);
     refused(&usual(|it| it.tier = 10), ["policy.tier", "10 is no tier", "to 9"]);
-    refused(&usual(|it| it.on_rpo = OnRpo::Block), ["policy.on_rpo", "does not block", "alarm"]);
+    refused(&usual(|it| it.on_rpo = OnRpo::Block), ["policy.rpo_ms", "too_short", "5000"]);
 }
 
 #[test]

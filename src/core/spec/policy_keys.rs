@@ -7,10 +7,10 @@
 use super::policy_key::Guarded::{Always, IfWeaker, Never};
 use super::policy_key::KeyKind::{Flag, List, Number, Optional, Small, Table, Text, Weights, Word};
 use super::policy_key::{KeyValue, Keys, PolicyKey};
-use super::{Check, Policy, VerifyPolicy};
+use super::{Check, OnRpo, Policy, VerifyPolicy};
 use crate::state::version::{
     DETECTION_LEVEL, DRAIN_LEVEL, DRILLS_LEVEL, FIRST_FEATURE_LEVEL, PLACEMENT_LEVEL,
-    REGIONS_LEVEL, STRICT_LEVEL, VERIFY_LEVEL,
+    RECOVERY_LEVEL, REGIONS_LEVEL, STRICT_LEVEL, VERIFY_LEVEL,
 };
 use crate::verify::Effort;
 
@@ -56,14 +56,19 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
             Regent shows it. `\"strict\"`: Regent also terminates such sessions and refuses such roles and \
             databases", ..KEY },
     PolicyKey { name: "on_coordinator_loss", kind: Word(|it| &mut it.on_coordinator_loss),
-        allowed: "`\"hold\"` (quorum mode only), `\"stop\"`",
         comment: "hold: without nodes, go on while standbys acknowledge | stop: do not",
-        meaning: "when the primary reaches no node. `\"hold\"`: the primary goes on while standbys \
-            acknowledge its commits. `\"stop\"`: the primary stops when its lease ends", ..KEY },
+        meaning: "when the primary reaches no node. `\"hold\"`: the primary [goes on while its standbys \
+            acknowledge](concepts.md#when-the-nodes-are-away). `\"stop\"`: the primary stops when its lease \
+            ends", ..KEY },
     PolicyKey { name: "max_failover_scope", kind: Word(|it| &mut it.max_failover_scope),
         guard: IfWeaker(11, |was, now| now.max_failover_scope > was.max_failover_scope),
         comment: "zone | region | any: how far an automatic failover may go",
         meaning: "how far from the old primary an automatic failover may go", ..KEY },
+    PolicyKey { name: "ask_before_failover", kind: Word(|it| it.ask_before_failover.get_or_insert_default()),
+        level: RECOVERY_LEVEL, guard: IfWeaker(14, |was, now| now.asks_before() < was.asks_before()),
+        comment: "never | leaves_region | leaves_zone | always: such a failover waits for approval",
+        meaning: "the automatic failovers that [wait for approval](concepts.md#ask-before-a-failover), \
+            although they have their proofs", ..KEY },
     PolicyKey { name: "survive", kind: Word(|it| &mut it.survive), example: "\"zone\"",
         comment: "instance | zone | region: the service must survive the loss of one",
         meaning: "Regent refuses a declaration that does not survive the loss of one of these. With \
@@ -95,13 +100,16 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         meaning: "no instance may be declared outside these. Only an `admin` certificate can add a region to \
             one of the two lists", ..KEY },
     PolicyKey { name: "rpo_ms", kind: Number(|it| &mut it.placement.rpo_ms), level: PLACEMENT_LEVEL,
+        guard: IfWeaker(15, |was, now| blocks(was) && now.placement.rpo_ms > was.placement.rpo_ms),
+        allowed: "with `on_rpo = \"block\"`: at least 5,000, and `ttl_ms` + 2,000",
         comment: "the oldest state that another region may have. 0: any",
         meaning: "the RPO: the oldest state that another region may have. When it is older, `explain` and \
             the metrics say `RegionBehind`. 0: any", ..KEY },
     PolicyKey { name: "on_rpo", kind: Word(|it| &mut it.placement.on_rpo), level: PLACEMENT_LEVEL,
-        allowed: "`\"alarm\"`",
-        comment: "alarm: show a region that is older",
-        meaning: "what happens then. No other value is allowed yet", ..KEY },
+        guard: IfWeaker(16, |was, now| blocks(was) && !blocks(now)),
+        comment: "alarm: show a region that is older | block: commits wait before it is",
+        meaning: "`\"alarm\"`: Regent only reports that region. `\"block\"`: [commits \
+            wait](regions.md#a-hard-rpo) before all other regions are that old", ..KEY },
     PolicyKey { name: "hold_limit_ms", kind: Number(|it| &mut it.placement.hold_limit_ms),
         level: PLACEMENT_LEVEL,
         guard: IfWeaker(13, |was, now| now.placement.hold_limit_ms != was.placement.hold_limit_ms),
@@ -225,6 +233,10 @@ pub static POLICY_KEYS: &[PolicyKey] = &[
         comment: "the most that it reads from each server. 0: no limit",
         meaning: "the most that they read from each server in a second. 0: no limit", ..KEY },
 ];
+
+fn blocks(policy: &Policy) -> bool {
+    policy.placement.on_rpo == OnRpo::Block
+}
 
 fn check(policy: &mut Policy) -> &mut Check {
     let [user, database, query] = Default::default();

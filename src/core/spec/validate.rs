@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, LoweredSync, Mode, OnViolation,
-    Policy, Problem, ServiceSpec, SyncScope, TooFewSync, TopologyKind,
+    AwaitRouters, Engine, InstanceSpec, LossBound, LoweredSync, Mode, OnViolation, Policy, Problem,
+    ServiceSpec, SyncScope, TooFewSync, TopologyKind,
 };
 use crate::limits::{MAX_INSTANCES, MAX_NAME_BYTES, MAX_PARTITIONS, MAX_TEXT_BYTES, MAX_TTL_MS};
 use crate::reason;
 use crate::reason::Reason;
-use crate::state::version::FEATURE_LEVEL;
+use crate::state::version::{FEATURE_LEVEL, RECOVERY_LEVEL};
 use crate::timing::{Timing, TtlAsk};
 
 /// What an agent needs to stop PostgreSQL, until its own measurements say more (C6).
@@ -71,7 +71,7 @@ impl ServiceSpec {
         self.check_instances(&mut problems);
         self.check_partitions(&mut problems);
         self.check_engine(&mut problems);
-        self.check_sync(&mut problems);
+        self.check_sync(level, &mut problems);
         self.check_times(timing, &mut problems);
         self.check_placement(level, &mut problems);
         self.check_approvals(&mut problems);
@@ -223,9 +223,16 @@ impl ServiceSpec {
         if self.policy.mode == Mode::Quorum {
             problems.add("policy.mode", reason!(exec_cannot_prove), reason!(fix_exec_mode));
         }
+        if self.policy.holds_by_witnesses() {
+            problems.add(
+                "policy.on_coordinator_loss",
+                reason!(exec_cannot_hold),
+                reason!(fix_stop),
+            );
+        }
     }
 
-    fn check_sync(&self, problems: &mut Problems) {
+    fn check_sync(&self, level: u32, problems: &mut Problems) {
         let Policy { mode, sync_standbys, min_sync_standbys, on_too_few_sync, .. } = self.policy;
         if mode == Mode::Lease {
             if sync_standbys > 0 || min_sync_standbys > 0 {
@@ -236,7 +243,7 @@ impl ServiceSpec {
                     reason!(fix_omit_or_quorum),
                 );
             }
-            if self.policy.on_coordinator_loss == CoordinatorLoss::Hold {
+            if self.policy.holds_by_witnesses() && level < RECOVERY_LEVEL {
                 problems.add(
                     "policy.on_coordinator_loss",
                     reason!(lease_mode_cannot_hold),

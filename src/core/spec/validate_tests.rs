@@ -268,9 +268,9 @@ fn a_bound_that_promises_less_than_it_seems_is_warned_of() {
 }
 
 #[test]
-fn in_lease_mode_nothing_can_be_held() {
+fn a_hold_in_lease_mode_needs_its_feature_level() {
     let mut spec = service(Mode::Lease, &["z1", "z2"]);
-    assert_eq!(fields(&spec), [""; 0]);
     spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
-    assert_eq!(fields(&spec), ["policy.on_coordinator_loss"]);
+    assert_eq!(fields(&spec), [""; 0]);
+    assert_eq!(spec.validate_at(&Timing::LAN, 18)[0].field, "policy.on_coordinator_loss");
 }

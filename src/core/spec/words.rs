@@ -4,8 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::{
-    CoordinatorLoss, Engine, LoweredSync, Mode, OnRpo, OnViolation, Scope, Survive, SyncScope,
-    TooFewSync, TopologyKind,
+    AskBefore, CoordinatorLoss, Engine, LoweredSync, Mode, OnRpo, OnViolation, Scope, Survive,
+    SyncScope, TooFewSync, TopologyKind,
 };
 
 /// A word that names no choice.
@@ -76,6 +76,12 @@ words!(OnViolation { Refuse = "refuse", Ask = "ask", Accept = "accept" });
 words!(Scope { Zone = "zone", Region = "region", Any = "any" });
 words!(SyncScope { Everywhere = "everywhere", Region = "region", Regions = "any" });
 words!(OnRpo { Alarm = "alarm", Block = "block" });
+words!(AskBefore {
+    Never = "never",
+    LeavesRegion = "leaves_region",
+    LeavesZone = "leaves_zone",
+    Always = "always",
+});
 words!(Survive { Instance = "instance", Zone = "zone", Region = "region" });
 
 #[cfg(test)]

@@ -258,7 +258,7 @@ pub(super) fn allow(
 ) -> Result<Reply, Rejection> {
     check_reason("reason", reason, MAX_TEXT_BYTES)?;
     let old = service::open(draft, &spec.name)?;
-    service::first_problem(spec.validate(&draft.rows().cluster().timing), "")?;
+    service::first_problem(spec.validate_at(&draft.rows().cluster().timing, draft.level()), "")?;
     service::first_problem(
         settings.map(|it| it.validate_at(&spec, draft.level())).unwrap_or_default(),
         "",

@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::journal::Draft;
+use super::moves::Area;
 use super::role::row::ServiceRole;
 use super::version::{ANNEX_LEVEL, PERMITS_LEVEL};
 use crate::cutover::History;
 use crate::id::{Incarnation, InstanceName, Revision, ServiceName};
+use crate::reason;
 use crate::spec::ServiceSpec;
 
 /// PostgreSQL keeps 63 bytes of a stream's name. The tag and its separator take 17.
@@ -38,6 +40,32 @@ pub struct Annex {
     #[n(4)]
     #[serde(skip)]
     pub former_names: Option<BTreeMap<InstanceName, (u64, String)>>,
+    /// The newest failover that approvers have let begin, and the region of its candidate (H9).
+    #[n(5)]
+    #[serde(skip)]
+    pub allowed: Option<(Revision, String)>,
+    /// The grant that has lifted the hard RPO, until a renewal promises it again (H7).
+    #[n(6)]
+    #[serde(skip)]
+    pub rpo_lifted: Option<Revision>,
+    /// The newest loss of an area that a drill has staged.
+    #[n(7)]
+    #[serde(skip)]
+    pub staged: Option<Staged>,
+}
+
+/// A switchover that stands for the loss of the primary's zone or region (V4).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Staged {
+    /// The switchover.
+    #[n(0)]
+    pub operation: Revision,
+    /// Its grant needs a yes, as that of a failover would.
+    #[n(1)]
+    pub asks: bool,
+    /// The area whose instances stay down; `None`: the drill has gone on, or has stopped.
+    #[n(2)]
+    pub down: Option<Area>,
 }
 
 impl Annex {
@@ -54,6 +82,30 @@ impl Annex {
     /// The region that this role change was asked for.
     pub fn region_of(&self, operation: Revision) -> Option<&str> {
         self.region.as_ref().filter(|(of, _)| *of == operation).map(|(_, region)| region.as_str())
+    }
+
+    /// V4: whether a drill keeps this instance down. It does so once the candidate has the end of the old
+    /// primary's WAL, and never during a failover.
+    pub fn keeps_down(&self, spec: &ServiceSpec, role: &ServiceRole, name: &InstanceName) -> bool {
+        let (Some(area), Some(holder)) =
+            (self.staged.as_ref().and_then(|it| it.down.as_ref()), &role.holder)
+        else {
+            return false;
+        };
+        let is_inside = |name| spec.instance(name).is_some_and(|one| area.holds(&one.locality));
+        is_inside(name)
+            && role.fence.as_ref().map_or(!is_inside(holder), |fence| {
+                let end = |name| fence.receipts.get(name).and_then(|receipt| receipt.position);
+                let ends = fence.kind.wanted().and_then(end).zip(end(holder));
+                fence.kind.is_planned()
+                    && is_inside(holder)
+                    && ends.is_some_and(|(own, end)| own.covers(&end))
+            })
+    }
+
+    /// The region to which approvers have let this failover go.
+    pub fn allowed_region_of(&self, operation: Revision) -> Option<&str> {
+        self.allowed.as_ref().filter(|(of, _)| *of == operation).map(|(_, region)| region.as_str())
     }
 
     /// The history that was chosen for this cutover.
@@ -176,6 +228,21 @@ pub(super) fn rename(
 pub(super) fn aim_at(draft: &mut Draft<'_>, name: &ServiceName, region: String) {
     let operation = draft.revision;
     change(draft, name, |row| row.region = Some((operation, region)));
+}
+
+/// People have sent the role to another region, whose primary may have no remote standby for a long time.
+pub(super) fn lift_rpo(draft: &mut Draft<'_>, name: &ServiceName) {
+    let grant = draft.revision;
+    change(draft, name, |row| row.rpo_lifted = Some(grant));
+    draft.note("rpo.lifted", name.as_str(), "", reason!(rpo_lifted));
+}
+
+/// The hard RPO is in force again, or is declared no more.
+pub(super) fn end_lift(draft: &mut Draft<'_>, name: &ServiceName) {
+    if draft.rows().annexes().get(name).is_some_and(|row| row.rpo_lifted.is_some()) {
+        change(draft, name, |row| row.rpo_lifted = None);
+        draft.note("rpo.lift_ended", name.as_str(), "", reason!(rpo_lift_ended));
+    }
 }
 
 /// The row goes with its service.

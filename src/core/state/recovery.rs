@@ -11,7 +11,7 @@ use super::State;
 use super::describe::{check_text, invalid, not_found};
 use super::journal::Draft;
 use super::role::by_cluster;
-use super::version::MEASURES_LEVEL;
+use super::version::{MEASURES_LEVEL, RECOVERY_LEVEL};
 use super::windows::WindowKind;
 use crate::calendar::Span;
 use crate::drill::Targets;
@@ -67,6 +67,10 @@ pub struct Outage {
     /// The part of it in windows of maintenance. `apply` computes that.
     #[n(6)]
     pub planned_ms: u64,
+    /// The part of it in which an approval request waited; `None`: no part. `apply` computes that too.
+    #[n(7)]
+    #[serde(skip)]
+    pub approval_ms: Option<u64>,
 }
 
 /// The past of one service.
@@ -252,6 +256,9 @@ pub(super) fn record(
     });
     outage.planned_ms =
         outage.span.covered_ms(planned.flat_map(|row| row.open_within(outage.span)).collect());
+    let waits = rows.operations_of(name).flat_map(|(_, row)| row.approval_spans(draft.at));
+    outage.approval_ms = Some(outage.span.covered_ms(waits.collect()))
+        .filter(|ms| *ms > 0 && draft.level() >= RECOVERY_LEVEL);
     record.outages.push_back(outage);
     if record.outages.len() > MAX_OUTAGES
         && let Some(oldest) = record.outages.pop_front()
@@ -306,6 +313,7 @@ pub(super) fn drilled(draft: &mut Draft<'_>, name: &ServiceName) {
 
 /// The service is deleted.
 pub(super) fn forget(draft: &mut Draft<'_>, name: &ServiceName) {
+    super::drills::schedule::forget(draft, name);
     if draft.rows().records().contains_key(name) {
         draft.set_record(name, None);
     }

@@ -42,7 +42,8 @@ pub const FIRST_FEATURE_LEVEL: u32 = 1;
 /// at, times of detection, a service's check, and a declared `password_encryption`; 18: numbered fields,
 /// reasons as codes, one record of operations, one kind of approval request, verifications, bindings, and
 /// approvers who guard the whole declaration; 19: the backup that a restore begins with, differences that
-/// end only when found equal, backups with the whole audit chain, and permits.
+/// end only when found equal, backups with the whole audit chain, permits, and policies for disaster
+/// recovery.
 pub const FEATURE_LEVEL: u32 = 19;
 
 /// The level from which snapshots hold the roles of services.
@@ -146,6 +147,10 @@ pub const BACKUP_LEVEL: u32 = 19;
 /// The level from which a voluntary disruption needs a permit, and streams keep their names until they get
 /// one.
 pub const PERMITS_LEVEL: u32 = 19;
+
+/// The level from which a policy may ask before each failover, block commits for its RPO, or hold in lease
+/// mode, and a drill may have a schedule or lose an area.
+pub const RECOVERY_LEVEL: u32 = 19;
 
 /// This binary is too old for the cluster's level; it must stop before it misreads an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,5 @@
-//! Windows: freezes, times of maintenance, and switchovers that wait for their time (docs/adr/0024).
+//! Windows: freezes, times of maintenance, schedules of drills, and switchovers that wait for their time
+//! (docs/adr/0024).
 //!
 //! A window only delays or begins ordinary operations. No safety rests on this table.
 
@@ -9,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use super::describe::{check_reason, check_text, invalid, not_found};
+use super::drills::schedule::{self, DrillSchedule};
 use super::journal::Draft;
 use super::moves::Area;
 use super::role::{by_cluster, plan};
@@ -95,6 +97,10 @@ pub enum WindowKind {
         #[n(2)]
         overrides_freeze: bool,
     },
+    /// A probe asks for one drill.
+    #[n(3)]
+    #[serde(skip)]
+    Drill(#[n(0)] Box<DrillSchedule>),
 }
 
 impl WindowKind {
@@ -104,6 +110,7 @@ impl WindowKind {
             Self::Freeze => "freeze",
             Self::Maintenance => "maintenance",
             Self::Switchover { .. } => "switchover",
+            Self::Drill(_) => "drill",
         }
     }
 }
@@ -140,9 +147,13 @@ pub struct Window {
 }
 
 impl Window {
-    /// The opening that holds `now`, or else the next one. `None`: the window is over.
+    /// The opening that holds `now`, or else the next one. `None`: the window is over. A schedule leaves
+    /// out the openings in which its drill is not due.
     pub fn next(&self, now: WallMs) -> Option<Span> {
-        self.spec.when.next(now).filter(|_| self.end.is_none())
+        match self.schedule() {
+            Some(schedule) => schedule.next(&self.spec.when, now),
+            None => self.spec.when.next(now).filter(|_| self.end.is_none()),
+        }
     }
 
     /// The times within `span` at which it was open.
@@ -229,10 +240,11 @@ fn check_selector(draft: &Draft<'_>, selector: &Selector) -> Result<(), Rejectio
     Ok(())
 }
 
-pub(super) fn add(draft: &mut Draft<'_>, spec: WindowSpec) -> Result<Reply, Rejection> {
+pub(super) fn add(draft: &mut Draft<'_>, mut spec: WindowSpec) -> Result<Reply, Rejection> {
     check_text("reason", &spec.reason, MAX_TEXT_BYTES / 2)?;
     spec.when.check(draft.at).map_err(|(problem, fix)| invalid("window", problem, fix))?;
     check_selector(draft, &spec.selector)?;
+    let replaced = schedule::admit(draft, &mut spec)?;
     let rows = draft.rows();
     if let WindowKind::Switchover { from, to, .. } = &spec.kind {
         let [name] = &spec.selector.services[..] else {
@@ -246,7 +258,7 @@ pub(super) fn add(draft: &mut Draft<'_>, spec: WindowSpec) -> Result<Reply, Reje
         to.choose(&service.spec, from, |_| true)
             .map_err(|why| invalid("to", why, reason!(fix_name_standby)))?;
     }
-    if rows.windows().len() >= MAX_WINDOWS {
+    if rows.windows().len() >= MAX_WINDOWS && replaced.is_none() {
         let over =
             rows.windows().iter().find(|(_, row)| row.next(draft.at).is_none()).map(|(id, _)| *id);
         let full = || Rejection::Quota { what: reason!(limit_windows), limit: MAX_WINDOWS as u64 };
@@ -263,6 +275,9 @@ pub(super) fn add(draft: &mut Draft<'_>, spec: WindowSpec) -> Result<Reply, Reje
         &spec.reason,
         reason!(window_added, kind = spec.kind.name(), id, when),
     );
+    if let Some(replaced) = replaced {
+        draft.set_window(&replaced, None);
+    }
     draft.set_window(&id, Some(Window { spec, by: draft.by.to_string(), end: None }));
     Ok(Reply::Done { revision: id })
 }

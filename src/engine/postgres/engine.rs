@@ -87,6 +87,11 @@ impl Engine for Postgres {
         observe::facts(self, after(within)).await
     }
 
+    async fn nudge(&self, within: Duration) -> Result<(), ChangeError> {
+        let by = after(within);
+        synchronous_standbys::nudge(&*self.monitor(by).await?, by).await
+    }
+
     async fn canary(&self, within: Duration) -> Result<Duration, CommitError> {
         self.canary.run(&self.options, CANARY, after(within)).await
     }

@@ -142,7 +142,12 @@ impl PeerService for PeerHandler {
         if renewals.len() > MAX_RENEWALS_PER_ENTRY {
             return Err(Status::invalid_argument("too many renewals in one call"));
         }
-        match self.0.merger.submit(FullRenewal::join(renewals, reports), left).await {
+        let mut batch = FullRenewal::join(renewals, reports);
+        if !sent.promises.is_empty() {
+            let promises = postcard::from_bytes(&sent.promises).map_err(unreadable)?;
+            FullRenewal::add_promises(&mut batch, promises);
+        }
+        match self.0.merger.submit(batch, left).await {
             Ok(outcomes) => {
                 let outcomes = postcard::to_stdvec(&outcomes).expect("outcomes are plain numbers");
                 let revision = self.0.state.read().revision().0;

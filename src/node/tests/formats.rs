@@ -2,7 +2,7 @@
 
 use std::fmt::Debug;
 
-use regent_core::command::{PlacedReports, Renewal};
+use regent_core::command::{PlacedPromises, PlacedReports, Renewal};
 use regent_core::reply::{RenewalOutcome, Reply};
 use regent_formats::Format;
 use serde::Serialize;
@@ -19,5 +19,6 @@ fn what_is_forwarded_is_read_and_written_as_each_release_did() {
     body::<Reply>("forwarded-reply");
     body::<Vec<Renewal>>("forwarded-renewals");
     body::<PlacedReports>("forwarded-reports");
+    body::<PlacedPromises>("forwarded-promises");
     body::<Vec<RenewalOutcome>>("forwarded-outcomes");
 }

@@ -224,6 +224,41 @@ impl Client {
         self.write(method::PAUSE, message).await
     }
 
+    /// The freezes, times of maintenance and schedules that the nodes keep.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn list_windows(
+        &self,
+        freshness: Freshness,
+    ) -> Result<v1::WindowsResponse, CallError> {
+        let request = v1::ListWindowsRequest { read: freshness_out(freshness) };
+        self.call(Safety::Read, method::LIST_WINDOWS, &request).await
+    }
+
+    /// Adds one of them.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn add_window(&self, spec: v1::WindowSpec) -> Result<v1::WindowsResponse, CallError> {
+        self.write(method::ADD_WINDOW, |request| v1::AddWindowRequest { request, spec: Some(spec) })
+            .await
+    }
+
+    /// Ends one of them.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn remove_window(
+        &self,
+        id: u64,
+        reason: &str,
+    ) -> Result<v1::WindowsResponse, CallError> {
+        let reason = reason.to_owned();
+        self.write(method::REMOVE_WINDOW, |request| v1::RemoveWindowRequest { request, id, reason })
+            .await
+    }
+
     /// Ends a pause.
     ///
     /// # Errors

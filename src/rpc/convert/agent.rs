@@ -314,6 +314,8 @@ pub fn instruction_out(told: &Instruction, node: u64) -> v1::CoordinatorMessage 
             .collect(),
         repeat_start: told.repeat_start,
         rest_ms: told.rest_ms,
+        rpo_lifted: told.is_rpo_lifted,
+        kept_down: told.is_kept_down,
         restore_history: history.map(|it| it.to_string()).unwrap_or_default(),
         restore_backup: told.cutover.as_ref().and_then(|it| it.backup.clone()).unwrap_or_default(),
         verify: told.verify.as_ref().map(verify::order_out),
@@ -411,6 +413,8 @@ fn instruction_in(told: v1::Instruction) -> Result<Instruction, Invalid> {
         stream_names: told.stream_names.into_iter().map(named).collect::<Result<_, Invalid>>()?,
         repeat_start: told.repeat_start,
         rest_ms: told.rest_ms,
+        is_rpo_lifted: told.rpo_lifted,
+        is_kept_down: told.kept_down,
         verify: told.verify.map(verify::order_in).transpose()?,
         differs: Some(told.differs).filter(|it| !it.is_empty()),
         site: site

@@ -1,7 +1,10 @@
 //! Drills, forecasts and recovery figures, for the wire.
 
 use regent_core::decide::forecast::{Event, Forecast};
-use regent_core::drill::{Fault, Guards, Lost, MAX_CUT_SECONDS, Measured, Plan, Step, Targets};
+use regent_core::drill::{
+    Extent, Fault, Guards, Lost, MAX_CUT_SECONDS, Measured, Plan, Step, Targets,
+    USUAL_ANSWER_SECONDS,
+};
 use regent_core::id::{Revision, ServiceName};
 use regent_core::limits::MAX_SELECTED;
 use regent_core::spec::ServiceSpec;
@@ -18,7 +21,17 @@ use super::windows::{destination_in, destination_out, span_out, weekly_in, weekl
 use crate::pb::v1;
 
 /// What a step can do.
-pub const ACTIONS: [&str; 6] = ["switchover", "stay", "home", "kill", "cut", "restore"];
+pub const ACTIONS: [&str; 9] = [
+    "switchover",
+    "stay",
+    "home",
+    "kill",
+    "cut",
+    "restore",
+    "cut_replication",
+    "lose_zone",
+    "lose_region",
+];
 
 fn named(name: Option<impl ToString>) -> String {
     name.map(|it| it.to_string()).unwrap_or_default()
@@ -26,16 +39,19 @@ fn named(name: Option<impl ToString>) -> String {
 
 pub(super) fn fault_out((id, fault): (Revision, Fault)) -> v1::DrillFault {
     let cut_seconds = if let Fault::Cut { seconds } = fault { seconds } else { 0 };
-    v1::DrillFault { id: id.0, kill: fault == Fault::Kill, cut_seconds }
+    let detach_seconds = if let Fault::CutReplication { seconds } = fault { seconds } else { 0 };
+    v1::DrillFault { id: id.0, kill: fault == Fault::Kill, cut_seconds, detach_seconds }
 }
 
 /// A fault of a later release is not caused, and so never confirmed.
 pub(super) fn fault_in(told: v1::DrillFault) -> Option<(Revision, Fault)> {
-    match (told.kill, told.cut_seconds) {
-        (true, 0) => Some((Revision(told.id), Fault::Kill)),
-        (false, seconds @ 1..=MAX_CUT_SECONDS) => Some((Revision(told.id), Fault::Cut { seconds })),
-        _ => None,
-    }
+    let fault = match (told.kill, told.cut_seconds, told.detach_seconds) {
+        (true, 0, 0) => Fault::Kill,
+        (false, seconds @ 1..=MAX_CUT_SECONDS, 0) => Fault::Cut { seconds },
+        (false, 0, seconds @ 1..=MAX_CUT_SECONDS) => Fault::CutReplication { seconds },
+        _ => return None,
+    };
+    Some((Revision(told.id), fault))
 }
 
 /// One step.
@@ -46,8 +62,17 @@ pub fn step_in(step: &v1::DrillStep) -> Result<Step, Invalid> {
     let instance = || {
         (!step.instance.is_empty()).then(|| instance_name("instance", &step.instance)).transpose()
     };
+    let lose = |extent| Step::Lose {
+        extent,
+        answer_seconds: if step.answer_seconds == 0 {
+            USUAL_ANSWER_SECONDS
+        } else {
+            step.answer_seconds
+        },
+        unprotected: step.unprotected,
+    };
     Ok(match (step.action.as_str(), step.seconds) {
-        ("stay" | "cut", 0) => {
+        ("stay" | "cut" | "cut_replication", 0) => {
             return Err(Invalid::new(
                 "seconds",
                 "it is missing or 0",
@@ -63,6 +88,11 @@ pub fn step_in(step: &v1::DrillStep) -> Result<Step, Invalid> {
         ("restore", _) => Step::Restore { recipe: step.recipe.clone() },
         ("kill", _) => Step::Strike { fault: Fault::Kill, instance: instance()? },
         ("cut", seconds) => Step::Strike { fault: Fault::Cut { seconds }, instance: instance()? },
+        ("cut_replication", seconds) => {
+            Step::Strike { fault: Fault::CutReplication { seconds }, instance: instance()? }
+        }
+        ("lose_zone", _) => lose(Extent::Zone),
+        ("lose_region", _) => lose(Extent::Region),
         (other, _) => {
             return Err(Invalid::new(
                 "do",
@@ -92,6 +122,13 @@ fn step_out(step: &Step) -> v1::DrillStep {
         }
         Step::Strike { fault: Fault::Cut { seconds }, instance } => {
             v1::DrillStep { instance: named(instance.as_ref()), ..of("cut", *seconds) }
+        }
+        Step::Strike { fault: Fault::CutReplication { seconds }, instance } => {
+            v1::DrillStep { instance: named(instance.as_ref()), ..of("cut_replication", *seconds) }
+        }
+        &Step::Lose { extent, answer_seconds, unprotected } => {
+            let action = if extent == Extent::Zone { "lose_zone" } else { "lose_region" };
+            v1::DrillStep { answer_seconds, unprotected, ..of(action, 0) }
         }
     }
 }
@@ -153,7 +190,8 @@ pub fn plan_in(plan: &v1::DrillPlan, now: WallMs) -> Result<Plan, Invalid> {
     Ok(plan)
 }
 
-fn plan_out(plan: &Plan) -> v1::DrillPlan {
+/// A plan, for the wire. It names each default.
+pub fn plan_out(plan: &Plan) -> v1::DrillPlan {
     v1::DrillPlan {
         name: plan.name.clone(),
         service: plan.service.to_string(),
@@ -210,6 +248,7 @@ pub fn drill_out(id: Revision, row: &Drill) -> v1::Drill {
         worst: guards_out(row.worst),
         started_revision: row.home.as_ref().map_or(0, |(_, at)| at.0),
         ended_revision: end.map_or(0, |end| end.revision.0),
+        approval_ms: row.approval_ms,
         hash: named(end.map(|_| row.hash())),
     }
 }
@@ -283,6 +322,7 @@ pub fn recovery_out(spec: &ServiceSpec, summary: &Summary<'_>) -> v1::Recovery {
         operation: it.operation.map_or(0, |id| id.0),
         lost_ms: it.lost_ms,
         planned_ms: it.planned_ms,
+        approval_ms: it.approval_ms.unwrap_or(0),
         discarded_count: (summary.losses.iter())
             .filter(|loss| loss.operation.is_some() && loss.operation == it.operation)
             .map(|loss| loss.discarded.count)

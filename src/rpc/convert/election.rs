@@ -1,11 +1,17 @@
 //! Sessions, renewals and elections.
 
+use std::collections::BTreeSet;
+
 use regent_core::command::{Command, ElectionCommand, FullRenewal, Renewal, SessionCommand};
-use regent_core::id::{ElectionName, Epoch, Nonce, RenewalNumber, Revision, SessionId};
+use regent_core::id::{
+    ElectionName, Epoch, InstanceName, Nonce, RenewalNumber, Revision, SessionId,
+};
 use regent_core::lease::holder::Answer;
-use regent_core::limits::MAX_TTL_MS;
+use regent_core::limits::{MAX_INSTANCES, MAX_TTL_MS};
 use regent_core::reply::RenewalOutcome;
-use regent_core::role::{Armed, HolderInstant, HolderReport, MachineBoot, Watermark};
+use regent_core::role::{
+    Armed, HoldPromise, HolderInstant, HolderReport, MachineBoot, Promises, RpoPromise, Watermark,
+};
 use regent_core::state::election::{Candidate, Election, Holder};
 use regent_core::timing::TtlAsk;
 
@@ -17,6 +23,7 @@ use super::common::{
 use super::role::{position_in, position_out};
 use crate::limits::MAX_RENEWALS_PER_MESSAGE;
 use crate::pb::v1;
+use crate::pb::v1::holder_report::{Hold, Rpo};
 
 /// Default time a client needs to stop acting (C6), in milliseconds.
 pub const FENCE_BUDGET_MS: u64 = 250;
@@ -209,7 +216,7 @@ pub fn renewals(request: &v1::KeepAliveRequest) -> Result<Vec<FullRenewal>, Inva
         return Err(Invalid::new("renewals", problem, "send more messages"));
     }
     let one = |renewal: &v1::Renewal| {
-        let report = renewal.report.map(|report| Box::new(report_in(report)));
+        let report = renewal.report.clone().map(|report| Box::new(report_in(report)));
         let renewal = Renewal {
             session: session("session", renewal.session)?,
             nonce: Nonce(renewal.nonce),
@@ -239,6 +246,8 @@ pub fn renewal_out(full: &FullRenewal) -> v1::Renewal {
 
 /// What a holder says, for the wire.
 pub(super) fn report_out(report: &HolderReport) -> v1::HolderReport {
+    let Promises { hold, rpo } = report.promises.as_deref().cloned().unwrap_or_default();
+    let names = |all: &BTreeSet<InstanceName>| all.iter().map(ToString::to_string).collect();
     let watermark = report
         .watermark
         .map(|mark| v1::Watermark { at: Some(position_out(&mark.at)), sampled_us: mark.sampled.0 });
@@ -251,11 +260,22 @@ pub(super) fn report_out(report: &HolderReport) -> v1::HolderReport {
         policy: report.policy.0,
         set: report.set.map_or(0, |set| set.0),
         hold_limit_ms: report.hold_limit_ms,
+        hold: hold.map(|it| Hold { witnesses: names(&it.witnesses), run: it.run.0 }),
+        rpo: rpo.map(|it| Rpo { ms: it.ms, witnesses: names(&it.witnesses) }),
     }
 }
 
-/// A watermark without its position is none.
+/// A watermark without its position is none. A witness without a valid name is left out, which proves less.
 fn report_in(report: v1::HolderReport) -> HolderReport {
+    let names = |all: Vec<String>| {
+        all.iter().take(MAX_INSTANCES).filter_map(|name| name.parse().ok()).collect()
+    };
+    let promises = Promises {
+        hold: report
+            .hold
+            .map(|it| HoldPromise { witnesses: names(it.witnesses), run: Nonce(it.run) }),
+        rpo: report.rpo.map(|it| RpoPromise { ms: it.ms, witnesses: names(it.witnesses) }),
+    };
     let revision = |number: u64| (number > 0).then_some(Revision(number));
     let watermark = |mark: v1::Watermark| {
         Some(Watermark { at: position_in(mark.at?), sampled: HolderInstant(mark.sampled_us) })
@@ -269,6 +289,7 @@ fn report_in(report: v1::HolderReport) -> HolderReport {
         policy: Revision(report.policy),
         set: revision(report.set),
         hold_limit_ms: report.hold_limit_ms,
+        promises: promises.boxed(),
     }
 }
 

@@ -305,6 +305,8 @@ fn from_coordinator() -> impl Strategy<Value = FromCoordinator> {
             policy: Revision(role.3 / 2),
             prepare: flags[0].then_some(Revision(9)),
             expected: flags[3],
+            is_rpo_lifted: flags[1],
+            is_kept_down: flags[2],
             settings: flags[1].then(|| InstructedSettings {
                 parameters: [("work_mem".to_owned(), "4MB".to_owned())].into(),
                 access: flags[2].then(|| vec!["host all all all scram-sha-256".to_owned()]),

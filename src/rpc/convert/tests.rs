@@ -208,8 +208,7 @@ proptest! {
             watermark: (kind != 1).then_some(Watermark { at, sampled: HolderInstant(n[2]) }),
             pause: (kind == 2).then_some(Revision(n[3])),
             policy: Revision(n[6]),
-            set: (kind == 3).then_some(Revision(n[7])), hold_limit_ms: n[7],
-        };
+            set: (kind == 3).then_some(Revision(n[7])), hold_limit_ms: n[7], promises: None };
         let renewal = Renewal {
             session: SessionId(n[0]),
             nonce: Nonce(n[1]),

@@ -4,14 +4,18 @@ use jiff::Timestamp;
 use regent_core::calendar::{DAY_MS, DAYS, MAX_OFFSETS, Span, TimeZone, Weekly, When, clock};
 use regent_core::drill::Destination;
 use regent_core::id::{InstanceName, Revision, ServiceName};
+use regent_core::state::drills::schedule::DrillSchedule;
 use regent_core::state::moves::Area;
 use regent_core::state::windows::{SWITCHOVER_WITHIN_MS, Selector, Window, WindowKind, WindowSpec};
 use regent_core::time::WallMs;
 
 use super::Invalid;
 use super::common::{instance_name, service_name, text};
+use super::drills::{plan_in, plan_out};
 use crate::pb::v1;
 
+/// The longest time between two runs of a drill.
+const MAX_EVERY_DAYS: u32 = 366;
 /// The clocks of a caller and of a node may differ by this much before a time counts as past.
 const CLOCKS_DIFFER_MS: u64 = 60_000;
 
@@ -122,6 +126,9 @@ pub fn window_in(
     now: WallMs,
     primary_of: impl Fn(&ServiceName) -> Option<InstanceName>,
 ) -> Result<WindowSpec, Invalid> {
+    if spec.kind == "drill" {
+        return schedule_in(spec, now);
+    }
     let services: Vec<_> = spec
         .services
         .iter()
@@ -174,7 +181,7 @@ pub fn window_in(
             return Err(Invalid::new(
                 "kind",
                 "there is no such kind",
-                "use freeze, maintenance or switchover",
+                "use freeze, maintenance, switchover or drill",
             ));
         }
     };
@@ -187,6 +194,24 @@ pub fn window_in(
     Ok(WindowSpec { kind, selector, when, reason: spec.reason })
 }
 
+fn schedule_in(spec: v1::WindowSpec, now: WallMs) -> Result<WindowSpec, Invalid> {
+    let plan = plan_in(&spec.drill.unwrap_or_default(), now)?;
+    let missing =
+        || Invalid::new("window", "a schedule needs one", "name its days and hours in the plan");
+    let when = plan.window.clone().ok_or_else(missing)?;
+    if spec.every_days > MAX_EVERY_DAYS {
+        return Err(Invalid::new("every_days", "it is more than a year", "use at most 366"));
+    }
+    let selector = Selector { services: vec![plan.service.clone()], ..Selector::default() };
+    let schedule = DrillSchedule { plan, every_days: spec.every_days, since: now, ran_at: None };
+    Ok(WindowSpec {
+        kind: WindowKind::Drill(Box::new(schedule)),
+        selector,
+        when,
+        reason: spec.reason,
+    })
+}
+
 /// A window as it stands at `now`.
 pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
     let WindowSpec { kind, selector, when, reason } = row.spec.clone();
@@ -196,6 +221,7 @@ pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         }
         _ => Default::default(),
     };
+    let schedule = if let WindowKind::Drill(it) = &kind { Some(it) } else { None };
     let (covers, next) = (selector.to_string(), row.next(now));
     let spec = v1::WindowSpec {
         kind: kind.name().to_owned(),
@@ -210,6 +236,8 @@ pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         to,
         to_region,
         override_freeze,
+        drill: schedule.map(|it| plan_out(&it.plan)),
+        every_days: schedule.map_or(0, |it| it.every_days),
     };
     v1::Window {
         id: id.0,
@@ -217,6 +245,8 @@ pub fn window_out(id: Revision, row: &Window, now: WallMs) -> v1::Window {
         by: row.by.clone(),
         covers,
         next: next.map(span_out),
+        ran_at_ms: schedule.and_then(|it| it.ran_at).map(|at| at.0),
+        missed: row.missed(now).map(span_out),
         open: next.is_some_and(|it| it.from <= now),
         end: row.end.as_ref().map(|(_, why)| why.clone()).unwrap_or_default().to_string(),
     }

@@ -85,7 +85,8 @@ of_wire! {
     /// The action of a drill's step.
     DrillAction {
         Switchover = "switchover", Stay = "stay", Home = "home", Kill = "kill", Cut = "cut",
-        Restore = "restore",
+        Restore = "restore", CutReplication = "cut_replication", LoseZone = "lose_zone",
+        LoseRegion = "lose_region",
     }
     /// How much a failure would lose.
     ExposureKind { Nothing = "nothing", About = "about", Unknown = "unknown", NoStandby = "no-standby", }
@@ -129,7 +130,7 @@ of_wire! {
         Open = "open", Equal = "equal", Differs = "differs", Incomplete = "incomplete", Aborted = "aborted",
     }
     /// The kind of a window.
-    WindowKind { Freeze = "freeze", Maintenance = "maintenance", Switchover = "switchover", }
+    WindowKind { Freeze = "freeze", Maintenance = "maintenance", Switchover = "switchover", Drill = "drill", }
 }
 
 macro_rules! accessors {

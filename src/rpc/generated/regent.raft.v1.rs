@@ -94,6 +94,9 @@ pub struct RenewRequest {
     /// Empty: there are none.
     #[prost(bytes = "bytes", tag = "2")]
     pub reports: ::prost::bytes::Bytes,
+    /// An encoded list of the promises of those reports, each with the same place. Empty: there are none.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub promises: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewResponse {

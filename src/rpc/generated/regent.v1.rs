@@ -712,6 +712,9 @@ pub struct Policy {
     /// Not set: verifications run only on request. Otherwise the policy needs feature level 18.
     #[prost(message, optional, tag = "22")]
     pub verify: ::core::option::Option<VerifyPolicy>,
+    /// The automatic failovers that wait for approval. Any value except never needs feature level 19.
+    #[prost(enumeration = "policy::AskBefore", tag = "23")]
+    pub ask_before_failover: i32,
 }
 /// Nested message and enum types in `Policy`.
 pub mod policy {
@@ -1004,6 +1007,51 @@ pub mod policy {
                 "LOWERED_SYNC_UNSPECIFIED" => Some(Self::Unspecified),
                 "REPORT" => Some(Self::Report),
                 "STRICT" => Some(Self::Strict),
+                _ => None,
+            }
+        }
+    }
+    #[derive(
+        Clone,
+        Copy,
+        Debug,
+        PartialEq,
+        Eq,
+        Hash,
+        PartialOrd,
+        Ord,
+        ::prost::Enumeration
+    )]
+    #[repr(i32)]
+    pub enum AskBefore {
+        Unspecified = 0,
+        Never = 1,
+        LeavesRegion = 2,
+        LeavesZone = 3,
+        Always = 4,
+    }
+    impl AskBefore {
+        /// String value of the enum field names used in the ProtoBuf definition.
+        ///
+        /// The values are not transformed in any way and thus are considered stable
+        /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+        pub fn as_str_name(&self) -> &'static str {
+            match self {
+                Self::Unspecified => "ASK_BEFORE_UNSPECIFIED",
+                Self::Never => "ASK_BEFORE_NEVER",
+                Self::LeavesRegion => "ASK_BEFORE_LEAVES_REGION",
+                Self::LeavesZone => "ASK_BEFORE_LEAVES_ZONE",
+                Self::Always => "ASK_BEFORE_ALWAYS",
+            }
+        }
+        /// Creates an enum from field names used in the ProtoBuf definition.
+        pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+            match value {
+                "ASK_BEFORE_UNSPECIFIED" => Some(Self::Unspecified),
+                "ASK_BEFORE_NEVER" => Some(Self::Never),
+                "ASK_BEFORE_LEAVES_REGION" => Some(Self::LeavesRegion),
+                "ASK_BEFORE_LEAVES_ZONE" => Some(Self::LeavesZone),
+                "ASK_BEFORE_ALWAYS" => Some(Self::Always),
                 _ => None,
             }
         }
@@ -2314,7 +2362,7 @@ pub struct StopInstant {
     pub at_us: u64,
 }
 /// What the holder of a role reports with each renewal. All instants are of its CLOCK_BOOTTIME.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HolderReport {
     /// True: the PostgreSQL server cannot outlive its fencer.
     #[prost(bool, tag = "1")]
@@ -2341,6 +2389,33 @@ pub struct HolderReport {
     /// committed. 0: no such promise.
     #[prost(uint64, tag = "8")]
     pub hold_limit_ms: u64,
+    /// Absent: no such hold. It needs feature level 19.
+    #[prost(message, optional, tag = "9")]
+    pub hold: ::core::option::Option<holder_report::Hold>,
+    /// Absent: no hard RPO is in force. It needs feature level 19.
+    #[prost(message, optional, tag = "10")]
+    pub rpo: ::core::option::Option<holder_report::Rpo>,
+}
+/// Nested message and enum types in `HolderReport`.
+pub mod holder_report {
+    /// In lease mode the primary may outlive its lease, for a ttl after a write that each witness has
+    /// flushed. Without witnesses the hold has no end.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Hold {
+        #[prost(string, repeated, tag = "1")]
+        pub witnesses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The run of the fencer.
+        #[prost(fixed64, tag = "2")]
+        pub run: u64,
+    }
+    /// No witness lacks the acknowledged commits of more than `ms`.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Rpo {
+        #[prost(uint64, tag = "1")]
+        pub ms: u64,
+        #[prost(string, repeated, tag = "2")]
+        pub witnesses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
 }
 /// How far the flushed WAL of the holder reached. The agent reads the clock for `sampled_us` before
 /// it asks for the position, so everything acknowledged until then lies below it or at it.
@@ -2820,6 +2895,12 @@ pub struct Instruction {
     /// The backup that an operator chose for the restore in `cutover`.
     #[prost(string, tag = "28")]
     pub restore_backup: ::prost::alloc::string::String,
+    /// A failover to another region has lifted the hard RPO, until a renewal promises it again.
+    #[prost(bool, tag = "29")]
+    pub rpo_lifted: bool,
+    /// A drill keeps this instance down.
+    #[prost(bool, tag = "30")]
+    pub kept_down: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrillFault {
@@ -2831,6 +2912,9 @@ pub struct DrillFault {
     /// The agent leaves the nodes for this long.
     #[prost(uint32, tag = "3")]
     pub cut_seconds: u32,
+    /// The standby stops streaming for this long.
+    #[prost(uint32, tag = "4")]
+    pub detach_seconds: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InstructedSettings {
@@ -3418,7 +3502,7 @@ pub struct KeepAliveRequest {
     #[prost(uint64, tag = "2")]
     pub probe: u64,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Renewal {
     #[prost(uint64, tag = "1")]
     pub session: u64,
@@ -8467,9 +8551,9 @@ pub struct Weekly {
     #[prost(string, tag = "4")]
     pub time_zone: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WindowSpec {
-    /// "freeze", "maintenance" or "switchover".
+    /// "freeze", "maintenance", "switchover" or "drill".
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// Each of these five that is not empty must match. `region` and `zone` are the primary's.
@@ -8497,8 +8581,15 @@ pub struct WindowSpec {
     pub to_region: ::prost::alloc::string::String,
     #[prost(bool, tag = "12")]
     pub override_freeze: bool,
+    /// Of a drill, which needs feature level 19. The plan has the service and the weekly window. It
+    /// replaces the schedule of the same name and service.
+    #[prost(message, optional, tag = "13")]
+    pub drill: ::core::option::Option<DrillPlan>,
+    /// The least time between two runs of that drill. 0: it runs in each opening.
+    #[prost(uint32, tag = "14")]
+    pub every_days: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Window {
     #[prost(uint64, tag = "1")]
     pub id: u64,
@@ -8517,8 +8608,14 @@ pub struct Window {
     /// Why it ended before its time. Empty: it did not.
     #[prost(string, tag = "7")]
     pub end: ::prost::alloc::string::String,
+    /// Of a drill: its last run, and the first opening since then that it has missed. `next` and `open`
+    /// leave out the openings in which it is not due.
+    #[prost(uint64, optional, tag = "8")]
+    pub ran_at_ms: ::core::option::Option<u64>,
+    #[prost(message, optional, tag = "9")]
+    pub missed: ::core::option::Option<TimeSpan>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AddWindowRequest {
     #[prost(message, optional, tag = "1")]
     pub request: ::core::option::Option<RequestId>,
@@ -8658,7 +8755,8 @@ pub struct DrillGuards {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrillStep {
-    /// "switchover", "stay", "home", "kill", "cut" or "restore".
+    /// "switchover", "stay", "home", "kill", "cut" or "restore". From feature level 19 on also
+    /// "cut_replication", "lose_zone" and "lose_region".
     #[prost(string, tag = "1")]
     pub action: ::prost::alloc::string::String,
     /// Where a switchover goes, or where a fault happens. Empty: the best standby, or the primary.
@@ -8675,6 +8773,9 @@ pub struct DrillStep {
     /// Of a restore: the name of a recipe in the caller's own file. It needs feature level 14.
     #[prost(string, tag = "6")]
     pub recipe: ::prost::alloc::string::String,
+    /// Of a lost zone or region: the time that approvers have. 0: 120.
+    #[prost(uint32, tag = "7")]
+    pub answer_seconds: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DrillPlan {
@@ -8753,6 +8854,9 @@ pub struct Drill {
     pub ended_revision: u64,
     #[prost(string, tag = "16")]
     pub hash: ::prost::alloc::string::String,
+    /// The time in which its approval requests have waited. Not set: it had none.
+    #[prost(uint64, optional, tag = "17")]
+    pub approval_ms: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `Drill`.
 pub mod drill {
@@ -8922,6 +9026,9 @@ pub mod recovery {
         /// The part of it in windows of maintenance.
         #[prost(uint64, tag = "6")]
         pub planned_ms: u64,
+        /// The part of it in which an approval request waited.
+        #[prost(uint64, tag = "9")]
+        pub approval_ms: u64,
         /// The targets that it missed.
         #[prost(string, repeated, tag = "7")]
         pub missed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,

@@ -196,7 +196,12 @@ async fn apply_service(
     if settings.has_markers() {
         crate::level::needs_level(cluster, "secrets in settings", RIGHTS_LEVEL).await?;
     }
-    if let Some(key) = spec.policy.newest_key().filter(|_| spec.policy.level() > DETECTION_LEVEL) {
+    if spec.policy.level_to_obey() > spec.policy.level().max(REGIONS_LEVEL) {
+        let what = "on_rpo = \"block\" and a hold in lease mode";
+        crate::level::needs_level(cluster, what, spec.policy.level_to_obey()).await?;
+    } else if let Some(key) =
+        spec.policy.newest_key().filter(|_| spec.policy.level() > DETECTION_LEVEL)
+    {
         let what = format!("policy.{}", key.name);
         crate::level::needs_level(cluster, &what, spec.policy.level()).await?;
     } else if spec.policy.level() >= DETECTION_LEVEL {

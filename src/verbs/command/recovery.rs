@@ -153,6 +153,7 @@ pub fn as_json(it: &v1::Recovery) -> Value {
             "lost_ms": it.lost_ms,
             "discarded_count": it.discarded_count,
             "planned_ms": it.planned_ms,
+            "approval_ms": it.approval_ms,
             "missed": it.missed,
         })
     };
@@ -161,6 +162,7 @@ pub fn as_json(it: &v1::Recovery) -> Value {
         "targets": it.targets.map(targets_json),
         "availability_percent": percent(it.availability_ppm),
         "down_ms": it.down_ms,
+        "approval_ms": approval_ms(it),
         "observed_ms": it.observed_ms,
         "budget_ms": it.budget_ms,
         "partial": it.partial,
@@ -170,6 +172,11 @@ pub fn as_json(it: &v1::Recovery) -> Value {
     })
 }
 
+/// The part of the outages in which an approval request waited.
+fn approval_ms(of: &v1::Recovery) -> u64 {
+    of.outages.iter().map(|it| it.approval_ms).sum()
+}
+
 fn table(all: &[v1::Recovery]) -> Table {
     let mut table = Table::new([
         "service",
@@ -177,6 +184,7 @@ fn table(all: &[v1::Recovery]) -> Table {
         "outages",
         "missed",
         "down",
+        "approvers",
         "availability",
         "over",
         "budget left",
@@ -193,6 +201,7 @@ fn table(all: &[v1::Recovery]) -> Table {
             it.outages.len().to_string(),
             it.outages.iter().filter(|it| !it.missed.is_empty()).count().to_string(),
             human(it.down_ms),
+            time(Some(approval_ms(it)).filter(|ms| *ms > 0)),
             match it.observed_ms {
                 Some(0) => "unknown".to_owned(),
                 _ => format!("{} %", percent(it.availability_ppm)),
@@ -211,6 +220,7 @@ fn outages(of: &v1::Recovery) -> Table {
         "cause",
         "detected",
         "recovered",
+        "approvers",
         "lost at most",
         "discarded",
         "maintenance",
@@ -224,6 +234,7 @@ fn outages(of: &v1::Recovery) -> Table {
             // A leader that was elected during the outage has not seen it begin.
             if it.detect_ms == 0 { "unknown".to_owned() } else { human(it.detect_ms) },
             human(length_ms(it)),
+            time(Some(it.approval_ms).filter(|ms| *ms > 0)),
             it.lost_ms.map_or("unknown".to_owned(), human),
             it.discarded_count.map(|count| format!("{count} commits")).unwrap_or_default(),
             time(Some(it.planned_ms).filter(|ms| *ms > 0)),

@@ -121,11 +121,11 @@ impl Add {
 }
 
 /// The verb that lists and removes this window.
-fn verb_of(window: &v1::Window) -> &'static str {
-    if window.spec.as_ref().is_some_and(|spec| spec.kind() == WindowKind::Freeze) {
-        "freeze"
-    } else {
-        "maintenance"
+pub fn verb_of(window: &v1::Window) -> &'static str {
+    match window.spec.as_ref().map(v1::WindowSpec::kind) {
+        Some(WindowKind::Freeze) => "freeze",
+        Some(WindowKind::Drill) => "drill",
+        _ => "maintenance",
     }
 }
 
@@ -203,6 +203,13 @@ pub fn as_json(windows: &[v1::Window]) -> Value {
             "by": window.by,
             "reason": spec.reason,
             "end": window.end,
+            "drill": spec.drill.as_ref().map(|plan| json!({
+                "name": plan.name,
+                "steps": crate::render::drill::steps(plan),
+                "every_days": spec.every_days,
+                "ran_at_ms": window.ran_at_ms,
+                "missed": window.missed.map(span),
+            })),
         })
     };
     windows.iter().map(one).collect()
@@ -223,7 +230,13 @@ pub fn table(windows: &[v1::Window]) -> Table {
             None => format!("over: {}", window.end),
         };
         let to = spec.to + &spec.to_region;
-        let kind = if to.is_empty() { spec.kind } else { format!("{} to {to}", spec.kind) };
+        let kind = match &spec.drill {
+            Some(plan) => format!("drill {}", plan.name),
+            None if to.is_empty() => spec.kind,
+            None => format!("{} to {to}", spec.kind),
+        };
+        let missed = window.missed.map(|it| format!("; missed {}", text::second(it.from_ms)));
+        let state = state + &missed.unwrap_or_default();
         let weekly = spec.weekly.as_ref().map(text::weekly).unwrap_or_default();
         table.row([
             window.id.to_string(),

@@ -79,7 +79,8 @@ fn step<'t>(reader: &mut Reader<'t>, part: Part<'_, 't>) -> Option<v1::DrillStep
         "home" => &["do"],
         "restore" => &["do", "recipe"],
         "kill" => &["do", "instance"],
-        "cut" => &["do", "instance", "seconds"],
+        "cut" | "cut_replication" => &["do", "instance", "seconds"],
+        "lose_zone" | "lose_region" => &["do", "answer_seconds", "unprotected"],
         other => {
             reader.problem(
                 part.field("do"),
@@ -99,6 +100,7 @@ fn step<'t>(reader: &mut Reader<'t>, part: Part<'_, 't>) -> Option<v1::DrillStep
         to_region: reader.text(&part, "to_region").unwrap_or_default(),
         recipe: reader.text(&part, "recipe").unwrap_or_default(),
         seconds: reader.small(&part, "seconds").unwrap_or(0),
+        answer_seconds: reader.small(&part, "answer_seconds").unwrap_or(0),
         unprotected: reader.flag(&part, "unprotected").unwrap_or(false),
     })
 }

@@ -6,7 +6,7 @@ use rand::{RngExt, SeedableRng};
 use super::machine::Time;
 
 /// Seeded chance.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Random(Xoshiro256PlusPlus);
 
 impl Random {

@@ -81,6 +81,8 @@ pub struct Agent {
     pub(super) looks: bool,
     pub(super) canary: Option<Revision>,
     pub(super) certifying: bool,
+    /// Counts the orders to begin or end nudges. While it is odd, the agent makes them.
+    pub(super) nudges: u64,
     pub(super) checkpoint: Option<Revision>,
     pub(super) renewals: u64,
     pub(super) linking: u64,
@@ -140,7 +142,12 @@ impl World {
         }
         let (now, status) = (host.machine.read(self.now), host.status());
         let facts = Facts { now, fencer: self.fencer_facts(i, status, nonce), ..Facts::default() };
-        let setup = Setup { nonce, fence_budget_ms: FENCE_BUDGET_MS, report_every: REPORT_EVERY };
+        let setup = Setup {
+            nonce,
+            fence_budget_ms: FENCE_BUDGET_MS,
+            report_every: REPORT_EVERY,
+            host: None,
+        };
         self.hosts[i].agent = Some(Agent {
             life,
             machine: Machine::new(setup, book, local, facts),
@@ -158,6 +165,7 @@ impl World {
             looks: false,
             canary: None,
             certifying: false,
+            nudges: 0,
             checkpoint: None,
             renewals: 0,
             linking: 0,
@@ -282,6 +290,7 @@ impl World {
                 self.later(MS, place, move |world| world.probe_neighbours(i))
             }
             Effect::Certify(set) => self.certify(i, set),
+            Effect::Nudge(is_wanted) => self.want_nudges(i, is_wanted),
             Effect::Checkpoint(operation) => self.want_checkpoint(i, operation),
             // The models of steps and probes ask the machine for its state.
             Effect::Abort | Effect::Reconfigure | Effect::Tempo { .. } => {}

@@ -289,7 +289,10 @@ impl World {
         let ids: BTreeSet<u64> = lost.iter().map(|it| it.id).collect();
         let by_people = grant.complete == Some(CompleteProof::Approved)
             || grant.out == Some(OutProof::Approved);
-        if grant.out == Some(OutProof::HoldLapsed) && grant.loss.ms.is_some() {
+        let is_promised = self.plan.holds && grant.out == Some(OutProof::Lapsed)
+            || self.plan.hard_rpo_ms > 0
+                && grant.loss.ms.is_some_and(|ms| ms <= self.plan.hard_rpo_ms);
+        if (grant.out == Some(OutProof::HoldLapsed) || is_promised) && grant.loss.ms.is_some() {
             // People have allowed the figure that they were shown, and no more.
             self.judge_loss(&grant, &lost, u64::MAX);
         } else if by_people || self.check.copied || lost.iter().all(|it| it.struck) {

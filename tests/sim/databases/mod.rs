@@ -33,6 +33,7 @@ mod futile;
 mod hook;
 mod host;
 mod link;
+mod names;
 mod net;
 mod order;
 mod pages;
@@ -266,6 +267,10 @@ pub struct Stats {
     pub twins: u64,
     /// Grants after a hold had lapsed.
     pub holds_lapsed: u64,
+    /// Own commits that waited for no standby.
+    pub nudges: u64,
+    /// Blocks for a hard RPO.
+    pub blocks: u64,
     /// Grants that a move brought about.
     pub moved: u64,
     /// Reads of standbys.
@@ -321,6 +326,8 @@ impl Stats {
         self.fetched += other.fetched;
         self.outlived += other.outlived;
         self.twins += other.twins;
+        self.nudges += other.nudges;
+        self.blocks += other.blocks;
         self.holds_lapsed += other.holds_lapsed;
         self.moved += other.moved;
         self.reads += other.reads;

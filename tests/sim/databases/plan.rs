@@ -1,10 +1,11 @@
 //! What a seed is about: the service's shape and policy, and which faults are frequent.
 
 use regent_core::id::{InstanceName, Locality, ServiceName};
+use regent_core::mutant::Mutant;
 use regent_core::role::Armed;
 use regent_core::spec::{
-    Approvals, AwaitRouters, Engine, InstanceSpec, LossBound, Mode, OnViolation, Placement, Policy,
-    ServiceSpec, SyncScope, TooFewSync, TopologyKind,
+    Approvals, AwaitRouters, CoordinatorLoss, Engine, InstanceSpec, LossBound, Mode, OnRpo,
+    OnViolation, Placement, Policy, ServiceSpec, SyncScope, TooFewSync, TopologyKind,
 };
 use regent_core::state::version::{
     ANNEX_LEVEL, DRAIN_LEVEL, FEATURE_LEVEL, PLACEMENT_LEVEL, ROLES_LEVEL,
@@ -60,6 +61,10 @@ pub struct Plan {
     pub guarded: bool,
     /// In the profile `upkeep`: one disruption at a time, whose pause is judged.
     pub has_episodes: bool,
+    /// The primary holds in lease mode.
+    pub holds: bool,
+    /// 0: there is no hard RPO.
+    pub hard_rpo_ms: u64,
 }
 
 impl Plan {
@@ -114,6 +119,8 @@ impl Plan {
             aim: None,
             guarded: options.profile == Profile::Cutovers && random.chance(300),
             has_episodes: false,
+            holds: false,
+            hard_rpo_ms: 0,
         };
         match options.profile {
             Profile::Proofs => plan.aimed(options, random),
@@ -126,7 +133,26 @@ impl Plan {
                 raised: None,
                 ..plan
             },
-            _ => plan.over_regions(options, random),
+            _ => plan.over_regions(options, random).with_witnesses(options, random.clone()),
+        }
+    }
+
+    /// Some primaries hold in lease mode, or keep a hard RPO. A twin may have the machine id of its original.
+    /// The draw is from a copy of the generator, so it changes nothing else of a seed.
+    fn with_witnesses(self, options: &Options, mut random: Random) -> Self {
+        use Mutant::{DeadlineWithinRpo, EachWitness, HoldNeedsWitness, WitnessAwaited};
+        let is_drawn = match options.mutant {
+            None => self.level == FEATURE_LEVEL && random.chance(400),
+            Some(EachWitness | HoldNeedsWitness | WitnessAwaited | DeadlineWithinRpo) => {
+                self.level == FEATURE_LEVEL
+            }
+            Some(_) => false,
+        };
+        let blocks = is_drawn && options.profile == Profile::Regions;
+        Self {
+            holds: is_drawn && self.mode == Mode::Lease && options.profile != Profile::Twins,
+            hard_rpo_ms: if blocks { 5_000 } else { 0 },
+            ..self
         }
     }
 
@@ -207,6 +233,11 @@ impl Plan {
                 false => AwaitRouters::NONE,
             },
             restart_grace_ms: 2_000,
+            on_coordinator_loss: if self.holds {
+                CoordinatorLoss::Hold
+            } else {
+                usual.on_coordinator_loss
+            },
             sync_standbys: match (self.mode, self.two_needed && self.peers() > 1) {
                 (Mode::Lease, _) => 0,
                 (_, true) => 2,
@@ -223,6 +254,8 @@ impl Plan {
             placement: Placement {
                 sync_scope: self.scope,
                 hold_limit_ms: self.hold_limit_ms,
+                rpo_ms: self.hard_rpo_ms,
+                on_rpo: if self.hard_rpo_ms > 0 { OnRpo::Block } else { OnRpo::Alarm },
                 ..Placement::default()
             },
             approvals: Approvals {

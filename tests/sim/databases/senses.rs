@@ -181,6 +181,42 @@ impl World {
         self.own_commit(i, Kind::Write, 5 * SECOND, Box::new(returned));
     }
 
+    pub(super) fn want_nudges(&mut self, i: usize, is_wanted: bool) {
+        self.agent(i).nudges += 1;
+        let order = self.agent(i).nudges;
+        if is_wanted {
+            self.later(MS, self.agent_place(i), move |world| world.nudges(i, order));
+        }
+    }
+
+    /// Own commits that wait for the local disk alone.
+    fn nudges(&mut self, i: usize, order: u64) {
+        if self.agent(i).nudges != order {
+            return;
+        }
+        let (sent, since, place) =
+            (self.hosts[i].machine.read(self.now), self.now, self.agent_place(i));
+        self.later(150 * MS, place, move |world| world.nudges(i, order));
+        let (life, number) = (self.agent(i).life, self.fresh());
+        let answers = self.answers(End::Instance(i), i);
+        let Some(id) = answers
+            .then(|| self.commit_write(i, Kind::Write, Waiter::Agent(life, number)))
+            .flatten()
+        else {
+            return;
+        };
+        self.give_up(i, |who| matches!(who, Waiter::Agent(_, of) if *of == number));
+        let end = self.hosts[i].dir.wal.end();
+        self.later(3 * MS, place, move |world| {
+            let wal = &world.hosts[i].dir.wal;
+            if wal.flushed >= end && wal.holds(end, id) {
+                world.pages.certified(i, since);
+                world.check.stats.nudges += 1;
+                world.drive(i, Event::Sensed(Sense::Nudged(sent)));
+            }
+        });
+    }
+
     /// A commit of the agent's own; `told` whether it returned in time.
     pub fn own_commit(&mut self, i: usize, kind: Kind, within: Time, told: OnReturn) -> u64 {
         let number = self.fresh();

@@ -5,7 +5,6 @@ use regent_core::agent::machine::{Event, Job, StepId};
 use regent_core::agent::{Done, Step};
 use regent_core::id::Epoch;
 use regent_core::mutant::{Mutant, leaves_out};
-use regent_core::role::SyncSet;
 use regent_fencer::Arm;
 use regent_fencer::wire::{Bound, StopMode};
 
@@ -25,7 +24,7 @@ const SOON: Time = 1_500 * MS;
 /// Bound on sending readers away before a promotion.
 const READERS: Time = 2_000 * MS;
 /// Bound on a commit that waits for standbys.
-const COMMIT: Time = 5 * SECOND;
+pub(super) const COMMIT: Time = 5 * SECOND;
 
 /// A step that is at work.
 #[derive(Clone, Copy)]
@@ -35,7 +34,7 @@ pub struct At {
 }
 
 impl World {
-    fn is_at(&self, at: At) -> bool {
+    pub(super) fn is_at(&self, at: At) -> bool {
         let agent = self.hosts[at.i].agent.as_ref();
         agent.and_then(|agent| agent.machine.step()).is_some_and(|(id, _)| id == at.id)
     }
@@ -62,12 +61,12 @@ impl World {
         self.drive(at.i, Event::StepEnded(at.id, Err(why.to_owned())));
     }
 
-    fn done(&mut self, at: At, done: Done) {
+    pub(super) fn done(&mut self, at: At, done: Done) {
         self.drive(at.i, Event::StepEnded(at.id, Ok(done)));
     }
 
     /// The server of the instance answers its agent: else the step fails in time.
-    fn asks(&mut self, at: At) -> bool {
+    pub(super) fn asks(&mut self, at: At) -> bool {
         if self.answers(End::Instance(at.i), at.i) {
             return true;
         }
@@ -132,6 +131,7 @@ impl World {
             Step::EnsureSlots => self.ensure_slots(at),
             Step::SetGates(_) => unreachable!("no service of this depth is a site"),
             Step::SetNames(set) => self.set_names(at, &set),
+            Step::Block => self.block_commits(at),
             Step::Promote(timeline) => self.promote(at, timeline, arm),
             Step::WriteEpoch(epoch) => self.write_epoch(at, epoch),
             Step::Open => self.open(at),
@@ -354,107 +354,6 @@ impl World {
     }
 
     // --- names ---
-
-    fn set_names(&mut self, at: At, set: &SyncSet) {
-        let i = at.i;
-        let revision = set.revision;
-        if !self.hosts[i].runs_fenced() {
-            return self.then(at, MS, move |world| {
-                world.done(at, Done::WillHaveNames(revision));
-            });
-        }
-        let names = match set.is_degraded() {
-            true => Names::Unprotected,
-            false => Names::Any {
-                k: set.k,
-                members: set.members.iter().map(|name| 1 << index_of(name)).sum(),
-            },
-        };
-        if !self.asks(at) {
-            return;
-        }
-        let by = self.now + COMMIT;
-        let wait = self.small();
-        let primary = self.hosts[i].server.as_ref().is_some_and(|server| server.primary);
-        let change = Done::HasNames(revision, names.text());
-        if !primary {
-            return self.then(at, wait, move |world| {
-                world.put_names(i, names);
-                let wait = world.small();
-                world.then(at, wait, move |world| match world.has_names(i, names) {
-                    true => world.ok(at, change),
-                    false => world.failed(at, "the names were not read"),
-                });
-            });
-        }
-        if names == Names::Unprotected {
-            return self.then(at, wait, move |world| {
-                world.put_names(i, names);
-                world.prove_names(at, names, by, change);
-            });
-        }
-        // The names match no standby for a while, so that no mixture of two sets releases anything.
-        self.then(at, wait, move |world| {
-            world.put_names(i, Names::Blocked);
-            let number = world.own_commit(i, Kind::Write, COMMIT, Box::new(|_, _| {}));
-            world.block(at, names, number, by, change);
-        });
-    }
-
-    fn put_names(&mut self, i: usize, names: Names) {
-        self.hosts[i].dir.names = names;
-        self.reload(i);
-    }
-
-    fn has_names(&self, i: usize, names: Names) -> bool {
-        self.hosts[i].server.as_ref().is_some_and(|server| server.names == names)
-    }
-
-    /// Until no walsender holds the old names and a probe is seen waiting.
-    fn block(&mut self, at: At, names: Names, probe: u64, by: Time, change: Done) {
-        let i = at.i;
-        let Some(server) = self.hosts[i].server.as_ref() else {
-            return self.failed(at, "it ended");
-        };
-        let settled = server.names == Names::Blocked
-            && server.senders.iter().all(|sender| sender.names == Names::Blocked);
-        let passes = leaves_out(Mutant::NamesThroughNobody);
-        if passes || settled && self.waits_in_syncrep(i, probe) {
-            self.put_names(i, names);
-            let wait = self.small();
-            return self.then(at, wait, move |world| world.prove_names(at, names, by, change));
-        }
-        if self.now >= by || !self.answers(End::Instance(i), i) {
-            return self.failed(at, "timed out");
-        }
-        // A walsender with the old names may have released the probe.
-        let probe = match self.agent(i).commits.contains_key(&probe) {
-            true => probe,
-            false => self.own_commit(i, Kind::Write, COMMIT, Box::new(|_, _| {})),
-        };
-        let wait = self.random.between(MS, 5 * MS);
-        self.then(at, wait, move |world| world.block(at, names, probe, by, change));
-    }
-
-    /// Until a commit that was begun under the names has returned.
-    fn prove_names(&mut self, at: At, names: Names, by: Time, change: Done) {
-        if leaves_out(Mutant::CoveredByNewTransaction) {
-            return self.ok(at, change);
-        }
-        if !self.has_names(at.i, names) {
-            return self.failed(at, "the names were not read");
-        }
-        let within = by.saturating_sub(self.now).max(MS);
-        let told = move |world: &mut Self, returned: bool| {
-            if !world.is_at(at) {
-            } else if returned {
-                world.ok(at, change);
-            } else {
-                world.failed(at, "no commit returned");
-            }
-        };
-        self.own_commit(at.i, Kind::Write, within, Box::new(told));
-    }
 
     // --- the primary ---
 

@@ -90,7 +90,10 @@ const ORDER: [Hunt; 14] = [
 ];
 
 /// Leases, clocks and pauses.
-const LEASES: [Hunt; 13] = [
+const LEASES: [Hunt; 16] = [
+    (Mutant::EachWitness, Profile::Splits, Mode::Lease, "S1"),
+    (Mutant::HoldNeedsWitness, Profile::Splits, Mode::Lease, "S1"),
+    (Mutant::WitnessAwaited, Profile::Splits, Mode::Lease, "S1"),
     (Mutant::CertificatesEnd, Profile::Regions, Mode::Quorum, "S7"),
     (Mutant::HoldWaited, Profile::Regions, Mode::Quorum, "S1"),
     (Mutant::GrantRenewed, Profile::Crashes, Mode::Quorum, "C8"),
@@ -176,6 +179,17 @@ fn every_rule_is_hunted_or_said_to_have_a_second_one_behind_it() {
                 .filter(|it| **it == mutant)
                 .count();
         assert_eq!(times, 1, "{name}");
+    }
+}
+
+#[test]
+fn witnesses_bound_the_loss_of_a_hold_in_lease_mode_and_of_a_hard_rpo() {
+    let options = |profile, mode| Options { profile, mode: Some(mode), ..Options::default() };
+    let stats = sum(&options(Profile::Splits, Mode::Lease), 20);
+    assert!(stats.nudges > 100 && stats.grants > 20, "{stats:?}");
+    for mode in [Mode::Quorum, Mode::Lease] {
+        let stats = sum(&options(Profile::Regions, mode), 20);
+        assert!(stats.blocks > 10 && stats.lost > 0, "{stats:?}");
     }
 }
 

@@ -316,6 +316,7 @@ impl Log {
             policy: self.state.services()[&site(side)].changed,
             set: role.set.as_ref().map(|set| set.revision),
             hold_limit_ms: HOLD_MS,
+            promises: None,
         }));
         let renew = Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL);
         let reply = self.must(&Principal::cluster(), renew);

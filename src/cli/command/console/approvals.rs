@@ -38,7 +38,7 @@ pub async fn waiting(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Operat
     let open = cluster.call("list the approvals", method::LIST_APPROVALS, &request);
     let mut rows = open.await?.operations;
     for row in screens::operations(cluster, service, true).await? {
-        let Some(asked) = row.approval.as_ref().filter(|it| !it.without_out && !is_frozen(it))
+        let Some(asked) = row.approval.as_ref().filter(|it| !it.without_out && !is_plain(it))
         else {
             continue;
         };
@@ -55,8 +55,14 @@ fn promotes(row: &v1::Operation) -> bool {
     role::is_role_change(row) || row.kind() == OperationKind::Takeover
 }
 
-fn is_frozen(asked: &v1::Approval) -> bool {
-    asked.terms.iter().flat_map(|it| &it.overrides).any(|rule| rule == "freeze")
+/// Whether the request waives no proof.
+fn is_plain(asked: &v1::Approval) -> bool {
+    question::plain_answers(asked).is_some()
+}
+
+fn sentence(words: &str) -> String {
+    let (first, rest) = words.split_at(1);
+    format!("{}{rest}.", first.to_uppercase())
 }
 
 pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
@@ -74,6 +80,16 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
         notes = database::newest(cluster, service).await?.notes;
     }
     let terms = asked.terms.clone().unwrap_or_default();
+    let unanswered = match question::plain_answers(asked) {
+        _ if asked.answer.is_some() => {
+            "The request is granted. Regent waits for the missing proof.".to_owned()
+        }
+        Some([.., none]) => format!("Without an answer, {none}."),
+        None if terms.goes_on_alone => {
+            "Without an answer, the failover runs when the hold ends.".to_owned()
+        }
+        None => "Without an answer, Regent keeps waiting.".to_owned(),
+    };
     Ok(json!({
         "operation": role::operation(row),
         "health": seen.health.as_ref().map(fleet::summary),
@@ -81,14 +97,11 @@ pub async fn request(source: Source, service: &str, id: u64) -> Outcome<Value> {
         "needs": question::needs_of(asked, &terms),
         "old_host": host_of(&seen, &row.from),
         "protection": protection(&seen, &row.from, &asked.candidate),
-        "old_primary": (promotes(row) && !is_frozen(asked)).then(|| question::goes_on(&terms)),
+        "old_primary": (promotes(row) && !is_plain(asked)).then(|| question::goes_on(&terms)),
         "offers": offers(row, asked, question::expects_proof(&seen, &row.from, &terms)),
-        "unanswered": match () {
-            () if asked.answer.is_some() => "The request is granted. Regent waits for the missing proof.",
-            () if is_frozen(asked) => "Without an answer, the failover runs when the freeze ends.",
-            () if terms.goes_on_alone => "Without an answer, the failover runs when the hold ends.",
-            () => "Without an answer, Regent keeps waiting.",
-        },
+        "proof": question::proof(asked),
+        "is_plain": is_plain(asked),
+        "unanswered": unanswered,
     }))
 }
 
@@ -122,6 +135,16 @@ fn offer(say: Say, effect: &str, risk: &str) -> Offer {
 }
 
 pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) -> Vec<Offer> {
+    if let Some([yes, no, _]) = question::plain_answers(asked) {
+        let risk = match asked.loss.and_then(|loss| loss.ms) {
+            Some(0) => "Clients connect to another instance. No acknowledged commit is lost.",
+            _ => "It may lose as much as loss_bound allows.",
+        };
+        return vec![
+            offer(Say::Approve, &sentence(yes), risk),
+            offer(Say::Deny, &sentence(no), "A longer outage."),
+        ];
+    }
     let [yes, yes_risk, no, no_risk] = match () {
         () if row.kind() == OperationKind::Policy => [
             "An operator may apply this change.",
@@ -134,12 +157,6 @@ pub fn offers(row: &v1::Operation, asked: &v1::Approval, expects_proof: bool) ->
             "It replaces or removes data of the service.",
             "Regent aborts the operation, and the data stays.",
             "A new attempt starts from the beginning.",
-        ],
-        () if is_frozen(asked) => [
-            "The failover runs as without the freeze.",
-            "It may lose as much as loss_bound allows.",
-            "The service waits for its old primary, after the freeze too.",
-            "A longer outage.",
         ],
         () => return promotions(row, asked, expects_proof),
     };

@@ -8,8 +8,10 @@ use serde_json::{Value, json};
 
 use super::fleet::{self, ANY_AGE, PAGE_ROWS, Page};
 use super::nodes::{Nodes, Source};
+use crate::command::drill::schedule;
 use crate::command::status::gather::{self, Status};
 use crate::command::status::screen;
+use crate::command::windows;
 use crate::command::{explain, explanation, recovery, report, role_change, routes};
 use crate::connect::Cluster;
 use crate::error::{CliError, Kind, Outcome};
@@ -119,14 +121,16 @@ pub async fn recovery(source: Source, service: &str) -> Outcome<Value> {
     let cluster = source.leader()?;
     let request = v1::ListDrillsRequest { service: service.to_owned() };
     let drills = cluster.call("list the drills", method::LIST_DRILLS, &request);
-    let (figures, drills, health) = tokio::join!(
+    let (figures, drills, schedules, health) = tokio::join!(
         recovery::fetch(cluster, service, DAYS),
         drills,
+        schedule::list(cluster, service),
         gather::health(cluster, service)
     );
     Ok(json!({
         "figures": figures?.first().map(recovery::as_json),
         "drills": Value::from_iter(drills?.drills.iter().rev().map(drill::as_json)),
+        "schedules": windows::as_json(&schedules?),
         "health": health.unwrap_or_default().first().map(fleet::summary),
     }))
 }

@@ -123,6 +123,8 @@ name = "{}"
 # "quorum": commits wait for a standby, and a failover loses none. "lease": they do not wait, and can be lost.
 mode = "quorum"
 ttl_ms = {ttl_ms}
+# The primary goes on without the nodes, while its standbys acknowledge.
+on_coordinator_loss = "hold"
 "#,
         service.name
     );

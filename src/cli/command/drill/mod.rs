@@ -4,6 +4,7 @@ mod ledger;
 mod probe;
 mod restore;
 mod run;
+pub mod schedule;
 
 use std::path::{Path, PathBuf};
 
@@ -12,6 +13,7 @@ use regent_rpc::method;
 use regent_rpc::pb::v1;
 use serde_json::json;
 
+use crate::command::windows;
 use crate::connect::Cluster;
 use crate::context::Context;
 use crate::declare::drill::TEMPLATE;
@@ -24,7 +26,19 @@ use crate::render::drill as render;
 pub enum Verb {
     /// Run a drill, measure it from outside, and print its report
     Run(run::Args),
-    /// List drills
+    /// Declare a drill that runs by itself, in the window of its plan
+    Add(schedule::AddArgs),
+    /// End the schedule of a declared drill
+    Remove {
+        /// Number of the schedule
+        id: u64,
+        /// Reason, for the audit chain
+        #[arg(long)]
+        reason: String,
+    },
+    /// Run the declared drills of a service when they are due, and measure them from this host
+    Probe(schedule::ProbeArgs),
+    /// List drills, and the schedules of declared ones
     List {
         /// Only of this service; default: of all
         #[arg(default_value = "", hide_default_value = true)]
@@ -57,18 +71,26 @@ pub enum Verb {
 pub async fn run(context: &Context, verb: Verb) -> Outcome {
     match verb {
         Verb::Run(args) => run::run(context, args).await?,
+        Verb::Add(args) => schedule::add(context, args).await?,
+        Verb::Remove { id, reason } => {
+            windows::run(context, "drill", windows::Verb::Remove { id, reason }).await?
+        }
+        Verb::Probe(args) => schedule::probe(context, args).await?,
         Verb::Template => {
             context.out.value(|| json!({ "template": TEMPLATE }), || TEMPLATE.to_owned())
         }
         Verb::List { service } => {
             let cluster = with_drills(context, "drill").await?;
-            let request = v1::ListDrillsRequest { service: service.clone() };
-            let drills =
-                cluster.call("list the drills", method::LIST_DRILLS, &request).await?.drills;
-            context.out.table(
-                || json!({ "drills": drills.iter().map(render::as_json).collect::<Vec<_>>() }),
-                || render::table(&drills),
-            );
+            let (drills, schedules) =
+                (list(&cluster, &service).await?, schedule::list(&cluster, &service).await?);
+            let rows = Vec::from_iter(drills.iter().map(render::as_json));
+            let value = || json!({ "drills": rows, "schedules": windows::as_json(&schedules) });
+            match schedules.is_empty() {
+                true => context.out.table(value, || render::table(&drills)),
+                false => context.out.value(value, || {
+                    format!("{}\n{}", render::table(&drills), windows::table(&schedules))
+                }),
+            }
         }
         Verb::Show { id, page } => {
             let cluster = with_drills(context, "drill").await?;
@@ -92,6 +114,11 @@ pub async fn run(context: &Context, verb: Verb) -> Outcome {
     Ok(())
 }
 
+async fn list(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Drill>> {
+    let request = v1::ListDrillsRequest { service: service.to_owned() };
+    Ok(cluster.call("list the drills", method::LIST_DRILLS, &request).await?.drills)
+}
+
 fn check_writable(file: &Path) -> Outcome {
     let opened = std::fs::File::options().create(true).append(true).open(file);
     opened.map(drop).or_usage(|| format!("cannot write {}", file.display()))
@@ -104,7 +131,9 @@ async fn publish(
     drill: &v1::Drill,
     file: Option<&Path>,
 ) -> Outcome {
-    let page = render::report(drill, Origin::of(cluster).await);
+    // The report is of use without the earlier runs too.
+    let all = list(cluster, drill.plan.as_ref().map_or("", |plan| &plan.service)).await;
+    let page = render::report_beside(drill, &all.unwrap_or_default(), Origin::of(cluster).await);
     let written = file.map_or(Ok(()), |file| {
         std::fs::write(file, page.for_file(file))
             .or_internal(|| format!("cannot write {}", file.display()))

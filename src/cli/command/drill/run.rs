@@ -1,14 +1,15 @@
 //! `regent drill run`: asks for the drill, and is its probe. The leader takes the steps and the way home, so
 //! nothing here is needed to get home.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use regent_core::drill::Measured;
 use regent_core::state::drills::Stage;
-use regent_core::state::version::CUTOVERS_LEVEL;
+use regent_core::state::version::{CUTOVERS_LEVEL, RECOVERY_LEVEL};
 use regent_engine::postgres::probe_table::Login;
+use regent_engine::postgres::staging::Recipe;
 use regent_rpc::convert::drills::measured_out;
 use regent_rpc::convert::words::{DrillAction, DrillOutcome};
 use regent_rpc::method;
@@ -45,6 +46,16 @@ pub struct Args {
     /// Also wait for another drill and for a cooldown, as long as the window is open
     #[arg(long)]
     wait: bool,
+    /// Write the report to this file too: HTML for a name with .html, else Markdown
+    #[arg(long, value_name = "FILE")]
+    page: Option<PathBuf>,
+    #[command(flatten)]
+    host: Host,
+}
+
+/// The options of the host that measures.
+#[derive(Debug, clap::Args)]
+pub struct Host {
     /// Connection string of the probe. Without a host, the probe follows the write route
     #[arg(
         long,
@@ -57,40 +68,84 @@ pub struct Args {
     /// Authority that signed the database servers; the probe then uses TLS
     #[arg(long, env = "PGSSLROOTCERT", value_name = "FILE")]
     dsn_ca: Option<PathBuf>,
-    /// Write the report to this file too: HTML for a name with .html, else Markdown
-    #[arg(long, value_name = "FILE")]
-    page: Option<PathBuf>,
     /// This host's recipes, for a plan that restores a backup
     #[arg(long, value_name = "FILE")]
-    recipes: Option<PathBuf>,
+    pub recipes: Option<PathBuf>,
+}
+
+impl Host {
+    pub fn login(&self) -> Outcome<Login> {
+        let login = Login::new(&self.dsn, self.dsn_ca.as_deref(), |name| std::env::var(name).ok());
+        let login = login.or_usage(|| "the probe cannot use this login".to_owned());
+        login.map_err(|error| {
+            error.hint("write --dsn 'user=... dbname=...'; for TLS add --dsn-ca FILE")
+        })
+    }
+
+    /// The probe for a plan, and its recipe if it restores a backup.
+    pub fn prepare(&self, plan: &v1::DrillPlan) -> Outcome<(Probe, Option<Recipe>)> {
+        let restore = plan.steps.iter().find(|step| step.action() == DrillAction::Restore);
+        let recipe =
+            restore.map(|it| restore::recipe(self.recipes.as_deref(), &it.recipe, &plan.service));
+        let recipe = recipe.transpose()?;
+        Ok((Probe::new(self.login()?), recipe))
+    }
+}
+
+pub fn read_plan(file: &Path) -> Outcome<v1::DrillPlan> {
+    let name = file.display().to_string();
+    let text = regent_rpc::text::read(file).or_usage(|| format!("cannot read {name}"))?;
+    declare::drill::parse(&name, &text)
 }
 
 pub async fn run(context: &Context, args: Args) -> Outcome {
-    let name = args.file.display().to_string();
-    let text = regent_rpc::text::read(&args.file).or_usage(|| format!("cannot read {name}"))?;
-    let plan = declare::drill::parse(&name, &text)?;
-    let restore = plan.steps.iter().find(|step| step.action() == DrillAction::Restore);
-    let recipe =
-        restore.map(|it| restore::recipe(args.recipes.as_deref(), &it.recipe, &plan.service));
-    let recipe = recipe.transpose()?;
-    let login = Login::new(&args.dsn, args.dsn_ca.as_deref(), |name| std::env::var(name).ok());
-    let login = login.or_usage(|| "the probe cannot use this login".to_owned());
-    let probe = Probe::new(login.map_err(|error| {
-        error.hint("write --dsn 'user=... dbname=...'; for TLS add --dsn-ca FILE")
-    })?);
+    let plan = read_plan(&args.file)?;
+    let prepared = args.host.prepare(&plan)?;
     args.page.as_deref().map(check_writable).transpose()?;
     if plan.steps.iter().any(|step| step.action() != DrillAction::Restore) {
         context.out.note(crate::command::work::UNLOGGED);
     }
     let (cluster, service) = (with_drills(context, "drill").await?, plan.service.clone());
-    if recipe.is_some() {
-        needs_level(&cluster, "the step restore", CUTOVERS_LEVEL).await?;
+    for step in &plan.steps {
+        let level = match step.action() {
+            DrillAction::Restore => CUTOVERS_LEVEL,
+            DrillAction::CutReplication | DrillAction::LoseZone | DrillAction::LoseRegion => {
+                RECOVERY_LEVEL
+            }
+            _ => continue,
+        };
+        needs_level(&cluster, &format!("the step {}", step.action), level).await?;
     }
+    let drill = conduct(context, &cluster, plan, prepared, args.wait).await?;
+    let id = drill.id;
+    publish(context, &cluster, &drill, args.page.as_deref()).await?;
+    if drill.outcome() == Some(DrillOutcome::Passed) {
+        return Ok(());
+    }
+    let error = CliError::refused(format!("drill {id}: {}", drill.outcome)).because(&drill.reason);
+    Err(match drill.stranded.as_str() {
+        "" => error,
+        why => error.because(why).hint(format!(
+            "the primary is not at home: `regent switchover {service} --to {}`",
+            drill.home
+        )),
+    })
+}
+
+/// Asks for the drill, and measures it until it is over. It only follows a drill that another probe measures.
+pub async fn conduct(
+    context: &Context,
+    cluster: &Cluster,
+    plan: v1::DrillPlan,
+    (probe, recipe): (Probe, Option<Recipe>),
+    waits: bool,
+) -> Outcome<v1::Drill> {
+    let service = plan.service.clone();
     let request = v1::BeginDrillRequest {
         request: cluster.request(),
         plan: Some(plan),
         probe: probe.run.into(),
-        waits: args.wait,
+        waits,
     };
     let answer = cluster.call("begin the drill", method::BEGIN_DRILL, &request);
     let drill = answer.await?.drill.unwrap_or_default();
@@ -104,7 +159,7 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         );
         let figures = || (probe.run.into(), Measured::clone(&measured.lock()));
         tokio::select! {
-            ended = follow(context, &cluster, drill, None, Some(&figures)) => ended?,
+            ended = follow(context, cluster, drill, None, Some(&figures)) => ended?,
             _ = work => unreachable!("one of its parts never ends"),
             () = stop.told() => return Err(CliError::refused("the restore was aborted and cleaned up")),
         }
@@ -115,12 +170,12 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
             .note(&format!("drill {id} is asked for; `regent drill abort {id}` ends it early"));
         let writes = probe.write_and_count(|| counts.load(Ordering::Relaxed));
         let work = futures::future::join3(
-            probe.follow_routes(&cluster, &service),
+            probe.follow_routes(cluster, &service),
             writes,
             std::future::pending::<()>(),
         );
         let ended = tokio::select! {
-            ended = follow(context, &cluster, drill, Some((&probe, &counts)), Some(&figures)) => ended?,
+            ended = follow(context, cluster, drill, Some((&probe, &counts)), Some(&figures)) => ended?,
             _ = work => unreachable!("one of its parts never ends"),
         };
         probe.clean().await;
@@ -129,20 +184,9 @@ pub async fn run(context: &Context, args: Args) -> Outcome {
         drill
     } else {
         context.out.note(&format!("{} has asked for this drill already, as drill {id}", drill.by));
-        follow(context, &cluster, drill, None, None).await?
+        follow(context, cluster, drill, None, None).await?
     };
-    publish(context, &cluster, &drill, args.page.as_deref()).await?;
-    if drill.outcome() == Some(DrillOutcome::Passed) {
-        return Ok(());
-    }
-    let error = CliError::refused(format!("drill {id}: {}", drill.outcome)).because(&drill.reason);
-    Err(match drill.stranded.as_str() {
-        "" => error,
-        why => error.because(why).hint(format!(
-            "the primary is not at home: `regent switchover {service} --to {}`",
-            drill.home
-        )),
-    })
+    Ok(drill)
 }
 
 /// Reports the probe's figures, or only looks, until the drill is over.

@@ -74,6 +74,8 @@ pub enum Effect {
     LookAtNeighbours,
     /// Make own commits under this sync set, or stop making them (K1).
     Certify(Option<Revision>),
+    /// Make own commits that wait for no standby, or stop making them (K7, H7).
+    Nudge(bool),
     /// Make a checkpoint for this switchover, or stop making one.
     Checkpoint(Option<Revision>),
     /// Probe at another tempo.

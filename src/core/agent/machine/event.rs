@@ -129,6 +129,8 @@ pub enum Sense {
         /// It returned in time.
         has_returned: bool,
     },
+    /// A commit that waits for no standby has returned. It began then.
+    Nudged(Reading),
     /// The checkpoint for this switchover is over.
     Checkpointed(Revision),
     /// These sessions lower `synchronous_commit`.

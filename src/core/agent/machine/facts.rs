@@ -43,6 +43,10 @@ pub struct SessionFacts {
     pub promised: Option<Limit>,
     /// The pause in the newest renewal that is known to be in the log (E5).
     pub committed_pause: Option<Revision>,
+    /// That renewal names a hold in lease mode (K7).
+    pub is_hold_committed: bool,
+    /// [`Reports::is_settled`].
+    pub is_settled: bool,
     /// Why the session is over.
     pub void: Option<VoidReason>,
 }
@@ -65,7 +69,12 @@ impl SessionFacts {
             if_renewed: clock.if_renewed(now),
             renewed_at: clock.renewed_at(),
             promised: reports.promised(),
-            committed_pause: reports.last_committed().and_then(|report| report.pause),
+            committed_pause: reports.in_log().and_then(|report| report.pause),
+            is_hold_committed: reports
+                .in_log()
+                .and_then(|it| it.promises.as_ref())
+                .is_some_and(|it| it.hold.is_some()),
+            is_settled: reports.is_settled(),
             void: clock.void_reason(),
         }
     }
@@ -112,6 +121,16 @@ pub struct LastEnd {
 }
 
 impl FencerFacts {
+    /// Whether the server has ended when a deadline has passed.
+    pub fn proves_ends(&self) -> bool {
+        self.is_armed && !self.is_slow
+    }
+
+    /// The newest deadline with its number.
+    pub fn numbered_deadline(&self) -> Option<(RenewalNumber, Reading)> {
+        self.deadline.map(|until| (self.number, until))
+    }
+
     /// H: when the last server ended, if none runs. `heard` is the newest end that the agent has heard of.
     ///
     /// The receipt of an earlier fencer does not count. That fencer may have died with a later server and

@@ -1,4 +1,5 @@
-//! Halts, which go before the directive: for a cutover (protocol.md R2), and for a shutdown of the host.
+//! Halts, which go before the directive: for a cutover (protocol.md R2), for a drill (V4), and for a
+//! shutdown of the host.
 //!
 //! A halt is kept in memory only. That is enough, because a new start of the agent aborts the cutover, and
 //! starts no server before a node has told it the cutover's state (R3).
@@ -69,6 +70,7 @@ impl Machine {
         let halt = match self.cutover() {
             _ if self.leave() == Some(Leave::StopPrimary) => Halt::Server,
             _ if self.instruction.is_none() => Halt::Unknown,
+            _ if self.instruction().is_some_and(|told| told.is_kept_down) => Halt::Server,
             Some(order) if order.halts => {
                 let drains = matches!(order.goal, Goal::Upgrade { way: Way::Logical, .. })
                     && order.stage == Stage::Stop
@@ -119,9 +121,10 @@ impl Machine {
             run: self.local.run(),
             is_announced: told.is_some_and(|told| told.prepare.is_some()),
             is_needed: is_busy || told.is_some_and(|told| !told.promoted),
-            is_unbounded_in_log: self
-                .session()
-                .is_some_and(|it| it.committed_pause.is_some() && it.standing == Standing::Held),
+            is_unbounded_in_log: self.session().is_some_and(|it| {
+                (it.committed_pause.is_some() || it.is_hold_committed)
+                    && it.standing == Standing::Held
+            }),
             waited: self.now().since(since),
         }))
     }

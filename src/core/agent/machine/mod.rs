@@ -16,6 +16,7 @@
 //! | `orders` | answers and instructions of the nodes, the faults of drills |
 //! | `notes` | which changes of the notebook are stored, and what follows each |
 //! | `rights` | lease, certificates, the fencer's deadline, the contents of renewals |
+//! | `promises` | the witnesses of a hold in lease mode and of a hard RPO, and when commits wait |
 //! | `work` | when a step begins, is aborted, or is tried again |
 //! | `senses` | the consequences of probes, and of the fencer's news |
 //! | `halt` | cutovers, and the shutdown of the host |
@@ -29,11 +30,12 @@ mod halt;
 mod notes;
 mod orders;
 mod outbox;
+mod promises;
 mod rights;
 mod senses;
 mod tempo;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod work;
 
 pub use effect::{Effect, Job, Notice, StepId, StepInput};
@@ -61,6 +63,8 @@ pub struct Setup {
     pub fence_budget_ms: u64,
     /// The time between two observations while something happens.
     pub report_every: Micros,
+    /// Names this host and the instance's directory on it; `None`: unknown (K8).
+    pub host: Option<u64>,
 }
 
 /// One start of an agent.
@@ -77,6 +81,7 @@ pub struct Machine {
     grant: Revision,
     notes: notes::Notes,
     lease: rights::Lease,
+    promised: promises::Promised,
     work: work::Work,
     outbox: outbox::Outbox,
     rhythm: tempo::Rhythm,
@@ -90,7 +95,10 @@ pub struct Machine {
 
 impl Machine {
     /// An agent that has stored its start in `book`, and has found `local` on its host.
-    pub fn new(setup: Setup, book: Notebook, local: Local, facts: Facts) -> Self {
+    pub fn new(setup: Setup, book: Notebook, mut local: Local, facts: Facts) -> Self {
+        // K8: the server of that epoch ran on this host, and has ended with its fencer.
+        let is_here = setup.host.is_some_and(|host| book.held_on == Some((book.led, host)));
+        local.proven |= is_here && !local.running;
         Self {
             setup,
             work: work::Work::new(book.stream_names.clone()),
@@ -102,6 +110,7 @@ impl Machine {
             grant: Revision(0),
             notes: notes::Notes::default(),
             lease: rights::Lease::new(facts.fencer.number),
+            promised: promises::Promised::new(facts.now),
             outbox: outbox::Outbox::new(facts.now),
             rhythm: tempo::Rhythm::default(),
             cutover: halt::Cutover::default(),
@@ -116,6 +125,7 @@ impl Machine {
     pub fn on(&mut self, event: Event, facts: Facts) -> Vec<Effect> {
         debug_assert_eq!(self.is_storing(), matches!(event, Event::Stored(_)), "{event:?}");
         self.facts = facts;
+        self.note_exposure();
         self.take(event);
         // An effect may change the facts, and a turn must not go by the old ones.
         if self.effects.is_empty() {
@@ -168,12 +178,15 @@ impl Machine {
         self.set_pace();
         self.carry();
         self.halt();
+        self.end_cut();
+        self.judge_lag();
         self.rename_streams();
         self.begin_steps();
         if self.is_storing() {
             return;
         }
         self.want_commits();
+        self.want_nudges();
         self.want_checkpoint();
         self.report_cutover();
         self.report_verification();

@@ -36,6 +36,8 @@ pub(super) enum Purpose {
     Certify,
     Pledge(Step),
     Lead,
+    /// The host of a hold without witnesses.
+    Host,
 }
 
 impl Machine {
@@ -84,7 +86,7 @@ impl Machine {
                 self.log(Notice::Pledged(step));
                 self.send_receipt();
             }
-            Purpose::Latch | Purpose::Certify | Purpose::Lead => {}
+            Purpose::Latch | Purpose::Certify | Purpose::Lead | Purpose::Host => {}
         }
     }
 
@@ -100,6 +102,7 @@ impl Machine {
             Purpose::Latch => "a restart forgets that this primary needs a confirmed lease",
             Purpose::Certify => "standby acknowledgements cannot replace the lease",
             Purpose::Pledge(_) => "the nodes get no receipt for the fence",
+            Purpose::Host => "after a reboot this primary may need an approval",
             Purpose::Lead => "this instance does not become primary",
         };
         self.log(Notice::NotStored { error, so });
@@ -143,6 +146,8 @@ impl Machine {
             self.change(Purpose::Certify, |book| book.covered(set));
         } else if self.book.latched && self.holds_lease() {
             self.change(Purpose::Certify, Notebook::renewed);
+        } else if let Some(held_on) = self.held_on().filter(|it| *it != self.book.held_on) {
+            self.change(Purpose::Host, |book| book.held_on = held_on);
         } else {
             return false;
         }

@@ -28,6 +28,8 @@ pub(super) struct Drill {
     pub struck: Revision,
     /// The agent renews nothing until then.
     pub cut_until: Reading,
+    /// A cut of replication, and its end.
+    detached: Option<(Revision, Reading)>,
 }
 
 impl Drill {
@@ -172,6 +174,22 @@ impl Machine {
                 self.outbox.is_attached = false;
                 self.emit(Effect::CutLink(lasts));
             }
+            Fault::CutReplication { seconds } => {
+                let lasts = Micros::from_ms(u64::from(seconds) * 1_000);
+                self.drill.detached = Some((id, self.now().plus(lasts)));
+            }
         }
+    }
+
+    /// A cut of replication ends with its time, or with its order.
+    pub(super) fn end_cut(&mut self) {
+        let (now, ordered) =
+            (self.now(), self.instruction().and_then(|told| told.fault).map(|it| it.0));
+        let is_over =
+            |(id, until): &mut (Revision, Reading)| ordered != Some(*id) || !now.is_before(*until);
+        if let Some((id, _)) = self.drill.detached.take_if(is_over) {
+            self.drill.struck = id;
+        }
+        self.view.is_cut = self.drill.detached.is_some();
     }
 }

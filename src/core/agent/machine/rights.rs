@@ -74,9 +74,12 @@ impl Machine {
         let (now, budget) = (self.now(), self.setup.fence_budget_ms);
         let held = self.session().filter(|_| self.holds_lease());
         self.lease.right.lease = held.and_then(|it| it.deadline).map(|(_, until)| until);
+        self.keep_promises(held);
+        let set = self.blocked_set().map(|set| set.revision).or(self.local.in_force);
         let until = self.policy().and_then(|policy| {
-            self.lease.right.until(policy, self.local.in_force, self.book.unprotected, budget, now)
+            self.lease.right.until(policy, set, self.book.unprotected, budget, now)
         });
+        let until = self.within_rpo(until);
         if let Some(SessionFacts { renewed_at: Some(sent), promised, .. }) = held {
             self.lease.hold.renewed(sent, promised);
         }
@@ -91,7 +94,7 @@ impl Machine {
         if self.view.may_serve {
             self.local.may_serve();
         }
-        match (pausing.may_disarm(), until) {
+        match (pausing.may_disarm().filter(|_| !self.is_rpo_enforced()), until) {
             _ if !self.leads() => {}
             (Some(pause), _) => self.disarm_for(pause),
             (None, Some(until)) if !self.stays_shut() => self.arm(until),
@@ -126,12 +129,14 @@ impl Machine {
         }
         self.log(Notice::Paused(pause));
         (self.lease.disarmed, self.lease.armed_until) = (Some((self.now(), pause)), None);
+        self.lease.hold.disarmed(self.lease.number);
         self.emit(Effect::Disarm(Some(pause)));
     }
 
     /// K3: whether a primary that is shut to clients may run without a deadline.
     fn may_stay_shut(&self) -> bool {
-        let may_hold = self.book.may_hold() && !self.lease.hold.is_limited();
+        let may_hold =
+            self.book.may_hold() && !self.lease.hold.is_limited() && !self.is_rpo_enforced();
         self.policy().is_some_and(|policy| may_stay_shut(policy, may_hold))
     }
 
@@ -203,16 +208,16 @@ impl Machine {
 
     pub(super) fn carry(&mut self) {
         let report = (self.grant.0 > 0).then(|| self.holder_report());
-        if std::mem::replace(&mut self.lease.carries, report) != report {
+        if self.lease.carries != report {
+            self.lease.carries.clone_from(&report);
             self.emit(Effect::Carry(report.map(Box::new)));
         }
     }
 
     fn holder_report(&mut self) -> HolderReport {
         let fencer = self.facts.fencer;
-        let deadline = fencer.deadline.map(|until| (fencer.number, until));
         HolderReport {
-            armed: if fencer.is_armed && !fencer.is_slow { Armed::Armed } else { Armed::Weak },
+            armed: if fencer.proves_ends() { Armed::Armed } else { Armed::Weak },
             boot: fencer.boot,
             // Each renewal fills this in.
             sent: HolderInstant::default(),
@@ -220,13 +225,16 @@ impl Machine {
             pause: self.pausing().says(),
             policy: self.instruction().map_or(Revision(0), |told| told.policy),
             set: self.local.in_force,
-            hold_limit_ms: self.lease.hold.names(deadline, self.facts.now),
+            hold_limit_ms: self.lease.hold.names(fencer.numbered_deadline(), self.facts.now),
+            promises: self.name_promises().boxed(),
         }
     }
 
-    /// K1: a primary makes own commits under the set in force.
+    /// K1: a primary makes own commits under the set in force. They go on during a block, and so do the
+    /// probes that run with them.
     pub(super) fn want_commits(&mut self) {
-        let set = self.local.in_force.filter(|_| self.local.run() == Run::Primary && self.leads());
+        let set = self.local.in_force.or(self.local.blocked.then_some(Revision(0)));
+        let set = set.filter(|_| self.local.run() == Run::Primary && self.leads());
         if std::mem::replace(&mut self.lease.certifies, set) != set {
             self.emit(Effect::Certify(set));
         }

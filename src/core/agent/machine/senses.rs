@@ -2,7 +2,7 @@
 
 use super::{Effect, Machine, Notice, Sense, ServerEnd};
 use crate::agent::streams::Stream;
-use crate::agent::{Feeling, Seen, Step};
+use crate::agent::{Cause, Feeling, Seen, Step};
 use crate::id::{InstanceName, Revision};
 use crate::mutant::{Mutant, leaves_out};
 use crate::role::Order;
@@ -30,6 +30,7 @@ impl Machine {
             }
             Sense::Unseen(_) | Sense::LoggedIn { .. } | Sense::LoginFailed { .. } => {}
             Sense::Committed { sent, set, has_returned } => self.committed(sent, set, has_returned),
+            Sense::Nudged(sent) => self.nudged(sent),
             Sense::Checkpointed(operation) => {
                 if self.local.checkpointed(operation, now) {
                     self.log(Notice::Checkpointed(operation));
@@ -62,6 +63,7 @@ impl Machine {
         let (now, streamed) = (self.now(), self.local.streams());
         self.server_answered();
         self.judge_senders(&seen);
+        self.note_flushes(asked, &seen);
         self.local.observed(asked, seen, now);
         self.end_foreign_streams(foreign);
         if self.work.busy.is_none() && self.local.judge_names(now) {
@@ -106,6 +108,10 @@ impl Machine {
         if !self.local.running && !matches!(feeling, Feeling::Writes(_) | Feeling::Written(_)) {
             return;
         }
+        // The condition `rpo_blocks` has the cause of this wait.
+        let is_blocked =
+            self.local.blocked && matches!(feeling, Feeling::Waits(_, Cause::Standbys));
+        let feeling = if is_blocked { Feeling::Idle } else { feeling };
         let members: Vec<_> = match self.order() {
             Some(Order::Lead { set }) => set.members.iter().map(|name| name.as_str()).collect(),
             _ => Vec::new(),

@@ -1,6 +1,8 @@
 //! The machine on a bench: the test plays nodes, fencer, disk and server.
 #![allow(clippy::unwrap_used)]
 
+pub(crate) mod promises;
+
 use super::*;
 use crate::agent::calm::{PRIMARY_REST, Tempo};
 use crate::agent::{Cause, Done, Feeling, Found, Naming, Seen};
@@ -58,6 +60,8 @@ fn told(revision: u64, order: Order) -> Box<Instruction> {
         verify: None,
         differs: None,
         rest_ms: 0,
+        is_rpo_lifted: false,
+        is_kept_down: false,
     })
 }
 
@@ -79,8 +83,12 @@ impl Bench {
         let mut local = Local::new(name("a"));
         local.discovered(found);
         let facts = Facts { now: Reading::at_us(1_000_000), ..Facts::default() };
-        let setup =
-            Setup { nonce: Nonce(7), fence_budget_ms: 250, report_every: Micros::from_ms(200) };
+        let setup = Setup {
+            nonce: Nonce(7),
+            fence_budget_ms: 250,
+            report_every: Micros::from_ms(200),
+            host: Some(1),
+        };
         let machine = Machine::new(setup, Notebook::default(), local, facts);
         let mut bench = Self { machine, facts, is_disk_full: false };
         bench.on(Event::SessionOpened(SESSION));
@@ -141,6 +149,8 @@ impl Bench {
             renewed_at: Some(self.facts.now),
             promised: None,
             committed_pause: None,
+            is_hold_committed: false,
+            is_settled: false,
             void: None,
         });
         self.on(Event::Tick)

@@ -12,6 +12,7 @@ use crate::id::{InstanceName, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
 use crate::spec::{ServiceSpec, Survive};
+use crate::state::role::row::Approval;
 
 struct Failure<'f> {
     domain: Domain,
@@ -123,6 +124,9 @@ impl<'t> Trial<'t> {
             Fate::Stays | Fate::Changes => Consequence::CommitsHang,
             // The freeze is the finding.
             Fate::Asks if self.health.is_unfrozen().is_err() => return None,
+            Fate::Asks if forecast.question.as_ref().is_some_and(Approval::is_by_policy) => {
+                return None;
+            }
             Fate::Asks => Consequence::NeedsApproval,
             Fate::Stuck => {
                 // A line of the leader begins with its verdict on the supposed failure.

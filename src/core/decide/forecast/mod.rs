@@ -220,12 +220,14 @@ impl<'f> Forecaster<'f> {
         }
         let degrades =
             self.has_majority && health.spec.policy.on_too_few_sync == TooFewSync::Degrade;
-        forecast.takes_writes =
-            matches!(forecast.fate, Fate::Stays | Fate::Changes)
-                && forecast.candidate.is_some()
-                && forecast.candidate.iter().chain(&forecast.equals).all(|primary| {
-                    degrades || health.has_standbys(primary, |name| played.is_up(name))
-                });
+        let blocks = health.spec.policy.placement.hard_rpo_ms().is_some()
+            && self.copy.annexes().get(service).is_none_or(|it| it.rpo_lifted.is_none());
+        forecast.takes_writes = matches!(forecast.fate, Fate::Stays | Fate::Changes)
+            && forecast.candidate.is_some()
+            && forecast.candidate.iter().chain(&forecast.equals).all(|primary| {
+                (degrades || health.has_standbys(primary, |name| played.is_up(name)))
+                    && (!blocks || health.spec.remote_heirs(primary).any(|it| played.is_up(it)))
+            });
         if forecast.fate == Fate::Changes {
             forecast.doubt =
                 played.doubt(&Vec::from_iter(forecast.candidate.iter().chain(&forecast.equals)));

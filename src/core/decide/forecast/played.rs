@@ -17,6 +17,7 @@ use crate::role::observe::{Observation, Run, Sight};
 use crate::role::{Armed, Lsn, Order, Position, Proof, Receipt, StopInstant};
 use crate::spec::{CoordinatorLoss, InstanceSpec, Mode};
 use crate::state::State;
+use crate::state::role::judge::Case;
 use crate::state::role::plan;
 use crate::state::role::row::ServiceRole;
 use crate::time::{Micros, Reading};
@@ -118,7 +119,15 @@ impl<'p> Played<'p> {
             policy.placement.hold_limit_ms,
             self.health.role.set.as_ref().is_some_and(|set| !set.is_degraded()),
         );
+        let Health { view, spec, .. } = self.health;
+        let is_hit = |name: &InstanceName| {
+            let dies = |event: &&Event| matches!(event, Event::Kill(_) | Event::Down(_));
+            spec.instance(name)
+                .is_some_and(|one| self.events.iter().filter(dies).any(|it| it.hits(one)))
+        };
+        let case = Case::of(view.state, &spec.name, None);
         ms < policy.ttl_ms / 2
+            || case.is_some_and(|it| it.hold().is_some() && !it.hold_witnesses().any(is_hit))
             || is_protected
                 && policy.on_coordinator_loss == CoordinatorLoss::Hold
                 && (limit_ms == 0 || ms < limit_ms.saturating_sub(policy.ttl_ms))

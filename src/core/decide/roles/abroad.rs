@@ -50,7 +50,7 @@ impl<'l> Look<'l> {
             self.memory.candidate_away = None;
             return None;
         };
-        if let Some(asked) = row.approval.as_ref().filter(|it| it.is_about_freeze()) {
+        if let Some(asked) = row.approval.as_ref().filter(|it| it.is_held_back()) {
             return Some(self.held_back(id, asked, finding));
         }
         let is_gone = finding.verdict.calls_for_failover();
@@ -149,6 +149,7 @@ impl<'l> Look<'l> {
         let is_allowed = case.may_leave_region(&next, loss)
             && self.role.paused.is_none()
             && (!row.is_automatic() || self.freeze().is_none())
+            && !case.lacks_yes(&next)
             && self.flaps().is_none();
         if is_allowed && self.passed_limit_ms(&case).is_some() {
             return self.open(

@@ -38,8 +38,11 @@ impl Look<'_> {
         case.free(candidate).map_err(|_| None)?;
         let (loss, holds) = (case.loss(candidate), case.holds(candidate));
         let far = || self.left_abroad(fence).map(|_| OUT_OF_SCOPE.to_owned());
-        let mut why = proofs(&case, candidate, loss).err().or_else(far).ok_or(None)?;
-        if case.policy.loss_bound.on_violation != OnViolation::Ask {
+        let (lacks, yes) =
+            (proofs(&case, candidate, loss).err(), self.awaited_yes(&case, candidate));
+        let lacks_only_yes = lacks.is_none() && yes.is_some();
+        let mut why = lacks.or_else(far).or(yes).ok_or(None)?;
+        if case.policy.loss_bound.on_violation != OnViolation::Ask && !lacks_only_yes {
             return Err(None);
         }
         if let (Some(owed), Some(holder)) = (case.owed, &self.role.holder)
@@ -77,13 +80,21 @@ impl Look<'_> {
         }
         // Asked too early, people would be asked about what a moment later needs no answer.
         let since = self.memory.fence.map_or(Micros(0), |(_, at)| self.view.now.since(at));
-        if since < self.ask_after() {
+        if since < self.ask_after() && !lacks_only_yes {
             return Err(Some(why));
         }
         if let Some(wait) = self.awaits_replay(fence, candidate, holds) {
             return Err(Some(wait));
         }
         Ok(self.question(fence.operation, &case, (candidate, holds), &why, broken))
+    }
+
+    /// Why a grant needs a yes beside its proofs.
+    pub(super) fn awaited_yes(&self, case: &Case<'_>, candidate: &InstanceName) -> Option<Reason> {
+        case.lacks_yes(candidate).then(|| match case.staged.and_then(|it| it.down.as_ref()) {
+            Some(area) => reason!(drill_asks, area),
+            None => reason!(policy_asks, when = self.spec.policy.asks_before()),
+        })
     }
 
     /// A standby names the end of its WAL only after its replay (D15). While that advances, and the candidate
@@ -131,7 +142,18 @@ impl Look<'_> {
         let (service, without_out) = (self.name.clone(), case.out(candidate).is_err());
         let likely = holds.and_then(|holds| case.likely_ms_of(&holds)).filter(|_| without_out);
         let likely = likely.map_or(Reason::NONE, |ms| reason!(likely_loss, ms));
-        let text = reason!(ask_promotion, candidate, why, likely);
+        let proven = proofs(case, candidate, case.loss(candidate)).ok();
+        let hard_rpo_ms = holds.and_then(|holds| case.hard_rpo_ms(candidate, &holds));
+        let text = match (proven.filter(|_| case.lacks_yes(candidate)), hard_rpo_ms) {
+            (Some((out, complete)), _) => {
+                reason!(ask_proven, candidate, why, proof = reason!(proofs_at_hand, out, complete))
+            }
+            (None, Some(rpo_ms)) => {
+                let proof = reason!(proof_by_hard_rpo, candidate, rpo_ms);
+                reason!(ask_bounded_promotion, candidate, why, proof)
+            }
+            (None, None) => reason!(ask_promotion, candidate, why, likely),
+        };
         let said = format!("requesting approval: {text}");
         let (loss, candidate) = (case.loss(candidate), candidate.clone());
         if let Some(fence) = self.role.fence.as_ref().filter(|_| !self.asks_with_terms()) {
@@ -148,6 +170,7 @@ impl Look<'_> {
         let overrides = [
             (Override::LossBound, case.complete(&candidate, loss).is_err()),
             (Override::Scope, is_far),
+            (Override::Policy, case.lacks_yes(&candidate) && !is_far),
             (Override::UnprovenFence, without_out && self.yes_skips_proof()),
         ];
         let overrides = overrides.into_iter().filter(|(_, is)| *is).map(|(rule, _)| rule).collect();
@@ -176,6 +199,8 @@ impl Look<'_> {
         let is_strict = is_unbidden
             || self.role.fence.as_ref().is_some_and(|fence| self.left_abroad(fence).is_some())
             || policy.placement.hold_limit_ms > 0
+            || policy.holds_by_witnesses()
+                && self.case(None).is_some_and(|it| self.lapse_will_prove(&it))
             || policy.approvals != Approvals::default()
             || self.hook_ms.is_some();
         !is_strict || !self.asks_with_terms()
@@ -195,6 +220,8 @@ impl Look<'_> {
             .holder
             .as_ref()
             .filter(|it| *it != candidate && !leaves_out(Mutant::HolderFirst))?;
+        // A drill has stopped that primary on purpose, and loses nothing.
+        self.case(None).filter(|case| case.staged.is_none())?;
         if let Some(back) =
             self.way_back(fence, BACK_AFTER, false).filter(|_| self.can_write(holder))
         {

@@ -56,7 +56,7 @@ impl<'l> Look<'l> {
     /// Whether enough instances are heard to prove that nothing is lost, where that can be proved.
     pub(super) fn proofs_in_reach(&self) -> Result<(), Reason> {
         if self.spec.policy.mode == Mode::Lease {
-            return Ok(());
+            return self.hold_in_reach();
         }
         let reachable: Vec<&InstanceName> = self
             .spec
@@ -119,6 +119,7 @@ impl<'l> Look<'l> {
         self.role.lapse_counts(self.spec.policy.mode)
             && self.role.lease.is_none()
             && self.role.lapsed.is_some()
+            && !self.may_hold_on()
     }
 
     /// Whether an instance may be primary and its agent reports.
@@ -165,9 +166,9 @@ impl<'l> Look<'l> {
     }
 
     /// Recruits of the open fence that may be primary, the best first: one that lets clients in, the one
-    /// that people asked for (at whatever distance), one that would have standbys, one whose host fits the
-    /// data, one outside of an evacuated area, one with the slot for the other site of a pair, the one that
-    /// holds most, then by the holder's zone, by priority and by name.
+    /// that people asked for (at whatever distance), one that needs no approval, one that would have
+    /// standbys, one whose host fits the data, one outside of an evacuated area, one with the slot for the
+    /// other site of a pair, the one that holds most, then by the holder's zone, by priority and by name.
     pub(super) fn candidates(&self, asked: Option<&InstanceName>) -> Vec<Candidate<'l>> {
         let Some(fence) = &self.role.fence else { return Vec::new() };
         let home = home(self.spec, self.role);
@@ -178,11 +179,13 @@ impl<'l> Look<'l> {
                 Some(Candidate { spec: one, position })
             })
             .collect();
+        let case = self.case(None);
         found.sort_by_key(|it| {
             let asked_for = asked == Some(&it.spec.name);
             Reverse((
                 !self.is_barred(&it.spec.name),
                 asked_for,
+                case.as_ref().is_none_or(|case| !case.lacks_yes(&it.spec.name)),
                 !self.memory.outlook.hopeless.contains(&it.spec.name),
                 !self.differs(&it.spec.name),
                 !self.view.state.is_closed(&it.spec.locality)

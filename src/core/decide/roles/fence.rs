@@ -48,7 +48,9 @@ impl Look<'_> {
             self.memory.cut = Some((fence.fence, self.view.now));
         }
         self.note_fetch(fence);
-        self.back_only(fence, since).unwrap_or_else(|| self.unplanned(fence, since))
+        self.back_only(fence, since)
+            .or_else(|| self.staged(fence, since))
+            .unwrap_or_else(|| self.unplanned(fence, since))
     }
 
     /// A switchover before its Cut.
@@ -184,7 +186,7 @@ impl Look<'_> {
     }
 
     /// Whether fewer standbys have given a receipt than the commits of `candidate` wait for.
-    fn lacks_standbys(&self, fence: &Fence, candidate: &InstanceName) -> bool {
+    pub(super) fn lacks_standbys(&self, fence: &Fence, candidate: &InstanceName) -> bool {
         let policy = &self.spec.policy;
         let (_, least) = self.spec.acknowledgements(policy, candidate, &Default::default());
         let standbys =
@@ -231,12 +233,17 @@ impl Look<'_> {
     }
 
     /// A grant to `candidate`, or why it cannot be.
-    fn try_grant(&self, fence: &Fence, candidate: &Candidate<'_>) -> Result<Action, Reason> {
+    pub(super) fn try_grant(
+        &self,
+        fence: &Fence,
+        candidate: &Candidate<'_>,
+    ) -> Result<Action, Reason> {
         let name = &candidate.spec.name;
         let case = self.case(None).ok_or("the service is gone")?;
         case.free(name)?;
         let loss = case.loss(name);
         let proofs = proofs(&case, name, loss);
+        let proofs = proofs.and_then(|both| self.awaited_yes(&case, name).map_or(Ok(both), Err));
         proofs.map(|(out, complete)| {
             let text = format!(
                 "the old primary is fenced ({out}), and {name} has the required WAL ({complete}); \

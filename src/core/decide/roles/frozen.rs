@@ -1,4 +1,5 @@
-//! During a freeze the leader asks people where it would fail over (docs/adr/0024).
+//! During a freeze, or where the policy says so, the leader requests approval where it would fail over
+//! (protocol.md H6, H9).
 
 use std::cmp::Reverse;
 
@@ -7,9 +8,11 @@ use super::fence::BACK_AFTER;
 use super::verdict::{Finding, Verdict};
 use super::{Action, Look};
 use crate::command::{Command, RoleCommand};
-use crate::id::Revision;
+use crate::id::{InstanceName, Revision};
 use crate::reason;
+use crate::reason::Reason;
 use crate::role::FenceKind;
+use crate::spec::InstanceSpec;
 use crate::state::role::plan;
 use crate::state::role::row::{Approval, Fence};
 use crate::state::windows::Freeze;
@@ -34,32 +37,73 @@ impl<'l> Look<'l> {
         {
             return None;
         }
-        let (freeze, holder) =
-            (self.freeze().filter(|_| self.role.promoted.is_some())?, self.role.holder.as_ref()?);
-        let others = self
-            .spec
-            .instances
-            .iter()
-            .filter(|one| one.name != *holder && self.could_take_over(one));
-        let best =
-            others.max_by_key(|one| (self.replayed(&one.name), one.priority, Reverse(&one.name)));
+        let (asks, freeze) = (self.policy_asks(), self.freeze());
+        if self.role.promoted.is_none() || !asks && freeze.is_none() {
+            return None;
+        }
+        let best = self
+            .heirs()
+            .max_by_key(|one| (self.replayed(&one.name), one.priority, Reverse(&one.name)));
         let Some(to) = best.filter(|_| !self.needs_only_a_grant()).map(|one| one.name.clone())
         else {
             return Some(self.grant_again(finding));
         };
-        let text = format!(
-            "{}: {}; would have failed over to {to}, but {freeze} is in force",
-            finding.verdict, finding.why
-        );
         let (verdict, reason) = (finding.verdict.as_str().to_owned(), finding.why.clone());
-        let (service, seen) = (self.name.clone(), self.role.epoch);
-        Some(Action::Do(
-            Command::Role(
-                service,
-                RoleCommand::HoldBack { freeze: freeze.0, to, verdict, seen, reason },
-            ),
-            text,
-        ))
+        let text =
+            format!("{verdict}: {reason}; would have failed over to {to}, but {}", self.why_held());
+        let seen = self.role.epoch;
+        let command = match freeze.filter(|_| !asks) {
+            Some(freeze) => RoleCommand::HoldBack { freeze: freeze.0, to, verdict, seen, reason },
+            None => {
+                let (holds, proofs) = (self.replayed(&to), self.coming_proofs());
+                RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason }
+            }
+        };
+        Some(Action::Do(Command::Role(self.name.clone(), command), text))
+    }
+
+    /// The instances that a failover could choose now.
+    fn heirs(&self) -> impl Iterator<Item = &'l InstanceSpec> {
+        let others =
+            self.spec.instances.iter().filter(|it| Some(&it.name) != self.role.holder.as_ref());
+        others.filter(|one| self.could_take_over(one))
+    }
+
+    /// Whether there are such instances, and the policy wants a yes for each of them.
+    pub(super) fn policy_asks(&self) -> bool {
+        let asks = |one: &InstanceSpec| {
+            self.role.holder.as_ref().is_some_and(|it| self.spec.asks_between(it, &one.name))
+        };
+        self.heirs().map(asks).min() == Some(true)
+    }
+
+    fn why_held(&self) -> String {
+        match self.freeze().filter(|_| !self.policy_asks()) {
+            Some(freeze) => format!("{freeze} is in force"),
+            None => reason!(policy_asks, when = self.spec.policy.asks_before()).to_string(),
+        }
+    }
+
+    /// The proofs that the failover will rest on, as far as the leader sees them coming.
+    fn coming_proofs(&self) -> Reason {
+        let (Some(holder), Some(case)) = (&self.role.holder, self.case(None)) else {
+            return Reason::NONE;
+        };
+        let heard = |name: &&InstanceName| self.is_reachable(name);
+        let witnesses = Vec::from_iter(case.hold_witnesses().filter(heard));
+        let members = self.role.set.iter().flat_map(|set| &set.members);
+        match self.proofs_in_reach() {
+            Err(why) => reason!(proof_missing, why),
+            Ok(()) if !self.role.lapse_counts(self.spec.policy.mode) => {
+                reason!(proof_by_receipts, holder, standbys = Vec::from_iter(members.filter(heard)))
+            }
+            Ok(()) if self.is_reachable(holder) => reason!(proof_by_agent, holder),
+            Ok(()) if !case.is_lease_armed() => {
+                reason!(proof_missing, why = reason!(lapse_proves_nothing, holder))
+            }
+            Ok(()) if witnesses.is_empty() => reason!(proof_by_lapse, holder),
+            Ok(()) => reason!(proof_by_witnesses, holder, witnesses),
+        }
     }
 
     /// Whether the primary is there, and lacks only its lease: a lapse is final (E2).
@@ -67,14 +111,18 @@ impl<'l> Look<'l> {
         self.has_lapsed() && self.role.paused.is_none() && self.could_come_back(Micros(0))
     }
 
-    /// This changes no primary, so a freeze allows it.
+    /// This changes no primary, so it needs no approval.
     fn grant_again(&self, finding: &Finding) -> Action {
         let (kind, reason) = (
             FenceKind::Failover { verdict: GRANT_AGAIN.to_owned(), to: None },
             finding.why.clone(),
         );
+        let held = match self.freeze() {
+            Some(_) => "a freeze is in force",
+            None => "a failover would need approval",
+        };
         let text = format!(
-            "{}: {reason}; a freeze is in force, so restarting the same primary in a new epoch",
+            "{}: {reason}; {held}, so restarting the same primary in a new epoch",
             finding.verdict
         );
         Action::Do(
@@ -120,28 +168,37 @@ impl<'l> Look<'l> {
             .well
             .take_if(|since| !asked.is_denied() || self.view.now.since(*since) >= WELL_FOR)
             .is_some();
-        let why = match (&asked.answer, self.freeze()) {
+        let is_held = match (asked.is_by_policy(), &self.role.holder) {
+            (true, Some(holder)) => {
+                self.spec.asks_between(holder, &asked.candidate)
+                    && (self.policy_asks() || self.heirs().next().is_none())
+            }
+            _ => self.freeze().is_some(),
+        };
+        let why = match (&asked.answer, is_held) {
             _ if is_back => reason!(primary_is_back),
             (Some(denied), _) => {
-                let way = format!("`regent failover {name} --override-freeze` fails over anyway");
+                let flag = if asked.is_about_freeze() { " --override-freeze" } else { "" };
+                let way = format!("`regent failover {name}{flag}` fails over anyway");
                 return Action::Wait(format!(
                     "{what}; {} has denied the failover; {way}",
                     denied.by
                 ));
             }
-            (None, None) => reason!(freeze_over),
+            (None, false) if asked.is_by_policy() => reason!(policy_asks_no_more),
+            (None, false) => reason!(freeze_over),
             _ if self.role.paused.is_some() => reason!(service_paused),
             _ if self.view.now.since(away) >= CANDIDATE_AWAY => {
                 reason!(failover_not_due)
             }
-            (None, Some(freeze)) => match self.why_void(asked, &asked.candidate) {
+            (None, true) => match self.why_void(asked, &asked.candidate) {
                 Some(why) => why,
                 None => {
                     self.memory.candidate_away =
                         (!is_gone || !self.is_reachable(&asked.candidate)).then_some(away);
                     return Action::Wait(format!(
-                        "{what}; {freeze} is in force; waiting for approval: `regent approvals \
-                         show {name}`"
+                        "{what}; {}; waiting for approval: `regent approvals show {name}`",
+                        self.why_held()
                     ));
                 }
             },

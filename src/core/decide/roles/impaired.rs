@@ -10,9 +10,10 @@ use crate::role::condition::{Condition, ConditionKind};
 use crate::spec::Mode;
 
 /// What blocks the writes of a primary that lives, the cause before what follows from it.
-const BLOCK: [ConditionKind; 4] = [
+const BLOCK: [ConditionKind; 5] = [
     ConditionKind::DiskStalled,
     ConditionKind::DiskFull,
+    ConditionKind::RpoBlocks,
     ConditionKind::CommitsWait,
     ConditionKind::WritesRefused,
 ];

@@ -4,12 +4,12 @@
 //! Every command it proposes is judged again by `apply` from the log alone: what is decided here by
 //! facts is only *when* to try (S6 and S7 do not rest on it). What it keeps between looks is manners:
 //! not to propose the same thing at each tick, and how long something has lasted. The one exception is the
-//! time of a hold (K6), which `apply` cannot judge: see `out.rs`.
+//! time of a hold (K6, K8), which `apply` cannot judge: see `out.rs` and `witnesses.rs`.
 //!
 //! ```text
 //! no holder ── all reported ──> GrantFirst
 //! holder, no fence ── verdict, candidates, policy ──> OpenFence(failover)
-//!                  └─ the same during a freeze ──> HoldBack
+//!                  └─ the same during a freeze, or if the policy asks ──> HoldBack, AskFirst
 //!                  └─ streams ───────> ChangeSet
 //!                  └─ only another region is left ──> PlanFailover ──> AskPeople
 //! announced ── the primary has checkpointed ──> OpenFence(switchover); or CloseFence
@@ -44,12 +44,14 @@ mod rehearsal;
 mod routers;
 mod rpo;
 mod sets;
+mod staged;
 mod standbys;
 #[cfg(test)]
 mod tests;
 mod upkeep;
 pub mod verdict;
 mod watch;
+mod witnesses;
 mod zone;
 
 pub(super) use candidates::is_in_scope;
@@ -152,6 +154,8 @@ struct Memory {
     upkeep: upkeep::Memory,
     /// When this leader first saw the last renewal of the primary.
     renewal: Option<(crate::command::Lapsed, Reading)>,
+    /// Where the WAL of each witness of a hold ends, and since when this leader knows that.
+    ends: witnesses::Ends,
     /// When it first saw the newest call of the fence hook running, or ended.
     call: Option<((Revision, bool), Reading)>,
     /// Since when the candidate of a question before the fence is not heard.
@@ -351,6 +355,7 @@ impl Look<'_> {
         self.note();
         self.memory.found = None;
         self.note_renewal();
+        self.note_ends();
         self.note_attempt();
         if let Some(action) = self.cutover() {
             return action;

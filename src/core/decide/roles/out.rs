@@ -71,12 +71,15 @@ impl Look<'_> {
         let case = self.case(approval.map(|asked| asked.id))?;
         case.proven_out().err()?;
         let (service, holder, fence) = (self.name.clone(), self.role.holder.as_ref()?, fence.fence);
-        if let Some(limit_ms) = self.passed_limit_ms(&case) {
-            let (last, _) = self.memory.renewal?;
+        let by_limit = self.passed_limit_ms(&case).map(|limit_ms| {
             let text = format!(
                 "{holder} has not renewed its lease within its hold limit of {limit_ms} ms; \
                  recording it as fenced"
             );
+            (limit_ms, text)
+        });
+        if let Some((limit_ms, text)) = by_limit.or_else(|| self.awaited_witness(&case)) {
+            let (last, _) = self.memory.renewal?;
             return Some(Action::Do(
                 Command::Role(service, RoleCommand::LapseHold { fence, last, limit_ms }),
                 text,
@@ -103,8 +106,11 @@ impl Look<'_> {
         ))
     }
 
-    /// Whether the lease still runs, and its lapse will be a proof.
+    /// Whether time will prove the end of the primary: by its lapse, or by the end of its hold.
     pub(super) fn lapse_will_prove(&self, case: &Case<'_>) -> bool {
+        if case.hold().is_some() {
+            return case.is_lease_armed() && self.has_witness(case);
+        }
         self.role.lapse_counts(case.policy.mode)
             && self.role.lease.is_some()
             && case.ends_after_ms().is_some()

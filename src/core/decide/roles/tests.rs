@@ -5,11 +5,13 @@ mod abroad;
 mod alerts;
 mod answers;
 mod approvals;
+mod asking;
 mod barred;
 mod bench;
 mod calls;
 mod calm;
 mod cutovers;
+mod disasters;
 mod doctor;
 mod drills;
 mod fences;
@@ -39,6 +41,7 @@ mod verdicts;
 mod verifications;
 mod watching;
 mod windows;
+mod witnesses;
 
 use super::*;
 

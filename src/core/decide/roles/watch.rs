@@ -128,7 +128,9 @@ impl Look<'_> {
         }
         // If the primary has never promoted, the earlier failover goes on. That is no flap.
         let flaps = self.flaps().filter(|_| self.role.promoted.is_some());
-        if let Some(why) = flaps.or_else(|| self.load_follows(&finding)) {
+        // Flap control leaves a failover to people, and so does a policy that asks.
+        let held = flaps.or_else(|| self.load_follows(&finding));
+        if let Some(why) = held.filter(|_| !self.policy_asks()) {
             return Action::Wait(format!("{what}; {why}"));
         }
         let since = *self.memory.stuck.get_or_insert(self.view.now);

@@ -74,6 +74,7 @@ codes! {
     CommitsUnprotected "commits_unprotected" Critical Some(Alert::Unprotected);
     RpoExceeded "rpo_exceeded" Warning Some(Alert::Lag);
     RpoUnknown "rpo_unknown" Warning Some(Alert::Lag);
+    RpoUnproven "rpo_unproven" Warning Some(Alert::Lag);
     StandbySilent "standby_silent" Warning Some(Alert::Degraded);
     AgentSilent "agent_silent" Warning Some(Alert::Degraded);
     AgentRefused "agent_refused" Warning Some(Alert::Degraded);
@@ -86,6 +87,7 @@ codes! {
     FencerNoDeadline "fencer_no_deadline" Warning Some(Alert::Degraded);
     DiskLow "disk_low" Warning Some(Alert::Degraded);
     DrillFailed "drill_failed" Warning Some(Alert::DrillFailed);
+    DrillMissed "drill_missed" Warning Some(Alert::DrillFailed);
     DrillDue "drill_old" Warning Some(Alert::Degraded);
     BackupMissing "backup_missing" Critical Some(Alert::Backup);
     BackupOld "backup_old" Warning Some(Alert::Backup);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::code::{Code, Severity};
 use super::evidence::Evidence;
 use super::value::Problem;
-use crate::calendar::Span;
+use crate::calendar::{Span, utc};
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
@@ -14,6 +14,7 @@ use crate::role::condition::ConditionKind;
 use crate::role::observe::{Observation, Run};
 use crate::state::State;
 use crate::state::drills::{Drill, Outcome, Stage};
+use crate::state::windows::Window;
 
 /// Twice PostgreSQL's default `max_wal_size`. A new primary keeps WAL until the old one has rejoined.
 const LEAST_FREE_BYTES: u64 = 2 << 30;
@@ -95,6 +96,7 @@ impl Evidence<'_> {
         }
         let last = [false, true].map(|is_restore| drills.get(&(service, is_restore)));
         found.extend(last.into_iter().flatten().filter_map(LastDrill::problem));
+        found.extend(self.view.state.windows().values().filter_map(|row| self.missed_drill(row)));
         let tier = self.view.state.tiers().get(&self.spec.policy.placement.tier);
         let now = Span { from: self.view.wall, until: self.view.wall };
         if let Some(most_ms) = tier.and_then(|it| it.max_drill_age_ms)
@@ -104,6 +106,21 @@ impl Evidence<'_> {
             found.push(Problem::new(Code::DrillDue, what, reason!(next_run_drill)));
         }
         found
+    }
+
+    fn missed_drill(&self, window: &Window) -> Option<Problem> {
+        let plan = &window.schedule().filter(|it| it.plan.service == self.spec.name)?.plan;
+        let opening = window.missed(self.view.wall)?;
+        let refused = self.view.state.drills().values().rev().find(|row| {
+            (&row.plan.name, &row.plan.service) == (&plan.name, &plan.service)
+                && row.at >= opening.from
+        });
+        let (why, next) = match refused.and_then(|row| row.outcome.as_ref()) {
+            Some((_, why)) => (why.clone(), reason!(next_drill_list, service = plan.service)),
+            None => (reason!(no_probe_asked), reason!(next_start_probe, service = plan.service)),
+        };
+        let what = reason!(health_drill_missed, plan = plan.name, at = utc(opening.from), why);
+        Some(Problem { since: Some(opening.until), ..Problem::new(Code::DrillMissed, what, next) })
     }
 
     fn fencer(&self, instance: &InstanceName, seen: &Observation) -> Option<Problem> {

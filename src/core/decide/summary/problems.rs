@@ -10,13 +10,15 @@ use crate::calendar::Span;
 use crate::id::{InstanceName, Revision, ServiceName};
 use crate::reason;
 use crate::reason::Reason;
-use crate::role::SyncSet;
 use crate::role::condition::{Condition, ConditionKind};
 use crate::role::observe::Run;
+use crate::role::{Armed, SyncSet};
 use crate::spec::Mode;
 use crate::state::State;
 use crate::state::approvals::{ApprovalRequest, Subject};
 use crate::state::audit::AuditRecord;
+use crate::state::role::judge::Case;
+use crate::state::version::RECOVERY_LEVEL;
 use crate::state::windows::WindowKind;
 
 /// A standby that streams and is this far behind, in receiving or in replay, slows a failover.
@@ -238,11 +240,11 @@ impl Evidence<'_> {
             found.push(Problem::new(Code::WorkWaits, what, reason!(next_end_wait, service)));
         }
         if let Some(id) = open.drills.get(service) {
-            found.push(Problem::new(
-                Code::Drill,
-                reason!(health_drill, id),
-                reason!(next_drill_show, id),
-            ));
+            let what = match Vec::from_iter(self.kept_down()) {
+                none if none.is_empty() => reason!(health_drill, id),
+                instances => reason!(health_drill_keeps_down, id, instances),
+            };
+            found.push(Problem::new(Code::Drill, what, reason!(next_drill_show, id)));
         }
         found
     }
@@ -282,6 +284,10 @@ impl Evidence<'_> {
                 add(Code::RpoUnknown, what, reason!(next_check_link, region));
             }
         }
+        if let Some((why, next)) = self.why_rpo_unproven().filter(|_| summary.writes == Writes::Ok)
+        {
+            add(Code::RpoUnproven, reason!(health_rpo_unproven, rpo_ms, why), next);
+        }
         let closed =
             self.spec.instances.iter().filter(|it| self.view.state.is_closed(&it.locality));
         let instances: Vec<_> = closed.map(|it| &it.name).collect();
@@ -289,6 +295,36 @@ impl Evidence<'_> {
             add(Code::Evacuated, reason!(health_evacuated, instances), Reason::NONE);
         }
         found
+    }
+
+    fn kept_down(&self) -> impl Iterator<Item = &InstanceName> {
+        let both = self.view.state.annexes().get(&self.spec.name).zip(self.role);
+        let names = self.spec.instances.iter().map(|one| &one.name);
+        names
+            .filter(move |name| both.is_some_and(|(it, role)| it.keeps_down(self.spec, role, name)))
+    }
+
+    /// Why the last renewal does not promise the declared hard RPO, with the next step.
+    fn why_rpo_unproven(&self) -> Option<(Reason, Reason)> {
+        let (service, state) = (&self.spec.name, self.view.state);
+        self.spec.policy.placement.hard_rpo_ms()?;
+        let case = Case::of(state, service, None).filter(|case| case.hard_rpo().is_none())?;
+        let (primary, seen) = (case.role.holder.as_ref()?, self.primary_report()?);
+        let annex = state.annexes().get(service).cloned().unwrap_or_default();
+        Some(if annex.rpo_lifted.is_some() {
+            (reason!(rpo_lifted), reason!(next_start_remote_standby))
+        } else if case.role.paused.is_some() {
+            (reason!(service_paused), reason!(next_resume, service))
+        } else if !seen.tampered.is_empty() {
+            (seen.tampered.as_str().into(), Reason::NONE)
+        } else if !annex.knows(primary, RECOVERY_LEVEL) {
+            (reason!(agent_knows_no_block, primary), Reason::NONE)
+        } else if case.last()?.report.armed == Armed::Weak {
+            (reason!(health_fencer_weak, instance = primary), reason!(next_arm_fencer))
+        } else {
+            // The next renewal has the promise, or commits wait by then.
+            return None;
+        })
     }
 
     fn standbys(&self, summary: &ServiceSummary, refused: &[Problem]) -> Vec<Problem> {
@@ -308,6 +344,8 @@ impl Evidence<'_> {
                     };
                     found.push(Problem::new(Code::InstanceQuarantined, what, next).of(instance));
                 }
+                // The problem `drill_runs` names it.
+                _ if self.kept_down().any(|it| it == instance) => {}
                 _ if refused.iter().any(|it| it.instance.as_ref() == Some(instance)) => {}
                 (InstanceState::Silent, _) if self.acknowledges_unheard(instance) => {
                     let (what, next) = (

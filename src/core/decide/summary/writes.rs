@@ -18,7 +18,8 @@ use crate::state::role::row::ServiceRole;
 pub const COMMIT_WITHIN_MS: u64 = 4_500;
 
 /// Conditions of a primary that keep clients from writing.
-const BLOCK: [ConditionKind; 4] = [
+const BLOCK: [ConditionKind; 5] = [
+    ConditionKind::RpoBlocks,
     ConditionKind::CommitsWait,
     ConditionKind::WritesRefused,
     ConditionKind::ClientsShutOut,
@@ -181,7 +182,11 @@ impl Evidence<'_> {
             }
         }
         let next = self.explain_unless_replaced();
+        let is_for_rpo = seen.condition(ConditionKind::RpoBlocks).is_some();
         match blocked {
+            Some(what) if is_for_rpo => {
+                down(what, reason!(next_lift_rpo, service = self.spec.name))
+            }
             Some(what) => down(what, next),
             None if !is_open => down(reason!(health_closed, primary), next),
             None => match seen.conditions.iter().find(|it| it.is_of_own_commit()) {

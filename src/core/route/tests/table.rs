@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use super::*;
 use crate::id::Nonce;
 use crate::role::{Armed, FenceKind, Loss, Lsn, Phase};
+use crate::spec::Mode;
 use crate::spec::{Engine, Policy, ServiceSpec};
 use crate::state::role::row::{Fence, Promotion, RoleLease};
 use crate::state::service::Life;

@@ -28,7 +28,7 @@ pub(in crate::state) fn add(
         not_requester(requester, draft.by)?;
     }
     in_turn(asked, say)?;
-    let say = if is_yes && asked.is_about_freeze() { Say::Yes } else { say };
+    let say = if is_yes && asked.is_held_back() { Say::Yes } else { say };
     let mut terms = asked.terms.take().unwrap_or_else(|| {
         let overrides = asked.without_out.then_some(Override::UnprovenFence).into_iter().collect();
         Box::new(Terms { overrides, ..Terms::new(rules, draft.at) })

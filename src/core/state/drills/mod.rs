@@ -8,13 +8,16 @@
 //! The row holds all that a new leader needs. Each role change is an ordinary operation with its own proofs.
 
 mod row;
+pub mod schedule;
 
 pub use self::row::{Drill, Moment, Outcome, Stage, Taken, Turn};
+use super::annex::{self, Staged};
 use super::describe::{check_reason, clip, clipped, invalid, not_found};
 use super::journal::Draft;
 use super::recovery;
 use super::role::{by_cluster, plan};
-use crate::drill::{Guards, Measured, Plan, Step};
+use crate::calendar::Span;
+use crate::drill::{Extent, Guards, Measured, Plan, Step};
 use crate::id::{Epoch, InstanceName, Nonce, Revision};
 use crate::limits::{MAX_DRILLS, MAX_TEXT_BYTES};
 use crate::reason;
@@ -74,6 +77,7 @@ pub(super) fn begin(
         outcome: None,
         stranded: None,
         changed: now.revision,
+        approval_ms: None,
     };
     let mut run = Run { draft, id: now.revision, row };
     run.note("drill.asked", reason!(several, reasons = steps));
@@ -158,6 +162,7 @@ pub(super) fn measure(
     };
     (run.row.measured, run.row.report_count) = (measured, run.row.report_count + 1);
     if run.row.is_active() {
+        run.count_approvals();
         run.guard(seen);
     }
     if run.row.plan.is_restore() {
@@ -251,10 +256,42 @@ impl<'d, 'a> Run<'d, 'a> {
             last.ended.get_or_insert(end);
         }
         self.row.changed = self.draft.revision;
+        if !matches!(self.row.plan.steps.get(self.row.taken.len()), Some(Step::Stay { .. })) {
+            self.release_area();
+        }
+    }
+
+    fn release_area(&mut self) {
+        if self.row.follows_loss() {
+            annex::change(self.draft, &self.row.plan.service, |row| {
+                row.staged.iter_mut().for_each(|it| it.down = None);
+            });
+        }
+    }
+
+    /// The switchover of this entry stands for the loss of the primary's area.
+    fn lose_area(&mut self, extent: Extent, to: &InstanceName) {
+        let (service, operation) = (&self.row.plan.service, self.draft.revision);
+        let staged = self.primary().and_then(|from| {
+            let spec = &self.draft.rows().services().get(service)?.spec;
+            let down = Some(extent.around(spec, &from).ok()?);
+            Some(Staged { operation, asks: spec.needs_approvers(&from, to), down })
+        });
+        annex::change(self.draft, service, |row| row.staged = staged);
+    }
+
+    fn count_approvals(&mut self) {
+        let (rows, now) = (self.draft.rows(), self.draft.at);
+        let losses = self.row.taken.iter().filter(|it| matches!(it.step, Step::Lose { .. }));
+        let key = |it: &Taken| (self.row.plan.service.clone(), it.begun.revision);
+        let spans = losses.filter_map(|it| rows.operations().get(&key(it)));
+        let spans = spans.flat_map(|row| row.approval_spans(now));
+        self.row.approval_ms = spans.map(Span::length_ms).reduce(u64::saturating_add);
     }
 
     fn enter(&mut self, stage: Stage) {
         self.end_step();
+        self.release_area();
         (self.row.stage, self.row.since) = (stage, moment(self.draft));
     }
 
@@ -278,7 +315,7 @@ impl<'d, 'a> Run<'d, 'a> {
                 reason!(fix_leader_retries),
             ));
         }
-        if matches!(step, Step::Switchover { .. } | Step::Home)
+        if matches!(step, Step::Switchover { .. } | Step::Home | Step::Lose { .. })
             && self.primary().as_ref() != Some(&instance)
         {
             let (kind, title) =
@@ -289,6 +326,12 @@ impl<'d, 'a> Run<'d, 'a> {
             super::permits::for_drill(self.draft, service, (&instance, self.id), epoch)?;
         }
         self.end_step();
+        if let Step::Lose { extent, .. } = step {
+            self.lose_area(extent, &instance);
+        }
+        if self.row.taken.is_empty() {
+            schedule::ran(self.draft, &self.row.plan);
+        }
         let forecast = clipped(forecast.clone(), MAX_TEXT_BYTES / 4);
         self.note("drill.step", reason!(about, subject = step, why = forecast));
         self.row.taken.push(Taken {
@@ -309,6 +352,7 @@ impl<'d, 'a> Run<'d, 'a> {
             return self.stop(Outcome::NotStarted, reason!(window_closed));
         }
         self.enter(Stage::Counting);
+        schedule::ran(self.draft, &self.row.plan);
         let taken = self.row.plan.steps.iter().map(|step| Taken {
             step: step.clone(),
             instance: instance.clone(),
@@ -325,7 +369,7 @@ impl<'d, 'a> Run<'d, 'a> {
         worst.lag_ms = worst.lag_ms.max(seen.lag_ms);
         worst.probe_errors_percent = worst.probe_errors_percent.max(seen.probe_errors_percent);
         worst.probe_gap_ms = worst.probe_gap_ms.max(seen.probe_gap_ms);
-        if let Some(why) = self.row.plan.guards.red(*worst) {
+        if let Some(why) = self.row.limits().red(self.row.worst) {
             self.stop(Outcome::Aborted, &why);
         }
     }

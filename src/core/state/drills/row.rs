@@ -10,6 +10,7 @@ use crate::id::{Epoch, InstanceName, Nonce, Revision, ServiceName};
 use crate::reason::Reason;
 use crate::state::State;
 use crate::state::role::row::Operation;
+use crate::state::version::RECOVERY_LEVEL;
 use crate::time::WallMs;
 
 /// How far a drill is.
@@ -155,6 +156,10 @@ pub struct Drill {
     /// The last change beside figures. Each turn names it, so a late one is refused.
     #[n(15)]
     pub changed: Revision,
+    /// The time in which its approval requests have waited; `None`: it had none.
+    #[n(16)]
+    #[serde(skip)]
+    pub approval_ms: Option<u64>,
 }
 
 /// What happens next to a drill.
@@ -203,6 +208,25 @@ impl Drill {
         Some((taken.begun.revision, fault))
     }
 
+    /// The limits of its guards. The time that approvers take has a limit of its own.
+    pub fn limits(&self) -> Guards {
+        let (guards, waited_ms) = (self.plan.guards, self.approval_ms.unwrap_or(0));
+        Guards {
+            probe_gap_ms: guards.probe_gap_ms.saturating_add(waited_ms),
+            // One percent of a minute is 600 ms.
+            probe_errors_percent: guards
+                .probe_errors_percent
+                .saturating_add(waited_ms.div_ceil(600)),
+            ..guards
+        }
+    }
+
+    /// Whether the newest step beside stays has lost an area.
+    pub fn follows_loss(&self) -> bool {
+        let last = self.taken.iter().rev().find(|it| !matches!(it.step, Step::Stay { .. }));
+        last.is_some_and(|it| matches!(it.step, Step::Lose { .. }))
+    }
+
     /// Whether it changes its service now. One drill of a cluster does at a time.
     pub fn is_active(&self) -> bool {
         matches!(self.stage, Stage::Steps | Stage::Homing | Stage::Counting)
@@ -227,7 +251,10 @@ impl Drill {
 
     /// The SHA-256 of the row in hexadecimal. The audit chain has that of the finished row.
     pub fn hash(&self) -> String {
-        let bytes = postcard::to_stdvec(self).expect("a row has no type postcard refuses");
+        let bytes = match self.plan.level() >= RECOVERY_LEVEL {
+            true => minicbor::to_vec(self).expect("a vector takes each byte"),
+            false => postcard::to_stdvec(self).expect("a row has no type postcard refuses"),
+        };
         Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
     }
 }

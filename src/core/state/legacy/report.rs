@@ -26,8 +26,9 @@ enum StoredArmed {
 
 impl From<HolderReport> for StoredReport {
     fn from(report: HolderReport) -> Self {
-        let HolderReport { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms } =
-            report;
+        let HolderReport {
+            armed, boot, sent, watermark, pause, policy, set, hold_limit_ms, ..
+        } = report;
         let armed = match (armed, hold_limit_ms) {
             (Armed::Weak, _) => StoredArmed::Weak,
             (Armed::Armed, 0) => StoredArmed::Armed,
@@ -45,6 +46,6 @@ impl From<StoredReport> for HolderReport {
             StoredArmed::Weak => (Armed::Weak, 0),
             StoredArmed::Limited { hold_limit_ms } => (Armed::Armed, hold_limit_ms),
         };
-        Self { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms }
+        Self { armed, boot, sent, watermark, pause, policy, set, hold_limit_ms, promises: None }
     }
 }

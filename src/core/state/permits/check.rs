@@ -126,6 +126,14 @@ impl Scene<'_> {
             let helps = |one: &InstanceName| self.may_acknowledge(self.primary, one);
             return self.at_best(helps, Answer::Pauses(reason!(stop_pauses, instance)));
         }
+        let is_remote =
+            |one: &InstanceName| self.spec.remote_heirs(self.primary).any(|it| it == one);
+        if self.spec.policy.placement.hard_rpo_ms().is_some()
+            && is_remote(instance)
+            && !self.others.iter().any(|one| is_remote(one))
+        {
+            return self.at_best(is_remote, Answer::Pauses(reason!(stop_pauses_for_rpo, instance)));
+        }
         if self.others.is_empty() {
             let primary = self.primary;
             return self.at_best(|_| true, Answer::Unprotected(reason!(stop_last_copy, primary)));

@@ -1,36 +1,110 @@
-//! A failover that a freeze holds back: it is announced, and people are asked (docs/adr/0024).
+//! A failover that a freeze or the policy holds back: it is announced, and approvers are asked
+//! (protocol.md H6, H9).
 //!
-//! A yes to this question must never widen the loss bound or skip a proof. It opens the fence, and leaves the
+//! A yes to this request must never widen the loss bound or skip a proof. It opens the fence, and leaves the
 //! operation. The failover then goes on as an automatic one, and asks again if a proof is missing.
 
 use super::judge::Case;
 use super::question::{Override, Terms};
 use super::row::{Approval, Operation};
 use super::{by_cluster, load, plan};
+use crate::calendar::Span;
 use crate::id::{Epoch, InstanceName, Revision, ServiceName};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
-use crate::role::{FenceKind, Loss};
+use crate::role::{FenceKind, Loss, Position};
 use crate::spec::OnViolation;
 use crate::state::describe::{clipped, not_found};
 use crate::state::journal::Draft;
-use crate::state::windows::Freeze;
+use crate::state::windows::{Freeze, freeze_in};
 
 impl Approval {
-    /// Whether it only asks to let a failover pass a freeze.
+    /// Whether a yes lets a failover pass a freeze.
     pub fn is_about_freeze(&self) -> bool {
         self.terms.as_ref().is_some_and(|terms| terms.overrides.contains(&Override::Freeze))
     }
+
+    /// Whether `ask_before_failover` has caused the request, before the fence.
+    pub fn is_by_policy(&self) -> bool {
+        self.question.code() == Some("ask_before_failover")
+    }
+
+    /// Whether a yes only lets the failover begin.
+    pub fn is_held_back(&self) -> bool {
+        self.is_about_freeze() || self.is_by_policy()
+    }
+}
+
+/// The request that takes the place of a fence.
+struct Request {
+    candidate: InstanceName,
+    kind: FenceKind,
+    question: Reason,
+    overrides: Vec<Override>,
+    holds: Option<Position>,
+    /// For the audit chain.
+    outcome: Reason,
 }
 
 pub(in crate::state) fn hold_back(
     draft: &mut Draft<'_>,
     name: &ServiceName,
     (freeze, candidate): (Revision, InstanceName),
+    cause: (String, Reason),
+    seen: Epoch,
+) -> Result<Reply, Rejection> {
+    open(draft, name, cause, seen, |draft, verdict| {
+        let row = draft.rows().windows().get(&freeze).ok_or_else(|| not_found("freeze", freeze))?;
+        let (freeze, id) = (Freeze(freeze, row).reason(), draft.revision);
+        Ok(Request {
+            kind: FenceKind::Failover { verdict, to: None },
+            question: reason!(ask_despite_freeze, candidate, freeze),
+            overrides: vec![Override::Freeze],
+            holds: None,
+            outcome: reason!(held_back_by_freeze, candidate, freeze, id),
+            candidate,
+        })
+    })
+}
+
+pub(super) fn ask_first(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
+    (candidate, holds, proof): (InstanceName, Option<Position>, Reason),
+    cause: (String, Reason),
+    seen: Epoch,
+) -> Result<Reply, Rejection> {
+    open(draft, name, cause, seen, |draft, verdict| {
+        let (service, role) = load(draft, name)?;
+        let now = Span::of(draft.at, 1);
+        let freeze = role.holder.as_ref().and_then(|it| freeze_in(draft.rows(), name, it, now));
+        let policy = reason!(policy_asks, when = service.spec.policy.asks_before());
+        let why =
+            freeze.map_or(policy.clone(), |it| reason!(and_freeze, why = policy, freeze = it));
+        // A clipped question would lose its code.
+        let [why, proof] = [why, proof].map(|it| clipped(it, MAX_TEXT_BYTES / 3));
+        Ok(Request {
+            kind: FenceKind::Failover { verdict, to: Some(candidate.clone()) },
+            question: reason!(ask_before_failover, candidate, why, proof),
+            overrides: [Override::Policy]
+                .into_iter()
+                .chain(freeze.map(|_| Override::Freeze))
+                .collect(),
+            holds,
+            outcome: reason!(held_back_by_policy, candidate, why, id = draft.revision),
+            candidate,
+        })
+    })
+}
+
+fn open(
+    draft: &mut Draft<'_>,
+    name: &ServiceName,
     (verdict, reason): (String, Reason),
     seen: Epoch,
+    request: impl FnOnce(&Draft<'_>, String) -> Result<Request, Rejection>,
 ) -> Result<Reply, Rejection> {
     by_cluster(draft)?;
     let (service, role) = load(draft, name)?;
@@ -38,13 +112,12 @@ pub(in crate::state) fn hold_back(
     // A proposal that comes twice must not strike the answers to the first one.
     let newest = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
     if newest.is_some_and(|row| {
-        row.is_announced_failover() && row.approval.as_ref().is_some_and(Approval::is_about_freeze)
+        row.is_announced_failover() && row.approval.as_ref().is_some_and(Approval::is_held_back)
     }) {
         return Ok(Reply::Unchanged { revision: role.changed });
     }
-    let freeze =
-        Freeze(freeze, rows.windows().get(&freeze).ok_or_else(|| not_found("freeze", freeze))?)
-            .reason();
+    let why = reason!(about, subject = verdict, why = reason);
+    let Request { candidate, kind, question, overrides, holds, outcome } = request(draft, verdict)?;
     let case = Case::in_rows(rows, name, &service.spec, &role, None);
     // What the policy lets this failover lose without a further question.
     let loss = match &case.policy.loss_bound {
@@ -54,21 +127,17 @@ pub(in crate::state) fn hold_back(
             bytes: None,
         },
     };
-    let why = reason!(about, subject = verdict, why = reason);
-    let reply = plan::open(draft, name, FenceKind::Failover { verdict, to: None }, seen, reason)?;
+    let likely_ms = holds.filter(|_| loss != Loss::NOTHING).and_then(|it| case.likely_ms_of(&it));
+    let reply = plan::open(draft, name, kind, seen, reason)?;
     let (id, key) = (draft.revision, (name.clone(), draft.revision));
-    let outcome = reason!(held_back_by_freeze, candidate, freeze, id);
-    let question = clipped(reason!(ask_despite_freeze, candidate, freeze), MAX_TEXT_BYTES);
-    let terms = Terms {
-        overrides: vec![Override::Freeze],
-        ..Terms::new(&service.spec.policy.approvals, draft.at)
-    };
+    let terms =
+        Terms { overrides, likely_ms, ..Terms::new(&service.spec.policy.approvals, draft.at) };
     let approval = Some(Approval {
         id,
         candidate,
         loss,
         without_out: false,
-        question,
+        question: clipped(question, MAX_TEXT_BYTES),
         answer: None,
         terms: Some(Box::new(terms)),
     });

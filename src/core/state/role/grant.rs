@@ -15,6 +15,7 @@ use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{CompleteProof, FenceKind, HolderInstant, Loss, OutProof, Phase, SyncSet};
 use crate::spec::{Mode, ServiceSpec};
+use crate::state::annex;
 use crate::state::journal::Draft;
 use crate::state::session;
 use crate::state::version::ANNEX_LEVEL;
@@ -38,7 +39,16 @@ pub(super) fn grant(
     let failover = matches!(open.kind, FenceKind::Failover { .. });
     let mut row = operation_in(draft, &key, Phase::Promote)?;
     let Judged { out, complete, out_by, open } = judge(draft, &service.spec, &role, &row, &bid)?;
-    let Bid { candidate, loss, .. } = bid;
+    let Bid { candidate, loss, approval } = bid;
+    let is_abroad = row.from.as_ref().is_some_and(|from| !service.spec.is_near(from, &candidate));
+    let annex = draft.rows().annexes().get(name).cloned().unwrap_or_default();
+    let is_chosen = approval.is_some()
+        || failover && !row.is_automatic()
+        || annex.allowed_region_of(key.1).is_some()
+        || annex.staged.as_ref().is_some_and(|it| it.operation == key.1);
+    if is_abroad && is_chosen && service.spec.policy.placement.hard_rpo_ms().is_some() {
+        annex::lift_rpo(draft, name);
+    }
     let epoch = draft.epoch();
     (row.to, row.epoch) = (Some(candidate.clone()), Some(epoch));
     (row.out, row.complete, row.loss) = (Some(out), Some(complete), loss);
@@ -48,7 +58,8 @@ pub(super) fn grant(
         role.failovers.drain(..many);
     }
     let outcome = reason!(granted, candidate, epoch, out, complete);
-    let recruits = recruits(&service.spec, &role, &candidate);
+    let mut recruits = recruits(&service.spec, &role, &candidate);
+    recruits.retain(|one| !annex.keeps_down(&service.spec, &role, one));
     match open {
         Some((owed, sets)) => {
             role.uncovered_sets = sets;
@@ -117,6 +128,15 @@ fn judge(
     if out == OutProof::Approved && !case.is_loss_approved(&bid.candidate, bid.loss) {
         let why = reason!(loss_above_approval);
         return Err(rule(RoleRule::LossBound, why));
+    }
+    if !case.is_lossless_if_staged(&bid.candidate) {
+        return Err(rule(RoleRule::LossBound, reason!(drill_loses_nothing)));
+    }
+    if case.lacks_yes(&bid.candidate) {
+        return Err(rule(
+            RoleRule::NotFree,
+            reason!(policy_asks, when = spec.policy.asks_before()),
+        ));
     }
     let open = owed::by_grant(draft.rows(), &case, &bid.candidate, (out, complete));
     Ok(Judged { out, complete, out_by: case.out_by(out), open })

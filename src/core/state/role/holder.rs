@@ -16,6 +16,7 @@ use crate::id::{Epoch, InstanceName, RenewalNumber, Revision, ServiceName, Sessi
 use crate::limits::{MAX_FORMER_POLICIES, MAX_WATERMARKS};
 use crate::role::{HolderInstant, HolderReport, StopInstant, Watermark};
 use crate::spec::Policy;
+use crate::state::annex;
 use crate::state::journal::Draft;
 use crate::state::session::Session;
 use crate::state::version::{REGIONS_LEVEL, REPORTS_LEVEL};
@@ -122,7 +123,7 @@ pub(in crate::state) fn renewed(
     };
     let before = old.and_then(|old| old.renewal.as_ref());
     let replaced = before.filter(|last| last.epoch != role.epoch).cloned();
-    let mut renewal = next(role, holder, id, session, before, *report);
+    let mut renewal = next(role, holder, id, session, before, report.clone());
     if draft.level() >= REGIONS_LEVEL {
         thin(&mut renewal.marks);
     }
@@ -132,6 +133,9 @@ pub(in crate::state) fn renewed(
     draft.set_holder(service, Some(HolderRow { renewal, former: former.unwrap_or_default() }));
     if let Some(last) = replaced {
         owed::acts(draft, service, &last);
+    }
+    if report.promises.as_ref().is_some_and(|it| it.rpo.is_some()) {
+        annex::end_lift(draft, service);
     }
 }
 
@@ -208,6 +212,17 @@ pub(super) fn stopped(draft: &mut Draft<'_>, service: &ServiceName, stopped: Sto
     if of_it && last.stopped.is_none() {
         let mut row = HolderRow::clone(old);
         row.renewal = row.renewal.map(|last| LastRenewal { stopped: Some(stopped), ..last });
+        draft.set_holder(service, Some(row));
+    }
+}
+
+/// An instance has a new disk. Its receipt says nothing about the host that was a witness (K8, H8).
+pub(super) fn unwitness(draft: &mut Draft<'_>, service: &ServiceName, instance: &InstanceName) {
+    let Some(old) = draft.rows().holders().get(service) else { return };
+    let mut row = HolderRow::clone(old);
+    if let Some(promises) = row.renewal.as_mut().and_then(|last| last.report.promises.as_mut()) {
+        promises.hold.iter_mut().for_each(|it| _ = it.witnesses.remove(instance));
+        promises.rpo.iter_mut().for_each(|it| _ = it.witnesses.remove(instance));
         draft.set_holder(service, Some(row));
     }
 }

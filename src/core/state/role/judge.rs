@@ -18,6 +18,7 @@ use crate::reply::RoleRule;
 use crate::role::{Armed, CompleteProof, Loss, OutProof, Position, Proof, Receipt, SyncSet};
 use crate::spec::{LossBound, OnViolation, Policy, Scope, ServiceSpec};
 use crate::state::State;
+use crate::state::annex::Staged;
 use crate::state::legacy::sentences::at_level;
 use crate::state::session::Session;
 use crate::state::tables::Tables;
@@ -52,6 +53,12 @@ pub struct Case<'a> {
     pub subject: Option<&'a InstanceName>,
     /// People have denied a failover from this holder, and no renewal has withdrawn their question since.
     pub is_denied: bool,
+    /// The newest role change is a failover that the cluster has begun.
+    pub is_unbidden: bool,
+    /// The region to which approvers have let it go, before its fence (H9).
+    pub allowed_region: Option<&'a str>,
+    /// The open switchover stands for the loss of an area (V4).
+    pub staged: Option<&'a Staged>,
     /// The feature level of the cluster.
     pub level: u32,
 }
@@ -105,13 +112,34 @@ impl<'a> Case<'a> {
             .filter_map(|row| row.approval.as_ref())
             // Such a question ends without a renewal, so its end says nothing about an earlier denial.
             .filter(|asked| {
-                !asked.is_about_freeze()
+                !asked.is_held_back()
                     || asked.terms.as_ref().is_some_and(|it| it.withdrawn.is_empty())
             })
             .take_while(|asked| asked.terms.as_ref().is_none_or(|it| it.withdrawn.is_empty()))
             .any(Approval::is_denied);
         let sessions = rows.sessions();
-        Self { spec, policy, role, sessions, said, owed, outs, approval, subject, is_denied, level }
+        let is_unbidden = newest.is_some_and(|row| row.is_automatic() && !row.kind.is_planned());
+        let annex = rows.annexes().get(service).zip(role.operation);
+        let allowed_region = annex.and_then(|(annex, id)| annex.allowed_region_of(id));
+        let planned = role.fence.as_ref().filter(|it| it.kind.is_planned()).map(|it| it.operation);
+        let staged =
+            annex.and_then(|(it, _)| it.staged.as_ref()).filter(|it| Some(it.operation) == planned);
+        Self {
+            spec,
+            policy,
+            role,
+            sessions,
+            said,
+            owed,
+            outs,
+            approval,
+            subject,
+            is_denied,
+            is_unbidden,
+            allowed_region,
+            staged,
+            level,
+        }
     }
 
     /// The last renewal of a holder that acted.
@@ -181,7 +209,8 @@ impl<'a> Case<'a> {
 
     /// OUT (b): whether an armed lease has lapsed. This counts in lease mode, and while commits may
     /// wait for no standby. It never counts while people have paused the service. Nor does it if
-    /// the holder's last renewal names a pause, because its fencer may have no deadline then (E5).
+    /// the holder's last renewal names a pause, because its fencer may have no deadline then (E5). Under a
+    /// hold it counts only beside the proof of K8.
     pub(super) fn has_lapsed_armed(&self) -> bool {
         let own = self.last().filter(|last| last.epoch == self.role.epoch);
         let unpaused = own.is_some_and(|last| last.report.pause.is_none())
@@ -191,6 +220,7 @@ impl<'a> Case<'a> {
             && (self.role.lapsed == Some(Armed::Armed)
                 || leaves_out(Mutant::WeakProvesNothing) && self.role.lapsed.is_some())
             && (self.said.is_none() || unpaused)
+            && (self.hold().is_none() || self.is_hold_over())
     }
 
     fn why_not_out(&self, fence: &Fence, holder: &InstanceName) -> Reason {
@@ -213,6 +243,10 @@ impl<'a> Case<'a> {
                 (None, _) => reason!(lease_not_lapsed),
                 (_, true) => reason!(lapse_under_pause),
                 (Some(Armed::Weak), _) => reason!(lapse_of_weak_fencer),
+                _ if self.hold().is_some() => match Vec::from_iter(self.hold_witnesses()) {
+                    none if none.is_empty() => reason!(holds_alone, holder),
+                    witnesses => reason!(holds_by_witnesses, holder, witnesses),
+                },
                 _ => reason!(lapse_after_paused_renewal),
             });
         }
@@ -340,6 +374,20 @@ impl<'a> Case<'a> {
             && self.role.holder.as_ref().is_some_and(|holder| !self.spec.is_near(holder, candidate))
             && loss.ms.is_some_and(|ms| ms <= max_ms)
             && (max_bytes == LossBound::ANY_BYTES || loss.bytes.is_some_and(|it| it <= max_bytes))
+    }
+
+    /// H9: whether the policy or a drill wants a yes for this candidate, and has none.
+    pub fn lacks_yes(&self, candidate: &InstanceName) -> bool {
+        let region = self.spec.instance(candidate).map(|one| one.locality.region.as_str());
+        let Some(holder) = self.role.holder.as_ref().filter(|it| *it != candidate) else {
+            return false;
+        };
+        let by_policy = self.is_unbidden
+            && self.spec.asks_between(holder, candidate)
+            && self.allowed_region != region;
+        (by_policy || self.staged.is_some_and(|it| it.asks && it.down.is_some()))
+            && !self.approval.is_some_and(|it| it.is_granted() && it.candidate == *candidate)
+            && !leaves_out(Mutant::PolicyAsks)
     }
 
     /// The approval that the grant names, if people said yes.

@@ -150,6 +150,9 @@ pub(in crate::state) fn change(draft: &mut Draft<'_>, spec: &ServiceSpec) {
         forget(draft, &spec.name);
         return;
     }
+    if spec.policy.placement.hard_rpo_ms().is_none() {
+        crate::state::annex::end_lift(draft, &spec.name);
+    }
     let Some(role) = draft.rows().roles().get(&spec.name) else { return };
     let mut role = ServiceRole::clone(role);
     let count = role.instances.len();

@@ -41,7 +41,44 @@ impl Case<'_> {
                 return self.owed.map_or(Loss::NOTHING, |owed| owed.loss);
             }
         }
-        self.bounded(candidate).unwrap_or_default()
+        self.or_witnessed(self.bounded(candidate), candidate, self.holds(candidate))
+    }
+
+    /// V4: whether this grant loses nothing, if it is a drill's.
+    pub fn is_lossless_if_staged(&self, candidate: &InstanceName) -> bool {
+        self.staged.is_none_or(|it| it.down.is_none())
+            || self.role.holder.as_ref() == Some(candidate)
+            || self.loss(candidate) == Loss::NOTHING
+            || leaves_out(Mutant::DrillLosesNothing)
+    }
+
+    /// The least of the `usual` bound and those that witnesses give.
+    fn or_witnessed(
+        &self,
+        usual: Option<Loss>,
+        candidate: &InstanceName,
+        holds: Option<Position>,
+    ) -> Loss {
+        let usual = usual.unwrap_or_default();
+        let Some((last, held)) = self.last().zip(holds) else { return usual };
+        let hold = self.hold().filter(|hold| {
+            self.is_lease_armed() && self.is_witnessed(&hold.witnesses, candidate, &held)
+        });
+        // K8: the primary ends with its lease, or a ttl after a write that the candidate has.
+        let by_hold = hold.map(|_| {
+            let end = last.report.sent.plus(Rules::LAW.short(last.ttl_ms));
+            let by_lease = self.lacks_of(last, Some(end), &held);
+            Loss { ms: by_lease.ms.map(|ms| ms.max(last.ttl_ms)), ..by_lease }
+        });
+        let by_rpo =
+            self.hard_rpo_ms(candidate, &held).map(|ms| Loss { ms: Some(ms), bytes: None });
+        by_hold.into_iter().chain(by_rpo).fold(usual, |least, own| {
+            let next = own.plus(self.lacks_of_before(last, &held));
+            Loss {
+                ms: least.ms.into_iter().chain(next.ms).min(),
+                bytes: least.bytes.or(next.bytes),
+            }
+        })
     }
 
     /// Whether the loss that a grant names is at least what the log says. Below the level at which
@@ -76,7 +113,9 @@ impl Case<'_> {
         let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
         let next = Micros::from_ms(TtlAsk::default_interval_ms(last.ttl_ms));
         let end = last.report.sent.plus(next);
-        self.lacks_of(last, Some(end), held).ms
+        let likely_ms = self.lacks_of(last, Some(end), held).ms;
+        // The watermarks do not show the time in which commits have waited.
+        likely_ms.filter(|ms| self.hard_rpo().is_none_or(|(rpo_ms, _)| *ms <= rpo_ms))
     }
 
     /// The ceiling that people are shown. Before the fence it is the loss by the time that the holder has
@@ -91,7 +130,7 @@ impl Case<'_> {
                 if leaves_out(Mutant::LossUntilHoldEnds) { self.last()?.report.sent } else { end };
             self.lacks_by(Some(end), &holds?)
         };
-        known().unwrap_or_default()
+        self.or_witnessed(known(), candidate, holds)
     }
 
     fn bounded(&self, candidate: &InstanceName) -> Option<Loss> {
@@ -161,7 +200,8 @@ impl Case<'_> {
             return last.out_by.filter(|_| !self.is_confirmed());
         }
         let lasts = Rules::LAW.short(last.ttl_ms);
-        let lapsed = self.has_lapsed_armed().then(|| last.report.sent.plus(lasts));
+        let is_final = self.has_lapsed_armed() && self.hold().is_none();
+        let lapsed = is_final.then(|| last.report.sent.plus(lasts));
         let seen = matches!(out, OutProof::Stopped | OutProof::Resigned);
         let stopped = last.stopped.filter(|_| seen).map(|stopped| stopped.at);
         [lapsed, stopped, self.hold_end()].into_iter().flatten().min()

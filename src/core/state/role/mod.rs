@@ -12,7 +12,8 @@
 //!   fence; `fence` opening, cutting, taking over, fetching, closing; `receipt` what instances prove;
 //!   `grant` the next epoch; `set` sync sets and `Covered`; `operation` promotion, phases, approvals,
 //!   pause; `replace` a host that is lost; `last_copy` the way back from quarantine.
-//! - [`question`] what people are asked, `vote` their answers; [`out`] the proofs by time and by a hook.
+//! - [`question`] what people are asked, `vote` their answers; [`out`] the proofs by time and by a hook;
+//!   `witnesses` those by the promises of a renewal.
 //! - [`owed`] what a grant leaves open until its holder has covered its set.
 //! - [`holder`] what the holder's last renewal said, and the policies it has not taken up.
 //! - `life` what the rest of the state does to roles: sessions end, services change, a new life of
@@ -41,6 +42,7 @@ pub mod row;
 mod set;
 mod start;
 pub(super) mod vote;
+mod witnesses;
 
 use std::sync::Arc;
 
@@ -151,6 +153,9 @@ pub(super) fn run(
         }
         RoleCommand::EndHook { call, is_off, detail } => {
             out::end_hook(draft, name, call, is_off, detail)
+        }
+        RoleCommand::AskFirst { to, holds, proofs, verdict, seen, reason } => {
+            frozen::ask_first(draft, name, (to, holds, proofs), (verdict, reason), seen)
         }
         RoleCommand::HoldBack { freeze, to, verdict, seen, reason } => {
             frozen::hold_back(draft, name, (freeze, to), (verdict, reason), seen)

@@ -35,6 +35,10 @@ pub struct OutRow {
     /// The newest call of the fence hook.
     #[n(2)]
     pub call: Option<HookCall>,
+    /// The fence under which the leader has waited for a ttl after the last flush of a witness (K8).
+    #[n(3)]
+    #[serde(skip)]
+    pub witnessed: Option<Revision>,
 }
 
 /// Runs of a fencer whose end the log has not seen. One of them may go on, on a copy of the host.
@@ -101,12 +105,19 @@ impl Case<'_> {
     /// How long after its last renewal the holder has ended, by its hold limit or by its lease.
     pub fn ends_after_ms(&self) -> Option<u64> {
         let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
-        let armed = self.role.lease.as_ref().map(|lease| lease.fencer).or(self.role.lapsed);
-        let lapses = self.role.lapse_counts(self.policy.mode)
-            && (armed, last.report.armed) == (Some(Armed::Armed), Armed::Armed)
-            && self.role.paused.is_none()
-            && last.report.pause.is_none();
+        let lapses = self.is_lease_armed() && self.hold().is_none();
         lapses.then_some(last.ttl_ms).or(self.hold_limit_ms().ok())
+    }
+
+    /// Whether the lapse of the lease counts, or will count.
+    pub fn is_lease_armed(&self) -> bool {
+        let armed = self.role.lease.as_ref().map(|lease| lease.fencer).or(self.role.lapsed);
+        self.last().filter(|last| last.epoch == self.role.epoch).is_some_and(|last| {
+            self.role.lapse_counts(self.policy.mode)
+                && (armed, last.report.armed) == (Some(Armed::Armed), Armed::Armed)
+                && self.role.paused.is_none()
+                && last.report.pause.is_none()
+        })
     }
 
     fn lapsed_hold(&self) -> Option<HolderInstant> {
@@ -202,9 +213,21 @@ pub(super) fn lapse(
     let (service, role) = load(draft, name)?;
     this_fence(&role, fence)?;
     let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
-    let limit_ms = case.hold_limit_ms().map_err(|why| rule(RoleRule::NotOut, why.to_owned()))?;
     let is_last =
         case.last().is_some_and(|last| (last.session, last.number) == (seen.session, seen.seen));
+    if let (Some(last), Some(_)) = (case.last(), case.hold()) {
+        let (limit_ms, receipts) = (last.ttl_ms, &this_fence(&role, fence)?.receipts);
+        let witness = case.hold_witnesses().find(|name| receipts.contains_key(*name));
+        if witness.is_none() || !is_last || waited_ms < limit_ms {
+            return Err(rule(RoleRule::NotOut, reason!(witness_not_awaited, limit_ms)));
+        }
+        change(draft, name, |row| row.witnessed = Some(fence));
+        save(draft, name, role);
+        let outcome = reason!(hold_ended, limit_ms);
+        draft.note("role.hold_lapsed", name.as_str(), reason!(fence, fence), &outcome);
+        return Ok(Reply::Done { revision: draft.revision });
+    }
+    let limit_ms = case.hold_limit_ms().map_err(|why| rule(RoleRule::NotOut, why.to_owned()))?;
     let Some(end) = case.hold_end().filter(|_| is_last && waited_ms >= limit_ms) else {
         let why = reason!(leader_has_not_waited, limit_ms);
         return Err(rule(RoleRule::NotOut, why));

@@ -23,6 +23,7 @@ use crate::role::{FenceKind, Loss, Phase, Position};
 use crate::spec::Approvals;
 use crate::state::describe::clipped;
 use crate::state::journal::Draft;
+use crate::state::version::RECOVERY_LEVEL;
 use crate::state::windows::freeze_in;
 use crate::time::WallMs;
 
@@ -61,6 +62,10 @@ pub enum Override {
     /// A freeze holds automatic failovers back.
     #[n(3)]
     Freeze,
+    /// The policy asks before such a failover.
+    #[n(4)]
+    #[serde(skip)]
+    Policy,
 }
 
 impl fmt::Display for Override {
@@ -70,6 +75,7 @@ impl fmt::Display for Override {
             Self::Scope => "max_failover_scope",
             Self::UnprovenFence => "unproven-fence",
             Self::Freeze => "freeze",
+            Self::Policy => "ask_before_failover",
         })
     }
 }
@@ -241,7 +247,11 @@ pub(super) fn ask(
     }
     electable(&service.spec, &role, &candidate).map_err(|why| rule(RoleRule::NotFree, why))?;
     let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
-    if !case.may_ask_about(&candidate) {
+    // Such a request waives no proof, so a policy that allows no loss has it too.
+    let is_plain = draft.level() >= RECOVERY_LEVEL
+        && !overrides.is_empty()
+        && overrides.iter().all(|rule| matches!(rule, Override::Scope | Override::Policy));
+    if !case.may_ask_about(&candidate) && !is_plain {
         return Err(rule(RoleRule::LossBound, reason!(policy_refuses)));
     }
     let loss = case.loss_to_show(&candidate, holds);
@@ -257,7 +267,9 @@ pub(super) fn ask(
         least: holds,
         likely_ms: holds.filter(|_| is_sound).and_then(|holds| case.likely_ms_of(&holds)),
         ends_after_ms: case.ends_after_ms(),
-        goes_on_alone: case.may_leave_region(&candidate, loss) && !is_frozen,
+        goes_on_alone: case.may_leave_region(&candidate, loss)
+            && !is_frozen
+            && !case.lacks_yes(&candidate),
         overrides,
         replaces,
         ..Terms::new(&service.spec.policy.approvals, draft.at)
@@ -281,10 +293,9 @@ pub(super) fn withdraw_for_renewal(draft: &mut Draft<'_>, name: &ServiceName) {
     let rows = draft.rows();
     let Some(role) = rows.roles().get(name) else { return };
     let row = role.operation.and_then(|id| rows.operations().get(&(name.clone(), id)));
-    // The agent of a dead server renews too, so the leader itself ends a question about a freeze.
-    let is_asked = |row: &Operation| {
-        row.approval.as_ref().map_or(row.is_automatic(), |it| !it.is_about_freeze())
-    };
+    // The agent of a dead server renews too, so the leader itself ends the request of a held-back failover.
+    let is_asked =
+        |row: &Operation| row.approval.as_ref().map_or(row.is_automatic(), |it| !it.is_held_back());
     if row.is_some_and(|row| row.is_announced_failover() && is_asked(row))
         && !leaves_out(Mutant::RenewalWithdraws)
     {

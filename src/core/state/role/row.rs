@@ -7,6 +7,7 @@ use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::question::Terms;
+use crate::calendar::Span;
 use crate::id::{Epoch, InstanceName, Nonce, Revision, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
@@ -244,6 +245,17 @@ impl Operation {
     /// Whether the cluster began it by itself.
     pub fn is_automatic(&self) -> bool {
         self.by.starts_with("node/")
+    }
+
+    /// The times in which it waited for approvers, until `now`.
+    pub fn approval_spans(&self, now: WallMs) -> impl Iterator<Item = Span> + '_ {
+        let asks_first =
+            !self.kind.is_planned() && (self.is_automatic() || self.approval.is_some());
+        let ends = self.history.iter().skip(1).map(|(.., at)| *at).chain([now]);
+        self.history.iter().zip(ends).filter_map(move |((phase, _, from), until)| {
+            let waits = *phase == Phase::Approval || *phase == Phase::Prepare && asks_first;
+            waits.then_some(Span { from: *from, until })
+        })
     }
 
     /// How it has missed its goal; `None`: it has not, or has granted nothing. Any primary is the goal of a

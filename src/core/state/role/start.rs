@@ -17,14 +17,14 @@ use std::collections::BTreeSet;
 
 use super::judge::Case;
 use super::row::{Doubt, InstanceRow, RoleLease, ServiceRole};
-use super::{active, at, last_copy, not_found, out, replace, rule, save, speaks_for};
+use super::{active, at, holder, last_copy, not_found, out, replace, rule, save, speaks_for};
 use crate::id::{InstanceName, Nonce, Revision, ServiceName, SessionId};
 use crate::mutant::{Mutant, leaves_out};
 use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply, RoleRule};
 use crate::role::{AgentStart, Directive, DirectiveNumber, Order};
-use crate::spec::Mode;
+use crate::spec::ServiceSpec;
 use crate::state::journal::Draft;
 use crate::state::service::Life;
 use crate::state::session::{self, Marks};
@@ -90,13 +90,16 @@ pub(super) fn accept(
         fence.receipts.remove(instance);
     }
     role.instances.insert(instance.clone(), row);
+    if anew || matches!(judged, Judged::Admitted(_)) {
+        holder::unwitness(draft, name, instance);
+    }
     if let Judged::Admitted(why) = judged {
         last_copy::admit(draft, name, &mut role, instance, (why, start.boot));
     }
     let former_of = known.map(|row| row.session);
     let former = former_of.filter(|former| *former != start.session);
     let same = same && is_holder(draft, &role, former_of.as_ref());
-    let lease = bind(draft, service.spec.policy.mode, &role, instance, start, same);
+    let lease = bind(draft, &service.spec, &role, instance, start, same);
     let is_bound = lease.is_some();
     if let Some(lease) = lease {
         let case = Case::in_rows(draft.rows(), name, &service.spec, &role, None);
@@ -287,7 +290,7 @@ fn accepted(
 /// The lease that this start makes, if it makes one: its session is to be the holder's right.
 fn bind(
     draft: &Draft<'_>,
-    mode: Mode,
+    spec: &ServiceSpec,
     role: &ServiceRole,
     instance: &InstanceName,
     start: &AgentStart,
@@ -296,6 +299,7 @@ fn bind(
     if role.holder.as_ref() != Some(instance) || role.fence.is_some() {
         return None;
     }
+    let mode = spec.policy.mode;
     let new = RoleLease {
         session: start.session,
         lease_revision: draft.revision,
@@ -314,9 +318,20 @@ fn bind(
         // Where a lapse proves something, a stranger takes over nothing that may still run (E2), and
         // what has lapsed is out until it is granted anew.
         Some(lease) if role.lapse_counts(mode) && !goes_on(draft, lease, start, same) => None,
-        None if role.lapse_counts(mode) && role.lapsed.is_some() => None,
+        None if role.lapse_counts(mode) && role.lapsed.is_some() => {
+            holds_on(draft, spec, role, start).then_some(new)
+        }
         _ => Some(new),
     }
+}
+
+/// K8: under a hold a lapse has ended nothing. The fencer that kept the hold goes on with a new session,
+/// which must not lapse before that fencer's deadline.
+fn holds_on(draft: &Draft<'_>, spec: &ServiceSpec, role: &ServiceRole, start: &AgentStart) -> bool {
+    let case = Case::in_rows(draft.rows(), &spec.name, spec, role, None);
+    let ttl_ms = draft.rows().sessions().get(&start.session).map(|session| session.ttl_ms);
+    case.hold().is_some_and(|hold| hold.run == start.run && start.run != Nonce(0))
+        && ttl_ms >= case.last().map(|last| last.ttl_ms)
 }
 
 /// Whether the lease is of the start whose session was `newest` so far. A stranger's start may come

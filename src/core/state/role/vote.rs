@@ -13,6 +13,7 @@ use crate::reason;
 use crate::reason::Reason;
 use crate::reply::{Rejection, Reply};
 use crate::role::Phase;
+use crate::state::annex;
 use crate::state::approvals::ballot::{add, too_late};
 use crate::state::describe::check_reason;
 use crate::state::journal::Draft;
@@ -41,7 +42,11 @@ pub(in crate::state) fn cast(
     if role.fence.is_some() && row.phase != phase && row.history.len() < MAX_PHASES {
         enter(draft, &mut row, phase);
     }
-    let is_spent = opens && asked.is_about_freeze() && !leaves_out(Mutant::FreezeYesSpent);
+    let is_spent = opens && asked.is_held_back() && !leaves_out(Mutant::FreezeYesSpent);
+    if is_spent && asked.is_by_policy() {
+        let region = service.spec.instance(&asked.candidate).map(|it| it.locality.region.clone());
+        annex::change(draft, name, |row| row.allowed = region.map(|it| (operation, it)));
+    }
     row.approval = Some(asked).filter(|_| !is_spent);
     let (kind, epoch) = (row.kind.clone(), role.epoch);
     draft.set_operation(&(name.clone(), operation), Some(row));

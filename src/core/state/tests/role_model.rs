@@ -334,6 +334,7 @@ fn report(state: &State, says: u8) -> HolderReport {
         policy: if says == 1 { Revision(1) } else { state.revision() },
         set: None,
         hold_limit_ms: 0,
+        promises: None,
     }
 }
 

@@ -108,6 +108,7 @@ pub(super) fn report(words: &Words<'_>) -> HolderReport {
         policy: Revision(words.option_number("policy", u64::MAX)),
         set: words.option("set").parse().ok().map(Revision),
         hold_limit_ms: words.option_number("hold", 0),
+        promises: None,
     }
 }
 

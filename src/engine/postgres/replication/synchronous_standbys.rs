@@ -136,14 +136,18 @@ async fn block(
     }
 }
 
+/// Writes some WAL, which makes each standby answer.
+pub(crate) async fn nudge(link: &Link, by: Instant) -> Result<(), ChangeError> {
+    let done = timeout_at(by, link.execute("ask for an answer", NUDGE)).await;
+    Ok(done.map_err(|_| ChangeError::TimedOut("a local commit returns"))??)
+}
+
 /// Waits until the probe has returned. A walsender that has read new names releases no commit
 /// before the next answer of its standby. An idle standby answers once a second, so small commits
 /// make it answer.
 async fn released(pg: &Postgres, link: &Link, by: Instant) -> Result<(), ChangeError> {
     while pg.probe.is_running().await {
-        timeout_at(by, link.execute("ask for an answer", NUDGE))
-            .await
-            .map_err(|_| ChangeError::TimedOut("a commit returns under the new names"))??;
+        nudge(link, by).await?;
         pause(by, "a commit returns under the new names").await?;
     }
     match pg.probe.wait(by).await {

@@ -44,6 +44,9 @@ impl LastKnown {
                 "maybe no writes: a role change was pending".to_owned()
             }
             _ if role.paused.is_some() => "writes go on while the primary runs (paused)".to_owned(),
+            _ if policy.on_coordinator_loss() == CoordinatorLoss::Hold && role.set.is_none() => {
+                "writes go on while the primary runs, and each standby that streamed".to_owned()
+            }
             _ if !holds => {
                 let ttl = policy.ttl_ms.map_or("one lease".to_owned(), health::span);
                 format!("writes stop within {ttl} without coordinators")

@@ -79,6 +79,7 @@ pub struct Sim {
     pub cut: bool,
     /// Nothing arrives of what is streamed to it.
     pub starves: bool,
+    was_kept_down: bool,
     session: SessionId,
     number: u64,
 }
@@ -93,6 +94,12 @@ pub struct Bench {
     pub lines: Vec<String>,
     pub roles: Roles,
     pub moves: Moves,
+    /// What the holder promises in its renewals.
+    pub promises: crate::role::Promises,
+    /// The run of each fencer, from the next new session on.
+    pub run: Nonce,
+    /// The feature level that agents state from then on.
+    pub level: Option<u32>,
     acked: u64,
     forked_at: u64,
     highest: Epoch,
@@ -114,6 +121,9 @@ impl Bench {
             lines: Vec::new(),
             roles: Roles::default(),
             moves: Moves::default(),
+            promises: Default::default(),
+            run: Nonce(0),
+            level: None,
             acked: 0,
             forked_at: 0,
             highest: Epoch::NONE,
@@ -204,7 +214,16 @@ impl Bench {
             ..standby()
         };
         let notebook = Notebook { boot: 1, disk, ..Notebook::default() };
-        let sim = Sim { notebook, world, wal, cut: false, starves: false, session, number: 0 };
+        let sim = Sim {
+            notebook,
+            world,
+            wal,
+            cut: false,
+            starves: false,
+            was_kept_down: false,
+            session,
+            number: 0,
+        };
         self.agents.insert(who, sim);
     }
 

@@ -35,7 +35,7 @@ pub struct Site {
     pub term: u64,
     deciders: (Drills, Schedule, Outages),
     /// What the probe reports; `None`: it is dead.
-    probe: Option<Measured>,
+    pub probe: Option<Measured>,
     /// `None`: the agents know no faults.
     struck: Option<BTreeMap<&'static str, Revision>>,
 }
@@ -134,11 +134,11 @@ impl Site {
         }))
     }
 
-    fn newest(&self) -> &Drill {
+    pub fn newest(&self) -> &Drill {
         self.bench.state.drills().values().last().unwrap()
     }
 
-    fn abort(&mut self, stays: bool) {
+    pub fn abort(&mut self, stays: bool) {
         let id = *self.bench.state.drills().keys().last().unwrap();
         self.bench.apply(Command::Drill(DrillCommand::Abort {
             id,
@@ -163,7 +163,7 @@ impl Site {
     }
 
     #[track_caller]
-    fn ends(&mut self, outcome: Outcome, said: &str, holder: &str) {
+    pub fn ends(&mut self, outcome: Outcome, said: &str, holder: &str) {
         let ended = self.finish();
         assert!(ended.0 == outcome && ended.1.contains(said), "{ended:?} is not {said:?}");
         assert_eq!(self.bench.holder(), holder, "{ended:?}");

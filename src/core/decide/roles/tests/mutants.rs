@@ -1,7 +1,10 @@
 //! Each rule of approvals, holds, hooks, regions and moves is left out once, and its test must fail.
 
-use super::{abroad, answers, moves, outs, permits, regions, rounds, windows};
+use super::{
+    abroad, answers, asking, disasters, moves, outs, permits, regions, rounds, windows, witnesses,
+};
 use crate::agent::hold::tests::{Event, keeps_its_word};
+use crate::agent::machine::tests::promises;
 use crate::decide::moves::tests as move_plans;
 use crate::decide::voters::tests as voters;
 use crate::mutant::{Mutant, with};
@@ -45,6 +48,18 @@ fn each_rule_left_out_fails_its_test() {
                 windows::a_yes_in_a_freeze_opens_the_fence_and_allows_nothing_else
             }
             Mutant::LossRevokes => permits::the_entry_that_loses_a_standby_revokes_the_permit,
+            Mutant::WitnessesBind => {
+                promises::a_witness_binds_until_no_renewal_with_its_name_can_be_the_last
+            }
+            Mutant::BlockLasts => {
+                promises::commits_wait_while_the_other_region_is_behind_and_the_primary_lives
+            }
+            Mutant::DeadlineWithinRpo => {
+                promises::the_fencer_keeps_the_rpo_for_an_agent_that_freezes_just_before_the_block
+            }
+            Mutant::LossOfWitness => witnesses::a_hard_rpo_bounds_only_the_loss_of_a_witness,
+            Mutant::PolicyAsks => asking::an_automatic_failover_leaves_the_zone_only_with_a_yes,
+            Mutant::DrillLosesNothing => disasters::a_drill_promotes_no_standby_that_lacks_a_commit,
             other => test_of_placement(other),
         };
         assert!(with(Some(mutant), || std::panic::catch_unwind(test)).is_err(), "{mutant:?}");

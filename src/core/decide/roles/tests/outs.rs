@@ -86,7 +86,7 @@ pub fn time_proves_nothing_if_an_earlier_fencer_had_no_limit() {
             acked: RenewalNumber(0),
             known_grant,
         };
-        let before = bench.state.holders()[&service()].renewal.as_ref().unwrap().report;
+        let before = bench.state.holders()[&service()].renewal.as_ref().unwrap().report.clone();
         let report = Some(Box::new(HolderReport { hold_limit_ms: LIMIT_MS, ..before }));
         bench.apply_as(
             &Principal::cluster(),

@@ -98,6 +98,7 @@ impl Bench {
             policy: self.state.services()[&site(side)].changed,
             set: role.set.map(|set| set.revision),
             hold_limit_ms: HOLD_MS,
+            promises: None,
         }));
         let reply =
             self.as_cluster(Command::renew(&[FullRenewal { renewal, report }], FEATURE_LEVEL));

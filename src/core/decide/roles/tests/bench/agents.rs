@@ -1,6 +1,7 @@
 //! What the bench's agents and servers do in one tick: hear, renew, take a step, stream and report.
 
 use super::*;
+use crate::agent::Halt;
 use crate::command::{RoleCommand, SessionCommand};
 
 impl Bench {
@@ -17,6 +18,12 @@ impl Bench {
         sim.world.timeline = role.timeline;
         let spec = &self.state.services()[&service()].spec;
         sim.world.expected = expected(spec, &role) == Some(&name(who));
+        let annex = self.state.annexes().get(&service());
+        let is_down = annex.is_some_and(|it| it.keeps_down(spec, &role, &name(who)));
+        if is_down || std::mem::take(&mut sim.was_kept_down) {
+            (sim.world.halt, sim.was_kept_down) =
+                (if is_down { Halt::Server } else { Halt::No }, is_down);
+        }
         sim.world.promoted = role.promoted.map_or(Epoch::NONE, |_| role.epoch);
         let covered = role.set.as_ref().filter(|_| role.is_covered());
         sim.world.covered = covered.map(|set| set.revision);
@@ -69,6 +76,7 @@ impl Bench {
             policy: self.state.services()[&service()].changed,
             set: sim.world.in_force,
             hold_limit_ms: self.state.services()[&service()].spec.policy.placement.hold_limit_ms,
+            promises: self.promises.clone().boxed(),
         }
     }
 
@@ -97,7 +105,7 @@ impl Bench {
             seen: sim.notebook.seen(),
             data: row.data,
             fencer: Armed::Armed,
-            run: Nonce(0),
+            run: self.run,
         };
         let open = Command::Session(SessionCommand::Open {
             ttl_ms: 3_000,
@@ -111,7 +119,10 @@ impl Bench {
         let (start, instance) = (Box::new(start), name(who));
         let reply = self.apply_as(
             &by,
-            Command::Role(service(), RoleCommand::AcceptStart { instance, start, level: None }),
+            Command::Role(
+                service(),
+                RoleCommand::AcceptStart { instance, start, level: self.level },
+            ),
         );
         assert!(matches!(reply, Reply::StartAccepted { .. }), "{reply:?}");
         let sim = self.agents.get_mut(who).unwrap();

@@ -1,0 +1,152 @@
+//! `regent drill add`, and `regent drill probe`: the service that runs each declared drill when it is due.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use regent_core::state::version::RECOVERY_LEVEL;
+use regent_rpc::convert::words::DrillAction;
+use regent_rpc::method;
+use regent_rpc::pb::v1;
+
+use super::run::{Host, conduct, read_plan};
+use crate::command::windows;
+use crate::connect::Cluster;
+use crate::context::{Context, Stop};
+use crate::error::{CliError, Outcome};
+use crate::level::{needs_level, with_drills};
+
+/// Between two looks at the schedules.
+const LOOK_EACH: Duration = Duration::from_secs(5);
+/// A drill that did not start is asked for again after this long, while its window is open.
+const ASK_AGAIN: Duration = Duration::from_secs(60);
+
+/// Options of `drill add`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  regent drill add orders.toml --every-days 28 --reason 'monthly rehearsal'
+
+The drill runs in the window of its plan, once `regent drill probe` runs for its service.
+A plan with the same name and service replaces the earlier one.
+")]
+pub struct AddArgs {
+    /// The plan, with a window; `regent drill template` prints one
+    file: PathBuf,
+    /// Let at least so many days pass between two runs; default: run in each window
+    #[arg(long, value_name = "DAYS", default_value_t = 0, hide_default_value = true)]
+    every_days: u32,
+    /// Reason, for the audit chain
+    #[arg(long)]
+    reason: String,
+}
+
+/// Options of `drill probe`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Example:
+  PGUSER=drill PGPASSWORD=... PGDATABASE=shop regent drill probe orders
+
+The command runs until it is stopped. Several probes of one service may run: one of them measures each drill.
+")]
+pub struct ProbeArgs {
+    /// The service whose declared drills this probe runs
+    service: String,
+    #[command(flatten)]
+    host: Host,
+}
+
+pub async fn add(context: &Context, args: AddArgs) -> Outcome {
+    let plan = read_plan(&args.file)?;
+    if plan.window.is_none() {
+        let error = CliError::usage(format!("{} has no window", args.file.display()));
+        return Err(
+            error.hint("name the days and hours of the drill, as in `regent drill template`")
+        );
+    }
+    needs_level(&with_drills(context, "drill").await?, "a schedule of a drill", RECOVERY_LEVEL)
+        .await?;
+    let (service, AddArgs { every_days, reason, .. }) = (plan.service.clone(), args);
+    let spec = v1::WindowSpec {
+        kind: "drill".to_owned(),
+        drill: Some(plan),
+        every_days,
+        reason,
+        ..Default::default()
+    };
+    windows::add(context, spec).await?;
+    context.out.note(&format!("it runs only while `regent drill probe {service}` does"));
+    Ok(())
+}
+
+/// The schedules in force; `service` is empty for all.
+pub async fn list(cluster: &Cluster, service: &str) -> Outcome<Vec<v1::Window>> {
+    let mut all = windows::list(cluster, None).await?;
+    let is_meant = |plan: &v1::DrillPlan| service.is_empty() || plan.service == service;
+    all.retain(|it| it.next.is_some() && plan_of(it).is_some_and(is_meant));
+    Ok(all)
+}
+
+fn plan_of(window: &v1::Window) -> Option<&v1::DrillPlan> {
+    window.spec.as_ref()?.drill.as_ref()
+}
+
+pub async fn probe(context: &Context, args: ProbeArgs) -> Outcome {
+    args.host.login()?;
+    let (cluster, mut stop) = (with_drills(context, "drill").await?, Stop::listen()?);
+    // A mistyped service would wait for ever.
+    let request =
+        v1::ShowRecoveryRequest { service: args.service.clone(), days: 1, ..Default::default() };
+    cluster.call("find the service", method::SHOW_RECOVERY, &request).await?;
+    let (mut asked, mut said) = (BTreeMap::new(), String::new());
+    let mut serve = async || loop {
+        let state = match list(&cluster, &args.service).await {
+            Ok(all) => {
+                run_due(context, &cluster, &args.host, &all, &mut asked).await;
+                format!(
+                    "{} has {} declared drills; waiting for their windows",
+                    args.service,
+                    all.len()
+                )
+            }
+            Err(error) => format!("{error}; trying again"),
+        };
+        if said != state {
+            context.out.note(&state);
+            said = state;
+        }
+        tokio::time::sleep(LOOK_EACH).await;
+    };
+    tokio::select! {
+        () = serve() => {}
+        () = stop.told() => {}
+    }
+    Ok(())
+}
+
+/// `asked` has the time at which each schedule was last asked for.
+async fn run_due(
+    context: &Context,
+    cluster: &Cluster,
+    host: &Host,
+    all: &[v1::Window],
+    asked: &mut BTreeMap<u64, Instant>,
+) {
+    asked.retain(|_, at| at.elapsed() < ASK_AGAIN);
+    for (window, plan) in all.iter().filter_map(|it| Some((it, plan_of(it)?))) {
+        let restores = plan.steps.iter().any(|step| step.action() == DrillAction::Restore);
+        if !window.open || asked.contains_key(&window.id) || restores && host.recipes.is_none() {
+            continue;
+        }
+        let run =
+            async { conduct(context, cluster, plan.clone(), host.prepare(plan)?, true).await };
+        context.out.note(&match run.await {
+            Ok(drill) if drill.reason.is_empty() => {
+                format!("drill {}: {}", drill.id, drill.outcome)
+            }
+            Ok(drill) => format!("drill {}: {}: {}", drill.id, drill.outcome, drill.reason),
+            Err(error) => format!("cannot run the drill {}: {error}", plan.name),
+        });
+        asked.insert(window.id, Instant::now());
+    }
+}

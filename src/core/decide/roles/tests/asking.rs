@@ -1,0 +1,145 @@
+//! `ask_before_failover` (H9).
+
+use super::abroad::refusal;
+use super::bench::*;
+use crate::authz::Principal;
+use crate::command::{Command, RoleCommand};
+use crate::decide::outages::Outages;
+use crate::decide::roles::View;
+use crate::lease::skew::SkewVerdict;
+use crate::role::{FenceKind, Loss, Phase};
+use crate::spec::{AskBefore, Mode, OnViolation, ServiceSpec};
+use crate::state::role::question::{Override, Say};
+use crate::time::WallMs;
+
+/// `a` and `b` share a zone.
+fn asking(when: AskBefore) -> ServiceSpec {
+    let mut spec = spec(Mode::Quorum);
+    spec.instances[1].locality.zone = "z0".into();
+    spec.policy.ask_before_failover = Some(when);
+    spec
+}
+
+/// A failover that has waited a minute for its yes.
+pub fn approved() -> Bench {
+    let (mut bench, mut outages) =
+        (Bench::established(asking(AskBefore::Always)), Outages::default());
+    let mut run = |bench: &mut Bench, ms| {
+        for _ in 0..ms / TICK {
+            bench.tick();
+            let Bench { state, facts, now, .. } = &*bench;
+            let (skew, wall) = (SkewVerdict::Agrees, WallMs(*now));
+            let decision =
+                outages.decide(&View { state, facts, term: Some(1), skew, now: at(*now), wall });
+            decision
+                .commands
+                .into_iter()
+                .for_each(|it| _ = bench.apply_as(&Principal::cluster(), it));
+        }
+    };
+    run(&mut bench, 3_000);
+    bench.cut(&["a"], true, 0);
+    run(&mut bench, 61_000);
+    assert_eq!(
+        (bench.proposals(), bench.role().fence.is_none()),
+        (vec!["AskFirst".to_owned()], true)
+    );
+    assert_eq!(
+        (bench.asked().loss, &bench.terms().overrides[..]),
+        (Loss::NOTHING, &[Override::Policy][..])
+    );
+    let question = bench.asked().question.to_string();
+    assert!(
+        question.contains("the receipts of b, c will prove that a cannot commit"),
+        "{question}"
+    );
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    run(&mut bench, 5_000);
+    bench
+}
+
+#[test]
+fn each_failover_waits_for_a_yes_and_the_outage_counts_that_time() {
+    let bench = approved();
+    assert_eq!((bench.open(), &bench.operation().approval), (vec!["b"], &None));
+    let waited_ms = bench.state.records()[&service()].outages[0].approval_ms.unwrap();
+    assert!((59_000..61_000).contains(&waited_ms), "{waited_ms}");
+}
+
+#[test]
+fn the_request_withdraws_itself_when_the_primary_returns_and_a_denial_stands_until_then() {
+    for say in [None, Some(Say::No)] {
+        let mut bench = Bench::established(asking(AskBefore::Always));
+        let epoch = bench.role().epoch;
+        bench.cut(&["a"], true, 3_000);
+        say.into_iter().for_each(|say| assert_eq!(bench.vote("bob", say), ""));
+        bench.run(60_000);
+        bench.cut(&["a"], false, 5_000);
+        assert_eq!(bench.proposals(), ["AskFirst", "CloseFence"]);
+        assert_eq!((bench.open(), bench.role().epoch), (vec!["a"], epoch));
+        assert_eq!(bench.terms().withdrawn.to_string(), "the primary is back");
+    }
+}
+
+#[test]
+fn a_failover_within_the_zone_and_one_of_an_operator_need_no_yes() {
+    let mut bench = Bench::established(asking(AskBefore::LeavesZone));
+    bench.agents.get_mut("b").unwrap().starves = true;
+    bench.run(200);
+    bench.cut(&["a"], true, 0);
+    bench.agents.get_mut("b").unwrap().starves = false;
+    bench.run(5_000);
+    assert_eq!(bench.open(), ["b"], "b fetches from c, which has more");
+    let mut bench = Bench::established(asking(AskBefore::Always));
+    bench.cut(&["a"], true, 3_000);
+    bench.open_fence(FenceKind::Failover { verdict: "operator".into(), to: Some(name("c")) });
+    bench.run(3_000);
+    assert_eq!(bench.open(), ["c"]);
+}
+
+#[test]
+pub fn an_automatic_failover_leaves_the_zone_only_with_a_yes() {
+    let mut spec = asking(AskBefore::LeavesZone);
+    spec.policy.loss_bound.on_violation = OnViolation::Refuse;
+    let mut bench = Bench::established(spec.clone());
+    bench.cut(&["a"], true, 0);
+    while bench.role().fence.is_none() {
+        bench.tick();
+    }
+    // The standby of the zone becomes unfit after the fence has opened.
+    spec.instances[1].priority = 0;
+    bench.put(spec);
+    bench.run(10_000);
+    assert_eq!(
+        (bench.holder(), bench.operation().phase),
+        ("a", Phase::Approval),
+        "{:#?}",
+        bench.lines
+    );
+    let grant = RoleCommand::GrantRole {
+        fence: bench.fence(),
+        candidate: name("c"),
+        loss: Loss::NOTHING,
+        approval: None,
+    };
+    let refused = refusal(bench.apply_as(&Principal::cluster(), Command::Role(service(), grant)));
+    assert!(refused.contains("ask_before_failover is \"leaves_zone\""), "{refused}");
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.run(3_000);
+    assert_eq!(bench.holder(), "c");
+}
+
+#[test]
+fn the_policy_keeps_a_failover_abroad_from_going_on_alone() {
+    let mut bench = Bench::without_eu(|policy| {
+        super::abroad::limited(policy);
+        (policy.max_failover_scope, policy.loss_bound.max_ms) = (crate::spec::Scope::Any, 60_000);
+        policy.loss_bound.max_bytes = crate::spec::LossBound::ANY_BYTES;
+        policy.ask_before_failover = Some(AskBefore::LeavesRegion);
+    });
+    bench.run(60_000);
+    assert!(bench.role().fence.is_none() && !bench.terms().goes_on_alone);
+    assert_eq!(bench.vote("bob", Say::Yes), "");
+    bench.run(5_000);
+    assert_eq!(bench.holder(), "c");
+}

@@ -1,0 +1,147 @@
+//! What the log and the leader make of the promises of renewals (K8, H8).
+
+use super::abroad::refusal;
+use super::bench::*;
+use crate::authz::Principal;
+use crate::command::{Command, Lapsed, RoleCommand, SessionCommand};
+use crate::id::Nonce;
+use crate::role::{HoldPromise, OutProof, Promises, RpoPromise};
+use crate::spec::{CoordinatorLoss, LossBound, Mode, OnRpo, Policy};
+use crate::state::role::judge::Case;
+use crate::state::role::question::Say;
+
+const RUN: Nonce = Nonce(9);
+
+fn holding(witnesses: &[&str]) -> Bench {
+    let mut spec = spec(Mode::Lease);
+    spec.policy.on_coordinator_loss = CoordinatorLoss::Hold;
+    let mut bench = Bench::established(spec);
+    let witnesses = witnesses.iter().copied().map(name).collect();
+    bench.promises.hold = Some(HoldPromise { witnesses, run: RUN });
+    bench.run(1_000);
+    bench
+}
+
+impl Bench {
+    fn last_renewal(&self) -> Lapsed {
+        let last = self.state.holders()[&service()].renewal.as_ref().unwrap();
+        Lapsed { session: last.session, seen: last.number }
+    }
+
+    fn let_lease_lapse(&mut self) {
+        let lapsed = vec![self.last_renewal()];
+        self.apply_as(&Principal::cluster(), Command::Session(SessionCommand::Expire { lapsed }));
+        assert!(self.role().lapsed.is_some());
+    }
+}
+
+#[test]
+fn the_end_of_a_hold_needs_the_lapse_and_a_ttl_after_the_last_flush_of_a_witness() {
+    let mut bench = holding(&["b", "c"]);
+    bench.cut(&["a"], true, 2_000);
+    bench.let_lease_lapse();
+    bench.run(1_000);
+    assert_eq!(bench.proposals(), ["OpenFence"], "the lapse alone proves nothing");
+    bench.promises = Promises::default();
+    bench.run(700);
+    let row = bench.operation();
+    assert_eq!(
+        (bench.holder(), row.out),
+        ("b", Some(OutProof::Lapsed)),
+        "the wait began before the fence"
+    );
+    assert!((3_000..=LossBound::usual_ms(3_000)).contains(&row.loss.ms.unwrap()), "{}", row.loss);
+}
+
+#[test]
+fn the_receipt_of_a_standby_that_is_no_witness_proves_nothing() {
+    let mut bench = holding(&["c"]);
+    bench.cut(&["a", "c"], true, 4_000);
+    bench.let_lease_lapse();
+    bench.run(60_000);
+    assert!(bench.holder() == "a" && bench.asked().loss.ms.is_none(), "{:#?}", bench.lines);
+    let lapse = RoleCommand::LapseHold {
+        fence: bench.fence(),
+        last: bench.last_renewal(),
+        limit_ms: 9_000,
+    };
+    let refused = refusal(bench.apply_as(&Principal::cluster(), Command::Role(service(), lapse)));
+    assert!(bench.holder() == "a" && refused.contains("receipt of a witness"), "{refused}");
+}
+
+#[test]
+fn after_a_lapse_only_the_fencer_of_the_hold_goes_on_in_its_epoch() {
+    for (run, goes_on) in [(RUN, true), (Nonce(8), false)] {
+        let mut bench = holding(&["b", "c"]);
+        let epoch = bench.role().epoch;
+        bench.let_lease_lapse();
+        bench.decide_for(&["a", "b", "c"], 1_000);
+        assert_eq!(bench.proposals(), [""; 0], "the agent has had no time for a new session");
+        bench.run = run;
+        bench.run(5_000);
+        assert_eq!((bench.role().epoch == epoch, bench.open().len()), (goes_on, 1));
+    }
+}
+
+fn blocking(policy: &mut Policy) {
+    (policy.placement.on_rpo, policy.placement.rpo_ms) = (OnRpo::Block, 5_000);
+}
+
+fn promised(witness: &str) -> Bench {
+    let mut bench = Bench::in_two_regions(blocking);
+    bench.promises.rpo = Some(RpoPromise { ms: 5_000, witnesses: [name(witness)].into() });
+    bench.run(500);
+    bench
+}
+
+#[test]
+fn the_request_proves_a_hard_rpo_and_its_approval_lifts_the_block_until_the_next_promise() {
+    let mut bench = promised("c");
+    bench.cut(&["a", "b"], true, 60_000);
+    assert_eq!(bench.asked().loss.ms, Some(5_000));
+    assert!(bench.asked().question.to_string().contains("a witness of its hard RPO"));
+    let promises = std::mem::take(&mut bench.promises);
+    assert_eq!(bench.vote("bob", Say::YesUnproven), "");
+    bench.run(3_000);
+    let is_lifted = |bench: &Bench| {
+        bench.state.annexes().get(&service()).is_some_and(|it| it.rpo_lifted.is_some())
+    };
+    assert_eq!(
+        (bench.holder(), bench.operation().loss.ms, is_lifted(&bench)),
+        ("c", Some(5_000), true)
+    );
+    bench.promises = promises;
+    bench.run(100);
+    assert!(!is_lifted(&bench));
+}
+
+#[test]
+pub fn a_hard_rpo_bounds_only_the_loss_of_a_witness() {
+    let mut bench = promised("b");
+    bench.cut(&["a", "b"], true, 5_000);
+    assert_eq!(bench.asked().loss.ms, None);
+}
+
+#[test]
+fn a_new_session_of_the_primary_voids_the_hard_rpo_until_it_renews() {
+    let mut bench = promised("c");
+    let is_proven =
+        |bench: &Bench| Case::of(&bench.state, &service(), None).unwrap().hard_rpo().is_some();
+    assert!(is_proven(&bench));
+    bench.reopen("a");
+    assert!(!is_proven(&bench));
+    bench.tick();
+    assert!(is_proven(&bench));
+}
+
+/// States with an ended hold, and with a promised and lifted RPO.
+pub fn states() -> [(&'static str, crate::state::State); 2] {
+    let (mut held, mut lifted) = (holding(&["b", "c"]), promised("c"));
+    held.cut(&["a"], true, 5_000);
+    lifted.cut(&["a", "b"], true, 60_000);
+    lifted.vote("bob", Say::YesUnproven);
+    while lifted.holder() == "a" {
+        lifted.tick();
+    }
+    [("ended-hold", held.state), ("lifted-rpo", lifted.state)]
+}

@@ -1,0 +1,96 @@
+//! The end of a hold in lease mode (protocol.md K8): the leader waits for a ttl after the last flush of a
+//! witness that has detached.
+//!
+//! A receipt names the end of the witness's WAL. If the leader has seen that position earlier, the witness
+//! has flushed no commit since, and the wait counts from then. So it overlaps with the wait for the lapse.
+
+use std::collections::BTreeMap;
+
+use super::Look;
+use crate::id::{InstanceName, Revision};
+use crate::lease::{Rules, since_shorter};
+use crate::mutant::{Mutant, leaves_out};
+use crate::reason;
+use crate::reason::Reason;
+use crate::role::Position;
+use crate::state::role::judge::Case;
+use crate::time::Reading;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Ends {
+    /// The newest reported position of each standby, and since when it has stood.
+    reported: BTreeMap<InstanceName, (Position, Reading)>,
+    /// The fence of each standby's receipt, and an instant after its last flush.
+    detached: BTreeMap<InstanceName, (Revision, Reading)>,
+}
+
+impl Look<'_> {
+    pub(super) fn note_ends(&mut self) {
+        let last = self.view.state.holders().get(self.name).and_then(|row| row.renewal.as_ref());
+        let hold = last.and_then(|last| last.report.promises.as_ref()?.hold.as_ref());
+        let (Some(hold), now, ends) = (hold, self.view.now, &mut self.memory.ends) else {
+            self.memory.ends = Ends::default();
+            return;
+        };
+        for name in &hold.witnesses {
+            let fence = self.role.fence.as_ref();
+            if let Some(receipt) = fence.and_then(|fence| fence.receipts.get(name)) {
+                let covers =
+                    |(at, _): &&(Position, _)| receipt.position.is_some_and(|it| at.covers(&it));
+                let since = ends.reported.get(name).filter(covers).map_or(now, |(_, since)| *since);
+                let known = ends.detached.get(name).filter(|(fence, _)| *fence == receipt.fence);
+                let since = known.map_or(since, |(_, known)| known.earlier(since));
+                ends.detached.insert(name.clone(), (receipt.fence, since));
+            } else if let Some(at) =
+                self.view.facts.of(self.name, name).and_then(|it| it.observation.position)
+                && ends.reported.get(name).is_none_or(|(known, _)| *known != at)
+            {
+                ends.reported.insert(name.clone(), (at, now));
+            }
+        }
+    }
+
+    /// The time that the leader has waited, with a line for its log. A node with a strange clock has no
+    /// facts, and abstains (C9).
+    pub(super) fn awaited_witness(&self, case: &Case<'_>) -> Option<(u64, String)> {
+        let (fence, ttl_ms) = (self.role.fence.as_ref()?, case.last()?.ttl_ms);
+        let has_waited = |name: &&InstanceName| {
+            self.memory.ends.detached.get(*name).is_some_and(|(of, since)| {
+                *of == fence.fence
+                    && (since_shorter(self.view.now, *since) >= Rules::LAW.long(ttl_ms)
+                        || leaves_out(Mutant::WitnessAwaited))
+            })
+        };
+        let witness = case.hold_witnesses().find(has_waited)?;
+        let text = format!(
+            "{witness} has detached, and has flushed nothing for {ttl_ms} ms; recording the end of the \
+             primary's hold"
+        );
+        (self.has_facts && !case.is_hold_over()).then_some((ttl_ms, text))
+    }
+
+    /// Whether a witness of the hold has given its receipt, or can give one.
+    pub(super) fn has_witness(&self, case: &Case<'_>) -> bool {
+        let has_receipt = |name| self.role.fence.iter().any(|it| it.receipts.contains_key(name));
+        case.hold_witnesses().any(|name| has_receipt(name) || self.is_reachable(name))
+    }
+
+    /// Whether an instance reports that could prove the end of the hold, if there is one.
+    pub(super) fn hold_in_reach(&self) -> Result<(), Reason> {
+        let case = self.case(None).filter(|case| case.hold().is_some());
+        match case.zip(self.role.holder.as_ref()) {
+            Some((case, holder)) if !self.has_witness(&case) && !self.is_reachable(holder) => {
+                Err(reason!(no_witness_reports, holder))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the next session of the primary's agent may continue a hold. A start with an open session has
+    /// had that chance.
+    pub(super) fn may_hold_on(&self) -> bool {
+        let row = self.role.holder.as_ref().and_then(|holder| self.role.instances.get(holder));
+        self.case(None).is_some_and(|case| case.hold().is_some())
+            && !row.is_some_and(|row| self.view.state.sessions().contains_key(&row.session))
+    }
+}

@@ -1,0 +1,57 @@
+//! The automatic failovers that wait for approval although they have their proofs (protocol.md H9).
+
+use minicbor::{Decode, Encode};
+
+use super::{Policy, Scope, ServiceSpec};
+use crate::id::InstanceName;
+
+/// Each choice asks wherever the one before it does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub enum AskBefore {
+    /// None.
+    #[default]
+    #[n(0)]
+    Never,
+    /// A failover to another region.
+    #[n(1)]
+    LeavesRegion,
+    /// A failover to another zone.
+    #[n(2)]
+    LeavesZone,
+    /// Each failover.
+    #[n(3)]
+    Always,
+}
+
+impl Policy {
+    /// The value of `ask_before_failover`.
+    pub fn asks_before(&self) -> AskBefore {
+        self.ask_before_failover.unwrap_or_default()
+    }
+}
+
+impl ServiceSpec {
+    /// Whether an automatic failover between these instances needs approval.
+    pub fn asks_between(&self, from: &InstanceName, to: &InstanceName) -> bool {
+        match self.policy.asks_before() {
+            AskBefore::Never => false,
+            AskBefore::LeavesRegion => !self.is_within(Scope::Region, from, to),
+            AskBefore::LeavesZone => !self.is_within(Scope::Zone, from, to),
+            AskBefore::Always => from != to,
+        }
+    }
+
+    /// Whether that holds, or the failover would leave `max_failover_scope`.
+    pub fn needs_approvers(&self, from: &InstanceName, to: &InstanceName) -> bool {
+        self.asks_between(from, to) || !self.is_within(self.policy.max_failover_scope, from, to)
+    }
+
+    fn is_within(&self, scope: Scope, one: &InstanceName, other: &InstanceName) -> bool {
+        let zone = |name| self.instance(name).map(|it| &it.locality.zone);
+        match scope {
+            Scope::Zone => self.is_near(one, other) && zone(one) == zone(other),
+            Scope::Region => self.is_near(one, other),
+            Scope::Any => true,
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! What the promises of the last renewal prove: the end of a hold in lease mode (protocol.md K8), and the
+//! loss under a hard RPO (H8).
+
+use std::collections::BTreeSet;
+
+use super::holder::LastRenewal;
+use super::judge::Case;
+use crate::id::InstanceName;
+use crate::mutant::{Mutant, leaves_out};
+use crate::role::{Armed, HoldPromise, Position, Promises};
+
+impl<'a> Case<'a> {
+    fn promises(&self) -> Option<(&'a LastRenewal, &'a Promises)> {
+        let last = self.last().filter(|last| last.epoch == self.role.epoch)?;
+        Some((last, last.report.promises.as_deref()?))
+    }
+
+    /// The hold by which the primary may outlive its lease.
+    pub fn hold(&self) -> Option<&'a HoldPromise> {
+        self.promises()?.1.hold.as_ref().filter(|_| !leaves_out(Mutant::HoldNeedsWitness))
+    }
+
+    /// The witnesses of that hold. A receipt of one of them ends it.
+    pub fn hold_witnesses(&self) -> impl Iterator<Item = &'a InstanceName> + use<'a> {
+        self.hold().into_iter().flat_map(|hold| &hold.witnesses)
+    }
+
+    /// Whether the leader has waited after the receipt of a witness, under the open fence.
+    pub fn is_hold_over(&self) -> bool {
+        let fence = self.role.fence.as_ref().map(|fence| fence.fence);
+        fence.is_some() && self.outs.and_then(|row| row.witnessed) == fence
+    }
+
+    /// Whether an instance whose WAL reaches to `held` has all that one of the witnesses has flushed.
+    pub(super) fn is_witnessed(
+        &self,
+        witnesses: &BTreeSet<InstanceName>,
+        candidate: &InstanceName,
+        held: &Position,
+    ) -> bool {
+        let receipts = self.role.fence.iter().flat_map(|fence| &fence.receipts);
+        let mut ends = receipts.filter(|(name, _)| witnesses.contains(*name));
+        witnesses.contains(candidate)
+            || ends.any(|(_, receipt)| receipt.position.is_some_and(|end| held.covers(&end)))
+            || leaves_out(Mutant::LossOfWitness)
+    }
+
+    /// The hard RPO of the last renewal with its witnesses, if that proves something. A later start of the
+    /// agent does not know the promise.
+    pub fn hard_rpo(&self) -> Option<(u64, &'a BTreeSet<InstanceName>)> {
+        let (last, promises) = self.promises()?;
+        let session = self.role.instances.get(&last.instance).map(|row| row.session);
+        let is_kept = last.report.armed == Armed::Armed && session == Some(last.session);
+        promises.rpo.as_ref().filter(|_| is_kept).map(|rpo| (rpo.ms, &rpo.witnesses))
+    }
+
+    /// H8: the time whose commits of the holder this candidate lacks at most.
+    pub fn hard_rpo_ms(&self, candidate: &InstanceName, held: &Position) -> Option<u64> {
+        let (ms, witnesses) = self.hard_rpo()?;
+        self.is_witnessed(witnesses, candidate, held).then_some(ms)
+    }
+}
