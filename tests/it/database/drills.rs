@@ -15,18 +15,21 @@ const AWAY: &str = r#"guards.lag_ms = 30000
     steps = [{ do = "switchover" }, { do = "stay", seconds = 600 }]"#;
 
 /// `drill run`, as a job starts it. It is killed when a test fails.
-struct Job(Child);
+pub struct Job(Child);
 
 impl Job {
-    fn start(rig: &Rig, plan: &str) -> Self {
-        let file = rig.dir().join("drill.toml");
+    pub fn start(rig: &Rig, plan: &str) -> Self {
+        let (file, page) = (rig.dir().join("drill.toml"), rig.dir().join("report.md"));
         std::fs::write(&file, format!("name = 'weekly'\nservice = 'orders'\n{plan}")).unwrap();
+        let [file, page] = [&file, &page].map(|it| it.to_str().unwrap());
+        Self::of(rig, &["run", "--wait", "-o", "json", file, "--page", page])
+    }
+
+    /// A verb of `drill`, with the probe's login.
+    pub fn of(rig: &Rig, args: &[&str]) -> Self {
         let mut job = Command::new(REGENT);
         job.args(["lab", "exec", "--as", "operator", "--dir"]).arg(rig.dir());
-        job.args(["--", "drill", "run", "--wait", "-o", "json"])
-            .arg(file)
-            .arg("--page")
-            .arg(rig.dir().join("report.md"));
+        job.args(["--", "drill"]).args(args);
         job.envs([
             ("PGUSER", &rig.access.user),
             ("PGPASSWORD", &rig.access.password),
@@ -36,7 +39,7 @@ impl Job {
     }
 
     /// Its report, once it has ended with this code.
-    async fn exits(mut self, code: i32) -> Value {
+    pub async fn exits(mut self, code: i32) -> Value {
         let end = std::time::Instant::now() + 5 * PATIENCE;
         while self.0.try_wait().unwrap().is_none() {
             assert!(std::time::Instant::now() < end, "the drill does not end");
@@ -48,7 +51,7 @@ impl Job {
         report
     }
 
-    async fn fails(self, outcome: &str, reason: &str) {
+    pub async fn fails(self, outcome: &str, reason: &str) {
         let report = self.exits(1).await;
         assert!(
             report["outcome"] == outcome && report["reason"].as_str().unwrap().contains(reason),
@@ -64,12 +67,12 @@ impl Drop for Job {
     }
 }
 
-fn verb(rig: &Rig, line: &str) -> Value {
+pub fn verb(rig: &Rig, line: &str) -> Value {
     rig.cluster.json(&line.split(' ').collect::<Vec<_>>())
 }
 
 #[track_caller]
-fn says(rig: &Rig, line: &str, wanted: &str) {
+pub fn says(rig: &Rig, line: &str, wanted: &str) {
     let out = rig.cluster.verb(&line.split(' ').collect::<Vec<_>>());
     let said = String::from_utf8([out.stdout, out.stderr].concat()).unwrap();
     println!("$ regent {line}\n{said}");

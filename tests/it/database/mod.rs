@@ -15,7 +15,8 @@
 //!   [`ocean`]: how long writes stop there, with five nodes and five instances.
 //! - [`sites`]: two services write one database.
 //! - [`cutover`]: restores and upgrades of the whole service.
-//! - [`drills`]: rehearsals, freezes and forecasts.
+//! - [`drills`]: rehearsals, freezes and forecasts. [`disasters`]: failovers that ask, and lost areas.
+//! - [`witnesses`]: a hold in lease mode. [`rpo`]: commits wait for the other region.
 //! - [`asks`]: a loss that people must allow. [`strange`]: what must be refused.
 //! - [`kernel`]: neither agent nor fencer guards the primary, so that the kernel has to end it.
 //! - [`fencer`]: the fencer ends or stops. [`rebuilt`]: a directory of no use is copied anew.
@@ -37,6 +38,7 @@ pub mod cutover;
 mod dba;
 mod death;
 mod degraded;
+mod disasters;
 mod dns;
 mod doctor;
 mod drills;
@@ -72,6 +74,7 @@ mod reports;
 mod rest;
 pub mod rig;
 mod routes;
+mod rpo;
 mod scarce;
 mod selftest;
 mod settings;
@@ -84,3 +87,4 @@ mod tamper;
 mod tutorial;
 mod upkeep;
 mod verify;
+mod witnesses;
