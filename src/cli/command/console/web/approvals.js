@@ -15,7 +15,7 @@ const verb = (it) => (it.say === "deny" ? "Deny" : it.pledge ? "Approve without 
 const subject = (it) => `${capital(it.kind)} of ${it.service}${it.from ? `: ${it.from} → ${it.approval?.candidate || it.wanted}` : ""}`;
 
 /** @param {Request} request */
-function happened({ operation, health, notes, old_host, protection, old_primary, needs }) {
+function happened({ operation, health, notes, old_host, protection, old_primary, needs, proof, is_plain }) {
   const asked = operation.approval;
   const [cause, ...evidence] = (operation.why?.text || operation.reason).split("; ");
   return facts({
@@ -26,6 +26,7 @@ function happened({ operation, health, notes, old_host, protection, old_primary,
     [health ? "In the way" : "Findings"]: notes.length && html`<ul>${notes.map((it) => html`<li>${it}</li>`)}</ul>`,
     [`Old primary ${operation.from}`]: old_host,
     [`If ${operation.from} still runs`]: old_primary,
+    [is_plain ? "Proofs" : "Proof of the bound"]: proof,
     "Protection afterwards": protection,
     Overrides: asked.overrides.join(", "),
     Needs: needs.split("; ")[0],

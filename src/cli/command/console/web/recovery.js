@@ -1,6 +1,6 @@
 // Outages against their targets, drills, and the times to which a service can be restored.
 
-/** @import { Drill, Health, Poll, Recovery, Screen } from "./types.js" */
+/** @import { Drill, Health, Poll, Recovery, Schedule, Screen } from "./types.js" */
 import { CALM_MS, usePoll } from "./api.js";
 import { lastDrill } from "./fleet.js";
 import { atMost, backup, counted, drilled, instant, link, span } from "./format.js";
@@ -64,6 +64,7 @@ const outages = (all) =>
       twoLines(operation ? anchor(link("operations", all.service, operation), instant(began_at_ms)) : instant(began_at_ms), cause),
     "Detected in": (it) => span(it.detect_ms || null),
     "Without writes": (it) => against(it.recover_ms, all.targets?.rto_ms),
+    Approvers: (it) => (it.approval_ms ? span(it.approval_ms) : "–"),
     "Loss at most": (it) => against(it.lost_ms, all.targets?.rpo_ms),
     Targets: (it) => twoLines(verdict(all, it.missed.length), it.missed.join("; ")),
   }, empty("No outage has ended in this period"));
@@ -74,17 +75,28 @@ const drillTable = (service, rows) =>
     Drill: (it) => twoLines(anchor(link("operations", service, it.id), it.name), instant(it.asked_at_ms)),
     Outcome: (it) => twoLines(it.ended_at_ms ? badge(it.outcome === "passed" ? "ok" : "warning", it.outcome) : badge("busy", it.stage), it.reason),
     RTO: (it) => against(it.measured.rto_ms, it.targets.rto_ms),
+    Approvers: ({ measured }) => (measured.approval_ms == null ? "–" : span(measured.approval_ms)),
     RPO: (it) => against(it.measured.rpo_ms, it.targets.rpo_ms),
   }, empty("No drills yet", "`regent drill template` prints a plan to begin with."));
 
+/** @param {Schedule[]} rows */
+const scheduleTable = (rows) =>
+  table(rows, (it) => it.id, {
+    Drill: ({ drill }) => twoLines(drill.name, drill.steps.join("; ")),
+    Window: ({ weekly, drill }) => twoLines(weekly, drill.every_days > 0 && `at most each ${counted(drill.every_days, "day")}`),
+    "Last run": ({ drill }) =>
+      twoLines(drill.ran_at_ms ? instant(drill.ran_at_ms) : "never", drill.missed && badge("warning", `missed ${instant(drill.missed.from_ms)}`)),
+    Next: ({ open, next }) => (open ? badge("busy", "due now") : next && instant(next.from_ms)),
+  }, empty("No drill runs by itself", "`regent drill add` declares one."));
+
 /** @param {Screen} props */
 export function OneRecovery({ service }) {
-  /** @type {Poll<{figures: Recovery, drills: Drill[], health: Health | null}>} */
+  /** @type {Poll<{figures: Recovery, drills: Drill[], schedules: Schedule[], health: Health | null}>} */
   const poll = usePoll("recovery", { service }, CALM_MS);
   return [
     heading(service, PERIOD),
     tabs(service, "recovery"),
-    loaded(poll, ({ figures: it, drills, health }) => [
+    loaded(poll, ({ figures: it, drills, schedules, health }) => [
       figures([
         ["Availability", availability(it), aim(it)],
         ["Time without writes", span(it.down_ms), outageCount(it)],
@@ -93,6 +105,7 @@ export function OneRecovery({ service }) {
       ]),
       card("Outages", outages(it)),
       card("Restore window", restoreWindow(health), health && html`<small>Last backup: ${backup(health)}</small>`),
+      card("Declared drills", scheduleTable(schedules)),
       card("Drills", drillTable(service, drills)),
     ]),
   ];

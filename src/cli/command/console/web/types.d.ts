@@ -80,6 +80,7 @@ export type Offer = { say: string; effect: string; risk: string; pledge: Maybe<s
 export type Request = {
   operation: Operation & { approval: Approval }; health: Maybe<Health>; notes: string[]; needs: string;
   old_host: Maybe<string>; protection: Maybe<string>; old_primary: Maybe<string>; offers: Offer[]; unanswered: string;
+  proof: Maybe<string>; is_plain: boolean;
 };
 export type Preview = {
   plan: { from: string; to: string; missed: string; takes_writes: boolean; epoch: number[] }; note: string;
@@ -89,7 +90,7 @@ export type Preview = {
 export type Targets = { rto_ms: Maybe<number>; rpo_ms: Maybe<number> };
 export type Outage = {
   began_at_ms: number; detect_ms: number; recover_ms: number; cause: string; operation: Maybe<number>;
-  lost_ms: Maybe<number>; missed: string[];
+  lost_ms: Maybe<number>; approval_ms: number; missed: string[];
 };
 export type Recovery = {
   service: string; targets: Maybe<Targets & { tier: number; availability_percent: Maybe<number> }>;
@@ -98,7 +99,11 @@ export type Recovery = {
 };
 export type Drill = {
   id: number; name: string; stage: string; outcome: Maybe<string>; ended_at_ms: Maybe<number>; reason: string;
-  asked_at_ms: number; targets: Targets; measured: Targets;
+  asked_at_ms: number; targets: Targets; measured: Targets & { approval_ms: Maybe<number> };
+};
+export type Schedule = {
+  id: number; weekly: string; open: boolean; next: Maybe<{ from_ms: number }>;
+  drill: { name: string; steps: string[]; every_days: number; ran_at_ms: Maybe<number>; missed: Maybe<{ from_ms: number }> };
 };
 export type Endpoint = { instance: string; address: string; locality: Locality; weight: number };
 export type Routes = {
